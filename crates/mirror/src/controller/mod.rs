@@ -1,0 +1,239 @@
+//! Keeps a pipeline's job in line with its source.
+//!
+//! The controller is level-triggered: it sees no DDL statements, only the source's catalog as it is now. The
+//! job's reader suspends a table before the first change that no longer fits. The controller alters the
+//! target, and returns SQL that reads the table again.
+//!
+//! Invariant: a step depends only on the catalog, the targets and the [`State`] of the job's current version.
+//! It can therefore be repeated after a crash at any point.
+
+mod reconciliation;
+#[cfg(test)]
+mod simulation;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use streamkeeper_dataflow::table_status::{TablePhase, TableStatus};
+use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_sql::parser::quote;
+
+use self::reconciliation::{Outcome, Reconciliation};
+use crate::definition::Definition;
+use crate::error::{Error, Result};
+use crate::expansion::script::Script;
+use crate::expansion::state::State;
+use crate::expansion::target::targets;
+use crate::expansion::validation::check_options;
+use crate::schema::SourceTable;
+use crate::systems::connection::Connection;
+use crate::systems::{catalog, open_targets};
+
+/// How long DDL that would fail the job's writes waits for the reader to suspend the table.
+const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a table that cannot be mirrored is retried, unless the source changes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_LISTED_PROBLEMS: usize = 20;
+
+/// The tables that the user wants to be read again.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Rereads {
+    /// Only those that need it.
+    #[default]
+    None,
+    /// The targets that these SQL tables belong to.
+    Tables(BTreeSet<String>),
+    /// All of them.
+    All,
+}
+
+/// What the caller knows about the pipeline's job.
+#[derive(Debug, Clone, Default)]
+pub struct JobObservation {
+    /// Whether the job may be writing to the targets.
+    pub is_running: bool,
+    /// The names of the CDC tables that the reader has suspended.
+    pub suspended_tables: BTreeSet<String>,
+    /// The user's request.
+    pub rereads: Rereads,
+}
+
+impl JobObservation {
+    /// The observation of a running job whose CDC tables have this status.
+    pub fn of_running(tables: &[TableStatus]) -> Self {
+        let suspended = tables.iter().filter(|status| status.phase == TablePhase::Suspended);
+        let suspended_tables = suspended.map(|status| short_name(&status.table).to_owned()).collect();
+        Self { is_running: true, suspended_tables, rereads: Rereads::None }
+    }
+}
+
+/// A SQL table's name without the default catalog and database.
+pub fn short_name(table: &str) -> &str {
+    table.strip_prefix("default_catalog.default_database.").unwrap_or(table)
+}
+
+/// A version of a pipeline's job. Its targets exist, and have the columns that it writes.
+pub struct Revision {
+    /// The state to store before, or together with, the start of this version.
+    pub state: State,
+    /// The job's SQL, with passwords.
+    pub statements: Vec<String>,
+    /// Human-readable descriptions of the differences from the previous version.
+    pub changes: Vec<String>,
+}
+
+/// The inputs of a step that has changed nothing.
+struct SettledStep {
+    tables: Vec<SourceTable>,
+    state: State,
+    at: Instant,
+}
+
+/// The controller of one pipeline.
+pub struct Controller {
+    definition: Definition,
+    directory: PathBuf,
+    source: Option<Connection>,
+    settled: Option<SettledStep>,
+    waiting_since: Option<Instant>,
+    problems: Vec<String>,
+}
+
+impl Controller {
+    /// Creates a controller without connecting. `directory` is the base of relative paths.
+    pub fn new(definition: Definition, directory: PathBuf) -> Self {
+        Self { definition, directory, source: None, settled: None, waiting_since: None, problems: Vec::new() }
+    }
+
+    /// The pipeline that this controller runs.
+    pub fn definition(&self) -> &Definition {
+        &self.definition
+    }
+
+    /// Why some tables are not mirrored, as of the last step.
+    pub fn problems(&self) -> &[String] {
+        &self.problems
+    }
+
+    /// Prepares the targets, and returns the version with which the job starts or resumes.
+    ///
+    /// # Errors
+    /// If a system fails, or no table can be mirrored. For a new or edited pipeline, if any table cannot.
+    pub fn start(&mut self, previous: Option<&State>, job: &JobObservation) -> Result<Revision> {
+        check_options(&self.definition)?;
+        let tables = self.with_source(catalog::captured_tables)?;
+        for table in tables.iter().filter(|table| !table.unlogged_columns.is_empty()) {
+            tracing::warn!(
+                "the generated columns {} of {} are not mirrored, because the WAL lacks them: compute them in a transform",
+                table.unlogged_columns.join(", "),
+                table.id
+            );
+        }
+        self.reconcile(&tables, previous, job, false)?.ok_or_else(|| Error::invalid(self.problems.join("\n")))
+    }
+
+    /// Returns the job's next version, if the one with `state` no longer fits.
+    ///
+    /// # Errors
+    /// If a system fails, or the schema has changed under `schema.change.behavior: exception`.
+    pub fn step(&mut self, state: &State, job: &JobObservation) -> Result<Option<Revision>> {
+        if self.definition.is_bounded() {
+            return Ok(None);
+        }
+
+        let tables = self.with_source(catalog::captured_tables)?;
+        let is_quiet = job.is_running && job.suspended_tables.is_empty() && job.rereads == Rereads::None;
+        let is_settled = self.settled.as_ref().is_some_and(|last| {
+            last.tables == tables
+                && last.state == *state
+                && (self.problems.is_empty() || last.at.elapsed() < RETRY_INTERVAL)
+        });
+        if is_quiet && is_settled {
+            return Ok(None);
+        }
+
+        self.settled = None;
+        let may_wait =
+            job.is_running && self.waiting_since.is_none_or(|since| since.elapsed() < SUSPENSION_TIMEOUT);
+        let revision =
+            self.reconcile(&tables, Some(state), job, may_wait)?.filter(|next| next.state != *state);
+        if revision.is_none() && self.waiting_since.is_none() {
+            self.settled = Some(SettledStep { tables, state: state.clone(), at: Instant::now() });
+        }
+        Ok(revision)
+    }
+
+    fn with_source<T>(&mut self, query: impl FnOnce(&mut Connection, &Definition) -> Result<T>) -> Result<T> {
+        // An error discards the connection.
+        let mut connection =
+            self.source.take().map_or_else(|| catalog::connect(&self.definition.source), Ok)?;
+        let result = query(&mut connection, &self.definition)?;
+        self.source = Some(connection);
+        Ok(result)
+    }
+
+    fn reconcile(
+        &mut self,
+        tables: &[SourceTable],
+        previous: Option<&State>,
+        job: &JobObservation,
+        may_wait: bool,
+    ) -> Result<Option<Revision>> {
+        let mut system = open_targets(&self.definition.sink, &self.directory)?;
+        let writes_to_source = system.is_database(&self.with_source(|connection, _| connection.identity())?);
+        let reconciliation = Reconciliation {
+            definition: &self.definition,
+            system: &mut *system,
+            previous,
+            job,
+            may_wait,
+            writes_to_source,
+            now_ms: SystemClock.now_ms().unsigned_abs(),
+        };
+
+        let Outcome::Expanded { revision, problems } = reconciliation.run(tables)? else {
+            self.waiting_since.get_or_insert_with(Instant::now);
+            return Ok(None);
+        };
+        self.waiting_since = None;
+        self.problems = describe(&problems);
+        Ok((!revision.statements.is_empty()).then_some(revision))
+    }
+}
+
+fn describe(problems: &[Error]) -> Vec<String> {
+    let mut lines = Vec::from_iter(problems.iter().take(MAX_LISTED_PROBLEMS).map(Error::to_string));
+    if problems.len() > lines.len() {
+        lines.push(format!("{} more tables cannot be mirrored", problems.len() - lines.len()));
+    }
+    lines
+}
+
+fn no_tables_error(definition: &Definition) -> Error {
+    Error::invalid(format!(
+        "no table of the source matches `{}`: check the pattern, its exclusions and the user's privileges",
+        definition.rules.tables
+    ))
+}
+
+/// The SQL with which a new pipeline would start, without passwords. Only the source is contacted.
+///
+/// # Errors
+/// If the source fails, or a table cannot be mirrored.
+pub fn printable_script(definition: &Definition) -> Result<String> {
+    check_options(definition)?;
+    let tables = catalog::captured_tables(&mut catalog::connect(&definition.source)?, definition)?;
+    if tables.is_empty() {
+        return Err(no_tables_error(definition));
+    }
+
+    let state = State::after(None, definition);
+    let mut script = Script::new(definition, &state.id).standalone();
+    for target in targets(definition, &tables) {
+        script.add(&target?, None);
+    }
+    let settings =
+        definition.settings.iter().map(|(key, value)| format!("SET {} = {}", quote(key), quote(value)));
+    Ok(Vec::from_iter(settings.chain(script.into_statements())).join(";\n\n") + ";\n")
+}

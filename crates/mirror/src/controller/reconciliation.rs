@@ -1,0 +1,258 @@
+//! One step of the controller: makes each target fit its source tables, and decides whether it is read again.
+//!
+//! Invariant: a table that cannot be mirrored is left out of the job, and does not stop the others. It is read
+//! again when it returns.
+
+use std::collections::BTreeSet;
+
+use super::{JobObservation, Rereads, Revision, describe, no_tables_error};
+use crate::definition::{Definition, SchemaChangeBehavior};
+use crate::error::{Error, ErrorKind, Result};
+use crate::expansion::alteration::{StoredColumn, alterations};
+use crate::expansion::script::Script;
+use crate::expansion::state::{State, TargetState};
+use crate::expansion::target::{Target, targets};
+use crate::schema::{Column, SourceTable, find_column};
+use crate::systems::TargetSystem;
+
+pub(super) struct Reconciliation<'a> {
+    pub(super) definition: &'a Definition,
+    pub(super) system: &'a mut dyn TargetSystem,
+    pub(super) previous: Option<&'a State>,
+    pub(super) job: &'a JobObservation,
+    pub(super) may_wait: bool,
+    /// Whether the targets are in the source's own database.
+    pub(super) writes_to_source: bool,
+    pub(super) now_ms: u64,
+}
+
+pub(super) enum Outcome {
+    /// Nothing was changed, because the job still writes a column that has to be dropped or altered.
+    Waiting,
+    Expanded {
+        revision: Revision,
+        problems: Vec<Error>,
+    },
+}
+
+impl<'a> Reconciliation<'a> {
+    pub(super) fn run(mut self, tables: &[SourceTable]) -> Result<Outcome> {
+        let mut state = State::after(self.previous, self.definition);
+        let is_edited = self.previous.is_none_or(|previous| previous.rules != state.rules);
+        if self.definition.rules.behavior == SchemaChangeBehavior::Exception {
+            state.record_schemas(tables);
+            if !is_edited {
+                self.check_unchanged(&state)?;
+            }
+        }
+
+        let mut problems = Vec::new();
+        let mut planned = Vec::new();
+        for target in targets(self.definition, tables) {
+            match target.and_then(|target| self.admit(target, is_edited)) {
+                Ok(target) => planned.push(target),
+                Err(problem) => problems.push(problem),
+            }
+        }
+        if is_edited && let Some(first) = problems.first() {
+            let list = describe(&problems).join("\n");
+            return Err(Error::invalid(format!(
+                "{list}\nTo omit a table, use `tables.exclude` or --exclude"
+            ))
+            .at(first.line));
+        }
+        if tables.is_empty() {
+            problems.push(no_tables_error(self.definition));
+        }
+        self.check_requested_tables(&planned)?;
+        if self.may_wait && planned.iter().any(|target| self.would_fail_writes(target)) {
+            return Ok(Outcome::Waiting);
+        }
+
+        let mut script = Script::new(self.definition, &state.id);
+        for mut target in planned {
+            let name = target.id.to_string();
+            let context = |error: Error| error.context(format_args!("cannot prepare the target {name}"));
+            let stored = self.system.describe(&target).map_err(context)?;
+            match self.prepare(&mut target, stored, &mut problems).map_err(context) {
+                Ok(next) => {
+                    script.add(&target, next.reread_ms.map(|id| id.to_string()).as_deref());
+                    state.targets.insert(name, next);
+                }
+                Err(problem) if problem.kind == ErrorKind::Invalid && !is_edited => problems.push(problem),
+                Err(error) => return Err(error),
+            }
+        }
+
+        let statements = script.into_statements();
+        let changes = self.previous.map(|previous| changes(previous, &state)).unwrap_or_default();
+        Ok(Outcome::Expanded { revision: Revision { state, statements, changes }, problems })
+    }
+
+    fn previous_state(&self, target: &Target<'_>) -> Option<&'a TargetState> {
+        self.previous?.targets.get(&target.id.to_string())
+    }
+
+    fn check_unchanged(&self, state: &State) -> Result<()> {
+        let mut schemas = self.previous.iter().flat_map(|previous| &previous.schemas);
+        let Some((table, _)) = schemas.find(|(table, schema)| state.schemas.get(*table) != Some(schema))
+        else {
+            return Ok(());
+        };
+        let message = format!(
+            "table {table} was altered or dropped, and `schema.change.behavior` is `exception`. Choose another behavior, \
+             and repeat the command; on a cluster, run `streamkeeper upgrade JOB -f FILE`"
+        );
+        Err(Error::new(ErrorKind::SchemaChanged, message))
+    }
+
+    fn check_requested_tables(&self, planned: &[Target<'_>]) -> Result<()> {
+        let Rereads::Tables(requested) = &self.job.rereads else { return Ok(()) };
+        if !self.definition.source.takes_snapshot() {
+            return Err(Error::invalid(
+                "tables cannot be read again, because `scan.startup.mode` takes no snapshots",
+            ));
+        }
+        let known = BTreeSet::from_iter(planned.iter().flat_map(Target::table_names));
+        match requested.difference(&known).next() {
+            Some(name) => Err(Error::invalid(format!(
+                "the pipeline has no table `{name}`: `streamkeeper info` lists them"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Rejects a target that must not be written, and applies `schema.change.behavior`.
+    fn admit<'t>(&self, mut target: Target<'t>, is_edited: bool) -> Result<Target<'t>> {
+        let id = target.id.clone();
+        if self.writes_to_source && self.definition.captures(&id) {
+            return Err(Error::invalid(format!(
+                "the target {id} would itself be captured: choose another database, or `route` it out of `tables`"
+            )));
+        }
+
+        match self.previous_state(&target) {
+            Some(_) if is_edited && self.definition.rules.behavior == SchemaChangeBehavior::Ignore => {}
+            Some(previous) => target.evolve_from(&previous.columns, self.definition.rules.behavior),
+            None if is_edited || self.definition.source.takes_snapshot() => {}
+            None => {
+                return Err(Error::invalid(format!(
+                    "cannot add {id}: its first rows would be missing, because `scan.startup.mode` takes no snapshots"
+                )));
+            }
+        }
+        if target.key.iter().any(|name| find_column(&target.columns, name).is_none()) {
+            return Err(Error::invalid(format!(
+                "the key of {id} has changed: choose another `schema.change.behavior`"
+            )));
+        }
+        Ok(target)
+    }
+
+    fn is_suspended(&self, target: &Target<'_>) -> bool {
+        target.table_names().any(|name| self.job.suspended_tables.contains(&name))
+    }
+
+    fn would_fail_writes(&self, target: &Target<'_>) -> bool {
+        let Some(TargetState { columns, query: Some(_), .. }) = self.previous_state(target) else {
+            return false;
+        };
+        let is_broken = |old: &Column| match find_column(&target.columns, &old.name) {
+            Some(new) => !new.column_type.holds(&old.column_type),
+            None => true,
+        };
+        columns.iter().any(is_broken) && !self.is_suspended(target)
+    }
+
+    /// Creates or alters a target, and returns its next state.
+    fn prepare(
+        &mut self,
+        target: &mut Target<'_>,
+        stored: Option<Vec<StoredColumn>>,
+        problems: &mut Vec<Error>,
+    ) -> Result<TargetState> {
+        let previous = self.previous_state(target);
+        let written = previous.map_or(&[][..], |previous| &previous.columns);
+        let has_lost_values = match &stored {
+            None => self.system.create(target).map(|()| true)?,
+            Some(stored) => self.alter(target, stored, written, problems)?,
+        };
+
+        let is_requested = match &self.job.rereads {
+            Rereads::None => false,
+            Rereads::Tables(names) => target.table_names().any(|name| names.contains(&name)),
+            Rereads::All => true,
+        };
+        let is_outdated = match previous {
+            Some(previous) => {
+                has_lost_values
+                    || !previous.has_rows_of(target, self.definition)
+                    || (self.is_suspended(target) && previous.may_reread(self.now_ms))
+            }
+            // An interrupted attempt to add the table may have left rows. Those of the user's own table remain.
+            None => {
+                self.previous.is_some()
+                    && stored.iter().flatten().all(|column| column.created_type().is_some())
+            }
+        };
+
+        let mut next = previous.cloned().unwrap_or_default();
+        if is_requested || is_outdated {
+            next.reread(self.now_ms);
+        }
+        next.adopt(target, self.definition);
+        Ok(next)
+    }
+
+    /// Alters an existing target. Returns whether a column may now hold other values than the job has written.
+    fn alter(
+        &mut self,
+        target: &mut Target<'_>,
+        stored: &[StoredColumn],
+        written: &[Column],
+        problems: &mut Vec<Error>,
+    ) -> Result<bool> {
+        let behavior = self.definition.rules.behavior;
+        let storage_type = |column: &Column| self.system.storage_type(target, column);
+        let needed = alterations(target, stored, written, behavior.drops_columns(), &storage_type)?;
+
+        // A column that returns to the source still has its old values in the target.
+        let mut has_lost_values = stored.iter().any(|column| {
+            let is_new = find_column(written, &column.name).is_none()
+                && find_column(&target.columns, &column.name).is_some();
+            is_new && column.created_type().is_some()
+        });
+        for alteration in needed {
+            match self.system.alter(target, &alteration) {
+                Ok(()) => has_lost_values |= alteration.affects_values(written),
+                Err(error)
+                    if error.kind == ErrorKind::Invalid && behavior == SchemaChangeBehavior::TryEvolve =>
+                {
+                    if !alteration.revert(target, written) {
+                        return Err(error);
+                    }
+                    problems.push(
+                        error.context(format_args!("the target {} has rejected a schema change", target.id)),
+                    );
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(has_lost_values)
+    }
+}
+
+fn changes(previous: &State, next: &State) -> Vec<String> {
+    let mut changes = Vec::new();
+    for (name, target) in &next.targets {
+        let change = match previous.targets.get(name) {
+            None => "is added",
+            Some(before) if before == target => continue,
+            Some(_) if target.query.is_none() => "is no longer mirrored, and keeps its rows",
+            Some(before) if before.reread_ms != target.reread_ms => "is read again",
+            Some(_) => "has new columns",
+        };
+        changes.push(format!("{name} {change}"));
+    }
+    changes
+}

@@ -1,0 +1,127 @@
+//! Derives the DDL that makes an existing table fit its target definition.
+//!
+//! Each column that a pipeline creates has a comment with its type, written in the same step. The table
+//! itself thus shows which steps are done, wherever a crash has interrupted them.
+//!
+//! Invariant: a column that the pipeline has neither created nor written is never altered.
+
+use super::target::Target;
+use crate::error::{Error, Result};
+use crate::schema::{Column, find_column};
+
+const COMMENT_PREFIX: &str = "Mirrored as ";
+
+/// The comment of a column that the pipeline has created with this type.
+pub(crate) fn column_comment(storage_type: &str) -> String {
+    format!("{COMMENT_PREFIX}{storage_type}")
+}
+
+/// A column of a table in the target system.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct StoredColumn {
+    pub(crate) name: String,
+    pub(crate) comment: String,
+    pub(crate) is_key: bool,
+}
+
+impl StoredColumn {
+    pub(crate) fn created_type(&self) -> Option<&str> {
+        self.comment.strip_prefix(COMMENT_PREFIX)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Alteration {
+    Add(Column),
+    Retype(Column),
+    Rename { from: String, to: String },
+    Drop(String),
+}
+
+impl Alteration {
+    /// Whether the column may then lack values that the job has `written`, or have those of another one.
+    pub(crate) fn affects_values(&self, written: &[Column]) -> bool {
+        match self {
+            Self::Add(column) => find_column(written, &column.name).is_some(),
+            Self::Retype(_) | Self::Rename { .. } => true,
+            Self::Drop(_) => false,
+        }
+    }
+
+    /// Makes the job write the target without this alteration. Returns whether that is possible.
+    pub(crate) fn revert(&self, target: &mut Target<'_>, written: &[Column]) -> bool {
+        let (name, old_column) = match self {
+            Self::Drop(_) => return true,
+            Self::Add(Column { name, .. }) | Self::Rename { to: name, .. } => (name, None),
+            Self::Retype(Column { name, .. }) => (name, find_column(written, name)),
+        };
+        let columns = std::mem::take(&mut target.columns).into_iter();
+        target.columns = columns
+            .filter_map(|column| if column.name == *name { old_column.cloned() } else { Some(column) })
+            .collect();
+        !target.key.contains(name) && !target.partition_keys.contains(name)
+    }
+}
+
+/// Compares a target with its `stored` columns. `previous` are those that the job has written so far.
+pub(crate) fn alterations(
+    target: &Target<'_>,
+    stored: &[StoredColumn],
+    previous: &[Column],
+    drops_columns: bool,
+    storage_type: &dyn Fn(&Column) -> String,
+) -> Result<Vec<Alteration>> {
+    let known_type = |column: &StoredColumn| match column.created_type() {
+        Some(created) => Some(created.to_owned()),
+        None => find_column(previous, &column.name).map(storage_type),
+    };
+    let is_obsolete = |column: &StoredColumn| {
+        known_type(column).is_some() && find_column(&target.columns, &column.name).is_none()
+    };
+
+    let mut stored = stored.to_vec();
+    let mut alterations = Vec::new();
+    for (position, column) in target.columns.iter().enumerate() {
+        let wanted_type = storage_type(column);
+        if let Some(existing) = stored.iter().find(|existing| existing.name == column.name) {
+            if known_type(existing).is_some_and(|known| known != wanted_type) {
+                alterations.push(Alteration::Retype(column.clone()));
+            }
+            continue;
+        }
+
+        // A dropped and an added column can look like a rename. That is harmless, because the table is read again.
+        let is_key = target.key.contains(&column.name);
+        let predecessor = stored.iter_mut().enumerate().find(|(index, old)| {
+            let is_in_place = is_key || (drops_columns && *index == position);
+            is_in_place
+                && old.is_key == is_key
+                && is_obsolete(old)
+                && known_type(old).as_ref() == Some(&wanted_type)
+        });
+        alterations.push(match predecessor {
+            Some((_, old)) => Alteration::Rename {
+                from: std::mem::replace(&mut old.name, column.name.clone()),
+                to: column.name.clone(),
+            },
+            None => Alteration::Add(column.clone()),
+        });
+    }
+    check_key(target, &stored)?;
+
+    // Drops come first, because MySQL treats names that differ only in case as the same.
+    let dropped = stored.iter().filter(|column| drops_columns && is_obsolete(column));
+    Ok(dropped.map(|column| Alteration::Drop(column.name.clone())).chain(alterations).collect())
+}
+
+fn check_key(target: &Target<'_>, stored: &[StoredColumn]) -> Result<()> {
+    let key = Vec::from_iter(stored.iter().filter(|column| column.is_key).map(|column| column.name.clone()));
+    if key.len() == target.key.len() && key.iter().all(|name| target.key.contains(name)) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "its primary key is ({}), and the pipeline needs ({}). Drop the target, and it is created again",
+        key.join(", "),
+        target.key.join(", ")
+    )))
+}

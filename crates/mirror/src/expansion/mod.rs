@@ -1,0 +1,37 @@
+//! Expands a pipeline into target tables and the SQL that fills them. Performs no I/O.
+//!
+//! - `transform`: a source table's projections and filters
+//! - `target`: a target's columns, from its shards and `schema.change.behavior`
+//! - `alteration`: the DDL that makes an existing table fit
+//! - `script`: the job's statements
+//! - `state`: what one expansion passes on to the next, and which targets are read again
+//! - `validation`: checks connector options with the SQL planner
+
+pub(crate) mod alteration;
+pub(crate) mod script;
+pub(crate) mod state;
+pub(crate) mod target;
+#[cfg(test)]
+mod tests;
+mod transform;
+pub(crate) mod validation;
+
+use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql::session::{Session, StatementResult};
+
+use crate::error::{Error, Result};
+
+/// Quotes a name for Flink SQL or MySQL.
+pub(crate) fn identifier(name: &str) -> String {
+    format!("`{}`", name.replace('`', "``"))
+}
+
+/// Plans a script in a new session, and returns the result of its last statement.
+fn plan(script: &str) -> Result<Option<StatementResult>> {
+    let mut session = Session::new(streamkeeper_sql::config::new());
+    let mut last = None;
+    for statement in parse_script(script).map_err(|error| Error::invalid(error.message))? {
+        last = Some(session.execute(&statement.node).map_err(|error| Error::invalid(error.message))?);
+    }
+    Ok(last)
+}

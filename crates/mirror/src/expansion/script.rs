@@ -1,0 +1,245 @@
+//! Writes a pipeline's SQL: a CDC table for each shard, and a sink table and an INSERT for each target.
+//!
+//! Invariant: every name and option value is quoted.
+
+use streamkeeper_dataflow::config::secret::shown;
+use streamkeeper_sql::parser::quote;
+
+use super::identifier;
+use super::target::Target;
+use super::transform::{Branch, Output, Shard};
+use crate::definition::{Definition, Engine, Options, SinkKind};
+use crate::schema::{Column, find_column};
+use crate::types::ColumnType;
+
+pub(crate) struct Script<'a> {
+    definition: &'a Definition,
+    /// Names the pipeline's replication slot and its Kafka transactions.
+    pipeline_id: &'a str,
+    is_standalone: bool,
+    tables: Vec<String>,
+    inserts: Vec<String>,
+}
+
+impl<'a> Script<'a> {
+    pub(crate) fn new(definition: &'a Definition, pipeline_id: &'a str) -> Self {
+        Self { definition, pipeline_id, is_standalone: false, tables: Vec::new(), inserts: Vec::new() }
+    }
+
+    /// Makes a script for the user: it has no secrets, and fails where it would wait for a controller.
+    pub(crate) fn standalone(self) -> Self {
+        Self { is_standalone: true, ..self }
+    }
+
+    pub(crate) fn add(&mut self, target: &Target<'_>, snapshot_id: Option<&str>) {
+        for shard in &target.shards {
+            let options = self.with_clause(&self.source_options(shard, snapshot_id));
+            self.tables.push(format!("{} {options}", target.source_table(shard)));
+        }
+        let options = self.with_clause(&self.sink_options(target));
+        self.tables.push(format!("{} {options}", target.sink_table()));
+        self.inserts.push(target.insert());
+    }
+
+    /// The statements, without semicolons. There are none without a target.
+    pub(crate) fn into_statements(mut self) -> Vec<String> {
+        if !self.inserts.is_empty() {
+            self.tables.push(format!("EXECUTE STATEMENT SET BEGIN\n{};\nEND", self.inserts.join(";\n")));
+        }
+        self.tables
+    }
+
+    fn with_clause(&self, options: &Options) -> String {
+        let entries = options.iter().map(|(key, value)| {
+            let value = if self.is_standalone { shown(key, value) } else { value.clone() };
+            format!("  {} = {}", quote(key), quote(&value))
+        });
+        format!("WITH (\n{}\n)", Vec::from_iter(entries).join(",\n"))
+    }
+
+    fn source_options(&self, shard: &Shard<'_>, snapshot_id: Option<&str>) -> Options {
+        let source = &self.definition.source;
+        let table = shard.table;
+        let mut options = source.options.clone();
+        let mut set_default = |key: &str, value: &str| {
+            options.entry(key.to_owned()).or_insert_with(|| value.to_owned());
+        };
+
+        match source.engine {
+            Engine::Postgres => {
+                set_default("connector", "postgres-cdc");
+                set_default("schema-name", &regex::escape(&table.id.schema));
+                set_default("table-name", &regex::escape(&table.id.name));
+                set_default("slot.name", self.pipeline_id);
+                set_default(
+                    "scan.catalog-check.interval",
+                    &format!("{} ms", self.definition.check_interval.as_millis()),
+                );
+            }
+            Engine::MySql => {
+                set_default("connector", "mysql-cdc");
+                set_default("database-name", &format!("(?-i){}", regex::escape(&table.id.schema)));
+                set_default("table-name", &format!("(?-i){}", regex::escape(&table.id.name)));
+            }
+        }
+        if table.lacks_old_rows && !source.is_bounded() {
+            set_default("changelog-mode", "upsert");
+        }
+
+        let can_reread = source.takes_snapshot() && !source.is_bounded() && !self.is_standalone;
+        set_default("scan.divergence.mode", if can_reread { "suspend" } else { "fail" });
+        if can_reread && let Some(id) = snapshot_id {
+            set_default("scan.snapshot.id", id);
+        }
+        options
+    }
+
+    fn sink_options(&self, target: &Target<'_>) -> Options {
+        let sink = &self.definition.sink;
+        let mut options = target.properties.clone();
+        options.extend(sink.options.clone());
+        let mut set = |key: &str, value: &str| {
+            options.insert(key.to_owned(), value.to_owned());
+        };
+
+        match sink.kind {
+            SinkKind::Database(_) => {
+                set("connector", "jdbc");
+                set("table-name", &target.id.dotted());
+            }
+            SinkKind::Iceberg => {
+                set("connector", "iceberg");
+                set("catalog-name", "sink");
+                set("catalog-database", &target.id.schema);
+                set("catalog-table", &target.id.name);
+                // An upsert cannot delete the old row from another partition.
+                let stays_in_partition = target.partition_keys.iter().all(|name| target.key.contains(name));
+                set("upsert-enabled", &stays_in_partition.to_string());
+            }
+            SinkKind::Kafka => {
+                set("connector", "kafka");
+                set("topic", &target.id.dotted());
+                set("key.fields", &target.key.join(";"));
+                if sink.options.get("sink.delivery-guarantee").is_some_and(|value| value == "exactly-once") {
+                    set(
+                        "sink.transactional-id-prefix",
+                        &format!("{}-{}", self.pipeline_id, target.id.dotted()),
+                    );
+                }
+            }
+        }
+        options
+    }
+}
+
+fn identifiers(names: &[String]) -> String {
+    Vec::from_iter(names.iter().map(|name| identifier(name))).join(", ")
+}
+
+fn create_table(name: &str, columns: &[Column], key: &[String]) -> String {
+    let declare = |column: &Column| format!("  {} {}", identifier(&column.name), column.column_type.to_sql());
+    let mut lines = Vec::from_iter(columns.iter().map(declare));
+    if !key.is_empty() {
+        lines.push(format!("  PRIMARY KEY ({}) NOT ENFORCED", identifiers(key)));
+    }
+    format!("CREATE TEMPORARY TABLE {} (\n{}\n)", identifier(name), lines.join(",\n"))
+}
+
+/// Converts a value to its target column's type. A value that does not fit becomes NULL.
+fn converted(output: &Output, to: &ColumnType) -> String {
+    let from = &output.column.column_type;
+    let value = &output.value.sql;
+    let sql_type = to.to_sql();
+    if to.holds(from) {
+        return if from.to_sql() == sql_type {
+            value.clone()
+        } else {
+            format!("CAST({value} AS {sql_type})")
+        };
+    }
+
+    // A direct cast to a smaller integer would wrap around.
+    let text = format!("CAST({value} AS STRING)");
+    match to {
+        ColumnType::Varchar(length) => format!("CASE WHEN CHAR_LENGTH({text}) <= {length} THEN {text} END"),
+        ColumnType::Array(_) => format!("CAST(NULL AS {sql_type})"),
+        _ => format!("TRY_CAST({text} AS {sql_type})"),
+    }
+}
+
+impl Target<'_> {
+    /// The name of a shard's CDC table. A table with several targets has one for each, to be read again alone.
+    fn source_name(&self, shard: &Shard<'_>) -> String {
+        let source = &shard.table.id;
+        if *source == self.id { source.to_string() } else { format!("{source} -> {}", self.id) }
+    }
+
+    fn sink_name(&self) -> String {
+        format!("sink {}", self.id)
+    }
+
+    /// The names of all SQL tables that belong to this target.
+    pub(crate) fn table_names(&self) -> impl Iterator<Item = String> {
+        self.shards.iter().map(|shard| self.source_name(shard)).chain([self.sink_name()])
+    }
+
+    /// The source columns that the job reads. DDL on the others does not affect it.
+    fn read_columns(&self, shard: &Shard<'_>) -> Vec<Column> {
+        let mut names = Vec::from_iter(&shard.table.key);
+        for branch in &shard.branches {
+            let written = branch
+                .outputs
+                .iter()
+                .filter(|output| find_column(&self.columns, &output.column.name).is_some());
+            let expressions = written.map(|output| &output.value).chain(&branch.conditions);
+            names.extend(expressions.flat_map(|expression| &expression.inputs));
+        }
+        shard.table.columns.iter().filter(|column| names.contains(&&column.name)).cloned().collect()
+    }
+
+    fn source_table(&self, shard: &Shard<'_>) -> String {
+        create_table(&self.source_name(shard), &self.read_columns(shard), &shard.table.key)
+    }
+
+    fn sink_table(&self) -> String {
+        let table = create_table(&self.sink_name(), &self.columns, &self.key);
+        if self.partition_keys.is_empty() {
+            return table;
+        }
+        format!("{table} PARTITIONED BY ({})", identifiers(&self.partition_keys))
+    }
+
+    fn select(&self, shard: &Shard<'_>, branch: &Branch) -> String {
+        let value =
+            |column: &Column| match branch.outputs.iter().find(|output| output.column.name == column.name) {
+                Some(output) => converted(output, &column.column_type),
+                None => format!("CAST(NULL AS {})", column.column_type.to_sql()),
+            };
+        let values = Vec::from_iter(self.columns.iter().map(value)).join(", ");
+        let select = format!("SELECT {values} FROM {}", identifier(&self.source_name(shard)));
+
+        let conditions = Vec::from_iter(branch.conditions.iter().map(|condition| condition.sql.as_str()));
+        if conditions.is_empty() { select } else { format!("{select} WHERE {}", conditions.join(" AND ")) }
+    }
+
+    pub(super) fn insert(&self) -> String {
+        let selects = self
+            .shards
+            .iter()
+            .flat_map(|shard| shard.branches.iter().map(move |branch| self.select(shard, branch)));
+        format!(
+            "  INSERT INTO {} {}",
+            identifier(&self.sink_name()),
+            Vec::from_iter(selects).join("\n    UNION ALL ")
+        )
+    }
+
+    /// The SQL that determines the target's rows and the job's state, without connection options.
+    pub(super) fn meaning(&self) -> Vec<String> {
+        let sources = self
+            .shards
+            .iter()
+            .map(|shard| format!("{} {}", self.source_table(shard), shard.table.lacks_old_rows));
+        sources.chain([self.sink_table(), self.insert()]).collect()
+    }
+}

@@ -1,0 +1,125 @@
+//! What one expansion passes on to the next. It is stored with the job's SQL, and has no secrets.
+//!
+//! Invariant: a target gets a new snapshot id whenever its existing rows may differ from those of its new
+//! query. The job then reads the target's shards again, and replaces its contents.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::target::Target;
+use crate::definition::{Definition, Engine};
+use crate::schema::{Column, SourceTable};
+
+/// Leaves room for a hash and a backfill's suffix in the 63 bytes of a slot name.
+const MAX_ID_NAME_CHARS: usize = 24;
+
+const INITIAL_REREAD_DELAY_MS: u64 = 250;
+const MAX_REREAD_DELAY_MS: u64 = 300_000;
+/// The backoff starts over if a target has lasted this much longer than its delay.
+const STABLE_PERIOD_MS: u64 = 30_000;
+
+fn digest(value: &impl Serialize) -> String {
+    format!("{:016x}", xxh3_64(serde_json::json!(value).to_string().as_bytes()))
+}
+
+/// The stored state of a pipeline.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct State {
+    /// A name that is unique to the pipeline, and valid for a replication slot.
+    pub(crate) id: String,
+    /// A digest of the definition's rules, which distinguishes the user's edits from schema changes.
+    pub(crate) rules: String,
+    /// A digest of each captured table's columns. It is recorded only under `exception`.
+    pub(crate) schemas: BTreeMap<String, String>,
+    pub(crate) targets: BTreeMap<String, TargetState>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TargetState {
+    pub(crate) columns: Vec<Column>,
+    /// A digest of the target's query. `None` while the job does not write the target.
+    pub(crate) query: Option<String>,
+    /// When the target was last read again, in milliseconds since 1970. This is its snapshot id.
+    pub(crate) reread_ms: Option<u64>,
+    /// The backoff after `reread_ms`, for a table that is suspended again and again.
+    pub(crate) reread_delay_ms: u64,
+}
+
+impl State {
+    /// The state of a new expansion, which has yet to add its targets.
+    pub(crate) fn after(previous: Option<&Self>, definition: &Definition) -> Self {
+        let mut targets = previous.map(|previous| previous.targets.clone()).unwrap_or_default();
+        for target in targets.values_mut() {
+            target.query = None;
+        }
+        let id = previous.map_or_else(|| pipeline_id(definition), |previous| previous.id.clone());
+        Self { id, rules: digest(&definition.rules), schemas: BTreeMap::new(), targets }
+    }
+
+    /// The name of the pipeline's replication slot, if it has one.
+    pub fn replication_slot<'a>(&'a self, definition: &'a Definition) -> Option<&'a str> {
+        let has_slot = definition.source.engine == Engine::Postgres && !definition.is_bounded();
+        has_slot.then(|| definition.source.options.get("slot.name").unwrap_or(&self.id).as_str())
+    }
+
+    pub(crate) fn record_schemas(&mut self, tables: &[SourceTable]) {
+        self.schemas = tables
+            .iter()
+            .map(|table| (table.id.to_string(), digest(&(&table.columns, &table.key))))
+            .collect();
+    }
+}
+
+fn pipeline_id(definition: &Definition) -> String {
+    let name = definition.name.chars().take(MAX_ID_NAME_CHARS);
+    let name =
+        String::from_iter(name.map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' }));
+    let identity = (
+        &definition.name,
+        definition.source.namespace(),
+        &definition.rules.tables,
+        definition.sink.address(),
+    );
+    format!("mirror_{name}_{}", &digest(&identity)[..8])
+}
+
+fn query_digest(target: &Target<'_>, definition: &Definition) -> String {
+    let formats = ["key.format", "value.format"].map(|option| definition.sink.options.get(option));
+    digest(&(target.meaning(), &target.columns, definition.sink.address(), formats))
+}
+
+impl TargetState {
+    /// Whether the rows that were written in this state are also those of `target`. The source suspends a table
+    /// whose new columns have got values in the meantime.
+    pub(crate) fn has_rows_of(&self, target: &Target<'_>, definition: &Definition) -> bool {
+        let mut earlier = target.clone();
+        if target.has_only_empty_columns_after(self.columns.len()) {
+            earlier.columns.truncate(self.columns.len());
+        }
+        self.query == Some(query_digest(&earlier, definition))
+    }
+
+    pub(crate) fn may_reread(&self, now_ms: u64) -> bool {
+        self.reread_ms.is_none_or(|last| now_ms.abs_diff(last) >= self.reread_delay_ms)
+    }
+
+    pub(crate) fn reread(&mut self, now_ms: u64) {
+        let last = self.reread_ms.unwrap_or_default();
+        self.reread_delay_ms = if now_ms > last + self.reread_delay_ms + STABLE_PERIOD_MS {
+            INITIAL_REREAD_DELAY_MS
+        } else {
+            (self.reread_delay_ms * 2).min(MAX_REREAD_DELAY_MS)
+        };
+        self.reread_ms = Some(now_ms.max(last + 1));
+    }
+
+    pub(crate) fn adopt(&mut self, target: &Target<'_>, definition: &Definition) {
+        if self.columns != target.columns {
+            self.reread_delay_ms = INITIAL_REREAD_DELAY_MS;
+        }
+        self.columns.clone_from(&target.columns);
+        self.query = Some(query_digest(target, definition));
+    }
+}

@@ -1,0 +1,67 @@
+//! Table names, and the definitions of the source's tables.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::ColumnType;
+
+/// The name of a source or target table.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TableId {
+    /// PostgreSQL's schema, or the database of other systems. It may be empty for a Kafka topic.
+    pub(crate) schema: String,
+    pub(crate) name: String,
+}
+
+impl TableId {
+    pub(crate) fn new(schema: &str, name: &str) -> Self {
+        Self { schema: schema.to_owned(), name: name.to_owned() }
+    }
+
+    /// The name without quotes, as connector options take it.
+    pub(crate) fn dotted(&self) -> String {
+        if self.schema.is_empty() { self.name.clone() } else { format!("{}.{}", self.schema, self.name) }
+    }
+}
+
+/// Quotes unusual names, so that different tables never have the same text.
+impl fmt::Display for TableId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let quoted = |part: &str| {
+            if part.contains(['.', '"', ' ']) {
+                format!("\"{}\"", part.replace('"', "\"\""))
+            } else {
+                part.to_owned()
+            }
+        };
+        f.write_str(&Self { schema: quoted(&self.schema), name: quoted(&self.name) }.dotted())
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Column {
+    pub(crate) name: String,
+    #[serde(rename = "type")]
+    pub(crate) column_type: ColumnType,
+}
+
+pub(crate) fn find_column<'a>(columns: &'a [Column], name: &str) -> Option<&'a Column> {
+    columns.iter().find(|column| column.name == name)
+}
+
+/// A table in the source's catalog.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct SourceTable {
+    pub(crate) id: TableId,
+    pub(crate) columns: Vec<Column>,
+    pub(crate) key: Vec<String>,
+    /// The columns that have values as soon as they are added: from a default, or because they are NOT NULL.
+    pub(crate) prefilled_columns: Vec<String>,
+    /// The generated columns that the change log lacks. They are not in `columns`.
+    pub(crate) unlogged_columns: Vec<String>,
+    /// Whether the change log has only the key of an old row.
+    pub(crate) lacks_old_rows: bool,
+    /// Why the table's changes cannot be captured, and the remedy.
+    pub(crate) obstacle: Option<&'static str>,
+}

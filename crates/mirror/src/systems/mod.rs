@@ -1,0 +1,46 @@
+//! The pipeline's I/O: the source's catalog, and the DDL of the targets.
+//!
+//! - `connection`: a PostgreSQL or MySQL connection; `catalog`: the source's tables
+//! - `database`, `iceberg`, `kafka`: one [`TargetSystem`] each
+
+pub(crate) mod catalog;
+pub(crate) mod connection;
+mod database;
+mod iceberg;
+mod kafka;
+
+use std::path::Path;
+
+use crate::definition::{Sink, SinkKind};
+use crate::error::Result;
+use crate::expansion::alteration::{Alteration, StoredColumn};
+use crate::expansion::target::Target;
+use crate::schema::Column;
+
+/// The system that holds a pipeline's targets.
+pub(crate) trait TargetSystem {
+    /// Whether this is the database with this [identity](connection::Connection::identity).
+    fn is_database(&self, _identity: &[String]) -> bool {
+        false
+    }
+
+    /// The columns of a target, or `None` if it does not exist.
+    fn describe(&mut self, target: &Target<'_>) -> Result<Option<Vec<StoredColumn>>>;
+
+    /// The type in which the system stores a column.
+    fn storage_type(&self, target: &Target<'_>, column: &Column) -> String;
+
+    fn create(&mut self, target: &Target<'_>) -> Result<()>;
+
+    /// Applies one alteration. A new type may clear the column, because the table is then read again.
+    fn alter(&mut self, target: &Target<'_>, alteration: &Alteration) -> Result<()>;
+}
+
+/// Connects to the sink. `directory` is the base of relative paths.
+pub(crate) fn open_targets(sink: &Sink, directory: &Path) -> Result<Box<dyn TargetSystem>> {
+    Ok(match sink.kind {
+        SinkKind::Database(engine) => Box::new(database::Database::open(engine, &sink.options)?),
+        SinkKind::Iceberg => Box::new(iceberg::Iceberg::open(&sink.options, directory)?),
+        SinkKind::Kafka => Box::new(kafka::Kafka::open(&sink.options)?),
+    })
+}
