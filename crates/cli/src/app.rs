@@ -7,7 +7,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use streamkeeper_node::address_space::is_address_space_limited;
 
 use crate::commands::sql_args::SqlArgs;
-use crate::commands::{cluster, completion, config, example, keeper, manual, sql, user, zk};
+use crate::commands::{cluster, completion, config, example, keeper, manual, mirror, sql, user, zk};
 use crate::output::messages::{self, JsonLogWriter};
 use crate::output::screen;
 use crate::{Failure, allocator, doctor, flink, help, program_arguments, usage_hints, version};
@@ -41,6 +41,8 @@ struct Cli<X: Subcommand> {
 enum Command<X: Subcommand> {
     /// Run SQL from a script or in an interactive shell.
     Sql(SqlArgs),
+    /// Copy a database into Iceberg, Kafka or another database, and follow its changes.
+    Mirror(mirror::MirrorArgs),
     /// Write the flight delays example to ./examples and run it.
     Example,
     /// Run a complete cluster in one process.
@@ -49,7 +51,7 @@ enum Command<X: Subcommand> {
     Jobmanager(cluster::RoleArgs),
     /// Run a TaskManager.
     Taskmanager(cluster::RoleArgs),
-    /// Submit a SQL script or a Flink Table API program to a cluster.
+    /// Submit a SQL script, a pipeline file or a Flink program to a cluster.
     Run(cluster::RunArgs),
     /// Compare a script's results with those of a Flink cluster.
     Compare(flink::CompareArgs),
@@ -149,6 +151,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
 
     let outcome = match command {
         Command::Sql(args) => sql::sql(&args),
+        Command::Mirror(args) => mirror::mirror(&args),
         Command::Example => example::run(),
         Command::Standalone(args) => cluster::standalone(&args),
         Command::Jobmanager(args) => cluster::job_manager(&args),

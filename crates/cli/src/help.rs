@@ -4,7 +4,7 @@ use clap::Command;
 
 /// The headings and their subcommands, in the order shown. Each visible subcommand is in exactly one group.
 pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
-    ("Run SQL", &["sql", "example", "compare"]),
+    ("Run SQL", &["sql", "mirror", "example", "compare"]),
     ("Run a cluster", &["standalone", "jobmanager", "taskmanager"]),
     (
         "Manage jobs",

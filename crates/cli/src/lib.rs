@@ -19,6 +19,7 @@ mod local_job;
 #[cfg(all(test, target_os = "linux"))]
 mod memcmp;
 pub mod output;
+mod pipeline;
 mod program_arguments;
 pub mod rest_client;
 mod script;

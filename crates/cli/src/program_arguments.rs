@@ -1,9 +1,12 @@
 //! Rewrites the command line of `streamkeeper run PROGRAM` into a form that clap can parse.
 //!
 //! Flink's options have one dash and several letters (`-py`), and the program's own arguments follow the
-//! program without a `--`. Invariant: a command line without a program is returned unchanged.
+//! program without a `--`. Invariant: a command line without a program or pipeline file is
+//! returned unchanged.
 
 use std::ffi::OsString;
+
+use crate::pipeline::is_pipeline_file;
 
 /// Flink's spellings of options, each with its Streamkeeper equivalent.
 const ALIASES: [(&str, &str); 7] = [
@@ -71,6 +74,10 @@ pub(crate) fn normalize(arguments: Vec<OsString>) -> Vec<OsString> {
             has_program = true;
             normalized.push(if text.ends_with(".jar") { "--jarfile" } else { "--python" }.into());
             normalized.push(argument);
+        } else if !has_program && is_pipeline_file(argument.as_ref()) {
+            normalized.extend(["--file".into(), argument]);
+            normalized.extend(rest);
+            return normalized;
         } else {
             normalized.push("--".into());
             normalized.extend(Some(argument).filter(|argument| argument != "--"));

@@ -23,6 +23,7 @@ use streamkeeper_dataflow::queryable::writes::TableHost;
 
 use crate::job_files::PackedFile;
 use crate::journal::JobJournal;
+use crate::pipeline::PipelineController;
 use crate::planner::{JobPlan, PlanError, Planner, ReplicationSlot};
 use crate::sealed;
 use crate::tables::plain::WriteSummary;
@@ -105,6 +106,10 @@ impl Planner for IsolatedPlanner {
         let old = sealed::open_job(old)?;
         let spec = sealed::open_job(spec)?;
         self.run(move |planner| planner.inherit_definitions(&old, &spec))?.map(sealed::seal_job)
+    }
+
+    fn pipeline_controller(&self) -> Option<Box<dyn PipelineController>> {
+        self.planner.pipeline_controller()
     }
 
     fn max_file_bytes(&self) -> u64 {

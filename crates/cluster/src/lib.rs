@@ -41,6 +41,8 @@ mod leader_report;
 mod lineage_owner;
 mod peer;
 mod pending_output;
+#[doc(hidden)]
+pub mod pipeline;
 mod plan_version;
 mod planner;
 mod ports;

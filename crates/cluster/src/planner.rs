@@ -19,6 +19,7 @@ use streamkeeper_dataflow::queryable::writes::TableHost;
 use crate::console::SqlConsole;
 use crate::job_files::content::PackedFile;
 use crate::journal::JobJournal;
+use crate::pipeline::PipelineController;
 use crate::tables::plain::WriteSummary;
 
 /// The key, in the details of a spec and of its result, that marks a SELECT whose rows a client fetches.
@@ -205,6 +206,12 @@ pub trait Planner: Send + Sync {
     #[doc(hidden)]
     fn write(&self, _spec: &JobSpec, _host: &dyn TableHost) -> Result<WriteSummary, String> {
         Err("this cluster runs a compiled program, and has no tables".into())
+    }
+
+    /// Creates the controller of a pipeline job; `None` if the cluster does not run SQL jobs.
+    #[doc(hidden)]
+    fn pipeline_controller(&self) -> Option<Box<dyn PipelineController>> {
+        None
     }
 
     /// The server-side SQL console; `None` if the cluster does not run SQL jobs.

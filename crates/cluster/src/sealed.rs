@@ -21,6 +21,7 @@ use streamkeeper_dataflow::config::secret::{
 };
 
 use crate::job_files::{FILES, SCRIPT_DIRECTORY, STORE};
+use crate::pipeline::PIPELINE;
 use crate::plan_version::PLAN_DECISIONS;
 use crate::planner::PLAN_VERSION;
 use crate::spec_details::set_detail;
@@ -119,6 +120,13 @@ pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
     }
 }
 
+/// The definition of a pipeline job, with its passwords decrypted if this process has their key.
+pub(crate) fn open_pipeline(spec: &JobSpec) -> Value {
+    let mut definition = spec.details[PIPELINE].clone();
+    map_json_secrets("", &mut definition, &|value| decrypt(key(), value));
+    definition
+}
+
 /// Decrypts the catalog's passwords for planning. Undecryptable values are left unchanged, because they are
 /// needed only to connect.
 pub fn open_catalog(catalog: &Catalog) -> Catalog {
@@ -199,6 +207,21 @@ fn map_job_secrets(spec: &mut JobSpec, change: &dyn Fn(&str) -> Option<String>) 
     }
     for (key, value) in &mut spec.configuration {
         *value = map_option_secrets(key, is_secret(key), value, change);
+    }
+    if let Some(definition) = spec.details.get_mut(PIPELINE) {
+        map_json_secrets("", definition, change);
+    }
+}
+
+/// Applies `change` to the secrets in a JSON value, whose fields are named like table options.
+fn map_json_secrets(name: &str, value: &mut Value, change: &dyn Fn(&str) -> Option<String>) {
+    match value {
+        Value::String(text) => *text = map_option_secrets(name, names_secret(name), text, change),
+        Value::Array(items) => items.iter_mut().for_each(|item| map_json_secrets(name, item, change)),
+        Value::Object(fields) => {
+            fields.iter_mut().for_each(|(name, field)| map_json_secrets(name, field, change))
+        }
+        _ => {}
     }
 }
 

@@ -60,6 +60,33 @@ pub(crate) fn encode_large<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8
     packed::pack(&text).map_err(|reason| Error::InvalidDocument { scope: path.to_owned(), reason })
 }
 
+/// Serializes `value` as a field of another document, in about `max_bytes` at most. A larger value is
+/// compressed into a string. Returns `None` if that is still too large.
+#[doc(hidden)]
+pub fn embed<T: Serialize>(value: &T, max_bytes: usize) -> Option<Value> {
+    let text = serde_json::to_vec(value).ok()?;
+    if text.len() <= max_bytes {
+        return serde_json::to_value(value).ok();
+    }
+    // Leave room for the other fields of a document that is compressed as a whole.
+    if text.len() > packed::MAX_TEXT_BYTES - MAX_BYTES {
+        return None;
+    }
+    let compressed = String::from_utf8(packed::pack(&text).ok()?).ok()?;
+    (compressed.len() <= max_bytes).then_some(Value::String(compressed))
+}
+
+/// Reads a field that [`embed`] has written.
+#[doc(hidden)]
+pub fn extract<T: DeserializeOwned>(field: &Value) -> Option<T> {
+    match field {
+        Value::String(compressed) => {
+            serde_json::from_slice(&packed::unpack(compressed.as_bytes()).ok()??).ok()
+        }
+        plain => T::deserialize(plain).ok(),
+    }
+}
+
 fn serialize_with_version<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
     let invalid = |reason: String| Error::InvalidDocument { scope: path.to_owned(), reason };
     let Value::Object(fields) = serde_json::to_value(value).map_err(|error| invalid(error.to_string()))?

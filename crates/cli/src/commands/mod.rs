@@ -9,6 +9,7 @@ pub(crate) mod example;
 pub(crate) mod explain_analyze;
 pub(crate) mod keeper;
 pub(crate) mod manual;
+pub(crate) mod mirror;
 pub(crate) mod parameters;
 mod recovery_args;
 pub(crate) mod session_file;

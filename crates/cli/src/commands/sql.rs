@@ -22,6 +22,7 @@ use crate::output::results::file::OutputFile;
 use crate::output::results::{Format, Results, Settings, file as result_file, format_listing, terminal};
 use crate::output::screen::{print_message, print_notes};
 use crate::output::{print, print_as_arrow, progress};
+use crate::pipeline::is_pipeline_file;
 use crate::resource_usage::{Usage, process_start_ms};
 use crate::script::{Script, script_session};
 
@@ -29,6 +30,12 @@ use crate::script::{Script, script_session};
 pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
     if args.end_with_stdin {
         streamkeeper_node::interrupt::when_stdin_closes().map_err(Failure::job)?;
+    }
+    if let Some(path) = args.file.as_deref().filter(|path| is_pipeline_file(path)) {
+        return Err(Failure::usage(format!(
+            "run a pipeline file with `streamkeeper mirror {}`",
+            path.display()
+        )));
     }
     let is_interactive = args.file.is_none() && args.execute.is_none() && std::io::stdin().is_terminal();
     if is_interactive || args.jobmanager.is_some() {

@@ -12,6 +12,7 @@ pub mod numbers;
 pub(crate) mod progress;
 pub(crate) mod results;
 pub(crate) mod screen;
+pub(crate) mod source_tables;
 
 use std::io::Write;
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use streamkeeper_coordination::catalog::{Catalog, Change};
+use streamkeeper_coordination::document::embed;
 use streamkeeper_coordination::election::LeaderDocument;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore, SubmitOutcome};
@@ -53,9 +54,9 @@ use crate::tables::directory::TableDirectory;
 use crate::tables::{TableMarker, plain};
 use crate::time::{monotonic_ms, now_ms};
 
-/// Maximum size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
+/// Maximum compressed size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
 /// holds other data too.
-pub(super) const MAX_UPGRADE_BYTES: usize = 192 << 10;
+const MAX_UPGRADE_BYTES: usize = 192 << 10;
 
 /// How many times to retry reading a job's latest checkpoint if it was deleted in the meantime.
 const MAX_READ_ATTEMPTS: usize = 10;
@@ -72,6 +73,7 @@ pub struct JobManagerHandle {
     journal: Journal,
     services: SharedServices,
     pub(super) intent_cache: Arc<super::intents::IntentCache>,
+    pub(super) pipeline_problems: super::pipelines::PipelineProblems,
     /// Catalog statements share this lock, so that the replacement of a failed refresh job cannot conflict with them.
     pub(super) statement_lock: Arc<RwLock<()>>,
 }
@@ -103,6 +105,7 @@ impl JobManagerHandle {
             journal,
             services,
             intent_cache: Arc::default(),
+            pipeline_problems: Arc::default(),
             statement_lock: Arc::default(),
         }
     }
@@ -378,9 +381,9 @@ impl JobManagerHandle {
             let allow_non_restored_state = planned.settings.allow_non_restored_state;
             self.check_state(&store, &id, &planned.graph, allow_non_restored_state)?.map_err(fail)?;
 
-            let bytes = |spec: &JobSpec| serde_json::to_vec(spec).map_or(usize::MAX, |text| text.len());
-            if bytes(old).max(bytes(&wanted.spec)) > MAX_UPGRADE_BYTES {
-                let limit = format!("a job spec in an upgrade can have at most {MAX_UPGRADE_BYTES} bytes");
+            if !fits_upgrade(old) || !fits_upgrade(&wanted.spec) {
+                let limit =
+                    format!("a job spec in an upgrade can have at most {MAX_UPGRADE_BYTES} compressed bytes");
                 return Err(fail(format!(
                     "{limit}, both old and new: stop the job with a savepoint, and start the new \
                      version from it"
@@ -639,12 +642,22 @@ impl JobManagerHandle {
         Ok(response.recv_timeout(timeout).ok())
     }
 
+    /// Fails a job, if this JobManager is the leader.
+    pub(super) fn fail_job(&self, job: JobId, reason: String) -> Result<()> {
+        let request = Event::Request(dispatcher::Event::FailJob(job, reason));
+        self.events.send(request).map_err(|_| Error::Stopped("the JobManager"))
+    }
+
     fn query_main_thread<T>(&self, event: impl FnOnce(Sender<T>) -> Event) -> Result<T> {
         let stopped = || Error::Stopped("the JobManager");
         let (reply, response) = mpsc::channel();
         self.events.send(event(reply)).map_err(|_| stopped())?;
         response.recv().map_err(|_| stopped())
     }
+}
+
+pub(super) fn fits_upgrade(spec: &JobSpec) -> bool {
+    embed(spec, MAX_UPGRADE_BYTES).is_some()
 }
 
 /// Checks that the snapshot at `path` can be claimed. A checkpoint cannot be claimed while its own job may

@@ -52,6 +52,7 @@ mod main_thread;
 mod masters;
 mod overview;
 mod periodic_task;
+pub(crate) mod pipelines;
 mod plain_tables;
 mod rerun;
 mod services;
@@ -291,6 +292,13 @@ impl JobManager {
             "cannot drop a replication slot yet",
             INTENT_CHECK_INTERVAL,
             move |handle| crate::lock::lock(&releaser).check(handle),
+        )?);
+        let pipelines = Mutex::new(pipelines::PipelineSupervisor::default());
+        periodic_tasks.push(PeriodicTask::start(
+            &handle,
+            "cannot supervise a pipeline",
+            INTENT_CHECK_INTERVAL,
+            move |handle| crate::lock::lock(&pipelines).check(handle),
         )?);
         let supervisor = Mutex::new(TableSupervisor::default());
         periodic_tasks.push(PeriodicTask::start(

@@ -15,7 +15,7 @@ use super::default_interval;
 use super::documents::desired::{self, UpgradeRequest};
 use super::documents::retained_spec::{RESUMES_KEY, for_rerun, inherit_restore_path, load};
 use super::documents::{expiry, restore_point};
-use super::handle::{JobManagerHandle, MAX_UPGRADE_BYTES};
+use super::handle::{JobManagerHandle, fits_upgrade};
 use super::job::fallback::GRACE_PERIOD_MS;
 use super::view::{CheckpointOutcome, JobView};
 use crate::error::{Error, Result};
@@ -76,9 +76,7 @@ impl JobManagerHandle {
         }
 
         let mut spec = spec.value;
-        let is_supported = !view.is_query
-            && plain::table_of(&spec).is_none()
-            && serde_json::to_vec(&spec).is_ok_and(|text| text.len() <= MAX_UPGRADE_BYTES);
+        let is_supported = !view.is_query && plain::table_of(&spec).is_none() && fits_upgrade(&spec);
         if !is_supported || (reset.is_none() && is_healthy(&view)) {
             return Err(Error::StillRuns(job));
         }

@@ -13,9 +13,10 @@ use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
 use streamkeeper_dataflow::plan::{LATEST_VERSION, PlanInfo};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
-use super::{events, ownership, upgrade};
+use super::{events, ownership, pipelines, upgrade};
 use crate::access::audit::catalog_object;
 use crate::job_id::JobId;
+use crate::jobmanager::pipelines::source_tables;
 use crate::jobmanager::view::{CheckpointOutcome, CheckpointView, Failure, JobView, NoticeView, VertexView};
 use crate::time::now_ms;
 
@@ -81,6 +82,7 @@ pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
     let view = api.job(request)?;
     let JobView { id, name, state, submitted_ms, started_ms, ended_ms, restarts, error, .. } = &view;
     let backfill = api.handle.backfill_status(&view)?;
+    let problems = [view.problems.clone(), api.handle.problems_of_pipeline(request.job()?)].concat();
     let history = &view.history;
     let latest = history.latest_completed();
     let last_error = match history.checkpoints.back().map(|checkpoint| &checkpoint.outcome) {
@@ -100,7 +102,9 @@ pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
         "error": error,
         "lag_ms": view.lag_ms(now_ms()),
         "can_rerun": view.can_rerun,
-        "problems": view.problems,
+        "problems": problems,
+        "is_pipeline": api.handle.runs_pipeline(id)?,
+        "tables": Vec::from_iter(source_tables(&view).iter().map(pipelines::table_json)),
         "last_failure": view.failures.entries.back().map(failure_json),
         "next_try_ms": Some(view.next_try_ms).filter(|at| *at > 0),
         "notices": view.notices.iter().map(notice_json).collect::<Vec<_>>(),

@@ -44,6 +44,7 @@ mod options;
 mod origin_check;
 mod ownership;
 mod page;
+mod pipelines;
 mod prometheus;
 mod reply;
 mod requests;

@@ -14,9 +14,9 @@ use axum::routing::MethodFilter;
 use super::api::{ApiState, MAX_BODY_BYTES, RestError, RestHandler, serve};
 use super::{
     alerts, checkpoints, cluster, configuration, documents, drain, events, extensions, files, flame_graph,
-    forward, gateway, health, job_info, job_list, jobs, login, logs, metrics, origin_check, page, prometheus,
-    rerun, rescaling, restorable, results, savepoints, scripts, task_managers, trend, upgrade, vertices,
-    writes, zookeeper,
+    forward, gateway, health, job_info, job_list, jobs, login, logs, metrics, origin_check, page, pipelines,
+    prometheus, rerun, rescaling, restorable, results, savepoints, scripts, task_managers, trend, upgrade,
+    vertices, writes, zookeeper,
 };
 use crate::access::Role;
 use crate::peer::{self, forward_signature};
@@ -133,6 +133,8 @@ const EXTENSION_ROUTES: Routes = &[
     (GET, SEE, "/v1/streamkeeper/jobs", extensions::jobs),
     (GET, SEE, "/v1/streamkeeper/jobs/{jobid}", extensions::job),
     (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/rerun", rerun::rerun),
+    (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/reread", pipelines::reread),
+    (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/pipeline", pipelines::edit),
     (GET, OPERATE, "/v1/streamkeeper/jobs/{jobid}/results", results::fetch),
     (GET, SEE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::last_status),
     (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::upgrade),

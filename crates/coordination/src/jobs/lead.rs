@@ -78,12 +78,12 @@ impl JobUpdate {
         }
         if let Some(desired) = &self.desired {
             let path = path(JobPart::Desired);
-            let data = encode(&path, &desired.value)?;
+            let data = encode_large(&path, &desired.value)?;
             pending.insert(JobPart::Desired, PendingDocument { path, data, version: Some(desired.version) });
         }
         if let Some(assignment) = &self.assignment {
             let path = path(JobPart::Assignment);
-            let data = encode(&path, assignment)?;
+            let data = encode_large(&path, assignment)?;
             pending.insert(JobPart::Assignment, PendingDocument { path, data, version: None });
         }
         if let Some(status) = &self.status {

@@ -183,7 +183,7 @@ impl JobStore {
                 return Ok(());
             }
 
-            match self.cluster.zookeeper().set(&path, encode(&path, &desired)?, Some(*version)).await {
+            match self.cluster.zookeeper().set(&path, encode_large(&path, &desired)?, Some(*version)).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_outcome_unknown() => *outcome_unknown = true,
                 Err(error) if is_race(&error) => {}

@@ -3,6 +3,7 @@
 //! - [`SqlPlanner`]: plans a job's graph from its spec, identically everywhere; [`job_spec`]: builds specs
 //! - `job_files`: the jars and Python modules that a job carries
 //! - [`catalog`]: loads the cluster's catalog into a session, and computes the session's changes
+//! - `pipelines`: the jobs that mirror a database
 //! - `scripts`: plans scripts for the web UI
 //! - `session`, `gateway_rows`: SQL Gateway sessions and their results
 //! - [`postgres`]: serves the PostgreSQL protocol from a JobManager; `statement_summary`: audit log entries
@@ -16,6 +17,8 @@ mod gateway_rows;
 #[doc(hidden)]
 pub mod job_files;
 pub mod job_spec;
+#[doc(hidden)]
+pub mod pipelines;
 mod planner;
 pub mod postgres;
 pub mod scan;

@@ -11,6 +11,7 @@ use streamkeeper_cluster::config::is_own;
 use streamkeeper_cluster::console::SqlConsole;
 use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile, SCRIPT_DIRECTORY};
 use streamkeeper_cluster::journal::JobJournal;
+use streamkeeper_cluster::pipeline::PipelineController;
 use streamkeeper_cluster::tables::plain::{self, WriteSummary};
 use streamkeeper_cluster::tables::{TableMarker, generation};
 use streamkeeper_cluster::{
@@ -44,6 +45,7 @@ use streamkeeper_sql::session::{
 use super::Doctor;
 use super::job_files::{LocalCopies, collect};
 use super::job_spec::DIRECTORY_KEY;
+use super::pipelines::MirrorController;
 use super::scripts::ScriptPlanner;
 use crate::config_subscriber;
 use crate::live_config::LiveConfig;
@@ -368,6 +370,10 @@ impl Planner for SqlPlanner {
         let verb = write.verb();
         let rows = write.run(host)?;
         Ok(WriteSummary { rows, message: write_summary(verb, rows) })
+    }
+
+    fn pipeline_controller(&self) -> Option<Box<dyn PipelineController>> {
+        Some(Box::<MirrorController>::default())
     }
 
     fn console(&self) -> Option<Arc<dyn SqlConsole>> {

@@ -14,7 +14,7 @@ use super::{ClusterTarget, configuration, tables};
 use crate::Failure;
 use crate::doctor::replication_slots_in_script;
 use crate::output::numbers::format_size;
-use crate::output::print;
+use crate::output::{print, source_tables};
 
 /// The arguments of `streamkeeper list`.
 #[derive(Args, Debug)]
@@ -150,6 +150,10 @@ pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
     if let Some(checkpoints) = job.get("checkpoints") {
         lines.push_str(&format_checkpoints(checkpoints));
     }
+    let tables = Vec::from_iter(array_field(&job, "tables").map(table_row));
+    if !tables.is_empty() {
+        lines.push_str(&format!("\n{}", source_tables::format(&tables)));
+    }
 
     for vertex in array_field(&job, "vertices") {
         lines.push_str(&format!("\n{}\n", str_field(vertex, "name")));
@@ -169,6 +173,11 @@ pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
         }
     }
     print(&lines)
+}
+
+fn table_row(table: &Value) -> Vec<String> {
+    let number = |key: &str| table[key].as_u64().unwrap_or_default();
+    source_tables::row(str_field(table, "table"), str_field(table, "phase"), number("rows"), number("lag_ms"))
 }
 
 /// Formats a job's checkpoint counts, and the paths of its retained checkpoints.

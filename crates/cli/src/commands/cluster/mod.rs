@@ -5,7 +5,7 @@
 //! - `discovery`: cluster discovery; `client`: the REST client; `job_ids`: job id prefixes
 //! - `run`, which uses `submit`, with `job_output` for its jobs' output; `jobs`: `list`, `info`, `cancel`
 //! - `job_files`: uploads a job's jars and Python modules
-//! - `program`: `run` with a Flink Table API program
+//! - `program`: `run` with a Flink Table API program; `pipeline`: `run` and `upgrade` with a pipeline file
 //! - `remote`: the SQL shell's cluster connection; `query`: runs a SELECT on the cluster and fetches its rows
 //! - `events`: the event journal; `logs`: process logs; `time_argument`: parses `--since`
 //! - `documents`: configuration documents
@@ -31,6 +31,7 @@ pub(crate) mod job_ids;
 mod job_output;
 mod jobs;
 mod logs;
+mod pipeline;
 mod program;
 mod query;
 mod remote;
@@ -58,6 +59,7 @@ pub(crate) use self::events::{EventsArgs, events};
 pub(crate) use self::gc::{GcArgs, gc};
 pub(crate) use self::jobs::{CancelArgs, JobArgs, ListArgs, cancel, info, list};
 pub(crate) use self::logs::{LogsArgs, logs};
+pub(crate) use self::pipeline::submit_pipeline;
 pub(crate) use self::query::QueryEnd;
 pub(crate) use self::remote::RemoteCluster;
 pub(crate) use self::rerun::{RerunArgs, rerun};

@@ -17,12 +17,13 @@ use super::client::Client;
 use super::program::ProgramArgs;
 use super::savepoint::absolute_path;
 use super::submit::{plan_submissions, submit, wait_for_job};
-use super::{ClusterTarget, catalog, configuration, program, write};
+use super::{ClusterTarget, catalog, configuration, program, submit_pipeline, write};
 use crate::Failure;
 use crate::commands::recovery_args::RecoveryArgs;
 use crate::flink::{Submission as FlinkSubmission, submit as submit_to_flink};
 use crate::output::print;
 use crate::output::results::Format;
+use crate::pipeline::{Pipeline, is_pipeline_file};
 use crate::script::{read_script, script_session};
 
 /// The arguments of `streamkeeper run`.
@@ -36,6 +37,9 @@ a job fails or is cancelled. Interrupting it leaves the jobs running.
 
 With --target, the script runs on a Flink cluster and may contain SELECTs. Streamkeeper extensions are \
 omitted with a warning, or rejected.
+
+A Flink CDC pipeline file mirrors a database; `streamkeeper mirror` runs one without a cluster:
+  streamkeeper run pipeline.yaml
 
 A Flink Table API program runs on this host, with Java and Flink's JARs, and submits its jobs:
   streamkeeper run app.jar [-c CLASS] [ARGS]...
@@ -95,6 +99,12 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     apply_job_options(args, &mut config)?;
     if let Some(entry_point) = args.program.entry_point() {
         return program::run(entry_point, &args.program, &args.target, config, args.detached);
+    }
+
+    if let Some(path) = args.file.as_deref().filter(|path| is_pipeline_file(path)) {
+        let pipeline = Pipeline::read(path)?;
+        pipeline.configure(&mut config, args.parallelism)?;
+        return submit_pipeline(&pipeline, &args.target, config, args.job_id.clone(), args.detached);
     }
 
     let client = Client::new(&args.target, &config)?;

@@ -16,6 +16,7 @@ use streamkeeper_sql::session::ExternalChanges;
 
 use super::client::Client;
 use super::jobs::{array_field, str_field};
+use super::pipeline::upgrade_pipeline;
 use super::submit::plan_submissions;
 use super::waiting::WaitReporter;
 use super::{ClusterTarget, backfill, catalog, configuration, job_files, savepoint};
@@ -24,6 +25,7 @@ use crate::commands::recovery_args::EventTimeArgs;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
 use crate::output::screen::print_message;
+use crate::pipeline::{Pipeline, is_pipeline_file};
 use crate::script::{read_script, script_session};
 
 /// After this long, the status of another upgrade means that this one was superseded.
@@ -92,6 +94,15 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let job = client.resolve_job_id(&args.job)?;
     if args.cancel {
         return backfill::cancel(&client, &args.target, &job);
+    }
+    if let Some(path) = args.file.as_deref().filter(|path| is_pipeline_file(path)) {
+        if args.dry_run || args.from_now || args.parallelism.is_some() || args.savepoint_dir.is_some() {
+            return Err(Failure::usage(
+                "a pipeline file takes none of --dry-run, --from-now, --parallelism and --savepoint-dir: use \
+                 `mirror --print-sql`, `rescale` or `savepoint`",
+            ));
+        }
+        return upgrade_pipeline(&Pipeline::read(path)?, &client, &args.target, &job, args.detached);
     }
     if args.allow_non_restored_state {
         config.set("execution.state-recovery.ignore-unclaimed-state", "true").map_err(Failure::usage)?;
@@ -189,7 +200,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     print_outcome(&args.target, &job, &outcome)
 }
 
-fn print_outcome(target: &ClusterTarget, job: &str, outcome: &Value) -> Result<(), Failure> {
+pub(super) fn print_outcome(target: &ClusterTarget, job: &str, outcome: &Value) -> Result<(), Failure> {
     let reason = str_field(outcome, "reason");
     let savepoint = outcome["savepoint"].as_str();
     match str_field(outcome, "state") {
@@ -234,7 +245,11 @@ pub(super) fn print_resumed(target: &ClusterTarget, response: &Value) -> Result<
 }
 
 /// Waits until a resumed job has shown that its new version works.
-fn wait_for_first_checkpoint(client: &Client, target: &ClusterTarget, job: &str) -> Result<(), Failure> {
+pub(super) fn wait_for_first_checkpoint(
+    client: &Client,
+    target: &ClusterTarget,
+    job: &str,
+) -> Result<(), Failure> {
     let indicator = WaitIndicator::start("Upgrading", target.json);
     let mut reporter = WaitReporter::new(client, job, "upgrade");
     loop {

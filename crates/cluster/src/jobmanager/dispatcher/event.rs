@@ -60,8 +60,8 @@ pub(crate) enum Event {
     Status(JobId, MasterId, JobStatus),
     /// A job master reports one of its actions.
     Action(JobId, MasterAction),
-    /// A job's documents cannot be written, for the given reason.
-    DocumentWriteFailed(JobId, String),
+    /// A job must fail for a reason outside its tasks, such as documents that cannot be written.
+    FailJob(JobId, String),
     /// A requested checkpoint or savepoint has completed or failed.
     TriggerResult(TriggerPurpose, Result<CheckpointId, String>),
     /// The result of [`Effect::CheckExport`] for an operation: the savepoint's path, or the obstacle.

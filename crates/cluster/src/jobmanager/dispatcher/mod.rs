@@ -195,7 +195,7 @@ impl Dispatcher {
             Event::Started(job, master, started) => self.on_started(job, master, started),
             Event::Status(job, master, status) => self.on_status(job, master, status),
             Event::Action(job, action) => self.on_action(job, action),
-            Event::DocumentWriteFailed(job, reason) => self.fail_externally(job, reason),
+            Event::FailJob(job, reason) => self.fail_externally(job, reason),
             Event::TriggerResult(purpose, outcome) => self.on_trigger_result(purpose, outcome),
             Event::ExportChecked(operation, checked) => self.on_export_checked(&operation, checked),
             Event::Exported(job, outcome) => self.on_exported(job, &outcome),

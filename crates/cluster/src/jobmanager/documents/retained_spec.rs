@@ -3,6 +3,7 @@
 //! Invariant: the spec is retained as it was stored in ZooKeeper, so its passwords stay encrypted.
 
 use serde_json::Value;
+use streamkeeper_coordination::document::{embed, extract};
 use streamkeeper_coordination::jobs::{JobKind, JobResult, JobSpec, JobState};
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
 
@@ -14,7 +15,7 @@ const SPEC_KEY: &str = "spec";
 /// The key, in the details of a spec, of the id of the ended job that an upgrade has resumed.
 pub(crate) const RESUMES_KEY: &str = "resumes";
 
-/// Maximum size of a retained spec. A result holds other data too, and a thousand results are stored.
+/// Maximum compressed size of a retained spec. A result holds other data too, and a thousand results are stored.
 const MAX_BYTES: usize = 64 << 10;
 
 const CLAIM_MODE_KEY: &str = "execution.state-recovery.claim-mode";
@@ -25,15 +26,17 @@ pub(crate) fn store(details: &mut Value, spec: &JobSpec, state: JobState) {
     if state == JobState::Finished || spec.kind != JobKind::Sql || spec.statements.is_empty() {
         return;
     }
-    let json = serde_json::to_value(spec).ok();
-    if let Some(json) = json.filter(|json| json.to_string().len() <= MAX_BYTES) {
+    // A table's marker must stay readable without decompression.
+    if let Some(json) = embed(spec, MAX_BYTES)
+        && (json.is_object() || TableMarker::of(spec).is_none())
+    {
         details[SPEC_KEY] = json;
     }
 }
 
 /// The spec that a result retains.
 pub(crate) fn load(result: &JobResult) -> Option<JobSpec> {
-    serde_json::from_value(result.details.get(SPEC_KEY)?.clone()).ok()
+    extract(result.details.get(SPEC_KEY)?)
 }
 
 /// Whether the job can be run again.
@@ -87,7 +90,9 @@ mod tests {
         assert!(!is_retained(&result(JobState::Finished, &spec)));
 
         let large = JobSpec { statements: vec!["x".repeat(MAX_BYTES)], ..spec.clone() };
-        assert!(!is_retained(&result(JobState::Failed, &large)));
+        assert_eq!(load(&result(JobState::Failed, &large)), Some(large));
+        let statements = (0..MAX_BYTES / 16).map(|_| crate::JobId::random().to_string()).collect();
+        assert!(!is_retained(&result(JobState::Failed, &JobSpec { statements, ..spec.clone() })));
 
         let rerun = for_rerun(spec.clone(), Some("/c/l/chk-7"));
         let keys: Vec<_> =

@@ -117,7 +117,7 @@ impl JobWorkers {
             }
             Err(StoreError::Deposed) => Err(LeadershipLost),
             Err(StoreError::Refused(error)) => {
-                self.context.notify_dispatcher(Event::DocumentWriteFailed(self.job, error.to_string()));
+                self.context.notify_dispatcher(Event::FailJob(self.job, error.to_string()));
                 Ok(false)
             }
         }

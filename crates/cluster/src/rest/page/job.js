@@ -160,12 +160,21 @@ const failuresOf = async (job) => {
 
 const eventsOf = async (job) => [eventTable(await request(extension(`events?job=${job.jobid}&limit=300`)))];
 
+/** The job's CDC tables. Those that are not streaming come first. */
+const tablesOf = (job) => {
+  const sorted = job.tables.toSorted((a, b) => (a.phase === "streaming") - (b.phase === "streaming"));
+  const css = { snapshot: "INITIALIZING", streaming: "RUNNING", suspended: "warn" };
+  const row = (one) => [one.table.replace("default_catalog.default_database.", ""), state(one.phase.toUpperCase(), css[one.phase]), number(one.rows), lag(one.lag_ms)];
+  return [table(["Table", "Phase", "#Rows", "#Lag"], sorted.map(row), "The job is not reading any CDC table.")];
+};
+
 const TABS = {
   "": ["Overview", overview],
   tasks: [
     "Tasks",
     (job, loads) => [taskTable(job.vertices, loads, "jobs/" + job.jobid), job.vertices.map((vertex, v) => taskDetails(vertex, loads[v]))].flat(),
   ],
+  tables: ["Tables", tablesOf],
   timeline: ["Timeline", timelineTab],
   checkpoints: ["Checkpoints", checkpointTab],
   failures: ["Failures", failuresOf],
@@ -190,7 +199,9 @@ export const job = async (route, refresh) => {
       heading(found, jobAlerts),
       tabs(
         "Job",
-        Object.entries(TABS).map(([of, [title]]) => [path(of), title]),
+        Object.entries(TABS)
+          .filter(([of]) => of !== "tables" || of === tab || found.tables?.length > 0)
+          .map(([of, [title]]) => [path(of), title]),
         path(tab),
       ),
     ),

@@ -1,0 +1,82 @@
+//! Submits a pipeline to a cluster, or replaces the pipeline of a job. The leader then follows its source.
+
+use serde_json::json;
+use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_mirror::{JobObservation, Rereads, printable_script};
+use streamkeeper_node::sql::pipelines::set_revision;
+use streamkeeper_sql::config::RESNAPSHOT;
+use streamkeeper_sql::session::Session;
+use streamkeeper_text::one_line;
+
+use super::client::Client;
+use super::submit::{plan_submissions, submit, wait_for_job};
+use super::upgrade::{print_outcome, wait_for_first_checkpoint, wait_for_outcome};
+use super::{ClusterTarget, settings};
+use crate::Failure;
+use crate::output::print;
+use crate::pipeline::Pipeline;
+
+/// Creates a pipeline's targets, and submits its job.
+pub(crate) fn submit_pipeline(
+    pipeline: &Pipeline,
+    target: &ClusterTarget,
+    config: Config,
+    job_id: Option<String>,
+    is_detached: bool,
+) -> Result<(), Failure> {
+    let client = Client::new(target, &config)?;
+    // This request needs the same role as the submission, so a user without it creates no targets.
+    client.get("/v1/streamkeeper/catalog")?;
+
+    let mut observation = JobObservation::default();
+    // A savepoint does not record which rules have produced the targets' rows.
+    if config.get(RESNAPSHOT) == Some("true") || config.job().recovery_path.is_some() {
+        observation.rereads = Rereads::All;
+    }
+    let mut session = Session::new(config);
+    session.inherit_settings(&settings::fetch(&client)?);
+
+    let revision =
+        pipeline.controller().start(None, &observation).map_err(|error| pipeline.failure(&error))?;
+    let submission = plan_submissions(&revision.statements.join(";\n"), None, &mut session)?.pop();
+    let mut spec = submission.ok_or_else(|| Failure::usage("the pipeline defines no job"))?.spec;
+    set_revision(&mut spec, &pipeline.definition, revision);
+
+    let (id, response) = submit(&client, job_id, &spec)?;
+    if target.json {
+        print(&format!("{response}\n"))?;
+    } else {
+        print(&format!("Job has been submitted with JobID {id}: {}\n", one_line(&spec.name)))?;
+    }
+    if is_detached { Ok(()) } else { wait_for_job(&client, &id, target.json) }
+}
+
+/// Replaces a job's pipeline. Only the targets whose rows change are read again.
+pub(super) fn upgrade_pipeline(
+    pipeline: &Pipeline,
+    client: &Client,
+    target: &ClusterTarget,
+    job: &str,
+    is_detached: bool,
+) -> Result<(), Failure> {
+    // Expand it here first, where errors have their lines.
+    printable_script(&pipeline.definition).map_err(|error| pipeline.failure(&error))?;
+
+    let id = JobId::random().to_string();
+    let body = json!({ "id": id, "definition": pipeline.definition });
+    let response = client.post(&format!("/v1/streamkeeper/jobs/{job}/pipeline"), &body)?;
+    let is_resumed = response["jobid"] == id;
+    let text = if is_resumed {
+        format!("Job has been submitted with JobID {id}. It resumes job {job}\n")
+    } else if response["already"] == true {
+        format!("Job {job} already runs this version.\n")
+    } else if is_detached {
+        format!("Job {job} will be upgraded: {id}\n")
+    } else {
+        return print_outcome(target, job, &wait_for_outcome(client, target, job, &id)?);
+    };
+
+    print(&if target.json { format!("{response}\n") } else { text })?;
+    if is_resumed && !is_detached { wait_for_first_checkpoint(client, target, &id) } else { Ok(()) }
+}

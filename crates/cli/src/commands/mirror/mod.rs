@@ -1,0 +1,130 @@
+//! `streamkeeper mirror`: copies a database, and follows its changes.
+//!
+//! - `local`: runs a pipeline in this process; `state_directory`: what it resumes from; `status`: its output
+
+mod local;
+mod state_directory;
+mod status;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use streamkeeper_mirror::{UrlPipeline, printable_script};
+use streamkeeper_sql::config::RESNAPSHOT;
+
+use self::state_directory::StateDirectory;
+use super::cluster::{ClusterTarget, configuration, submit_pipeline};
+use crate::Failure;
+use crate::configuration::set;
+use crate::output::print;
+use crate::pipeline::{Pipeline, environment, is_pipeline_file};
+
+/// The arguments of `streamkeeper mirror`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The target tables are created, and follow new tables and schema changes. Repeating the command resumes the \
+mirror. Passwords come from STREAMKEEPER_SOURCE_PASSWORD and STREAMKEEPER_TARGET_PASSWORD, or else from \
+PGPASSWORD and MYSQL_PWD.
+
+Examples:
+  streamkeeper mirror postgres://al@db/shop lake
+  streamkeeper mirror mysql://al@db/shop kafka://broker:9092 --exclude 'tmp_\\.*'
+  streamkeeper mirror pipeline.yaml --print-sql")]
+pub(crate) struct MirrorArgs {
+    /// postgres://USER@HOST:PORT/DATABASE, the same with mysql://, or a pipeline file.
+    #[arg(value_name = "SOURCE-URL", required_unless_present = "file")]
+    source: Option<String>,
+    /// Such a URL, kafka://HOST:PORT, or the directory or object store URL of an Iceberg warehouse.
+    #[arg(value_name = "TARGET")]
+    target: Option<String>,
+    /// Run this Flink CDC pipeline file, or standard input with `-`.
+    #[arg(short, long, value_name = "FILE", conflicts_with = "source")]
+    file: Option<PathBuf>,
+    /// Copy only these tables: comma-separated patterns, in which `\.*` is any text.
+    #[arg(long, value_name = "PATTERNS", requires = "target")]
+    tables: Option<String>,
+    /// Omit these tables.
+    #[arg(long, value_name = "PATTERNS", requires = "target")]
+    exclude: Option<String>,
+    /// How targets follow schema changes [default: evolve].
+    #[arg(long, value_name = "BEHAVIOR", requires = "target")]
+    #[arg(value_parser = ["evolve", "try_evolve", "lenient", "ignore", "exception"])]
+    schema_change: Option<String>,
+    /// The mirror's name [default: that of the pipeline, or of the source database].
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// The local directory of the mirror's checkpoints [default: NAME.mirror].
+    #[arg(long, value_name = "DIR", conflicts_with = "jobmanager")]
+    state: Option<PathBuf>,
+    /// Print the SQL without passwords, and change nothing.
+    #[arg(long)]
+    print_sql: bool,
+    /// Read all tables again, and replace the contents of the targets.
+    #[arg(long)]
+    resnapshot: bool,
+    /// The default parallelism.
+    #[arg(short, long, value_name = "N")]
+    parallelism: Option<u16>,
+    /// Submit the mirror to the cluster with this REST address, instead of running it in this process.
+    #[arg(short = 'm', long, value_name = "HOST:PORT")]
+    jobmanager: Option<String>,
+    /// Exit after submitting.
+    #[arg(short, long, requires = "jobmanager")]
+    detached: bool,
+    /// Set a configuration key. May be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Print only warnings and errors.
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+impl MirrorArgs {
+    fn pipeline(&self) -> Result<Pipeline, Failure> {
+        match (&self.file, &self.source, &self.target) {
+            (Some(file), _, _) => Pipeline::read(file),
+            (None, Some(file), None) if is_pipeline_file(file.as_ref()) => Pipeline::read(file.as_ref()),
+            (None, Some(source), Some(target)) => {
+                let urls = UrlPipeline {
+                    source,
+                    target,
+                    tables: self.tables.as_deref(),
+                    excluded_tables: self.exclude.as_deref(),
+                    behavior: self.schema_change.as_deref().unwrap_or("evolve"),
+                };
+                Ok(Pipeline {
+                    definition: urls.to_definition(&environment).map_err(Failure::usage)?,
+                    file: None,
+                })
+            }
+            _ => Err(Failure::usage("the TARGET is missing: add a directory for Iceberg tables, or a URL")),
+        }
+    }
+}
+
+/// Runs the command.
+pub(crate) fn mirror(args: &MirrorArgs) -> Result<(), Failure> {
+    let mut config = configuration(&args.set)?;
+    let mut pipeline = args.pipeline()?;
+    if let Some(name) = &args.name {
+        pipeline.definition.name.clone_from(name);
+    }
+    if args.print_sql {
+        return print(&printable_script(&pipeline.definition).map_err(|error| pipeline.failure(&error))?);
+    }
+
+    pipeline.configure(&mut config, args.parallelism)?;
+    if args.resnapshot {
+        set(&mut config, RESNAPSHOT, "true")?;
+    }
+    if args.jobmanager.is_some() {
+        let target =
+            ClusterTarget { jobmanager: args.jobmanager.clone(), set: args.set.clone(), json: false };
+        return submit_pipeline(&pipeline, &target, config, None, args.detached);
+    }
+
+    let default_path =
+        || pipeline.definition.name.replace(|c: char| !c.is_alphanumeric() && c != '-', "_") + ".mirror";
+    let directory = StateDirectory::open(args.state.clone().unwrap_or_else(|| default_path().into()))?;
+    local::run(&pipeline, config, &directory, args.quiet)
+}

@@ -1,0 +1,271 @@
+//! Upgrades each [pipeline job](crate::pipeline) when its controller has a new version.
+//!
+//! Each job has its own thread, so that an unresponsive database delays no other pipeline.
+//!
+//! Invariant: all durable state is in the job's spec, so a new leader simply checks again.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use serde_json::Value;
+use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
+use streamkeeper_dataflow::table_status::TableStatus;
+
+use super::documents::desired::{UpgradeRequest, UpgradeState, last_upgrade};
+use super::documents::retained_spec;
+use super::handle::JobManagerHandle;
+use super::view::JobView;
+use crate::error::{Error, Result};
+use crate::job_id::JobId;
+use crate::journal::{JournalEntry, Kind};
+use crate::lock::lock;
+use crate::pipeline::{PIPELINE, PipelineAction, PipelineController, PipelineJob, RevisionCause};
+use crate::plan_version::{PLAN_DECISIONS, generations};
+use crate::sealed::open_pipeline;
+use crate::spec_details::set_detail;
+use crate::time::now_ms;
+
+/// A job that has failed this recently is resumed if its source's schema has changed, which may be the cause.
+const RESUME_PERIOD_MS: u64 = 300_000;
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// The current problems of each pipeline job.
+pub(super) type PipelineProblems = Arc<Mutex<BTreeMap<JobId, Vec<String>>>>;
+
+/// The threads that follow the pipeline jobs.
+#[derive(Default)]
+pub(super) struct PipelineSupervisor {
+    /// Each job's thread, and whether it was started after the job had failed.
+    threads: BTreeMap<JobId, (JoinHandle<()>, bool)>,
+}
+
+fn is_pipeline(spec: &JobSpec) -> bool {
+    spec.details.get(PIPELINE).is_some() && !generations(spec).is_shadow()
+}
+
+fn needs_controller(job: &Job) -> bool {
+    let Some(result) = job.result.as_ref().map(|result| &result.value) else {
+        return job.spec.as_ref().is_some_and(|spec| is_pipeline(&spec.value));
+    };
+    result.state == JobState::Failed
+        && now_ms().unsigned_abs().abs_diff(result.ended_ms) < RESUME_PERIOD_MS
+        && retained_spec::load(result).is_some_and(|spec| is_pipeline(&spec))
+}
+
+/// The status of each CDC table of a job.
+pub(crate) fn source_tables(job: &JobView) -> Vec<TableStatus> {
+    let metrics = job.vertices.iter().flat_map(|vertex| &vertex.subtasks).flat_map(|subtask| &subtask.own);
+    TableStatus::from_metrics(metrics.map(|(name, value)| (name.as_str(), *value)))
+}
+
+impl PipelineSupervisor {
+    /// Starts the missing threads.
+    pub(super) fn check(&mut self, handle: &JobManagerHandle) -> Result<()> {
+        let Some(jobs) = handle.job_documents()? else { return Ok(()) };
+        self.threads.retain(|id, (thread, is_for_failure)| {
+            !thread.is_finished() || (*is_for_failure && jobs.job(&id.to_string()).is_some())
+        });
+
+        for (id, documents) in jobs.jobs() {
+            let Ok(job) = id.parse::<JobId>() else { continue };
+            if self.threads.contains_key(&job) || !needs_controller(documents) {
+                continue;
+            }
+            let handle = handle.clone();
+            let has_failed = documents.result.is_some();
+            let follow = move || handle.follow_pipeline(job, has_failed);
+            let thread =
+                std::thread::Builder::new().name("pipeline".into()).spawn(follow).map_err(Error::Thread)?;
+            self.threads.insert(job, (thread, has_failed));
+        }
+        Ok(())
+    }
+}
+
+impl JobManagerHandle {
+    /// Whether a live job was started from a pipeline.
+    pub(crate) fn runs_pipeline(&self, job: &str) -> Result<bool> {
+        let jobs = self.job_documents()?;
+        let spec = jobs.as_ref().and_then(|jobs| jobs.job(job)?.spec.as_ref());
+        Ok(spec.is_some_and(|spec| is_pipeline(&spec.value)))
+    }
+
+    pub(crate) fn problems_of_pipeline(&self, job: JobId) -> Vec<String> {
+        lock(&self.pipeline_problems).get(&job).cloned().unwrap_or_default()
+    }
+
+    /// Checks a live job until it ends, or a failed job until one check has succeeded.
+    fn follow_pipeline(&self, job: JobId, has_failed: bool) {
+        let Some(mut controller) = self.planner().pipeline_controller() else { return };
+        let mut delay = Duration::ZERO;
+        while matches!(self.leadership(), Ok((true, _)))
+            && let Ok(Some(jobs)) = self.job_documents()
+            && let Some(documents) = jobs.job(&job.to_string())
+            && documents.result.is_some() == has_failed
+            && needs_controller(documents)
+        {
+            let checked = if has_failed {
+                self.resume_pipeline(job, &mut *controller)
+            } else if last_upgrade(documents).is_some_and(|last| !last.has_ended()) {
+                std::thread::sleep(controller.interval());
+                continue;
+            } else {
+                self.check_pipeline(job, documents, &mut *controller)
+            };
+
+            let mut problems = controller.problems();
+            match checked {
+                Ok(()) if has_failed => break,
+                Ok(()) => delay = Duration::ZERO,
+                Err(error) => {
+                    let reason = match error {
+                        Error::InvalidJob { reason, .. } => reason,
+                        other => other.to_string(),
+                    };
+                    problems.push(format!("cannot follow the source's schema: {reason}"));
+                    delay = (delay * 2 + controller.interval()).min(MAX_RETRY_DELAY);
+                }
+            }
+            self.report_problems(job, problems);
+            std::thread::sleep(controller.interval().max(delay));
+        }
+        lock(&self.pipeline_problems).remove(&job);
+    }
+
+    fn report_problems(&self, job: JobId, problems: Vec<String>) {
+        let known = lock(&self.pipeline_problems).insert(job, problems.clone()).unwrap_or_default();
+        for problem in problems.iter().filter(|problem| !known.contains(problem)) {
+            tracing::warn!("job {job}: {problem}");
+            self.journal()
+                .record(JournalEntry::new(Kind::JobWarning).job(job).actor("leader").reason(problem));
+        }
+    }
+
+    fn check_pipeline(
+        &self,
+        job: JobId,
+        documents: &Job,
+        controller: &mut dyn PipelineController,
+    ) -> Result<()> {
+        let Some(spec) = documents.spec.as_ref().map(|spec| &spec.value) else { return Ok(()) };
+        let action = self.run_controller(controller, job, spec, RevisionCause::Check)?;
+        if let PipelineAction::Fail(reason) = action {
+            return self.fail_job(job, reason);
+        }
+
+        let is_upgraded = self.apply_revision(action, job, spec, JobId::random(), false)?;
+        match last_upgrade(documents) {
+            // Back off, because each attempt interrupts the job.
+            Some(last) if is_upgraded && last.state != UpgradeState::Completed => {
+                Err(invalid(spec, last.reason.unwrap_or_default()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn resume_pipeline(&self, job: JobId, controller: &mut dyn PipelineController) -> Result<()> {
+        let Some(spec) = self.spec_of(job)? else { return Ok(()) };
+        let is_successor =
+            |other: &JobView| other.name == spec.name && other.submitted_ms > spec.submitted_ms;
+        if self.view()?.jobs.iter().any(is_successor) {
+            return Ok(());
+        }
+        match self.run_controller(controller, job, &spec, RevisionCause::Check)? {
+            PipelineAction::Fail(_) => Ok(()),
+            action => self.apply_revision(action, job, &spec, JobId::random(), true).map(drop),
+        }
+    }
+
+    /// Serves a user's request as the upgrade `id`, which also becomes the id of a job that had ended.
+    /// Returns whether the job gets a new version.
+    pub(crate) fn revise_pipeline(
+        &self,
+        job: JobId,
+        id: JobId,
+        cause: RevisionCause,
+        definition: Option<Value>,
+        has_ended: bool,
+    ) -> Result<bool> {
+        let last = self.read_job_documents(job)?.as_ref().and_then(last_upgrade);
+        if last.is_some_and(|last| last.id == id.to_string()) || self.job(id)?.is_some() {
+            return Ok(true);
+        }
+        let spec = self.spec_of(job)?.filter(is_pipeline);
+        let (Some(spec), Some(mut controller)) = (spec, self.planner().pipeline_controller()) else {
+            let reason = "it was not started from a pipeline, or its script was not retained".to_owned();
+            return Err(Error::InvalidJob { job: job.to_string(), reason });
+        };
+        self.check_is_current(job, &spec)?;
+
+        let mut wanted = spec.clone();
+        if let Some(definition) = definition {
+            set_detail(&mut wanted, PIPELINE, definition);
+        }
+        let action = self.run_controller(&mut *controller, job, &wanted, cause)?;
+        self.apply_revision(action, job, &spec, id, has_ended)
+    }
+
+    fn run_controller(
+        &self,
+        controller: &mut dyn PipelineController,
+        job: JobId,
+        spec: &JobSpec,
+        cause: RevisionCause,
+    ) -> Result<PipelineAction> {
+        let tables = self.job(job)?.filter(|view| !view.state.is_terminal()).map(|view| source_tables(&view));
+        let current = PipelineJob { spec, definition: open_pipeline(spec), tables };
+        controller.revise(&current, cause).map_err(|reason| invalid(spec, reason))
+    }
+
+    /// Fails if another upgrade has replaced `spec`, or is about to.
+    fn check_is_current(&self, job: JobId, spec: &JobSpec) -> Result<()> {
+        let live = self.read_job_documents(job)?.filter(|documents| documents.result.is_none());
+        let is_switching = live.as_ref().and_then(last_upgrade).is_some_and(|last| !last.has_ended());
+        if is_switching || self.spec_of(job)?.as_ref() != Some(spec) {
+            return Err(invalid(
+                spec,
+                "another upgrade is in progress: retry once that has ended".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the job gets a new version. Unless `resumes` is set, a job that has ended stays so.
+    fn apply_revision(
+        &self,
+        action: PipelineAction,
+        job: JobId,
+        current: &JobSpec,
+        id: JobId,
+        resumes: bool,
+    ) -> Result<bool> {
+        let (mut spec, reason) = match action {
+            PipelineAction::Keep => return Ok(false),
+            PipelineAction::Fail(reason) => return Err(invalid(current, reason)),
+            PipelineAction::Upgrade(spec, reason) => (*spec, reason),
+        };
+        self.check_is_current(job, current)?;
+        tracing::info!("the pipeline of job {job} ({}) has changed: {reason}", spec.name);
+
+        // The upgrade derives the decisions from those of the current version.
+        set_detail(&mut spec, PLAN_DECISIONS, Value::Null);
+        let request =
+            UpgradeRequest { id: id.to_string(), spec, parallelism: 0, savepoint_directory: PathBuf::new() };
+        let planned = self.plan_upgrade(job, request, true)?;
+        if self.begin_upgrade(job, &planned)? {
+            return Ok(true);
+        }
+
+        if resumes {
+            return self.upgrade_ended(job, id, planned.request).map(|_| true);
+        }
+        self.upgrade(job, planned.request)
+    }
+}
+
+fn invalid(spec: &JobSpec, reason: String) -> Error {
+    Error::InvalidJob { job: spec.name.clone(), reason }
+}

@@ -1,0 +1,56 @@
+//! Pipeline jobs: SQL jobs whose statements are generated, and replaced when their source's schema changes.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::table_status::TableStatus;
+
+/// The key of a pipeline's definition in its spec's details. The secrets in it are encrypted.
+pub const PIPELINE: &str = "pipeline";
+
+/// Why a pipeline is compared with its source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RevisionCause {
+    /// The periodic check.
+    Check,
+    /// The user wants these SQL tables to be read again.
+    Reread(Vec<String>),
+    /// The user has replaced the definition.
+    Edit,
+}
+
+/// The current version of a pipeline job.
+pub struct PipelineJob<'a> {
+    /// The stored spec.
+    pub spec: &'a JobSpec,
+    /// The definition, with decrypted secrets.
+    pub definition: Value,
+    /// The status of the source tables, unless the job has ended.
+    pub tables: Option<Vec<TableStatus>>,
+}
+
+/// What the leader must do with a pipeline job.
+pub enum PipelineAction {
+    /// Nothing.
+    Keep,
+    /// Upgrade it to this spec, for the given reason.
+    Upgrade(Box<JobSpec>, String),
+    /// Fail it with this error.
+    Fail(String),
+}
+
+/// Compares one pipeline job with its source. It is implemented outside this crate.
+pub trait PipelineController {
+    /// Prepares the job's targets, and decides on its next version.
+    ///
+    /// # Errors
+    /// If the source or the target fails, or the request is invalid.
+    fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, String>;
+
+    /// Why some tables are not mirrored.
+    fn problems(&self) -> Vec<String>;
+
+    /// The time until the next check.
+    fn interval(&self) -> Duration;
+}

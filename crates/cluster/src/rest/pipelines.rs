@@ -1,0 +1,69 @@
+//! REST handlers that change a [pipeline job](crate::pipeline), and the status of a job's CDC tables.
+
+use axum::http::StatusCode;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use streamkeeper_dataflow::table_status::TableStatus;
+
+use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
+use super::upgrade::await_visibility;
+use crate::pipeline::RevisionCause;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RereadRequest {
+    id: Option<String>,
+    tables: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct EditRequest {
+    id: Option<String>,
+    definition: Value,
+}
+
+fn parse_body<T: DeserializeOwned>(request: &RestRequest) -> Result<T, RestError> {
+    serde_json::from_slice(&request.body)
+        .map_err(|e| RestError::bad_request(format!("invalid request body: {e}")))
+}
+
+/// `POST /v1/streamkeeper/jobs/:jobid/reread`.
+pub(super) fn reread(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
+    let RereadRequest { id, tables } = parse_body(request)?;
+    revise(api, request, id, RevisionCause::Reread(tables), None)
+}
+
+/// `POST /v1/streamkeeper/jobs/:jobid/pipeline`.
+pub(super) fn edit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
+    let EditRequest { id, definition } = parse_body(request)?;
+    revise(api, request, id, RevisionCause::Edit, Some(definition))
+}
+
+fn revise(
+    api: &ApiState,
+    request: &RestRequest,
+    id: Option<String>,
+    cause: RevisionCause,
+    definition: Option<Value>,
+) -> Result<Reply, RestError> {
+    let job = api.job(request)?;
+    let id = request_id("id", id)?;
+    let parsed_id = id.parse().map_err(|_| RestError::bad_request("id: it must be 32 hexadecimal digits"))?;
+
+    let has_ended = job.state.is_terminal();
+    let is_new = api.handle.revise_pipeline(request.job()?, parsed_id, cause, definition, has_ended)?;
+    if has_ended {
+        request.audit(format!("submit job {id}"));
+    } else if is_new {
+        await_visibility(api, request, &id)?;
+    }
+    let body = json!({ "id": id, "jobid": if has_ended { &id } else { &job.id }, "already": !is_new });
+    Ok(Reply::Json(StatusCode::ACCEPTED, body))
+}
+
+pub(super) fn table_json(status: &TableStatus) -> Value {
+    let TableStatus { table, phase, rows, lag_ms, position } = status;
+    json!({ "table": table, "phase": phase.name(), "rows": rows, "lag_ms": lag_ms, "position": position })
+}

@@ -1,0 +1,100 @@
+//! Stores a pipeline in its job's spec, and connects its controller to the leader.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use streamkeeper_cluster::pipeline::{
+    PIPELINE, PipelineAction, PipelineController, PipelineJob, RevisionCause,
+};
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_mirror::{
+    Controller, Definition, ErrorKind, JobObservation, Rereads, Revision, State, short_name,
+};
+use streamkeeper_sql::config::RESNAPSHOT;
+
+use super::job_spec::DIRECTORY_KEY;
+
+/// The key of the pipeline's [`State`] in a spec's details.
+const STATE_KEY: &str = "pipeline_state";
+
+/// The time between checks until the definition is known.
+const INITIAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Makes `spec` run a version of a pipeline.
+pub fn set_revision(spec: &mut JobSpec, definition: &Definition, revision: Revision) {
+    spec.statements = revision.statements;
+    spec.details[PIPELINE] = json!(definition);
+    spec.details[STATE_KEY] = json!(revision.state);
+}
+
+#[derive(Default)]
+pub(super) struct MirrorController {
+    /// The controller, and the definition that it was created from.
+    current: Option<(Controller, Value)>,
+}
+
+fn unreadable(error: serde_json::Error) -> String {
+    format!("cannot read the stored pipeline: {error}")
+}
+
+impl MirrorController {
+    fn controller_for(&mut self, job: &PipelineJob<'_>) -> Result<&mut Controller, String> {
+        let controller = match self.current.take() {
+            Some((controller, definition)) if definition == job.definition => controller,
+            _ => {
+                let definition = serde_json::from_value(job.definition.clone()).map_err(unreadable)?;
+                Controller::new(
+                    definition,
+                    job.spec.details[DIRECTORY_KEY].as_str().unwrap_or_default().into(),
+                )
+            }
+        };
+        Ok(&mut self.current.insert((controller, job.definition.clone())).0)
+    }
+}
+
+impl PipelineController for MirrorController {
+    fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, String> {
+        let controller = self.controller_for(job)?;
+        let state: State = serde_json::from_value(job.spec.details[STATE_KEY].clone()).map_err(unreadable)?;
+        let mut observation = job.tables.as_deref().map(JobObservation::of_running).unwrap_or_default();
+        if let RevisionCause::Reread(tables) = &cause {
+            observation.rereads =
+                Rereads::Tables(tables.iter().map(|name| short_name(name).to_owned()).collect());
+        }
+
+        let revised = match cause {
+            RevisionCause::Check => controller.step(&state, &observation),
+            RevisionCause::Reread(_) | RevisionCause::Edit => {
+                controller.start(Some(&state), &observation).map(Some)
+            }
+        };
+        let revision = match revised {
+            Ok(Some(revision)) => revision,
+            Ok(None) => return Ok(PipelineAction::Keep),
+            Err(error) if error.kind == ErrorKind::SchemaChanged => {
+                return Ok(PipelineAction::Fail(error.message));
+            }
+            Err(error) => return Err(error.message),
+        };
+
+        let mut spec = job.spec.clone();
+        spec.configuration.remove(RESNAPSHOT);
+        if cause == RevisionCause::Edit {
+            spec.configuration.extend(controller.definition().settings.clone());
+        }
+        let reason = revision.changes.join("; ");
+        set_revision(&mut spec, controller.definition(), revision);
+        Ok(PipelineAction::Upgrade(Box::new(spec), reason))
+    }
+
+    fn problems(&self) -> Vec<String> {
+        self.current.iter().flat_map(|(controller, _)| controller.problems()).cloned().collect()
+    }
+
+    fn interval(&self) -> Duration {
+        self.current
+            .as_ref()
+            .map_or(INITIAL_INTERVAL, |(controller, _)| controller.definition().check_interval)
+    }
+}
