@@ -109,6 +109,16 @@ def kafka() -> None:
     maven_classpath(FOREIGN / "kafka/complete-4.4.0", FOREIGN / "kafka/lib", "org.apache.kafka:kafka_2.13:4.4.0")
 
 
+def flink_cdc_composer() -> None:
+    """Flink CDC's pipeline runtime and MySQL source, with an embedded Flink."""
+    jdk()
+    home = FOREIGN / "flink-cdc-composer"
+    for name in ("cli", "composer", "pipeline-connector-mysql"):
+        maven_jar(home / "cdc", f"org.apache.flink:flink-cdc-{name}:3.2.0")
+    flink = (f"org.apache.flink:flink-{name}:{OLD_FLINK_VERSION}" for name in ("clients", "connector-base", "table-runtime", "table-api-java-bridge"))
+    maven_classpath(home / "complete-3.2.0", home / "lib", *flink, "org.apache.flink:flink-cdc-runtime:3.2.0", "mysql:mysql-connector-java:8.0.28")
+
+
 def schema_registry() -> None:
     jdk()
     home = FOREIGN / "registry"
@@ -313,6 +323,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "chromium": lambda: run(REST_SCRIPTS / "setup.sh", "chromium", attempts=1),
     "dbt": dbt,
     "flink": flink,
+    "flink-cdc-composer": flink_cdc_composer,
     "flink-gateway": flink_gateway,
     "flink-jdbc": flink_jdbc,
     "hdfs": hdfs,

@@ -86,21 +86,29 @@ def test_lakehouse(binary, directory, kafka, postgres):
 
 
 def lakehouse_with_updated_orders(directory, kafka, postgres):
-    """The tutorial's files, changed so that orders are upserts, and the job also writes their join with the customers."""
+    """The tutorial's files, changed so that orders are upserts, and one job writes them, the customers and their join."""
     text = (ROOT / "docs/tutorials/lakehouse.md").read_text()
     key = "PRIMARY KEY (id) NOT ENFORCED"
-    joined_table = f"CREATE TABLE IF NOT EXISTS lake.shop.joined (id INT, country STRING, {key}) WITH ('write.upsert.enabled' = 'true');"
+    columns = f"(id INT, country STRING, {key})"
+    tables = f"""
+        CREATE TABLE customers {columns} WITH (
+          'connector' = 'postgres-cdc', 'hostname' = 'localhost', 'port' = '{postgres.port}', 'username' = 'postgres', 'password' = 'secret',
+          'database-name' = 'postgres', 'schema-name' = 'public', 'table-name' = 'moving_customers', 'slot.name' = 'moving');
+        CREATE TABLE IF NOT EXISTS lake.shop.customers {columns} WITH ('write.upsert.enabled' = 'true', 'flink-maintenance.rewrite.enabled' = 'true');
+        CREATE TABLE IF NOT EXISTS lake.shop.joined {columns} WITH ('write.upsert.enabled' = 'true');"""
+    copy = "INSERT INTO lake.shop.orders SELECT * FROM orders;"
+    inserts = f"""{copy} INSERT INTO lake.shop.customers SELECT * FROM customers;
+        INSERT INTO lake.shop.joined SELECT o.id, c.country FROM orders o JOIN customers c ON o.customer = c.id;"""
     for old, new in [
-        ("5432", str(postgres.port)),
         ("localhost:9092", kafka.address),
         ("'lake'", f"'{directory}/lake'"),
         ("'checkpoints'", f"'{directory}/checkpoints'"),
-        ("'customers', 'slot.name' = 'tutorial'", "'moving_customers', 'slot.name' = 'moving'"),
+        ("lake.public.", "lake.shop."),
         ("'kafka', 'topic' = 'orders'", "'upsert-kafka', 'topic' = 'moving_orders'"),
         ("'format' = 'json', 'scan.startup.mode' = 'earliest-offset'", "'key.format' = 'json', 'value.format' = 'json'"),
         ("amount DECIMAL(8, 2)", f"amount DECIMAL(8, 2), {key}"),
-        ("lake.shop;", f"lake.shop; {joined_table}"),
-        ("END;", "INSERT INTO lake.shop.joined SELECT o.id, c.country FROM orders o JOIN customers c ON o.customer = c.id; END;"),
+        ("lake.shop;", f"lake.shop; {tables}"),
+        (copy, f"EXECUTE STATEMENT SET BEGIN {inserts} END;"),
     ]:
         assert old in text
         text = text.replace(old, new)

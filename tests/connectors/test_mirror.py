@@ -1,0 +1,418 @@
+"""`streamkeeper mirror` and pipeline files: targets, types, schema changes, and the comparison with Flink CDC."""
+
+import collections
+import csv
+import itertools
+import json
+import os
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from harness import flink_cdc_cases
+from harness.binlog_server import BinlogServer
+from harness.checks import expect, until
+from harness.local_sql import run_sql
+from harness.paths import FOREIGN
+from processes import Cluster
+
+pytestmark = pytest.mark.needs("postgres", "mariadb")
+
+NAMES = (f"d{n}" for n in itertools.count())
+CHECKPOINTS = "execution.checkpointing.interval=300 ms"
+PASSWORD = "pa55'w0rd"
+ENVIRONMENT = os.environ | {"PGPASSWORD": PASSWORD, "MYSQL_PWD": "secret"}
+FLINK_CDC_RESULTS = Path(__file__).with_name("flink_cdc_results.json")
+nightly = pytest.mark.nightly
+
+
+@pytest.fixture(scope="module")
+def mysql(module_directory):
+    server = BinlogServer("mariadb", f"{module_directory}/mariadb")
+    try:
+        server.start()
+        server.create_users()
+        server.ask("GRANT ALL ON *.* TO al@'127.0.0.1'; " + flink_cdc_cases.SCHEMA)
+        yield server
+    finally:
+        server.stop()
+
+
+class PostgresDatabase:
+    schema = "public"
+
+    def __init__(self, server):
+        self.server, self.name = server, next(NAMES)
+        server.ask(f"CREATE DATABASE {self.name}")
+        self.url = f"postgres://postgres@127.0.0.1:{server.port}/{self.name}"
+        self.options = {"type": "postgres", "hostname": "127.0.0.1", "port": server.port, "username": "postgres", "database": self.name}
+
+    def run(self, statements, check=True):
+        done = subprocess.run([*self.server.psql(statements), "-d", self.name, "--csv", "-P", "tuples_only=off"], check=False, capture_output=True, text=True)
+        assert done.returncode == 0 or not check, done.stderr
+        return list(csv.DictReader(done.stdout.splitlines()))
+
+    def rows(self, table):
+        return self.run(f'SELECT * FROM "{table}"', check=False)
+
+
+class MySqlDatabase:
+    def __init__(self, server):
+        self.server, self.schema = server, next(NAMES)
+        server.ask(f"CREATE DATABASE {self.schema} CHARACTER SET utf8mb4")
+        self.url = f"mysql://al@127.0.0.1:{server.port}/{self.schema}"
+        self.options = {"type": "mysql", "hostname": "127.0.0.1", "port": server.port, "username": "al"}
+
+    def run(self, statements):
+        self.server.ask(statements, self.schema)
+
+    def rows(self, table):
+        def query(prefix):
+            text = self.server.run(f"SET time_zone = '+00:00', sql_mode = ANSI_QUOTES; {prefix} FROM \"{table}\"", self.schema).stdout
+            return [line.replace("NULL", "").split("\t") for line in text.splitlines()]
+        names = [column[0] for column in query("SHOW COLUMNS")]
+        return [dict(zip(names, row, strict=False)) for row in query("SELECT *")]
+
+
+class Lake:
+    schema = "public"
+
+    def __init__(self, binary, directory):
+        self.binary, self.url = binary, f"{directory}/lake"
+        self.options = {"type": "iceberg", "catalog.properties.type": "hadoop", "catalog.properties.warehouse": self.url}
+
+    def rows(self, table):
+        catalog = f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{self.url}')"
+        name = table.replace("`", "``").replace('""', '"')
+        return list(csv.DictReader(run_sql(self.binary, f"{catalog}; SELECT * FROM lake.`public`.`{name}`").stdout.splitlines()))
+
+
+class Topics:
+    def __init__(self, kafka, value_format):
+        self.kafka, self.schema = kafka, next(NAMES)
+        self.options = {"type": "kafka", "properties.bootstrap.servers": kafka.address, "value.format": value_format}
+
+    def rows(self, table):
+        """Applies the events as a multiset, so that a missing, repeated or inexact delete shows."""
+        topic = f"{self.schema}.{table}"
+        if topic not in self.kafka.producer().list_topics(timeout=20).topics:
+            return []
+        counts = collections.Counter()
+        for record in self.kafka.read(topic):
+            event = json.loads(record.value())
+            row = event["data"][0] if "data" in event else event["after"] or event["before"]
+            values = tuple((name, str(value)) for name, value in row.items() if value is not None)
+            counts[values] += 1 if event.get("op") == "c" or event.get("type") == "INSERT" else -1
+            assert counts[values] in (0, 1), event
+        return [dict(values) for values in counts.elements()]
+
+
+@pytest.fixture
+def create(request, binary, directory):
+    def system(kind):
+        if kind == "iceberg":
+            return Lake(binary, directory)
+        if kind.endswith("-json"):
+            return Topics(request.getfixturevalue("kafka"), kind)
+        return {"postgres": PostgresDatabase, "mysql": MySqlDatabase}[kind](request.getfixturevalue(kind))
+    return system
+
+
+class Commands:
+    """Runs commands in one directory, and at most one local mirror."""
+
+    def __init__(self, binary, directory):
+        self.binary, self.directory, self.process = binary, Path(directory), None
+        self.log = self.directory / "mirror.log"
+        self.log.touch()
+
+    def define(self, source, target, behavior="evolve", sink_table="<>", **more):
+        tables = rf"{source.schema}.\.*"
+        pipeline = {"source": source.options | {"tables": tables}, "sink": target.options,
+                    "route": [{"source-table": tables, "sink-table": f"{target.schema}.{sink_table}", "replace-symbol": "<>"}],
+                    "pipeline": {"schema.change.behavior": behavior, "schema.check.interval": "300 ms", "parallelism": 2}} | more
+        (self.directory / "pipeline.yaml").write_text(json.dumps(pipeline, indent=1), encoding="utf-8-sig", newline="\r\n")
+
+    def run(self, *arguments, code=0):
+        done = subprocess.run([self.binary, *arguments], cwd=self.directory, env=ENVIRONMENT, check=False, capture_output=True, text=True, timeout=300)
+        assert done.returncode == code, done.stderr
+        return done.stderr if code else done.stdout
+
+    def start(self, *arguments):
+        with self.log.open("a") as log:
+            command = [self.binary, "mirror", *(arguments or ["pipeline.yaml"]), "--set", CHECKPOINTS]
+            self.process = subprocess.Popen(command, cwd=self.directory, env=ENVIRONMENT, stdout=log, stderr=log)
+
+    def kill(self):
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+
+    def await_rows(self, target, table, expected):
+        def normalize(rows):
+            return sorted(sorted((name, str(value)) for name, value in row.items() if value != "" or not isinstance(target, Topics)) for row in rows)
+
+        deadline = time.monotonic() + 120
+        while (actual := normalize(target.rows(table))) != normalize(expected) and time.monotonic() < deadline:
+            assert self.process is None or self.process.poll() is None, self.log.read_text()
+            time.sleep(0.7)
+        assert actual == normalize(expected), self.log.read_text()
+
+    def await_copy(self, source, target, *tables):
+        for table in tables:
+            assert source.rows(table)
+            self.await_rows(target, table, source.rows(table))
+
+    def await_checkpoint(self):
+        until("a checkpoint", lambda: list(self.directory.glob("*.mirror/*/*/_latest")), 120)
+
+
+@pytest.fixture
+def mirror(binary, directory, cleanup):
+    commands = Commands(binary, directory)
+    cleanup.callback(commands.kill)
+    return commands
+
+
+def table(name, first=1):
+    return f"CREATE TABLE {name} (id int PRIMARY KEY, n int, v varchar(3)); INSERT INTO {name} VALUES ({first}, 1, 'a'), ({first + 1}, 2, 'b');"
+
+
+def retype(source, column, new_type):
+    return f"ALTER {column} TYPE {new_type}" if isinstance(source, PostgresDatabase) else f"MODIFY {column} {new_type}"
+
+
+@pytest.mark.parametrize(("origin", "destination"), [
+    ("postgres", "postgres"),
+    pytest.param("mysql", "iceberg", marks=nightly),
+    pytest.param("postgres", "iceberg", marks=nightly),
+    pytest.param("mysql", "mysql", marks=nightly),
+    pytest.param("postgres", "debezium-json", marks=[nightly, pytest.mark.needs("kafka")]),
+    pytest.param("mysql", "canal-json", marks=[nightly, pytest.mark.needs("kafka")]),
+])
+def test_target_follows_ddl_with_right_values_in_old_rows(create, mirror, origin, destination):
+    source, target = create(origin), create(destination)
+    source.run(table("t") + table("other"))
+    mirror.define(source, target)
+    mirror.start()
+    mirror.await_copy(source, target, "t", "other")
+    mirror.await_checkpoint()
+
+    source.run("ALTER TABLE other ADD e int")
+    until("the empty column is added", lambda: "other has new columns" in mirror.log.read_text(), 120)
+    for statements in [
+        "ALTER TABLE t ADD w int NOT NULL DEFAULT 7",
+        "ALTER TABLE t RENAME COLUMN v TO name; ALTER TABLE t RENAME COLUMN id TO k; DELETE FROM t WHERE k = 1",
+        f"ALTER TABLE t {retype(source, 'n', 'bigint')}, {retype(source, 'name', 'varchar(9)')}; INSERT INTO t VALUES (3, 5000000000, 'longer', 8)",
+        "TRUNCATE t; INSERT INTO t VALUES (4, 4, 'd', 4), (5, 5, 'e', 5)",
+    ]:
+        source.run(statements)
+        mirror.await_copy(source, target, "t")
+
+    mirror.kill()
+    source.run(f"ALTER TABLE t DROP w, {retype(source, 'n', 'varchar(20)')}; DELETE FROM t WHERE k = 4; {table('added')}"
+               "UPDATE other SET e = 9 WHERE id = 1; DELETE FROM other WHERE id = 2")
+    mirror.start("pipeline.yaml", "-p", "3")
+    mirror.await_copy(source, target, "t", "other", "added")
+
+    source.run("DROP TABLE added")
+    until("the dropped table is removed", lambda: "added is no longer mirrored" in mirror.log.read_text(), 120)
+    source.run(table("added", first=8))
+    mirror.await_copy(source, target, "added")
+    assert "other is read again" not in mirror.log.read_text()
+
+
+def test_shards_are_merged_while_their_schemas_differ(create, mirror):
+    source, target = create("mysql"), create("iceberg")
+    source.run(table("s1") + table("s2", first=3))
+    mirror.define(source, target, sink_table="merged")
+    mirror.start()
+    mirror.await_checkpoint()
+
+    source.run("ALTER TABLE s1 CHANGE v name varchar(3), MODIFY n bigint; UPDATE s1 SET n = 5000000000; DELETE FROM s2 WHERE id = 3")
+    mirror.await_rows(target, "merged", [{"v": "", "name": ""} | row for row in source.rows("s1") + source.rows("s2")])
+    source.run("ALTER TABLE s2 CHANGE v name varchar(3)")
+    mirror.await_rows(target, "merged", source.rows("s1") + source.rows("s2"))
+
+
+@pytest.mark.parametrize(("behavior", "expected"), [
+    ("lenient", [{"id": 1, "n": 1, "v": "a", "w": 7}, {"id": 2, "n": 5000000000, "v": "b", "w": 7}]),
+    pytest.param("ignore", [{"id": 1, "n": 1, "v": ""}, {"id": 2, "n": "", "v": ""}], marks=nightly),
+    pytest.param("try_evolve", [{"id": 1, "n": 1, "w": 7}, {"id": 2, "n": "", "w": 7}], marks=nightly),
+    pytest.param("exception", [{"id": 1, "n": 1, "w": 7}, {"id": 2, "n": 5000000000, "w": 7}], marks=nightly),
+])
+def test_schema_change_behavior(create, mirror, behavior, expected):
+    source, target = create("mysql"), create("postgres")
+    source.run(table("t"))
+    mirror.define(source, target, behavior)
+    mirror.start()
+    mirror.await_copy(source, target, "t")
+    if behavior == "try_evolve":
+        target.run("CREATE VIEW blocks_the_new_type AS SELECT n FROM t")
+
+    source.run("ALTER TABLE t DROP v, ADD w int DEFAULT 7, MODIFY n bigint; UPDATE t SET n = 5000000000 WHERE id = 2")
+    if behavior == "exception":
+        assert mirror.process.wait(120) == 1
+        assert f"table {source.schema}.t was altered" in mirror.log.read_text()
+        mirror.define(source, target, "evolve")
+        mirror.start()
+    mirror.await_rows(target, "t", expected)
+
+
+POSTGRES_VALUES = {
+    "boolean": "t", "real": "1.2345678", "numeric": "1.000000000000000000000001", "numeric(50, 2)": "1.5", "numeric(9, 2)": "1.5", "char(4)": "ab",
+    "uuid": "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11", "jsonb": '{"a": [1]}', "time": "01:02:03.456789", "time(0)": "01:02:03", "interval": "1 mon 2 s",
+    "timestamptz": "2500-01-01 01:02:03.456789+02", "date": "2024-02-29", "bytea": "ab", "int[]": "{1,NULL}", "int[][]": "{{1},{2}}", "mood": "ok",
+    "mood[]": "{ok}", "code": "abc", "inet": "10.0.0.1", "bit(3)": "101", "money": "1.5",
+}
+MYSQL_VALUES = {
+    "tinyint(1)": "5", "bigint unsigned": "18446744073709551615", "decimal(65, 2)": "1.5", "float": "1.5", "time(6)": "-800:00:00.000001",
+    "year": "2024", "datetime(3)": "2024-02-29 01:02:03.456", "timestamp(6)": "2024-02-29 01:02:03.456789", "enum('a (1)', 'b')": "a (1)",
+    "set('a', 'b')": "a,b", "json": '{"a":  1}', "varbinary(4)": "ab", "varchar(3000)": "é ",
+}
+
+
+@pytest.mark.parametrize(("origin", "destination"), [
+    ("postgres", "postgres"), ("mysql", "mysql"),
+    *(pytest.param(*pair, marks=nightly) for pair in [("postgres", "mysql"), ("postgres", "iceberg")]),
+])
+def test_urls_copy_all_types_and_unusual_names(create, mirror, origin, destination):
+    source, target = create(origin), create(destination)
+    values = POSTGRES_VALUES if origin == "postgres" else MYSQL_VALUES
+    odd = "é'`\"\"; DROP TABLE t; -- (<b>*"
+    setup = "CREATE TYPE mood AS ENUM ('ok'); CREATE DOMAIN code AS varchar(3)" if origin == "postgres" else "SET sql_mode = ANSI_QUOTES"
+    columns = ", ".join(f"c{index} {kind}" for index, kind in enumerate(values))
+    row = ", ".join(f"'{value}'" for value in values.values())
+    source.run(f"""{setup}; CREATE TABLE t (id int PRIMARY KEY, {columns}); INSERT INTO t VALUES (1, {row}); CREATE TABLE keyless (n int);
+        CREATE TABLE "{odd}" ("{odd}" varchar(5) PRIMARY KEY, "select" int); INSERT INTO "{odd}" VALUES ('a', 1)""")
+    if origin == "postgres":
+        source.run(f"""INSERT INTO "{odd}" VALUES ('A', 2), ('a ', 3)""")
+
+    assert "keyless: it has no primary key" in mirror.run("mirror", source.url, target.url, code=2)
+    assert "would itself be captured" in mirror.run("mirror", source.url, source.url.replace("127.0.0.1", "localhost"), code=2)
+    sql = mirror.run("mirror", source.url, target.url, "--exclude", "keyless", "--print-sql")
+    assert "'password' = '******'" in sql
+    mirror.run("sql", "-e", sql.replace("EXECUTE STATEMENT", "EXPLAIN STATEMENT"))
+
+    mirror.start(source.url, target.url, "--exclude", "keyless")
+    mirror.await_copy(source, target, odd)
+    snapshot_row, = source.rows("t") if origin == destination else until("the snapshot", lambda: target.rows("t"), 120)
+    source.run(f"INSERT INTO t VALUES (2, {row})")
+    mirror.await_rows(target, "t", [snapshot_row, snapshot_row | {"id": 2}])
+    assert "w0rd" not in sql + mirror.log.read_text() + next(mirror.directory.glob("*.mirror/pipeline.json")).read_text()
+
+
+@pytest.fixture
+def cluster(binary, directory, cleanup, monkeypatch):
+    monkeypatch.setenv("STREAMKEEPER_SECRET_KEY", "5a" * 32)
+    started = Cluster(binary, f"keeper:{binary}", f"{directory}/cluster", job_managers=1, task_managers=1, keys=[CHECKPOINTS])
+    cleanup.callback(started.stop_all)
+    started.start_all()
+    started.leading()
+    return started
+
+
+def test_leader_follows_the_source(create, mirror, cluster):
+    source, target = create("postgres"), create("postgres")
+    source.run(table("t"))
+    mirror.define(source, target)
+    address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+    job = json.loads(mirror.run("run", "pipeline.yaml", "-d", "--json", *address))["jobid"]
+    mirror.await_copy(source, target, "t")
+
+    source.run(f"ALTER TABLE t DROP v, ADD w int DEFAULT 7; CREATE TABLE keyless (n int); {table('added')}")
+    mirror.await_copy(source, target, "t", "added")
+    until("both tables stream", lambda: [each["phase"] for each in (cluster.job(job) or {}).get("tables", [])] == ["streaming"] * 2, 120)
+    until("the problem is shown", lambda: "cannot mirror public.keyless" in mirror.run("info", job, *address), 120)
+    assert "public.added | streaming" in mirror.run("info", job, *address)
+    assert not any(b"w0rd" in file.read_bytes() for name in ("zookeeper", "logs") for file in Path(cluster.directory, name).rglob("*") if file.is_file())
+
+
+@nightly
+def test_cluster_job_is_edited_repaired_and_resumed(create, mirror, cluster):
+    source, target = create("mysql"), create("postgres")
+    source.run(table("t"))
+    mirror.define(source, target, "exception")
+    address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+    job = json.loads(mirror.run("run", "pipeline.yaml", "-d", "--json", *address))["jobid"]
+    mirror.await_copy(source, target, "t")
+
+    source.run("ALTER TABLE t ADD w int DEFAULT 7")
+    until("the job fails", lambda: "was altered" in str(cluster.job(job)), 120)
+    mirror.define(source, target)
+    job = json.loads(mirror.run("upgrade", job, "-f", "pipeline.yaml", "--json", *address))["jobid"]
+    mirror.await_copy(source, target, "t")
+
+    target.run("UPDATE t SET id = -id")
+    cluster.ask(f"/v1/streamkeeper/jobs/{job}/reread", "POST", {"tables": ["sink public.t"]}, timeout=120)
+    mirror.await_copy(source, target, "t")
+
+    cluster.kill("jm0")
+    source.run("ALTER TABLE t DROP v")
+    cluster.start("jm0")
+    mirror.await_copy(source, target, "t")
+
+    mirror.define(source, target, transform=[{"source-table": f"{source.schema}.t", "projection": "id, n * 10 AS n", "filter": "id > 1"}])
+    mirror.run("upgrade", job, "-f", "pipeline.yaml", *address)
+    mirror.await_rows(target, "t", [{"id": 2, "n": 20}])
+
+
+# The cases that docs/reference/pipeline-files.md lists as differences: our rows, or a part of our error.
+DIFFERENCES = {
+    "route without database": "is not a table pattern",
+    "like with percent": "% is no wildcard",
+    "substr": ["id=1, a=Al", "id=2, a= b", "id=3, a=Al"],
+    "concat of null": ["id=1, a=Alicex", "id=2", "id=3, a=Al%y"],
+    "comparison": ["id=1, name=Alice, n=7, note=x", "id=3, name=Al%, n=9, note=y"],
+}
+QUICK_CASES = ["exclusion", "all routes apply", "filter on redefined column", "overlapping rules", "transform before route"]
+DUMP_AND_DROP = """
+CREATE FUNCTION dump_and_drop() RETURNS TABLE (name text, key text, "row" json) LANGUAGE plpgsql AS $$ BEGIN
+    FOR name, key IN SELECT conrelid::regclass, translate(substr(pg_get_constraintdef(oid), 12), '() ', '') FROM pg_constraint
+                     WHERE contype = 'p' AND connamespace <> 'pg_catalog'::regnamespace LOOP
+        RETURN QUERY EXECUTE format('SELECT $1, $2, row_to_json(t) FROM %s t', name) USING name, key;
+        EXECUTE 'DROP TABLE ' || name;
+    END LOOP;
+END $$"""
+
+
+@pytest.mark.parametrize("names", [pytest.param(QUICK_CASES, id="some"), pytest.param(list(flink_cdc_cases.CASES), id="all", marks=nightly)])
+def test_patterns_routes_and_transforms_match_flink_cdc(create, mirror, mysql, names):
+    target = create("postgres")
+    target.run(DUMP_AND_DROP)
+    recorded = json.loads(FLINK_CDC_RESULTS.read_text())
+
+    def copied_rows(file):
+        mirror.run("mirror", file)
+        for row in target.run("SELECT * FROM dump_and_drop()"):
+            values = {name: value for name, value in json.loads(row["row"], parse_float=str).items() if value is not None}
+            yield flink_cdc_cases.format_row(row["name"], row["key"], values)
+
+    for name in names:
+        file = mirror.directory / f"{name}.yaml"
+        file.write_text(flink_cdc_cases.pipeline_file(flink_cdc_cases.CASES[name], mysql.port, target.options))
+        difference = DIFFERENCES.get(name)
+        if isinstance(difference, str):
+            assert difference in mirror.run("mirror", file, code=2)
+        else:
+            expect(name, lambda file=file: sorted(copied_rows(file)), [f"app.item (id): {row}" for row in difference] if difference else recorded[name])
+
+
+@pytest.mark.manual
+@pytest.mark.needs("flink-cdc-composer")
+def test_recorded_results_are_those_of_flink_cdc(directory, cleanup):
+    server = BinlogServer("mariadb", f"{directory}/mariadb")
+    # Flink CDC checks for a version of MySQL.
+    server.command.append("--version=5.7.10")
+    cleanup.callback(server.stop)
+    server.start()
+    server.create_users()
+    server.ask(flink_cdc_cases.SCHEMA)
+
+    home = FOREIGN / "flink-cdc-composer"
+    results = flink_cdc_cases.run_flink_cdc(f"{home}/cdc/*:{home}/lib/*", server.port, Path(directory))
+    if os.environ.get("UPDATE_EXPECT"):
+        FLINK_CDC_RESULTS.write_text(json.dumps(results, indent=1) + "\n")
+    assert results == json.loads(FLINK_CDC_RESULTS.read_text())
