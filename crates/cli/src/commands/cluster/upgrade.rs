@@ -96,10 +96,15 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         return backfill::cancel(&client, &args.target, &job);
     }
     if let Some(path) = args.file.as_deref().filter(|path| is_pipeline_file(path)) {
-        if args.dry_run || args.from_now || args.parallelism.is_some() || args.savepoint_dir.is_some() {
+        if args.dry_run
+            || args.from_now
+            || args.parallelism.is_some()
+            || args.savepoint_dir.is_some()
+            || !args.reread.is_empty()
+        {
             return Err(Failure::usage(
-                "a pipeline file takes none of --dry-run, --from-now, --parallelism and --savepoint-dir: use \
-                 `mirror --print-sql`, `rescale` or `savepoint`",
+                "a pipeline file takes none of --dry-run, --from-now, --reread, -p and --savepoint-dir: use \
+                 `mirror --print-sql`, `verify --repair`, `rescale` or `savepoint`",
             ));
         }
         return upgrade_pipeline(&Pipeline::read(path)?, &client, &args.target, &job, args.detached);
