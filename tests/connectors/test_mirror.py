@@ -156,7 +156,7 @@ class Commands:
 
         deadline = time.monotonic() + 120
         while (actual := normalize(target.rows(table))) != normalize(expected) and time.monotonic() < deadline:
-            assert self.process is None or self.process.poll() is None, self.log.read_text()
+            self.is_alive()
             time.sleep(0.7)
         assert actual == normalize(expected), self.log.read_text()
 
@@ -165,8 +165,15 @@ class Commands:
             assert source.rows(table)
             self.await_rows(target, table, source.rows(table))
 
+    def await_message(self, text):
+        until(text, lambda: self.is_alive() and text in self.log.read_text(), 120)
+
+    def is_alive(self):
+        assert self.process is None or self.process.poll() is None, self.log.read_text()
+        return True
+
     def await_checkpoint(self):
-        until("a checkpoint", lambda: list(self.directory.glob("*.mirror/*/*/_latest")), 120)
+        until("a checkpoint", lambda: self.is_alive() and list(self.directory.glob("*.mirror/*/*/_latest")), 120)
 
 
 @pytest.fixture
@@ -201,7 +208,7 @@ def test_target_follows_ddl_with_right_values_in_old_rows(create, mirror, origin
     mirror.await_checkpoint()
 
     source.run("ALTER TABLE other ADD e int")
-    until("the empty column is added", lambda: "other has new columns" in mirror.log.read_text(), 120)
+    mirror.await_message("other has new columns")
     for statements in [
         "ALTER TABLE t ADD w int NOT NULL DEFAULT 7",
         "ALTER TABLE t RENAME COLUMN v TO name; ALTER TABLE t RENAME COLUMN id TO k; DELETE FROM t WHERE k = 1",
@@ -218,7 +225,7 @@ def test_target_follows_ddl_with_right_values_in_old_rows(create, mirror, origin
     mirror.await_copy(source, target, "t", "other", "added")
 
     source.run("DROP TABLE added")
-    until("the dropped table is removed", lambda: "added is no longer mirrored" in mirror.log.read_text(), 120)
+    mirror.await_message("added is no longer mirrored")
     source.run(table("added", first=8))
     mirror.await_copy(source, target, "added")
     assert "other is read again" not in mirror.log.read_text()

@@ -188,6 +188,16 @@ pub(super) fn sink(mut section: Section, environment: Environment<'_>) -> Result
 }
 
 impl Sink {
+    /// The URL for the tables in `schema`. MySQL needs a current database for temporary tables.
+    pub(crate) fn jdbc_url(&self, schema: &str) -> String {
+        let mut url = self.options.get("url").cloned().unwrap_or_default();
+        if self.kind == SinkKind::Database(Engine::MySql) {
+            let path_end = url.find('?').unwrap_or(url.len());
+            url.insert_str(path_end, &utf8_percent_encode(schema, URL_ESCAPES).to_string());
+        }
+        url
+    }
+
     fn read_database(
         &mut self,
         section: &mut Section,

@@ -105,6 +105,7 @@ impl<'a> Script<'a> {
         match sink.kind {
             SinkKind::Database(_) => {
                 set("connector", "jdbc");
+                set("url", &sink.jdbc_url(&target.id.schema));
                 set("table-name", &target.id.dotted());
             }
             SinkKind::Iceberg => {
