@@ -75,7 +75,7 @@ pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply,
 }
 
 /// The job's spec; `None` if the job has ended.
-fn read_spec(api: &ApiState, job: &str) -> Result<Option<JobSpec>, RestError> {
+pub(super) fn read_spec(api: &ApiState, job: &str) -> Result<Option<JobSpec>, RestError> {
     let store = JobStore::new(api.handle.cluster().clone());
     let documents = block_on(store.get(job)).map_err(crate::Error::from)?;
     Ok(documents.spec.map(|spec| spec.value))

@@ -11,7 +11,7 @@ use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
-use super::{ownership, savepoints};
+use super::{ownership, savepoints, scripts};
 use crate::error::Error;
 use crate::jobmanager::backfill::BackfillStatus;
 use crate::jobmanager::view::JobView;
@@ -28,7 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 struct UpgradeJobRequest {
     #[serde(default)]
     id: Option<String>,
-    spec: JobSpec,
+    /// May be omitted with `reread`, which then applies to the current version.
+    spec: Option<JobSpec>,
     #[serde(default)]
     parallelism: Option<u32>,
     #[serde(default)]
@@ -48,6 +49,13 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         serde_json::from_slice(&request.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
     let id = request_id("id", id)?;
+    let spec = match spec {
+        None if !reread.is_empty() => scripts::read_spec(api, &job.id)?.map(without_recovery_settings),
+        spec => spec,
+    };
+    let spec = spec.ok_or_else(|| {
+        RestError::bad_request("invalid request body for a job upgrade: missing field `spec`")
+    })?;
     let spec = ownership::assign(spec, request);
     if parallelism == Some(0) {
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));
@@ -112,6 +120,12 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     }
     await_visibility(api, request, &id)?;
     Ok(Reply::Json(StatusCode::ACCEPTED, body))
+}
+
+/// Removes the settings that applied only to the start of a version.
+fn without_recovery_settings(mut spec: JobSpec) -> JobSpec {
+    spec.configuration.retain(|key, _| !key.starts_with("execution.state-recovery."));
+    spec
 }
 
 /// Resumes an ended job under the upgrade's id, and adds the outcome to the response `body`.
