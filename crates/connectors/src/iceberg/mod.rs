@@ -85,6 +85,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
     capabilities.statistics = Some(statistics);
     capabilities.time_travel_option = Some("as-of-timestamp");
+    capabilities.read_back = |options| drop(options.remove("streaming"));
     capabilities.replays_changes = true;
     capabilities.is_remote = false;
     capabilities.needs_every_change = false;

@@ -28,7 +28,9 @@ use super::splits::{OffsetSpec, Topics};
 use crate::api::backfill::Rereading;
 use crate::api::bad_rows::RowScreen;
 use crate::api::capabilities::Capabilities;
-use crate::api::connector::{Connector, SinkConnector, changes_by_format, takes_changes_by_format};
+use crate::api::connector::{
+    Connector, OptionMap, SinkConnector, changes_by_format, takes_changes_by_format,
+};
 use crate::api::contents::ContentsSupport;
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::sigv4::Signer;
@@ -61,6 +63,10 @@ pub(crate) const CAPABILITIES: Capabilities = {
         },
         find_gap: |table, options, _| find_deleted_records(table, options, false),
     });
+    capabilities.read_back = |options| {
+        read_to_end(options);
+        options.insert("scan.startup.mode".to_owned(), "earliest-offset".to_owned());
+    };
     capabilities.replays_changes = true;
     capabilities.redelivers_changes = true;
     capabilities.is_remote = false;
@@ -91,6 +97,7 @@ pub(crate) const UPSERT_CAPABILITIES: Capabilities = {
     capabilities.replays_changes = true;
     capabilities.is_remote = false;
     capabilities.contents = Some(UPSERT_CONTENTS);
+    capabilities.read_back = read_to_end;
     capabilities.target_options = CAPABILITIES.target_options;
     capabilities.operational_options = CAPABILITIES.operational_options;
     capabilities.rereading = Some(Rereading {
@@ -110,6 +117,13 @@ const UPSERT_CONTENTS: ContentsSupport = ContentsSupport {
         Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
     },
 };
+
+/// Bounds a source by the records that are committed now. It stores no offsets for a consumer group.
+fn read_to_end(options: &mut OptionMap) {
+    options.remove("properties.group.id");
+    options.insert("properties.isolation.level".to_owned(), "read_committed".to_owned());
+    options.insert("scan.bounded.mode".to_owned(), "latest-offset".to_owned());
+}
 
 const DEAD_LETTER_TOPIC_OPTION: &str = "scan.dead-letter.topic";
 

@@ -109,7 +109,7 @@ impl Table {
 
     /// The table's key as positions in [`Table::scanned`]: its primary key, or that of a materialized table's
     /// query.
-    pub(crate) fn scanned_key(&self) -> Option<Vec<usize>> {
+    pub fn scanned_key(&self) -> Option<Vec<usize>> {
         if self.primary_key.is_empty() {
             let derived = if self.is_materialized() { self.options.get(materialized::KEY) } else { None };
             return materialized::key_positions(derived?, self.physical.len());

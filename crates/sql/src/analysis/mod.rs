@@ -9,11 +9,13 @@
 //! | [`event_time`], [`watermark_column`] | how watermarks are used |
 //! | [`pushdown`], [`rank_limit`] | the rows and fields that a producer may skip |
 //! | [`copied_columns`] | the source columns that a projection copies |
+//! | [`copies`] | the columns of a copy that a second reader would reproduce |
 //! | [`over`] | how a stream evaluates an OVER window |
 //! | [`star_ttl`], [`copy_ttl`] | the state that must not expire |
 //! | [`usage`] | all properties that a node derives from its consumers |
 
 pub(crate) mod copied_columns;
+pub(crate) mod copies;
 pub(crate) mod copy_ttl;
 pub(crate) mod delivery;
 pub(crate) mod demand;

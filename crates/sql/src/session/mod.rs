@@ -17,6 +17,7 @@
 //! - `plan_choice`: the plan version of each job
 //! - `postgres`: the PostgreSQL dialect
 //! - `streams`: conversions between streams and tables in a shared job graph
+//! - `verification`: the jobs that compare a copy with its source
 
 mod call;
 mod catalogs;
@@ -43,6 +44,7 @@ mod streams;
 mod table_as;
 mod tables;
 mod truncate;
+mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -71,6 +73,8 @@ use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 use self::tables::CatalogResolver;
 pub use self::tables::DENIED;
+#[doc(hidden)]
+pub use self::verification::{CopiedTable, JobCopies, TableCopy};
 use crate::binder::Binder;
 pub use crate::binder::file_stem;
 use crate::catalog::plain::Storage;

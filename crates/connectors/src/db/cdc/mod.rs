@@ -68,6 +68,12 @@ pub(crate) fn sharing_key(options: &OptionMap, names: &[&str]) -> Option<String>
     Some(format!("{mode} {listed:?}"))
 }
 
+/// Sets the options of a reader that only observes a job's table, and must notice if its log is incomplete.
+pub(crate) fn observe(options: &mut OptionMap) {
+    options.remove(SNAPSHOT_ID.name);
+    options.insert(DIVERGENCE_MODE.to_owned(), "fail".to_owned());
+}
+
 /// Aligns the checkpoints of a CDC table with its transactions, unless its options say otherwise.
 pub(crate) fn align_checkpoints(options: &mut OptionMap) {
     if options.get("connector").is_some_and(|name| matches!(name.as_str(), "postgres-cdc" | "mysql-cdc")) {

@@ -195,8 +195,7 @@ fn scan_retractions(table: &Table, columns: &[usize]) -> Retractions {
     let key = table.scanned_key().unwrap_or_default();
     for (stability, column) in retractions.columns.iter_mut().zip(columns) {
         let Some(metadata) = metadata_key(table, *column) else { continue };
-        let last_part = metadata.rsplit('.').next().unwrap_or(metadata);
-        if !key.contains(column) && !STABLE_METADATA.contains(&last_part) {
+        if !key.contains(column) && !identifies_origin(metadata) {
             *stability = Stability::Varying;
             retractions.is_external = true;
         }
@@ -271,6 +270,12 @@ fn assigns_windows_by_change_time(plan: &Plan, input: &Retractions) -> bool {
 fn reads_row_kind(input: &Plan, condition: &ScalarExpr) -> bool {
     let Node::Scan { table, columns } = &input.node else { return false };
     condition.columns().into_iter().any(|column| metadata_key(table, columns[column]) == Some("row_kind"))
+}
+
+/// Whether a metadata key identifies a row's origin, so that its value is equal in all changes of the row.
+pub fn identifies_origin(metadata_key: &str) -> bool {
+    let last_part = metadata_key.rsplit('.').next().unwrap_or(metadata_key);
+    STABLE_METADATA.contains(&last_part)
 }
 
 fn metadata_key(table: &Table, scanned_column: usize) -> Option<&str> {

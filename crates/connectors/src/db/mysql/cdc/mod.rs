@@ -110,6 +110,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
     capabilities.is_cdc = true;
+    capabilities.read_back = cdc::observe;
     capabilities.sharing =
         Some(Sharing { key: sharing_key, slot_option: None, create: cdc::shared_source::<BinlogReader> });
     capabilities.log_position = Some(log_position);

@@ -116,6 +116,12 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.reset_position = resnapshot::drop_slot;
     capabilities.resumes_without_old_rows = true;
     capabilities.retains_wal = true;
+    capabilities.read_back = |options| {
+        cdc::observe(options);
+        options.insert(TEMPORARY_OPTION.to_owned(), "true".to_owned());
+        options.insert("debezium.publication.autocreate.mode".to_owned(), "disabled".to_owned());
+        options.remove("debezium.slot.failover");
+    };
     capabilities.sharing = Some(Sharing {
         key: sharing_key,
         slot_option: Some("slot.name"),
