@@ -73,6 +73,8 @@ enum Command<X: Subcommand> {
     Rescale(cluster::RescaleArgs),
     /// Replace a running job's SQL and keep its state.
     Upgrade(cluster::UpgradeArgs),
+    /// Compare the targets of a running mirror with their sources.
+    Verify(cluster::VerifyArgs),
     /// Show the cluster's event log.
     Events(cluster::EventsArgs),
     /// Show JobManager and TaskManager logs.
@@ -164,6 +166,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
         Command::Savepoint(args) => cluster::savepoint(&args),
         Command::Stop(args) => cluster::stop(&args),
         Command::Checkpoint(args) => cluster::checkpoint(&args),
+        Command::Verify(args) => cluster::verify(&args),
         Command::Rerun(args) => cluster::rerun(&args),
         Command::Rescale(args) => cluster::rescale(&args),
         Command::Upgrade(args) => cluster::upgrade(&args),

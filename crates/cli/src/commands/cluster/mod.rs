@@ -13,6 +13,7 @@
 //! - `gc`: orphaned checkpoints; `drain`: `drain`, `undrain`
 //! - `savepoint`: `savepoint`, `stop`, `checkpoint`; `rescale`; `upgrade`; `inspect`: a savepoint's contents;
 //!   `state_rows`: the rows of its state
+//! - `verify`: compares a mirror with its source
 
 mod alerts;
 mod analyze;
@@ -46,6 +47,7 @@ mod submit;
 pub(crate) mod tables;
 mod time_argument;
 mod upgrade;
+mod verify;
 mod waiting;
 mod write;
 
@@ -67,6 +69,7 @@ pub(crate) use self::rescale::{RescaleArgs, rescale};
 pub(crate) use self::roles::{RoleArgs, StandaloneArgs, job_manager, standalone, task_manager};
 pub(crate) use self::savepoint::{CheckpointArgs, SavepointArgs, StopArgs, checkpoint, savepoint, stop};
 pub(crate) use self::upgrade::{UpgradeArgs, upgrade};
+pub(crate) use self::verify::{VerifyArgs, verify};
 use crate::Failure;
 use streamkeeper_dataflow::config::Config;
 

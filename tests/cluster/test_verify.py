@@ -1,0 +1,93 @@
+"""`verify` lists exactly the keys in which a target differs from its source, whatever is written meanwhile."""
+
+import contextlib
+import json
+import random
+import re
+import threading
+from pathlib import Path
+
+import pytest
+from test_backfill import COPY, FILTERED, NEGATED, TOTALS, cluster, shop  # noqa: F401
+
+pytestmark = pytest.mark.needs("postgres")
+
+GUIDE = Path(__file__).parents[2] / "docs/guides/verifying-a-mirror.md"
+
+
+def verify(shop, *options, code=0):
+    return json.loads(shop.command("verify", shop.job, "--json", *options, code=code).stdout)
+
+
+def differences(report):
+    return {(table["table"].split(".")[-1], int(key["key"][0]), key["kind"]) for table in report["tables"] for key in table["keys"]}
+
+
+@contextlib.contextmanager
+def flickering(shop):
+    """Changes the orders above 200, and changes them back."""
+    stopped = threading.Event()
+
+    def write():
+        while not stopped.wait(0.1):
+            shop.ask("UPDATE orders SET amount = 6 - amount WHERE id > 200; INSERT INTO orders VALUES (500, 1, 5, 1)")
+            shop.ask("UPDATE orders SET amount = 6 - amount WHERE id > 200; DELETE FROM orders WHERE id = 500")
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        writer.join()
+
+
+def test_guide_finds_and_repairs_differences(shop):
+    check, repair = (line.replace("JOB", "{}") for line in re.findall(r"^streamkeeper (.*)", GUIDE.read_text(), re.MULTILINE))
+    shop.run(a=COPY, b=NEGATED)
+    shop.command(*check.format(shop.job).split())
+
+    shop.ask("DELETE FROM a WHERE id = 7; UPDATE a SET v = NULL WHERE id = 8; INSERT INTO a VALUES (1000, 0)")
+    output = shop.command(*check.format(shop.job).split(), code=3).stdout
+    assert f"```text\n{output}```" in GUIDE.read_text()
+    assert "it writes a, b" in shop.command("verify", shop.job, "--table", "c", code=2).stderr
+
+    versions = shop.ask("SELECT xmin FROM b ORDER BY id")
+    shop.command(*repair.format(shop.job).split())
+    assert shop.holds("a", COPY)
+    assert shop.ask("SELECT xmin FROM b ORDER BY id") == versions
+    shop.follows(a=COPY, b=NEGATED)
+    shop.wait_for_slots(1)
+
+
+def test_concurrent_writes_neither_cause_nor_hide_differences(shop, parameters):
+    shop.run(a=FILTERED, b=f"{COPY} WHERE id < 100; {NEGATED} WHERE id >= 100")
+    shop.follows(a=FILTERED, b=f"{COPY} WHERE id < 100; {NEGATED} WHERE id >= 100")
+
+    rng = random.Random(parameters().seed)
+    injected = set()
+    for sink in "ab":
+        missing, different = rng.sample([int(key) for key in shop.ask(f"SELECT id FROM {sink} WHERE id <= 200")], 2)
+        shop.ask(f"DELETE FROM {sink} WHERE id = {missing}; UPDATE {sink} SET v = v + 1 WHERE id = {different}; INSERT INTO {sink} VALUES (-1, 0)")
+        injected |= {(sink, missing, "missing"), (sink, different, "different"), (sink, -1, "extra")}
+
+    with flickering(shop):
+        assert differences(verify(shop, code=3)) == injected
+
+
+def test_irreproducible_columns_and_queries_are_named(shop):
+    shop.run(a="SELECT id, RAND_INTEGER(1000) FROM orders", b=TOTALS)
+    report = verify(shop)
+    assert [(table["rows"], table["ignored_columns"]) for table in report["tables"]] == [(300, ["v"])]
+    assert [table["table"] for table in report["skipped"]] == ["default_catalog.default_database.b"]
+    assert "b: not compared" in shop.command("verify", shop.job, "--table", "b", code=2).stderr
+
+
+def test_lake_table_that_commits_late_is_equal(shop):
+    options = {"connector": "iceberg", "catalog-name": "lake", "catalog-type": "hadoop", "warehouse": f"{shop.directory}/lake", "write.upsert.enabled": "true"}
+    shop.declare("lake", "v INT", options)
+    shop.job = shop.cluster.submit("SET 'execution.checkpointing.interval' = '1 h';" + shop.script(lake=COPY))
+    with flickering(shop):
+        assert verify(shop)["tables"][0]["rows"] >= 300
+    shop.change()
+    assert verify(shop)["tables"][0]["rows"] == 296
