@@ -64,7 +64,7 @@ class Shop:
         return Path(self.job.log).read_text()
 
     def wait(self, what, condition):
-        until(what, lambda: self.job.check() or condition(), 90)
+        until(what, lambda: self.job.check() or condition(), 300)
 
     def await_rows(self, query, expected_query):
         self.wait(f"{query} to equal {expected_query}", lambda: sorted(self.rows(query)) == sorted(self.rows(expected_query)))

@@ -75,8 +75,8 @@ impl<'a> CatalogWatch<'a> {
         false
     }
 
-    /// Handles a Relation message, which the server resends after any DDL. Returns whether a catalog has changed
-    /// by the end of `transaction`.
+    /// Handles a Relation message, which the server resends after any DDL. Returns whether a catalog has
+    /// changed by the end of `transaction`.
     pub(super) fn check_relation(&mut self, relation: &Relation, transaction: u32) -> AttemptResult<bool> {
         if self.visible.contains(transaction) {
             return Ok(false);

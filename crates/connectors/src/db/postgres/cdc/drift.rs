@@ -164,7 +164,8 @@ impl Settings {
             self.report_divergence(format!("table {table} is now unlogged"))?;
         }
 
-        // A suspension lets a pipeline adapt its target, so it also follows DDL that leaves the rows unchanged.
+        // A suspension lets a pipeline adapt its target, so it also follows DDL that leaves the rows
+        // unchanged.
         if self.suspends()
             && (before.keys != table.keys || (before.has_full_identity && !table.has_full_identity))
         {

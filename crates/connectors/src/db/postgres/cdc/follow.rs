@@ -205,8 +205,8 @@ impl Attempt<'_> {
     }
 }
 
-/// The reason to close the stream before `message`: a changed catalog, or a new table that must be captured from
-/// its next change.
+/// The reason to close the stream before `message`: a changed catalog, or a new table that must be captured
+/// from its next change.
 fn end_before(
     message: &Message<'_>,
     changes: &Changes,

@@ -30,8 +30,8 @@ pub(super) struct PendingTables {
 }
 
 impl PendingTables {
-    /// The pending table with this OID for each member, if its capture can start at its first change. It cannot if
-    /// the stream may have changes from before the table was attached as a partition.
+    /// The pending table with this OID for each member, if its capture can start at its first change. It
+    /// cannot if the stream may have changes from before the table was attached as a partition.
     pub(super) fn capturable_from_first_change(&self, oid: u32) -> Vec<(usize, Table)> {
         let mut capturable = Vec::new();
         for (member, tables) in &self.added {
@@ -46,7 +46,8 @@ impl PendingTables {
 }
 
 impl Attempt<'_> {
-    /// Publishes the matched tables that are not captured yet, and returns the pending additions and removals.
+    /// Publishes the matched tables that are not captured yet, and returns the pending additions and
+    /// removals.
     pub(super) fn pending_tables(
         &self,
         connection: &mut Connection,
@@ -155,7 +156,8 @@ impl Settings {
         }
     }
 
-    /// Waits for the open transactions that have written to these tables, possibly before they were published.
+    /// Waits for the open transactions that have written to these tables, possibly before they were
+    /// published.
     pub(super) fn await_writers(
         &self,
         connection: &mut Connection,

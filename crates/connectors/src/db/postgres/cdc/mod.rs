@@ -1,8 +1,8 @@
 //! The `postgres-cdc` connector: a snapshot of PostgreSQL tables, followed by their changes. It takes the
 //! options of Flink CDC.
 //!
-//! One reader serves several SQL tables, its *members*. A member captures the PostgreSQL tables that its options
-//! match, and has its own checkpointed progress.
+//! One reader serves several SQL tables, its *members*. A member captures the PostgreSQL tables that its
+//! options match, and has its own checkpointed progress.
 //!
 //! - `reader`: the entry point; `attempt`: one run of it; `follow`: reads the snapshots, and then the WAL
 //! - `start`: starts new members; `setup`: checks the tables and their `columns`; `publication`, `slot`,
@@ -10,10 +10,11 @@
 //! - `progress`: a member's checkpointed position; `shared_progress`: that of all members
 //! - `catalog`: the checkpointed table definitions; `catalog_query`, `catalog_watch`: read the current ones;
 //!   `drift`, `added_columns`, `rewrites`: check changes to them; `membership`: adds and removes partitions
-//! - `snapshot`: reads tables in parallel as of the start LSN; `range_scan`: reads a key range; `rewind`: undoes
-//!   later changes of the transactions that are visible according to `visibility`
+//! - `snapshot`: reads tables in parallel as of the start LSN; `range_scan`: reads a key range; `rewind`:
+//!   undoes later changes of the transactions that are visible according to `visibility`
 //! - `stream`: the replication stream; `pgoutput`: its messages; `router`, `relations`: map them to members;
-//!   `changes`: converts them to rows; `deferred`: reorders those of deferrable keys; `rows`, `arrays`: build batches
+//!   `changes`: converts them to rows; `deferred`: reorders those of deferrable keys; `rows`, `arrays`: build
+//!   batches
 //! - `orphaned_slots`: orphaned replication slots; `job_slot`: the slot of a materialized table's job
 //!
 //! [`cdc`](crate::db::cdc) emits the batches, and reports the position of completed checkpoints so that it

@@ -15,8 +15,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first key of the advisory locks that mark slots as in use.
 const CLAIM_LOCK_CLASS: u32 = 0x534b_4344;
 
-/// The statement that marks a slot as in use until the end of the transaction. The slot is inactive while its job
-/// reads a snapshot.
+/// The statement that marks a slot as in use until the end of the transaction. The slot is inactive while its
+/// job reads a snapshot.
 pub(super) fn claim_statement(slot: &str) -> String {
     format!("SELECT pg_try_advisory_xact_lock_shared({CLAIM_LOCK_CLASS}, hashtext({}))", literal(slot))
 }

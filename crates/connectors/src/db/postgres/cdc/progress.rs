@@ -78,8 +78,8 @@ pub(super) struct Table {
     /// to keep the key unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) deferrable_since: Option<(Lsn, u64)>,
-    /// A transaction that has rewritten the table's rows. Unless the stream shows that it has truncated the table,
-    /// it may have ended an unlogged period.
+    /// A transaction that has rewritten the table's rows. Unless the stream shows that it has truncated the
+    /// table, it may have ended an unlogged period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) reloaded_by: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,7 +88,8 @@ pub(super) struct Table {
     pub(super) columns: Arc<ColumnHistory>,
 }
 
-/// The server's count of a rewritten table's rows, which the emitted rows must match once the stream has caught up.
+/// The server's count of a rewritten table's rows, which the emitted rows must match once the stream has
+/// caught up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Recount {
     /// The count, plus the effect of the emitted transactions that it did not include.
@@ -255,8 +256,8 @@ pub(super) struct Progress {
     /// warn.
     #[serde(default)]
     pub(super) is_strict: bool,
-    /// The snapshot has rows from later transactions, whose old values the WAL lacks, until `next` reaches this
-    /// position.
+    /// The snapshot has rows from later transactions, whose old values the WAL lacks, until `next` reaches
+    /// this position.
     #[serde(default)]
     pub(super) snapshot_end: Lsn,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -268,7 +269,8 @@ impl Progress {
         !self.tables.is_empty()
     }
 
-    /// The position as a commit LSN and a number of changes. Exactly the changes that compare greater are new.
+    /// The position as a commit LSN and a number of changes. Exactly the changes that compare greater are
+    /// new.
     pub(super) fn last_change(&self) -> (Lsn, u64) {
         self.within.unwrap_or((self.next, 0))
     }

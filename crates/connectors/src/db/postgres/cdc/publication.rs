@@ -50,8 +50,8 @@ impl Settings {
         Ok(rows.iter().filter_map(path).collect())
     }
 
-    /// Adds tables of these members to the publication. `unpublished` returns their quoted names. Returns whether
-    /// the publication had to be created or changed.
+    /// Adds tables of these members to the publication. `unpublished` returns their quoted names. Returns
+    /// whether the publication had to be created or changed.
     pub(super) fn publish(
         &self,
         connection: &mut Connection,

@@ -1,5 +1,5 @@
-//! Scans one key range of a table, with later changes undone. Rows are read in key order, so a restored reader
-//! can resume after any row.
+//! Scans one key range of a table, with later changes undone. Rows are read in key order, so a restored
+//! reader can resume after any row.
 
 use std::sync::Arc;
 
@@ -132,8 +132,8 @@ fn unescape_copy_value(field: &[u8], text: &mut Vec<u8>) {
 }
 
 impl RangeScan<'_> {
-    /// Scans the range in a transaction that `begin` starts, so that only this table is locked against DDL. Emits
-    /// nothing if that transaction's snapshot is outdated. Returns false as soon as `emit` does.
+    /// Scans the range in a transaction that `begin` starts, so that only this table is locked against DDL.
+    /// Emits nothing if that transaction's snapshot is outdated. Returns false as soon as `emit` does.
     pub(super) fn run(
         mut self,
         connection: &mut Connection,
@@ -151,7 +151,8 @@ impl RangeScan<'_> {
         Ok(true)
     }
 
-    /// Returns false if the table was replaced or rewritten after the snapshot, to which it would appear empty.
+    /// Returns false if the table was replaced or rewritten after the snapshot, to which it would appear
+    /// empty.
     fn lock_table(&self, connection: &mut Connection, begin: &str) -> Result<bool, DatabaseError> {
         let table = &self.table;
         let name = literal(&format!("{}.{}", quoted(&table.schema), quoted(&table.name)));

@@ -59,7 +59,8 @@ impl CapturedRelation {
 }
 
 impl WalCaptureSpec {
-    /// Maps a relation's columns. The catalog in `progress` must be at least as recent as the relation message.
+    /// Maps a relation's columns. The catalog in `progress` must be at least as recent as the relation
+    /// message.
     pub(super) fn map_relation(
         &self,
         relation: &Relation,

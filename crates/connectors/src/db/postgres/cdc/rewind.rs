@@ -3,7 +3,8 @@
 //!
 //! For each row changed since then, its first change in the WAL gives the old value. If the WAL has only the
 //! old row's key, the new row is used instead. The snapshot and the stream then both emit that row, which has
-//! no effect on an upsert by key. Such a snapshot is consistent only once the stream has passed those changes.
+//! no effect on an upsert by key. Such a snapshot is consistent only once the stream has passed those
+//! changes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Bound, RangeBounds};

@@ -1,8 +1,8 @@
-//! Detects changes to a table that was unlogged between two catalog checks. They leave no trace in the WAL, and
-//! only a new file in the catalog, as VACUUM FULL does.
+//! Detects changes to a table that was unlogged between two catalog checks. They leave no trace in the WAL,
+//! and only a new file in the catalog, as VACUUM FULL does.
 //!
-//! The table is inspected when the new file is found. The verdict waits until the stream has caught up with that
-//! moment, because the changes until then may explain what was found.
+//! The table is inspected when the new file is found. The verdict waits until the stream has caught up with
+//! that moment, because the changes until then may explain what was found.
 
 use streamkeeper_dataflow::OperatorResult;
 
@@ -69,9 +69,9 @@ impl Settings {
 
     /// Finds the transaction that has given a table its new file, if that may have been SET LOGGED.
     ///
-    /// Unlike VACUUM FULL and CLUSTER, ALTER TABLE stamps the copied rows with its transaction id, as it does the
-    /// catalog rows of the table and its indexes. A column that was added or altered since explains that too, unless
-    /// a doubt only suspends the table.
+    /// Unlike VACUUM FULL and CLUSTER, ALTER TABLE stamps the copied rows with its transaction id, as it does
+    /// the catalog rows of the table and its indexes. A column that was added or altered since explains that
+    /// too, unless a doubt only suspends the table.
     fn find_reload(
         &self,
         connection: &mut Connection,

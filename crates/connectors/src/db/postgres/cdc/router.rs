@@ -50,8 +50,9 @@ pub(super) struct Consumer<'a> {
 }
 
 impl Consumer<'_> {
-    /// Whether an old row may lack projected values. With `publish_via_partition_root`, the server marks the row
-    /// as complete by the root's replica identity, but fills it by the partition's, which the change does not name.
+    /// Whether an old row may lack projected values. With `publish_via_partition_root`, the server marks the
+    /// row as complete by the root's replica identity, but fills it by the partition's, which the change does
+    /// not name.
     pub(super) fn is_partial(&self, old: Tuple<'_>) -> bool {
         let has_only = |identity: &Vec<String>| {
             let mut lacks_projected = false;
@@ -112,8 +113,8 @@ impl Router {
         }
     }
 
-    /// Calls `consume` for each member that captures `relation`, and is not past the transaction that commits at
-    /// `commit`.
+    /// Calls `consume` for each member that captures `relation`, and is not past the transaction that commits
+    /// at `commit`.
     #[inline]
     pub(super) fn dispatch(
         &mut self,

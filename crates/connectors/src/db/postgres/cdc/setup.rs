@@ -17,8 +17,8 @@ use crate::db::postgres::client::Connection;
 
 pub(super) const UNDEFINED_TABLE: &str = "42P01";
 
-/// Writes a marker to the WAL, and returns its LSN. The commit is flushed whatever the server's default is, so that
-/// the position survives a crash of the server.
+/// Writes a marker to the WAL, and returns its LSN. The commit is flushed whatever the server's default is,
+/// so that the position survives a crash of the server.
 pub(super) const MARKER_QUERY: &str = "SELECT pg_logical_emit_message(true, 'streamkeeper', ''), \
     set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'local'), true)";
 

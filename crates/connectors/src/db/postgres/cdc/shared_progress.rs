@@ -89,8 +89,9 @@ impl SharedProgress {
         self.within.is_none() && self.next >= self.consistent_at
     }
 
-    /// Whether a checkpoint should wait: for the stream to become consistent, or for the end of a snapshot that could
-    /// not be resumed. The stream stands still during snapshots, so no checkpoint waits for it to catch up then.
+    /// Whether a checkpoint should wait: for the stream to become consistent, or for the end of a snapshot
+    /// that could not be resumed. The stream stands still during snapshots, so no checkpoint waits for it to
+    /// catch up then.
     pub(super) fn defers_checkpoint(&self) -> bool {
         let tables = || self.members.iter().flat_map(|member| &member.tables);
         if tables().any(Table::needs_snapshot) {

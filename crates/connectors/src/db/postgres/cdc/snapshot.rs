@@ -37,8 +37,8 @@ const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL 
 type ScanEvent = (usize, OperatorResult<ScannedRows>);
 
 impl Attempt<'_> {
-    /// Emits the rows of the unread tables, as of each member's position. Returns false if DDL has intervened, so
-    /// that some tables need a new check and a new transaction snapshot.
+    /// Emits the rows of the unread tables, as of each member's position. Returns false if DDL has
+    /// intervened, so that some tables need a new check and a new transaction snapshot.
     pub(super) fn read_snapshots(
         &self,
         mut connection: Connection,
@@ -72,7 +72,8 @@ impl Attempt<'_> {
         );
         let mut undos = Undos::new();
         if database.start != PostgresStartupMode::Snapshot {
-            // The WAL ignores row-level security, so make the server reject a user who would see only some rows.
+            // The WAL ignores row-level security, so make the server reject a user who would see only some
+            // rows.
             begin.push_str("; SET LOCAL row_security = off");
             if !database.is_slot_temporary {
                 connection.query(&claim_statement(&database.slot)).map_err(&failed)?;

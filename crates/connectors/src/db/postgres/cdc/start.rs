@@ -1,7 +1,7 @@
 //! Starts the members that have no progress: publishes their tables, and chooses their start positions.
 //!
-//! Invariant: each transaction before a member's start position is visible to its snapshot, and the stream has
-//! all changes of each later one.
+//! Invariant: each transaction before a member's start position is visible to its snapshot, and the stream
+//! has all changes of each later one.
 
 use streamkeeper_dataflow::OperatorResult;
 
@@ -83,8 +83,8 @@ impl Attempt<'_> {
         self.send(Vec::new(), emitted)
     }
 
-    /// Sets the start positions of the `new` members. In `latest-offset` mode, their progress has the end of the WAL
-    /// at the job's first deployment.
+    /// Sets the start positions of the `new` members. In `latest-offset` mode, their progress has the end of
+    /// the WAL at the job's first deployment.
     fn assign_positions(
         &self,
         connection: &mut Connection,
@@ -99,7 +99,8 @@ impl Attempt<'_> {
         let is_reread = new.iter().any(|member| self.members[*member].is_reread);
         let mut snapshot_end = 0;
         let start = match (database.start, slot) {
-            // Replay what an earlier attempt may have emitted. The backlog may lack changes of unpublished tables.
+            // Replay what an earlier attempt may have emitted. The backlog may lack changes of unpublished
+            // tables.
             (Initial, Reused(confirmed)) if !is_reread => {
                 snapshot_end = database.write_marker(connection)?;
                 confirmed
