@@ -45,9 +45,9 @@ pub use self::api::{operator, results, side_output, sink, source};
 pub use self::backend::{keyed_state, timers};
 pub use self::backend::{queryable, store};
 pub use self::base::error::{Error, OperatorError, OperatorResult};
-#[doc(hidden)]
-pub use self::base::monotonic;
 pub use self::base::{error, fault, job_id, notice, print, read_ahead, renumbering, time};
+#[doc(hidden)]
+pub use self::base::{monotonic, shared_file};
 #[doc(hidden)]
 pub use self::data::{arrow_batch, codec};
 pub use self::data::{arrow_codec, batch, element, key_group, live_config};

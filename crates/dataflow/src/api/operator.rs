@@ -155,7 +155,7 @@ impl OperatorContext {
     /// Returns a copy without the restored state, for an operator that stores its context.
     pub fn without_state(&self) -> Self {
         Self {
-            restored: RestoredState::empty(self.is_fresh_start()),
+            restored: RestoredState::empty(self.is_fresh_start()).with_uploader(self.restored.uploader()),
             segments: Arc::default(),
             ..self.clone()
         }
@@ -180,6 +180,7 @@ impl OperatorContext {
         })?;
         restored.is_fresh_start = self.is_fresh_start();
         restored.undo_logs.clone_from(&self.restored.undo_logs);
+        restored.uploader = self.restored.uploader();
         restored.event_time_reset = self.restored.event_time_reset;
         Ok(Self { uid: uid.to_owned(), name: name.to_owned(), restored, ..self.clone() })
     }

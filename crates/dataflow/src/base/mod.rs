@@ -5,6 +5,7 @@
 //! - [`time`]: event time and wall clocks; [`monotonic`]: the clock that simulations control
 //! - [`print`](mod@print): standard output, and a copy of it; [`sync`]: locking
 //! - [`read_ahead`]: prefetching into the CPU caches; [`renumbering`]: compacting ids
+//! - [`shared_file`]: immutable files that state stores share with checkpoints
 
 pub mod error;
 pub mod fault;
@@ -17,5 +18,7 @@ pub mod print;
 pub(crate) mod random;
 pub mod read_ahead;
 pub mod renumbering;
+#[doc(hidden)]
+pub mod shared_file;
 pub(crate) mod sync;
 pub mod time;

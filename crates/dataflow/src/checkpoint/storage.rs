@@ -551,6 +551,7 @@ impl CheckpointStorage {
             rows: BTreeMap::new(),
             layer: entry.layer,
             stored: None,
+            files: Vec::new(),
             read_from: None,
         })
     }

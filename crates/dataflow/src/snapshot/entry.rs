@@ -66,7 +66,23 @@ pub struct StateEntry {
     pub keys: Vec<usize>,
 }
 
+/// The [`StateEntry::layer`] that marks a shared file. `StateEntry` is a released exhaustive struct, so it cannot
+/// get a field for that.
+pub(crate) const FILE_LAYER: CheckpointId = CheckpointId::MAX;
+
 impl StateEntry {
+    /// Whether the entry is a shared file instead of frames. `keys` then holds the file's attributes.
+    #[doc(hidden)]
+    pub fn is_file(&self) -> bool {
+        self.layer == FILE_LAYER
+    }
+
+    /// Whether the entry holds the changes since an earlier checkpoint.
+    #[doc(hidden)]
+    pub fn is_delta(&self) -> bool {
+        self.layer != 0 && !self.is_file()
+    }
+
     /// Whether `checkpoint` wrote this entry, rather than inheriting it from an earlier checkpoint.
     pub fn is_written_for(&self, checkpoint: CheckpointId) -> bool {
         let id_and_file = self.object.strip_prefix("chk-").and_then(|rest| rest.split_once('/'));

@@ -62,6 +62,7 @@ mod tests {
             rows: BTreeMap::new(),
             layer: 0,
             stored: None,
+            files: Vec::new(),
             read_from: None,
         };
         let bytes = Bytes::from(encode_frames(&segment).expect("short frames"));

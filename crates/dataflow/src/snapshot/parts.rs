@@ -55,6 +55,7 @@ mod tests {
             rows: groups.iter().map(|group| (*group, u64::from(*group) * 10)).collect(),
             layer: 0,
             stored: None,
+            files: Vec::new(),
             read_from: None,
         }
     }

@@ -5,6 +5,8 @@
 //! group, so that it can be redistributed when the parallelism changes. List state is a sequence of items,
 //! which are redistributed evenly.
 
+mod files;
+
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::path::Path;
@@ -21,6 +23,7 @@ use super::increment::{CheckpointParts, IncrementHistory};
 use super::undo_log::UndoLogStore;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
+use crate::base::shared_file::{ListedFile, Uploader};
 use crate::base::time::Timestamp;
 use crate::data::batch::Batch;
 
@@ -81,6 +84,8 @@ pub struct StateSegment {
     pub layer: CheckpointId,
     /// Further frames of keyed state, which are loaded on demand.
     pub(crate) stored: Option<LazyFrames>,
+    /// The shared files of keyed state, in the order listed.
+    pub(crate) files: Vec<ListedFile>,
     /// The checkpoint parts from which the segment was restored.
     pub read_from: Option<CheckpointParts>,
 }
@@ -231,6 +236,7 @@ impl<'a> StateWriter<'a> {
                 rows: BTreeMap::new(),
                 layer: 0,
                 stored: None,
+                files: Vec::new(),
                 read_from: None,
             });
             self.segments.len() - 1
@@ -261,6 +267,7 @@ pub struct RestoredState {
     /// The undo logs that follow the restored checkpoint.
     pub(crate) undo_logs: Option<Arc<dyn UndoLogStore>>,
     pub(crate) event_time_reset: Option<EventTimeReset>,
+    pub(crate) uploader: Uploader,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -269,6 +276,7 @@ struct RestoredShare {
     frames: Vec<Frame>,
     /// Lazily loaded frames, each with the key groups to read from them.
     stored: Vec<(LazyFrames, Vec<u16>)>,
+    files: Vec<ListedFile>,
     /// Whether the operator has requested this state. Shared by clones and slices.
     is_claimed: Arc<AtomicBool>,
 }
@@ -298,7 +306,8 @@ impl RestoredShare {
         let frames = self.frames.iter().filter(|(group, _)| key_groups.contains(group)).cloned().collect();
         let fingerprint = self.fingerprint.clone();
         let is_claimed = self.is_claimed.clone();
-        let mut share = Self { fingerprint, frames, stored: Vec::new(), is_claimed };
+        let files = files::owned_parts(&self.files, |group| key_groups.contains(&group));
+        let mut share = Self { fingerprint, frames, stored: Vec::new(), files, is_claimed };
         for (stored, owned_groups) in &self.stored {
             share.add_lazy_frames(
                 stored,
@@ -389,6 +398,7 @@ impl RestoredState {
                 )));
             }
 
+            share.files.extend(files::owned_parts(&segment.files, &is_owned));
             if let Some(stored) = &segment.stored {
                 let first = stored.parts.iter().map(|(groups, _)| *groups.start()).min().unwrap_or(0);
                 let last = stored.parts.iter().map(|(groups, _)| *groups.end()).max().unwrap_or(0);
@@ -439,6 +449,7 @@ impl RestoredState {
         Self {
             is_fresh_start: self.is_fresh_start,
             undo_logs: None,
+            uploader: self.uploader.clone(),
             event_time_reset: self.event_time_reset,
             states: keyed.map(|(name, share)| (name.clone(), share.restricted_to(key_groups))).collect(),
             layers: self
@@ -479,7 +490,8 @@ impl RestoredState {
     #[doc(hidden)]
     pub fn unclaimed(&self) -> Vec<(&str, StateKind, &str)> {
         let unclaimed = self.states.iter().filter(|(_, share)| {
-            !share.is_claimed.load(Ordering::Relaxed) && share.pieces().next().is_some()
+            let is_empty = share.files.is_empty() && share.pieces().next().is_none();
+            !is_empty && !share.is_claimed.load(Ordering::Relaxed)
         });
         unclaimed.map(|((name, kind), share)| (name.as_str(), *kind, share.fingerprint.as_str())).collect()
     }

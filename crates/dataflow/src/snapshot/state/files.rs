@@ -1,0 +1,75 @@
+//! Lists [shared files](crate::shared_file) in a snapshot, and distributes them by key group on restore.
+//!
+//! Invariant: the files of a key group are restored in the order in which they were listed.
+
+use super::{RestoredState, StateKind, StateSegment, StateWriter};
+use crate::base::error::OperatorResult;
+use crate::base::shared_file::{ListedFile, Uploader};
+
+impl StateWriter<'_> {
+    /// Adds a file to a keyed state. Only a snapshot that follows
+    /// [`Operator::builds_on`](crate::operator::Operator::builds_on) may do so, and it lists all live files.
+    #[doc(hidden)]
+    pub fn file(&mut self, name: &str, fingerprint: &str, file: ListedFile) {
+        if self.takes_keyed() && !file.key_groups.is_empty() {
+            self.segment(name, fingerprint, StateKind::Keyed).files.push(file);
+        }
+    }
+}
+
+impl StateSegment {
+    /// The shared files of this state.
+    #[doc(hidden)]
+    pub fn files(&self) -> &[ListedFile] {
+        &self.files
+    }
+}
+
+impl RestoredState {
+    /// The files of a keyed state, restricted to the restored key groups.
+    ///
+    /// # Errors
+    /// When the state was written under another fingerprint.
+    #[doc(hidden)]
+    pub fn files(&self, name: &str, fingerprint: &str) -> OperatorResult<&[ListedFile]> {
+        Ok(self.get(name, StateKind::Keyed, fingerprint)?.map_or(&[], |share| &share.files))
+    }
+
+    /// The name and fingerprint of each state that has files.
+    #[doc(hidden)]
+    pub fn file_states(&self) -> impl Iterator<Item = (&str, &str)> {
+        let states = self.states.iter().filter(|(_, share)| !share.files.is_empty());
+        states.map(|((name, _), share)| (name.as_str(), share.fingerprint.as_str()))
+    }
+
+    /// Whether any state has files.
+    #[doc(hidden)]
+    pub fn has_files(&self) -> bool {
+        self.file_states().next().is_some()
+    }
+
+    /// The uploader for the files that the operator's next snapshots will list.
+    #[doc(hidden)]
+    pub fn uploader(&self) -> Uploader {
+        self.uploader.clone()
+    }
+
+    pub(crate) fn with_uploader(self, uploader: Uploader) -> Self {
+        Self { uploader, ..self }
+    }
+}
+
+/// Restricts files to the owned key groups. A file is returned once for each contiguous range of them.
+pub(super) fn owned_parts(files: &[ListedFile], is_owned: impl Fn(u16) -> bool) -> Vec<ListedFile> {
+    let mut parts = Vec::new();
+    for listed in files {
+        let owned: Vec<u16> = listed.key_groups.clone().filter(|group| is_owned(*group)).collect();
+        for groups in owned.chunk_by(|group, next| group + 1 == *next) {
+            let key_groups = groups[0]..groups[groups.len() - 1] + 1;
+            let rows =
+                listed.rows.saturating_mul(groups.len() as u64).div_ceil(listed.key_groups.len() as u64);
+            parts.push(ListedFile { key_groups, rows, ..listed.clone() });
+        }
+    }
+    parts
+}
