@@ -545,6 +545,7 @@ impl StreamExecutionEnvironment {
             ));
         }
         self.pace_operators(&mut graph);
+        graph.set_state_limits(self.config.borrow().state_limits());
         Ok(graph)
     }
 

@@ -4,6 +4,7 @@
 use super::setting::{Kind, Setting, ignored, setting};
 use super::{hadoop, memory, *};
 use crate::data::key_group::MAX_MAX_PARALLELISM;
+use crate::spill::limits::{DISK_LIMIT_KEY, MEMORY_LIMIT_KEY};
 
 /// All settings that this module declares.
 pub(super) const ALL: &[&[Setting]] = &[
@@ -29,6 +30,19 @@ pub const JOBS: &[Setting] = &[
         "subtasks per task; `-p` for short",
     ),
     setting("pipeline.name", Kind::Text, "", "the job's name").otherwise("`insert-into_<tables>`"),
+    setting(
+        MEMORY_LIMIT_KEY,
+        Kind::Checked(|text| parse_memory_size(text).map(drop)),
+        "0",
+        "memory for the job's state in each process, beyond which it spills or \
+         [fails alone](../operations/operations.md#limits-per-job); `0`: no limit",
+    ),
+    setting(
+        DISK_LIMIT_KEY,
+        Kind::Checked(|text| parse_memory_size(text).map(drop)),
+        "0",
+        "local disk for the job's state in each process, beyond which it fails alone; `0`: no limit",
+    ),
     setting(
         "pipeline.max-parallelism",
         Kind::Integer(1, MAX_PARALLELISM_VALUE),

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use super::Config;
 use super::setting::{Kind, Setting, setting};
+use crate::spill::limits::{DISK_LIMIT_KEY, MEMORY_LIMIT_KEY, StateLimits};
 use crate::spill::machine::part_of_machine;
 use crate::spill::memory::StateMemory;
 
@@ -36,6 +37,15 @@ pub const SETTINGS: &[Setting] = &[
     .otherwise("the data directory of `standalone`, else `/var/tmp`"),
     setting(STATE_BACKEND_KEY, Kind::Text, "", "`hashmap`: all state stays in memory").or_by(&["state.backend"]),
 ];
+
+impl Config {
+    /// The limits on a job's state in each process.
+    #[doc(hidden)]
+    pub fn state_limits(&self) -> StateLimits {
+        let limit = |key| parse_memory_size(self.get(key)?).ok().filter(|bytes| *bytes > 0);
+        StateLimits { memory_bytes: limit(MEMORY_LIMIT_KEY), disk_bytes: limit(DISK_LIMIT_KEY) }
+    }
+}
 
 /// A note for a user who has configured one of Flink's state backends.
 pub(super) fn state_backend_note(key: &str, value: &str) -> Option<String> {

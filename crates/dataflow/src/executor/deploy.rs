@@ -196,6 +196,7 @@ impl ExecutorLoop {
                 max_parallelism: graph.max_parallelism,
                 lineage: self.setup.lineage.clone(),
                 clock: self.setup.clock.clone(),
+                memory: self.memory.clone(),
                 metrics: self.setup.metrics[id.vertex][id.subtask].clone(),
                 mailbox: mailbox.clone(),
                 events: self.task_events(),

@@ -59,6 +59,7 @@ use crate::graph::{JobGraph, Vertex};
 use crate::monitoring::metrics::TaskMetrics;
 use crate::monitoring::stall::BlockedTasks;
 use crate::snapshot::entry::StateEntry;
+use crate::spill::memory::StateMemory;
 use crate::task::mailbox::Mail;
 use crate::task::{TaskEvent, TaskSetup};
 use crate::transport::network::Network;
@@ -233,6 +234,8 @@ fn job_log_label(job: [u8; 16]) -> Option<String> {
 
 struct ExecutorLoop {
     setup: ExecutorSetup,
+    /// The job's memory budget and disk quota in this process.
+    memory: Arc<StateMemory>,
     notices: Notices,
     events: mpsc::Sender<Event>,
     tasks: HashMap<Subtask, HostedTask>,
@@ -257,6 +260,7 @@ impl ExecutorLoop {
         // Ignore a failed send: the executor has exited, so there is no master to notify.
         let send = Box::new(move |notice| drop(notice_events.send(Event::Notice(notice))));
         Self {
+            memory: StateMemory::of_process().for_job(setup.graph.state_limits()),
             notices: Notices::new(job_log_label(setup.job), Some(send)),
             setup,
             events,

@@ -31,6 +31,7 @@ use crate::processing::pacing::queue::QueuedRows;
 use crate::processing::pacing::replay::InputDecoder;
 use crate::snapshot::entry::{StateEntry, StateSemantics};
 use crate::snapshot::plan::{LAST_UNRECORDED_VERSION, PlanInfo};
+use crate::spill::limits::StateLimits;
 use crate::task;
 use crate::task::inputs::{AnyInput, ConvertingReceiver, SamplingReceiver};
 use crate::task::{BodyFactory, TaskFactory};
@@ -211,6 +212,8 @@ pub struct Vertex {
     /// The plan of which operators get their input in slices ([`JobGraph::pacing`]). Set only on the first
     /// vertex.
     pacing: Option<Arc<PacingPlan>>,
+    /// The job's [`JobGraph::state_limits`]. Set only on the first vertex.
+    state_limits: StateLimits,
     /// Resources that must live as long as the graph. See [`JobGraph::keep_alive`].
     resources: Vec<Arc<dyn Send + Sync>>,
 }
@@ -243,6 +246,7 @@ impl Vertex {
             plan_version: 1,
             plan_info: None,
             pacing: None,
+            state_limits: StateLimits::default(),
             resources: Vec::new(),
             can_idle: false,
         }
@@ -490,6 +494,19 @@ impl JobGraph {
     pub fn set_pacing(&mut self, plan: PacingPlan) {
         if let Some(vertex) = self.vertices.first_mut() {
             vertex.pacing = Some(Arc::new(plan));
+        }
+    }
+
+    /// The limits on the job's state in each process.
+    pub(crate) fn state_limits(&self) -> StateLimits {
+        self.vertices.first().map(|vertex| vertex.state_limits).unwrap_or_default()
+    }
+
+    /// Limits the state of a graph that has vertices.
+    #[doc(hidden)]
+    pub fn set_state_limits(&mut self, limits: StateLimits) {
+        if let Some(vertex) = self.vertices.first_mut() {
+            vertex.state_limits = limits;
         }
     }
 

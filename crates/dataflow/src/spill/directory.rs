@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use rustix::io::Errno;
 
+use super::limits::DiskQuota;
 use crate::base::sync::lock;
 
 /// The maximum number of open files per spill directory. A process has one such directory.
@@ -106,16 +107,44 @@ impl Slots {
 pub(super) struct RunFile {
     shared: Arc<SharedFile>,
     slots: Vec<u64>,
+    written_bytes: u64,
+    quota: Option<Arc<DiskQuota>>,
 }
 
 impl RunFile {
-    /// Creates an empty run file in `directory`.
+    /// Creates an empty run file in `directory`, for the job of the current thread.
     pub(super) fn create(directory: &Path) -> io::Result<Self> {
-        Ok(Self { shared: lock(&REGISTRY).file_in(directory)?, slots: Vec::new() })
+        Self::create_within(directory, DiskQuota::current())
     }
 
-    /// Appends bytes. Every call but the last must pass a multiple of [`SLOT_BYTES`].
+    /// Creates an empty run file in `directory`, whose bytes count towards `quota`.
+    pub(super) fn create_within(directory: &Path, quota: Option<Arc<DiskQuota>>) -> io::Result<Self> {
+        Ok(Self { shared: lock(&REGISTRY).file_in(directory)?, slots: Vec::new(), written_bytes: 0, quota })
+    }
+
+    /// The bytes of all successful appends.
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.written_bytes
+    }
+
+    /// Appends bytes. Every call but the last must succeed, and pass a multiple of [`SLOT_BYTES`].
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let length = bytes.len() as u64;
+        if let Some(quota) = &self.quota {
+            quota.acquire(length)?;
+        }
+        self.write_slots(bytes).inspect_err(|_| self.release_quota(length))?;
+        self.written_bytes += length;
+        Ok(())
+    }
+
+    fn release_quota(&self, bytes: u64) {
+        if let Some(quota) = &self.quota {
+            quota.release(bytes);
+        }
+    }
+
+    fn write_slots(&mut self, bytes: &[u8]) -> io::Result<()> {
         bytes.chunks(SLOT_BYTES).try_for_each(|piece| {
             let slot = lock(&self.shared.slots).allocate();
             self.slots.push(slot);
@@ -169,6 +198,7 @@ impl RunFile {
 
 impl Drop for RunFile {
     fn drop(&mut self) {
+        self.release_quota(self.written_bytes);
         // Punch holes only if other runs share the file. Otherwise, closing the file frees all of its space.
         if Arc::strong_count(&self.shared) > 1 {
             for slots in self.slots.chunk_by(|slot, next| slot + 1 == *next) {

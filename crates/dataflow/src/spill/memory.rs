@@ -2,14 +2,17 @@
 //!
 //! Invariants: while the total state is within the budget, nothing is spilled, however unevenly the state is
 //! distributed. State that cannot be spilled fails its job before the process runs out of memory, which would
-//! kill all of its jobs.
+//! kill all of its jobs. A job with a memory limit has a budget of its own within that of the process.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 
+use super::ledger::{Ledger, next_need};
+use super::limits::{DiskQuota, MEMORY_LIMIT_KEY, StateLimits};
 use super::machine::{self, MemoryLimit, part_of_machine};
 use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::sync::lock;
 use crate::sql_state::SqlState;
 
 /// The default fraction of the machine's memory that state may use, as in Flink.
@@ -22,13 +25,16 @@ const RESERVE_DIVISOR: u64 = 16;
 /// The system's free memory is checked whenever a state holder has grown by this much.
 const CHECK_INTERVAL_BYTES: usize = 4 << 20;
 
+/// A job may exceed its memory limit by this much plus a quarter, for the batches that it is processing.
+const JOB_LIMIT_SLACK_BYTES: usize = 16 << 20;
+
 /// The memory budget and the spill directory for the state of operators that can spill.
 #[derive(Debug)]
 pub struct StateMemory {
-    limit: usize,
+    process: Arc<Ledger>,
+    job: Option<Ledger>,
+    disk_quota: Option<Arc<DiskQuota>>,
     directory: PathBuf,
-    used: AtomicUsize,
-    holder_count: AtomicUsize,
     machine: fn() -> Option<MemoryLimit>,
     /// The total state size up to which low system memory fails no job.
     blame_threshold: OnceLock<usize>,
@@ -63,14 +69,48 @@ impl StateMemory {
     /// Creates a budget of `limit` bytes, beyond which state spills to `directory`.
     pub fn new(limit: usize, directory: impl Into<PathBuf>) -> Self {
         Self {
-            limit,
+            process: Arc::new(Ledger::new(limit)),
+            job: None,
+            disk_quota: None,
             directory: directory.into(),
-            used: AtomicUsize::new(0),
-            holder_count: AtomicUsize::new(0),
             machine: machine::scarcest,
             blame_threshold: OnceLock::new(),
             pressure_hook_once: Once::new(),
         }
+    }
+
+    /// The budget of one job, whose state also counts towards this budget of its process.
+    #[doc(hidden)]
+    pub fn for_job(self: &Arc<Self>, limits: StateLimits) -> Arc<Self> {
+        if limits == StateLimits::default() {
+            return self.clone();
+        }
+        Arc::new(Self {
+            process: self.process.clone(),
+            job: limits.memory_bytes.map(|bytes| Ledger::new(usize::try_from(bytes).unwrap_or(usize::MAX))),
+            disk_quota: limits.disk_bytes.map(|bytes| Arc::new(DiskQuota::new(bytes))),
+            machine: self.machine,
+            ..Self::new(self.process.limit, &self.directory)
+        })
+    }
+
+    pub(crate) fn disk_quota(&self) -> Option<Arc<DiskQuota>> {
+        self.disk_quota.clone()
+    }
+
+    fn ledgers(&self) -> impl Iterator<Item = &Ledger> {
+        std::iter::once(&*self.process).chain(&self.job)
+    }
+
+    /// The budgets beyond which state spills. If the process never spills, a job's limit only fails the job.
+    fn spilling_ledgers(&self) -> impl Iterator<Item = &Ledger> {
+        let job = if self.process.limit == usize::MAX { None } else { self.job.as_ref() };
+        std::iter::once(&*self.process).chain(job)
+    }
+
+    /// The smallest of a size over the budgets beyond which state spills.
+    fn tightest(&self, bytes: impl Fn(&Ledger) -> usize) -> usize {
+        self.spilling_ledgers().map(bytes).fold(usize::MAX, usize::min)
     }
 
     /// Replaces the source of the system's memory limits, for tests.
@@ -82,11 +122,13 @@ impl StateMemory {
     /// Whether state is large enough that low system memory may fail a job: above 125% of its budget, or
     /// above a quarter of all memory if the budget exceeds half of all memory.
     fn is_large_enough_to_blame(&self) -> bool {
+        let budget = self.process.limit;
         let threshold = || match (self.machine)().map(|limit| limit.all as usize) {
-            Some(total_bytes) if self.limit > total_bytes / 2 => total_bytes / 4,
-            _ => self.limit.saturating_add(self.limit / 4),
+            Some(total_bytes) if budget > total_bytes / 2 => total_bytes / 4,
+            _ => with_tolerance(budget),
         };
-        self.used() > CHECK_INTERVAL_BYTES && self.used() > *self.blame_threshold.get_or_init(threshold)
+        let used = self.process.used();
+        used > CHECK_INTERVAL_BYTES && used > *self.blame_threshold.get_or_init(threshold)
     }
 
     /// The process-wide budget: the [configured](Self::configure) one, or the [default
@@ -119,7 +161,7 @@ impl StateMemory {
 
     /// The budget for all state, in bytes.
     pub fn limit(&self) -> usize {
-        self.limit
+        self.tightest(|ledger| ledger.limit)
     }
 
     /// The spill directory.
@@ -137,10 +179,18 @@ impl StateMemory {
         tempfile::tempfile_in(&self.directory)
     }
 
-    /// The memory that state currently uses, in bytes.
+    /// The memory that state currently uses, in bytes. For a job with a memory limit, this is the part of
+    /// [its limit](Self::limit) that is unavailable, be it to its own state or to that of other jobs.
     pub fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+        let limit = self.limit();
+        let unavailable = |ledger: &Ledger| ledger.used().saturating_sub(ledger.limit - limit);
+        self.spilling_ledgers().map(unavailable).fold(0, usize::max)
     }
+}
+
+/// A budget plus the quarter by which state may exceed it while it spills.
+fn with_tolerance(bytes: usize) -> usize {
+    bytes.saturating_add(bytes / 4)
 }
 
 /// The memory budget usage of one state holder, such as an operator, or of one of its stores (*parts*). It is
@@ -157,6 +207,8 @@ pub struct MemoryShare {
 #[derive(Debug, Default)]
 struct HolderUsage {
     used: AtomicUsize,
+    /// The need that the ledgers have registered.
+    need: Mutex<usize>,
     /// The lowest usage since the system's free memory was last checked.
     lowest_since_check: AtomicUsize,
 }
@@ -164,7 +216,7 @@ struct HolderUsage {
 impl MemoryShare {
     /// Registers a state holder with no memory usage yet.
     pub fn new(memory: Arc<StateMemory>) -> Self {
-        memory.holder_count.fetch_add(1, Ordering::Relaxed);
+        memory.ledgers().for_each(Ledger::add_holder);
         Self { memory, holder_usage: Arc::default(), used: 0 }
     }
 
@@ -182,24 +234,37 @@ impl MemoryShare {
     /// Records the current usage. Returns whether the holder must spill: the total exceeds the budget, and
     /// this usage exceeds its fair share.
     pub fn is_too_large(&mut self, bytes: usize) -> bool {
-        // Apply the change in one wrapping addition, so that other threads never see the sum of the old and
-        // new usage.
-        let growth = bytes.wrapping_sub(std::mem::replace(&mut self.used, bytes));
-        self.holder_usage.used.fetch_add(growth, Ordering::Relaxed);
-        let total_used = self.memory.used.fetch_add(growth, Ordering::Relaxed).wrapping_add(growth);
-        if total_used > self.memory.limit / 2 {
+        self.record(bytes);
+        if self.memory.process.used() > self.memory.process.limit / 2 {
             self.memory
                 .pressure_hook_once
                 .call_once(|| MEMORY_PRESSURE_HOOK.get().into_iter().for_each(|hook| hook()));
         }
-        total_used > self.memory.limit && bytes > self.part()
+        let is_over_share = |ledger| bytes > self.holder_share(ledger) / self.part_count();
+        self.memory.spilling_ledgers().any(|ledger| ledger.used() > ledger.limit && is_over_share(ledger))
+    }
+
+    fn record(&mut self, bytes: usize) {
+        let growth = bytes.wrapping_sub(std::mem::replace(&mut self.used, bytes));
+        if growth == 0 {
+            return;
+        }
+        self.memory.ledgers().for_each(|ledger| ledger.add_usage(growth));
+
+        let mut need = lock(&self.holder_usage.need);
+        let holder_bytes = self.holder_usage.used.fetch_add(growth, Ordering::Relaxed).wrapping_add(growth);
+        let new_need = next_need(*need, holder_bytes);
+        if new_need != *need {
+            self.memory.ledgers().for_each(|ledger| ledger.replace_need(*need, new_need));
+            *need = new_need;
+        }
     }
 
     /// Like [`MemoryShare::check`], but cheap enough for every batch: it checks only after the
     /// [recorded](Self::is_too_large) usage has grown by a few MiB.
     ///
     /// # Errors
-    /// When memory is nearly exhausted.
+    /// When memory is nearly exhausted, or the holder grows beyond its job's memory limit.
     pub fn check_growth(&self, extra_bytes: usize) -> OperatorResult<()> {
         let used = self.holder_usage.used.load(Ordering::Relaxed);
         if used
@@ -212,7 +277,28 @@ impl MemoryShare {
             return Ok(());
         }
         self.holder_usage.lowest_since_check.store(used, Ordering::Relaxed);
+        self.check_job_limit(used, extra_bytes)?;
         self.check(extra_bytes)
+    }
+
+    /// Fails a holder that keeps growing beyond its share of a job's exceeded limit. The recorded usage may
+    /// include `planned_bytes`, which spilling can still avoid.
+    fn check_job_limit(&self, used: usize, planned_bytes: usize) -> OperatorResult<()> {
+        let Some(job) = &self.memory.job else { return Ok(()) };
+        let job_bytes = job.used().saturating_sub(planned_bytes);
+        let holder_bytes = used.saturating_sub(planned_bytes);
+        if job_bytes <= with_tolerance(job.limit).saturating_add(JOB_LIMIT_SLACK_BYTES)
+            || holder_bytes <= with_tolerance(self.holder_share(job))
+        {
+            return Ok(());
+        }
+        Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
+            "out of memory: the job's state needs {} MiB, but its limit is {} MiB, and this operator cannot \
+             spill its {} MiB. Raise {MEMORY_LIMIT_KEY}, and resume the job from its last checkpoint",
+            job_bytes >> 20,
+            job.limit >> 20,
+            holder_bytes >> 20
+        ))))
     }
 
     /// Checks that `extra_bytes` can be allocated, after the holder has spilled what it can.
@@ -229,8 +315,7 @@ impl MemoryShare {
         };
         let used = self.holder_usage.used.load(Ordering::Relaxed);
         let reserve = all / RESERVE_DIVISOR;
-        let is_at_least_average =
-            used.saturating_mul(memory.holder_count.load(Ordering::Relaxed)) >= memory.used();
+        let is_at_least_average = used.saturating_mul(memory.process.holder_count()) >= memory.process.used();
         // Fail the largest holders first, and never a tiny one, which would free almost nothing.
         let needed = match is_at_least_average {
             true => extra_bytes as u64 + reserve,
@@ -241,11 +326,11 @@ impl MemoryShare {
             return Ok(());
         }
 
-        let advice = match memory.limit {
+        let advice = match memory.process.limit {
             usize::MAX => "Enable spilling (state.backend.type must not be hashmap, and io.tmp.dirs must be \
                  writable)"
                 .to_owned(),
-            limit if limit >= memory.used() => {
+            limit if limit >= memory.process.used() => {
                 "Lower taskmanager.memory.managed.size so that more state is spilled".to_owned()
             }
             _ => format!(
@@ -264,19 +349,32 @@ impl MemoryShare {
         ))))
     }
 
-    /// This part's fair share in bytes: the budget per holder, divided by the number of this holder's parts.
+    /// This part's fair share in bytes: the holder's share, divided by the number of its parts. Holders that
+    /// need less than an equal share leave the rest to the others.
     pub fn part(&self) -> usize {
-        let parts = Arc::strong_count(&self.holder_usage).saturating_sub(1).max(1);
-        self.memory.limit / self.memory.holder_count.load(Ordering::Relaxed).max(1) / parts
+        self.memory.tightest(|ledger| self.holder_share(ledger)) / self.part_count()
+    }
+
+    /// The lower bound of [`MemoryShare::part`], for an allocation that cannot shrink when other holders grow.
+    #[doc(hidden)]
+    pub fn guaranteed_part(&self) -> usize {
+        self.memory.tightest(|ledger| ledger.limit / ledger.holder_count()) / self.part_count()
+    }
+
+    fn holder_share(&self, ledger: &Ledger) -> usize {
+        ledger.fair_share(*lock(&self.holder_usage.need))
+    }
+
+    fn part_count(&self) -> usize {
+        Arc::strong_count(&self.holder_usage).saturating_sub(1).max(1)
     }
 }
 
 impl Drop for MemoryShare {
     fn drop(&mut self) {
-        self.memory.used.fetch_sub(self.used, Ordering::Relaxed);
-        self.holder_usage.used.fetch_sub(self.used, Ordering::Relaxed);
+        self.record(0);
         if Arc::strong_count(&self.holder_usage) == 1 {
-            self.memory.holder_count.fetch_sub(1, Ordering::Relaxed);
+            self.memory.ledgers().for_each(Ledger::remove_holder);
         }
     }
 }
@@ -327,13 +425,51 @@ mod tests {
     #[test]
     fn fair_share_is_divided_among_the_parts_of_a_holder() {
         let memory = Arc::new(StateMemory::new(1200, "/tmp"));
-        let [other, holder] = [(), ()].map(|()| MemoryShare::new(memory.clone()));
-        let [first, second, third] = [(), (), ()].map(|()| holder.beside());
+        let [mut other, holder] = [(), ()].map(|()| MemoryShare::new(memory.clone()));
+        let [mut first, second, third] = [(), (), ()].map(|()| holder.beside());
+        assert!(!other.is_too_large(700) && first.is_too_large(700));
         assert_eq!((other.part(), first.part()), (600, 200));
         drop((holder, second, third));
         assert_eq!((other.part(), first.part()), (600, 600));
         drop(first);
         assert_eq!(other.part(), 1200);
+    }
+
+    #[test]
+    fn idle_and_small_holders_leave_their_share_to_the_large_ones() {
+        let memory = Arc::new(StateMemory::new(1200, "/tmp"));
+        let mut holders: Vec<_> = (0..100).map(|_| MemoryShare::new(memory.clone())).collect();
+        let mut share_after = |holder: usize, bytes: usize| {
+            holders[holder].is_too_large(bytes);
+            holders[0].part()
+        };
+        assert_eq!(share_after(0, 1000), 1200);
+        assert_eq!(share_after(1, 64), 1136);
+        assert_eq!(share_after(2, 900), 568);
+        assert_eq!(share_after(2, 300), 568, "a holder that has spilled retains its share");
+        assert_eq!(share_after(2, 0), 1136);
+        assert_eq!(holders[0].guaranteed_part(), 12);
+    }
+
+    #[test]
+    fn job_beyond_its_limit_spills_and_then_fails_alone() {
+        const MIB: usize = 1 << 20;
+        let process = Arc::new(StateMemory::new(1000 * MIB, "/tmp").on(|| None));
+        let job = process.for_job(StateLimits { memory_bytes: Some(100 << 20), disk_bytes: None });
+        let mut limited = MemoryShare::new(job.clone());
+        let mut neighbour = MemoryShare::new(process.clone());
+        assert!(!limited.is_too_large(100 * MIB) && limited.is_too_large(110 * MIB));
+        assert_eq!(limited.check_growth(0), Ok(()));
+
+        assert!(limited.is_too_large(200 * MIB) && !neighbour.is_too_large(700 * MIB));
+        let error = limited.check_growth(0).unwrap_err();
+        assert!(!error.is_recoverable() && error.to_string().contains(MEMORY_LIMIT_KEY), "{error}");
+        assert_eq!(neighbour.check_growth(0), Ok(()));
+        assert_eq!((job.used(), process.used()), (200 * MIB, 900 * MIB));
+
+        drop(limited);
+        neighbour.is_too_large(970 * MIB);
+        assert_eq!(job.limit() - job.used(), 30 * MIB, "a job has no more room than its process");
     }
 
     #[test]

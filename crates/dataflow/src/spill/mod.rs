@@ -21,6 +21,7 @@
 //!
 //! - [`memory`]: the memory budget, and which operator must spill; [`machine`]: system memory limits;
 //!   `cgroup`: container limits
+//! - `ledger`: fair shares of a budget; `limits`: the limits of one job
 //! - [`wide`]: keys whose state is too large to spill and reload as a whole
 //! - `run`, `filter`, `live_run`, `merge`: run files, Bloom filters, removal bitmaps, and merging
 //! - `directory`: the few open files that all runs share; `failure`: a full or unusable directory;
@@ -31,6 +32,9 @@ mod cgroup;
 pub(crate) mod directory;
 mod failure;
 mod filter;
+mod ledger;
+#[doc(hidden)]
+pub mod limits;
 mod live_run;
 pub mod machine;
 pub mod memory;

@@ -11,6 +11,7 @@ use super::{Reassignment, Step, TaskBody, TaskEvent, TaskFactory, TaskSetup};
 use crate::base::error::OperatorResult;
 use crate::base::ids::TaskId;
 use crate::processing::control::TaskControl;
+use crate::spill::limits::DiskQuota;
 
 /// When a task wants its next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +60,7 @@ impl TaskDriver {
     pub(crate) fn step(&mut self) -> OperatorResult<Schedule> {
         match std::mem::replace(&mut self.phase, Phase::Exited) {
             Phase::Opening(setup, operators) => {
+                DiskQuota::set_current(setup.memory.disk_quota());
                 let events = setup.events.clone();
                 self.phase = Phase::Running((self.factory.body)(*setup, operators)?);
                 tracing::info!("task started");

@@ -105,6 +105,7 @@ pub(crate) struct TaskSetup {
     pub(crate) max_parallelism: u16,
     pub(crate) lineage: String,
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) memory: Arc<StateMemory>,
     pub(crate) metrics: Arc<TaskMetrics>,
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) events: TaskEvents,
@@ -217,7 +218,7 @@ impl TaskSetup {
             lineage: self.lineage.clone(),
             config: self.config.clone(),
             clock: self.clock.clone(),
-            memory: StateMemory::of_process(),
+            memory: self.memory.clone(),
             metrics: self.metrics.clone(),
             waker: self.mailbox.control.signal().clone(),
             restored: RestoredState::empty(self.is_fresh_start || self.fresh_operators.contains(uid))

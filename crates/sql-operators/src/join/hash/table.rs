@@ -113,7 +113,7 @@ impl BuildTable {
 
     /// The size up to which `share` may build a table while the memory budget is exhausted.
     pub(super) fn guaranteed_bytes(share: &MemoryShare) -> usize {
-        share.part().clamp(MIN_TABLE_BYTES, MAX_TABLE_BYTES / 2)
+        share.guaranteed_part().clamp(MIN_TABLE_BYTES, MAX_TABLE_BYTES / 2)
     }
 
     /// Whether `share` has the memory to turn `rows` into one table.

@@ -199,6 +199,7 @@ impl Session {
         let table = tables::resolve(&path, &table, &BTreeMap::new(), &ctx, &self.jar_connectors())?;
         let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
         lower_plain_table(&table, &graph, &self.planner_config(), &ctx).instantiate(&mut graph)?;
+        graph.set_state_limits(self.config.state_limits());
         Ok(PlannedJob { graph, ..PlannedJob::empty(format!("table {name}")) })
     }
 
