@@ -5,6 +5,8 @@
 //! the four words of a line, so a lookup costs one cache miss, and the misses of many lookups overlap. Under
 //! memory pressure a filter is folded to half its size, which increases false positives but never causes
 //! false negatives.
+//!
+//! Checkpoints store these filters, so the bits of a position must never change.
 
 use crate::base::read_ahead::{PREFETCH_ROWS, read_ahead_by};
 
@@ -43,6 +45,20 @@ impl BloomFilter {
         self.0.len() * size_of::<FilterLine>()
     }
 
+    /// Appends the filter's words, little-endian.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        for line in &self.0 {
+            out.extend_from_slice(line.0.map(u64::to_le_bytes).as_flattened());
+        }
+    }
+
+    /// Returns `None` unless the bytes are whole lines.
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (words, []) = bytes.as_chunks::<8>() else { return None };
+        let (lines, []) = words.as_chunks::<WORDS_PER_LINE>() else { return None };
+        Some(Self(lines.iter().map(|line| FilterLine(line.map(u64::from_le_bytes))).collect()))
+    }
+
     pub(super) fn add(&mut self, positions: &[u64]) {
         for positions in positions.chunks(PREFETCH_ROWS) {
             self.read_ahead(positions);
@@ -62,11 +78,17 @@ impl BloomFilter {
 
     /// Returns the key positions that pass the filter, and so may be in the run.
     pub(super) fn possible_matches(&self, positions: &[u64]) -> Vec<u64> {
-        let mut matches = positions.to_vec();
+        self.matching_indexes(positions).into_iter().map(|index| positions[index]).collect()
+    }
+
+    /// Returns the indexes of the key positions that pass the filter.
+    pub(super) fn matching_indexes(&self, positions: &[u64]) -> Vec<usize> {
+        let mut matches: Vec<usize> = (0..positions.len()).collect();
         if self.0.is_empty() {
             return matches;
         }
         let mut count = 0;
+        let mut index = 0;
         for positions in positions.chunks(PREFETCH_ROWS) {
             self.read_ahead(positions);
             // This loop is branch-free, because the CPU cannot predict which positions pass the filter.
@@ -74,7 +96,8 @@ impl BloomFilter {
                 let (line, bits) = self.line_and_bits(*position);
                 let missing =
                     self.0[line].0.iter().zip(bits).fold(0, |missing, (word, bit)| missing | bit & !word);
-                matches[count] = *position;
+                matches[count] = index;
+                index += 1;
                 count += usize::from(missing == 0);
             }
         }

@@ -22,6 +22,7 @@
 //! - [`memory`]: the memory budget, and which operator must spill; [`machine`]: system memory limits;
 //!   `cgroup`: container limits
 //! - `ledger`: fair shares of a budget; `limits`: the limits of one job
+//! - `runs`: the store of keyed state whose files are also its checkpoint
 //! - [`wide`]: keys whose state is too large to spill and reload as a whole
 //! - `run`, `filter`, `live_run`, `merge`: run files, Bloom filters, removal bitmaps, and merging
 //! - `directory`: the few open files that all runs share; `failure`: a full or unusable directory;
@@ -43,6 +44,8 @@ mod merge;
 pub mod reservation;
 mod row_bytes;
 mod run;
+#[doc(hidden)]
+pub mod runs;
 pub mod wide;
 
 use std::cmp::Reverse;

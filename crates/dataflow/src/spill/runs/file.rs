@@ -1,0 +1,217 @@
+//! One immutable file of a run, whose bytes are in memory, on the local disk or only in checkpoint storage.
+
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use bytes::Bytes;
+
+use super::block::Block;
+use super::index::BlockIndex;
+use super::resources::{MemoryCharge, Resources, SMALL_FILE_BYTES};
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::shared_file::{FileContent, SharedFile};
+use crate::base::sync::lock;
+use crate::spill::directory::{RunFile, SLOT_BYTES};
+use crate::spill::filter::BloomFilter;
+
+/// The size of one request of a download.
+const DOWNLOAD_CHUNK_BYTES: usize = 4 * SLOT_BYTES;
+
+impl FileContent for RunFile {
+    fn size(&self) -> u64 {
+        self.written_bytes()
+    }
+
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        if offset.saturating_add(into.len() as u64) > self.size() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        self.read(into, offset)
+    }
+}
+
+/// The bytes of a new file.
+pub(super) enum Content {
+    Memory(Vec<u8>),
+    Disk(RunFile),
+}
+
+/// The index and the Bloom filter of a file, in memory.
+#[derive(Debug)]
+pub(super) struct Trailer {
+    pub(super) index: BlockIndex,
+    pub(super) filter: Mutex<BloomFilter>,
+    charge: MemoryCharge,
+}
+
+impl Trailer {
+    pub(super) fn new(resources: &Arc<Resources>, index: BlockIndex, filter: BloomFilter) -> Self {
+        let charge = MemoryCharge::new(resources, index.memory_bytes() + filter.memory_bytes());
+        Self { index, filter: Mutex::new(filter), charge }
+    }
+
+    /// Halves the filter in memory. The file retains the whole filter.
+    pub(super) fn fold_filter(&self) {
+        let mut filter = lock(&self.filter);
+        filter.fold();
+        self.charge.shrink_to(self.index.memory_bytes() + filter.memory_bytes());
+    }
+}
+
+/// A file of sorted entries. A restored file reads its trailer on first use.
+#[derive(Debug)]
+pub(super) struct StateFile {
+    pub(super) shared: SharedFile,
+    pub(super) trailer_offset: u64,
+    resources: Arc<Resources>,
+    trailer: OnceLock<Trailer>,
+    /// The local copy, if this store has written it.
+    disk: OnceLock<Arc<RunFile>>,
+    /// The file's size while its bytes are in memory, and otherwise 0.
+    resident: MemoryCharge,
+    is_restored: bool,
+}
+
+impl StateFile {
+    pub(super) fn written(resources: &Arc<Resources>, content: Content, trailer: Trailer) -> Self {
+        let mut disk = OnceLock::new();
+        let mut resident_bytes = 0;
+        let shared = match content {
+            Content::Memory(bytes) => {
+                resident_bytes = bytes.len();
+                SharedFile::new(Arc::new(Bytes::from(bytes.into_boxed_slice())))
+            }
+            Content::Disk(file) => {
+                let file = Arc::new(file);
+                disk = file.clone().into();
+                SharedFile::new(file)
+            }
+        };
+        Self {
+            shared,
+            trailer_offset: trailer.index.offset(trailer.index.len()),
+            resources: resources.clone(),
+            trailer: trailer.into(),
+            disk,
+            resident: MemoryCharge::new(resources, resident_bytes),
+            is_restored: false,
+        }
+    }
+
+    pub(super) fn restored(resources: &Arc<Resources>, shared: SharedFile, trailer_offset: u64) -> Self {
+        debug_assert!(trailer_offset < shared.size());
+        let size = shared.size() as usize;
+        let resident_bytes = if shared.is_local() && size < SMALL_FILE_BYTES { size } else { 0 };
+        Self {
+            shared,
+            trailer_offset,
+            resources: resources.clone(),
+            trailer: OnceLock::new(),
+            disk: OnceLock::new(),
+            resident: MemoryCharge::new(resources, resident_bytes),
+            is_restored: true,
+        }
+    }
+
+    pub(super) fn is_remote(&self) -> bool {
+        !self.shared.is_local()
+    }
+
+    pub(super) fn is_on_disk(&self) -> bool {
+        !self.is_remote() && self.resident.bytes() == 0
+    }
+
+    pub(super) fn disk_file(&self) -> Option<&RunFile> {
+        self.disk.get().map(Arc::as_ref)
+    }
+
+    /// Whether the file is remote, or too large for its place in memory.
+    pub(super) fn needs_disk_copy(&self) -> bool {
+        self.is_remote() || self.resident.bytes() as u64 > self.resources.max_resident_file_bytes()
+    }
+
+    pub(super) fn loaded_trailer(&self) -> Option<&Trailer> {
+        self.trailer.get()
+    }
+
+    pub(super) fn trailer(&self) -> OperatorResult<&Trailer> {
+        if let Some(trailer) = self.trailer.get() {
+            return Ok(trailer);
+        }
+
+        let mut bytes = Vec::new();
+        self.read(self.trailer_offset..self.shared.size(), &mut bytes)?;
+        let (index, mut filter) = BlockIndex::parse_trailer(&bytes, self.trailer_offset)
+            .ok_or_else(|| self.corruption("index", self.trailer_offset))?;
+
+        let fraction = self.trailer_offset as f64 / self.resources.stored_bytes().max(1) as f64;
+        while filter.memory_bytes() as f64 > self.resources.filter_budget() as f64 * fraction {
+            filter.fold();
+        }
+        Ok(self.trailer.get_or_init(|| Trailer::new(&self.resources, index, filter)))
+    }
+
+    /// Replaces the contents of `into` with a range of the file.
+    pub(super) fn read(&self, range: Range<u64>, into: &mut Vec<u8>) -> OperatorResult<()> {
+        let length = (range.end - range.start) as usize;
+        if length > into.len() {
+            *into = vec![0; length];
+        }
+        into.truncate(length);
+        let result = match self.disk_file() {
+            Some(file) => file.read(into, range.start),
+            None => self.shared.read_at(range.start, into),
+        };
+        result.map_err(|error| OperatorError::io(format_args!("cannot read {}", self.name()), &error))
+    }
+
+    /// Verifies the block at `offset`, and passes it to `read`, which returns `None` for a malformed record.
+    pub(super) fn parse_block<'a, T>(
+        &self,
+        bytes: &'a [u8],
+        offset: u64,
+        read: impl FnOnce(Block<'a>) -> Option<T>,
+    ) -> OperatorResult<T> {
+        Block::parse(bytes).and_then(read).ok_or_else(|| self.corruption("block", offset))
+    }
+
+    fn name(&self) -> String {
+        if self.is_restored || self.is_remote() {
+            format!("the state file {}", self.shared.name())
+        } else {
+            format!("the state file {} in {}", self.shared.id(), self.resources.memory.directory().display())
+        }
+    }
+
+    fn corruption(&self, part: &str, offset: u64) -> OperatorError {
+        let fault = format!("the {part} at offset {offset} of {} is corrupt", self.name());
+        if self.is_restored {
+            OperatorError::fatal(format!("{fault}. Restore a checkpoint or savepoint without that file"))
+        } else {
+            OperatorError::recoverable(format!("{fault}. Check that disk, or set io.tmp.dirs to another one"))
+        }
+    }
+
+    /// Copies the file to the local disk, from which it is read afterwards.
+    pub(super) fn copy_to_disk(&self) -> OperatorResult<()> {
+        let mut copy = self.resources.create_disk_file()?;
+        let size = self.shared.size();
+        let mut chunk = Vec::new();
+        for start in (0..size).step_by(DOWNLOAD_CHUNK_BYTES) {
+            self.read(start..size.min(start + DOWNLOAD_CHUNK_BYTES as u64), &mut chunk)?;
+            copy.append(&chunk).map_err(|error| self.resources.record_disk_failure(&error))?;
+        }
+
+        self.shared.set_local(self.disk.get_or_init(|| Arc::new(copy)).clone());
+        self.resident.shrink_to(0);
+        Ok(())
+    }
+
+    /// Frees the memory of a large file if checkpoint storage has it.
+    pub(super) fn release_if_stored(&self) {
+        if self.resident.bytes() >= SMALL_FILE_BYTES && self.is_remote() {
+            self.resident.shrink_to(0);
+        }
+    }
+}

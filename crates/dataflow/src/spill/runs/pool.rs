@@ -1,0 +1,114 @@
+//! The threads that all stores of a process share. An idle process has none.
+
+use std::collections::VecDeque;
+use std::io;
+use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Condvar, LazyLock, Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use crate::base::error::OperatorResult;
+use crate::base::sync::lock;
+
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of requests that one read sends to checkpoint storage at a time.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
+
+/// A pool has up to one thread per core. Small machines get more, because the threads also wait for I/O.
+static MAX_THREADS: LazyLock<usize> =
+    LazyLock::new(|| thread::available_parallelism().map_or(1, NonZeroUsize::get).max(4));
+
+/// Takes one bounded step, and returns whether there is more to do. It must not panic.
+type Work = Box<dyn FnMut() -> bool + Send>;
+
+/// A thread pool that runs the steps of its work items round-robin.
+pub(super) struct Pool {
+    thread_name: &'static str,
+    queue: Mutex<Queue>,
+    has_work: Condvar,
+}
+
+struct Queue {
+    work: VecDeque<Work>,
+    thread_count: usize,
+    idle_count: usize,
+}
+
+impl Pool {
+    pub(super) const fn new(thread_name: &'static str) -> Self {
+        let queue = Queue { work: VecDeque::new(), thread_count: 0, idle_count: 0 };
+        Self { thread_name, queue: Mutex::new(queue), has_work: Condvar::new() }
+    }
+
+    /// Fails if the pool has no thread, and cannot start one.
+    pub(super) fn submit(&'static self, work: Work) -> io::Result<()> {
+        let mut queue = lock(&self.queue);
+        if queue.idle_count <= queue.work.len() && queue.thread_count < *MAX_THREADS {
+            match thread::Builder::new().name(self.thread_name.into()).spawn(|| self.run()) {
+                Ok(_) => queue.thread_count += 1,
+                Err(error) if queue.thread_count == 0 => return Err(error),
+                Err(error) => tracing::debug!("cannot start another {} thread: {error}", self.thread_name),
+            }
+        }
+        queue.work.push_back(work);
+        self.has_work.notify_one();
+        Ok(())
+    }
+
+    fn run(&self) {
+        while let Some(mut work) = self.next_work() {
+            if work() {
+                lock(&self.queue).work.push_back(work);
+            }
+        }
+    }
+
+    /// Waits for work. After `None`, the thread no longer counts, and must exit.
+    fn next_work(&self) -> Option<Work> {
+        let mut queue = lock(&self.queue);
+        queue.idle_count += 1;
+        let waited = self.has_work.wait_timeout_while(queue, IDLE_TIMEOUT, |queue| queue.work.is_empty());
+        let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        queue.idle_count -= 1;
+        if queue.work.is_empty() {
+            queue.thread_count -= 1;
+        }
+        queue.work.pop_front()
+    }
+}
+
+/// Runs blocking requests concurrently, and returns their results in order. None starts after a failure.
+pub(super) fn fetch_all<T: Sync, R: Send>(
+    requests: &[T],
+    fetch: impl Fn(&T) -> OperatorResult<R> + Sync,
+) -> OperatorResult<Vec<R>> {
+    let next = AtomicUsize::new(0);
+    let results = Mutex::new(Vec::with_capacity(requests.len()));
+    let work = || {
+        loop {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(request) = requests.get(index) else { return };
+            let result = fetch(request);
+            if result.is_err() {
+                next.store(requests.len(), Ordering::Relaxed);
+            }
+            lock(&results).push((index, result));
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 1..requests.len().min(MAX_CONCURRENT_REQUESTS) {
+            // With fewer threads, the requests only take longer.
+            let builder = thread::Builder::new().name("state-fetch".into());
+            if next.load(Ordering::Relaxed) >= requests.len() || builder.spawn_scoped(scope, work).is_err() {
+                break;
+            }
+        }
+        work();
+    });
+
+    let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    results.sort_unstable_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
+}

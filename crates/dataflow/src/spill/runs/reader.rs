@@ -1,0 +1,154 @@
+//! Point-in-time views of a store, for reads and for checkpoints.
+
+use std::sync::Arc;
+
+use super::buffer::{LazyBatch, SealedBuffer};
+use super::key::{Entry, Key, KeyRange};
+use super::maintenance::SharedStore;
+use super::run::{Run, files_of};
+use super::{listing, lookup, scan};
+use crate::base::error::OperatorResult;
+use crate::base::shared_file::ListedFile;
+use crate::base::time::Timestamp;
+
+/// The entries of a store at one point in time. It stays valid after the store is changed or dropped.
+#[derive(Clone)]
+pub struct RunReader {
+    store: Arc<SharedStore>,
+    runs: Vec<Run>,
+    sealed: Vec<Arc<SealedBuffer>>,
+    open: Vec<Arc<LazyBatch>>,
+    expired_until: Timestamp,
+    content_version: u64,
+}
+
+impl RunReader {
+    pub(super) fn new(store: &Arc<SharedStore>, open: &[Arc<LazyBatch>]) -> Self {
+        let tree = &store.lock().tree;
+        Self {
+            store: store.clone(),
+            runs: tree.runs.clone(),
+            sealed: tree.sealed.iter().cloned().collect(),
+            open: open.to_vec(),
+            expired_until: tree.expired_until,
+            content_version: tree.content_version,
+        }
+    }
+
+    /// Whether there is nothing to read. A view with only deleted entries may not count as empty.
+    pub fn is_empty(&self) -> bool {
+        self.runs.is_empty() && self.sealed.is_empty() && self.open.is_empty()
+    }
+
+    /// The runs and the buffered batches, from the oldest.
+    fn all_runs(&self) -> OperatorResult<Vec<Run>> {
+        let mut runs = self.runs.clone();
+        for buffer in &self.sealed {
+            runs.extend(buffer.runs(&self.store.resources)?);
+        }
+        for batch in &self.open {
+            runs.push(batch.sorted(&self.store.resources)?);
+        }
+        Ok(runs)
+    }
+
+    /// Passes the entry of each existing key to `each`, in any order, with the key's first index in `keys`.
+    ///
+    /// # Errors
+    /// When a file is unreadable or corrupt, or `each` fails.
+    pub fn get(
+        &self,
+        keys: &[Key<'_>],
+        mut each: impl FnMut(usize, Entry<'_>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        lookup::get(&self.all_runs()?, keys, &mut |index, entry| {
+            if entry.is_live_at(self.expired_until) { each(index, entry) } else { Ok(()) }
+        })
+    }
+
+    /// Passes all entries at sorted, distinct positions to `each`, in key order. Unlike [`RunReader::get`], it
+    /// also reads their superseded versions, and buffers all of them.
+    ///
+    /// # Errors
+    /// As [`RunReader::get`].
+    pub fn get_positions(
+        &self,
+        positions: &[u64],
+        each: impl FnMut(Entry<'_>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        if positions.is_empty() {
+            return Ok(());
+        }
+        let versions = lookup::collect_positions(&self.all_runs()?, positions)?;
+        versions.sorted().filter(|entry| entry.is_live_at(self.expired_until)).try_for_each(each)
+    }
+
+    /// Passes the entries in about the first `page_bytes` of `range` to `each`, in key order, and advances
+    /// the range. A page can be empty before the range is.
+    ///
+    /// # Errors
+    /// As [`RunReader::get`].
+    pub fn scan(
+        &self,
+        range: &mut KeyRange,
+        page_bytes: usize,
+        mut each: impl FnMut(Entry<'_>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        scan::read_page(&self.all_runs()?, range, page_bytes, &mut |entries| {
+            entries
+                .iter()
+                .copied()
+                .filter(|entry| entry.is_live_at(self.expired_until))
+                .try_for_each(&mut each)
+        })?;
+        Ok(())
+    }
+
+    /// Copies the remote files to the local disk, so that their checkpoint can be deleted.
+    ///
+    /// # Errors
+    /// When a file is unreadable, or the disk is unusable.
+    pub fn download(&self) -> OperatorResult<()> {
+        files_of(&self.runs).filter(|file| file.is_remote()).try_for_each(|file| file.copy_to_disk())
+    }
+}
+
+/// The content of a store at a barrier.
+pub struct RunSnapshot(pub(super) RunReader);
+
+impl RunSnapshot {
+    /// Whether the snapshot certainly has no files.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Flushes the writes before the barrier, and lists all files. Call it off the task's thread.
+    ///
+    /// # Errors
+    /// When a deferred write fails, background work has failed, or the job exceeds its disk limit.
+    pub fn files(self) -> OperatorResult<Vec<ListedFile>> {
+        let RunReader { store, mut runs, sealed, open, content_version, .. } = self.0;
+        debug_assert!(open.is_empty(), "a snapshot seals the write buffer");
+        files_of(&runs).for_each(|file| file.release_if_stored());
+        for buffer in &sealed {
+            let flushed = store.flush(buffer);
+            runs.push(flushed.inspect_err(|error| store.lock().failure = Some(error.clone()))?);
+        }
+
+        // The current runs have less garbage, but are equivalent only if nothing has changed since the barrier.
+        store.merge_if_small();
+        let state = store.lock();
+        if let Some(error) = &state.failure {
+            return Err(error.clone());
+        }
+        let is_unchanged = state.tree.content_version == content_version;
+        let files = listing::list(if is_unchanged { &state.tree.runs } else { &runs });
+        drop(state);
+
+        store.schedule_upkeep();
+        Ok(files)
+    }
+}

@@ -1,0 +1,128 @@
+//! The runs of a store and the merges in progress, without I/O.
+//!
+//! Invariants: merges have disjoint ranges of runs. Only a run that is being merged can be empty.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::buffer::SealedBuffer;
+use super::key::KeyRange;
+use super::merge::MergeOutput;
+use super::policy::select_similar_runs;
+use super::run::Run;
+use crate::base::time::Timestamp;
+
+/// A merge of adjacent runs. Its output accumulates in the oldest one, so it can stop after any step.
+pub(super) struct Merge {
+    pub(super) levels: Range<usize>,
+    pub(super) remaining: KeyRange,
+    /// The result of the last step, while it is being uploaded.
+    pub(super) output: Option<MergeOutput>,
+}
+
+impl Merge {
+    pub(super) fn is_uploading(&self) -> bool {
+        let slice = self.output.as_ref().and_then(|output| output.slice.as_ref());
+        slice.is_some_and(|slice| slice.file.shared.is_upload_pending())
+    }
+}
+
+/// The content of a store, apart from its open write buffer.
+pub(super) struct Tree {
+    /// The runs from the oldest.
+    pub(super) runs: Vec<Run>,
+    /// The buffers that await their flush, from the oldest. All are newer than the runs.
+    pub(super) sealed: VecDeque<Arc<SealedBuffer>>,
+    /// The merges take turns, so that a long one neither starves nor delays the others.
+    pub(super) merges: VecDeque<Merge>,
+    pub(super) expired_until: Timestamp,
+    /// Increases whenever the result of a read may change.
+    pub(super) content_version: u64,
+    /// Increases whenever the merges are cancelled, which invalidates a step in progress.
+    pub(super) merge_epoch: u64,
+    /// Whether garbage may have arisen since it was last estimated.
+    pub(super) may_have_new_garbage: bool,
+}
+
+impl Tree {
+    pub(super) fn new() -> Self {
+        Self {
+            runs: Vec::new(),
+            sealed: VecDeque::new(),
+            merges: VecDeque::new(),
+            expired_until: Timestamp::MIN,
+            content_version: 0,
+            merge_epoch: 0,
+            may_have_new_garbage: false,
+        }
+    }
+
+    pub(super) fn run_bytes(&self) -> u64 {
+        self.runs.iter().map(|run| run.bytes).sum()
+    }
+
+    pub(super) fn replace_runs(&mut self, runs: Vec<Run>) {
+        self.runs = runs;
+        self.content_version += 1;
+        self.cancel_merges();
+    }
+
+    pub(super) fn cancel_merges(&mut self) {
+        self.may_have_new_garbage |= !self.merges.is_empty();
+        self.merges.clear();
+        self.merge_epoch += 1;
+        self.runs.retain(|run| !run.is_empty());
+    }
+
+    /// Replaces the oldest sealed buffer with its run. Returns false if `buffer` is no longer that buffer.
+    pub(super) fn install_flush(&mut self, buffer: &Arc<SealedBuffer>, run: &Run) -> bool {
+        if !self.sealed.front().is_some_and(|oldest| Arc::ptr_eq(oldest, buffer)) {
+            return false;
+        }
+        self.sealed.pop_front();
+        if !run.is_empty() {
+            self.runs.push(run.clone());
+            self.may_have_new_garbage = true;
+        }
+        true
+    }
+
+    pub(super) fn is_merging_oldest_run(&self) -> bool {
+        self.merges.iter().any(|merge| merge.levels.start == 0)
+    }
+
+    /// The similar runs to merge next, among those from `first_level` on that are newer than all merges.
+    pub(super) fn due_merge(&self, first_level: usize) -> Option<Range<usize>> {
+        let first = self.merges.iter().map(|merge| merge.levels.end).fold(first_level, usize::max);
+        let sizes: Vec<u64> = self.runs[first..].iter().map(|run| run.bytes).collect();
+        select_similar_runs(&sizes).map(|levels| first + levels.start..first + levels.end)
+    }
+
+    pub(super) fn start_merge(&mut self, levels: Range<usize>) {
+        debug_assert!(self.merges.iter().all(|merge| merge.levels.end <= levels.start));
+        if !levels.is_empty() {
+            self.merges.push_front(Merge { levels, remaining: KeyRange::all(), output: None });
+        }
+    }
+
+    /// Replaces a range of the first merge's input with the output of its step, and ends its turn.
+    pub(super) fn install_merge_output(&mut self, MergeOutput { range, mut slice }: MergeOutput) {
+        let Some(mut merge) = self.merges.pop_front() else { return };
+        debug_assert_eq!(range.start, merge.remaining.start);
+        for run in &mut self.runs[merge.levels.clone()] {
+            *run = run.spliced(&range, slice.take());
+        }
+        merge.remaining.start = range.end;
+        if !merge.remaining.is_empty() {
+            self.merges.push_back(merge);
+            return;
+        }
+
+        let removed_count = self.runs.extract_if(merge.levels.clone(), |run| run.is_empty()).count();
+        debug_assert!(removed_count + 1 >= merge.levels.len(), "a merge leaves at most one run");
+        for newer in self.merges.iter_mut().filter(|other| other.levels.start >= merge.levels.end) {
+            newer.levels = newer.levels.start - removed_count..newer.levels.end - removed_count;
+        }
+    }
+}
