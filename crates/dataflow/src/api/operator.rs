@@ -308,7 +308,8 @@ pub trait Operator<I, O> {
 
     /// Allows the next [`Operator::snapshot`] to be incremental, relative to this completed checkpoint (see
     /// [`IncrementTracker`](crate::checkpoint::increment::IncrementTracker)). 0 means that there is no base
-    /// yet, but the next snapshot may become one. Not called if the snapshot must be self-contained.
+    /// yet, but the next snapshot may become one. A savepoint has the base 0. Not called while incremental
+    /// checkpoints are disabled, or the cluster has processes of release 0.2.0.
     fn builds_on(&mut self, checkpoint: CheckpointId) {
         let _ = checkpoint;
     }

@@ -26,17 +26,22 @@ pub trait FileContent: Debug + Send + Sync {
     /// When the file is too short or cannot be read.
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
 
+    /// Reads one range.
+    ///
+    /// # Errors
+    /// As [`Self::read_at`].
+    fn read_range(&self, range: &Range<u64>) -> io::Result<Bytes> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        self.read_at(range.start, &mut bytes)?;
+        Ok(bytes.into())
+    }
+
     /// Reads several ranges, concurrently if that is faster.
     ///
     /// # Errors
     /// As [`Self::read_at`].
     fn read_ranges(&self, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {
-        let read = |range: &Range<u64>| {
-            let mut bytes = vec![0; (range.end - range.start) as usize];
-            self.read_at(range.start, &mut bytes)?;
-            Ok(bytes.into())
-        };
-        ranges.iter().map(read).collect()
+        ranges.iter().map(|range| self.read_range(range)).collect()
     }
 }
 
@@ -71,17 +76,19 @@ struct FileState {
 struct ReadSource {
     content: Arc<dyn FileContent>,
     is_local: bool,
+    /// The copy in checkpoint storage, while that is protected from deletion.
+    stored: Option<Arc<dyn FileContent>>,
 }
 
 impl SharedFile {
     /// Wraps a finished local file.
     pub fn new(content: Arc<dyn FileContent>) -> Self {
-        Self::with_source(ReadSource { content, is_local: true }, None)
+        Self::with_source(ReadSource { content, is_local: true, stored: None }, None)
     }
 
     /// Wraps the file at `path` in checkpoint storage.
     pub fn restored(content: Arc<dyn FileContent>, path: String) -> Self {
-        Self::with_source(ReadSource { content, is_local: false }, Some(path))
+        Self::with_source(ReadSource { content, is_local: false, stored: None }, Some(path))
     }
 
     fn with_source(source: ReadSource, origin: Option<String>) -> Self {
@@ -148,15 +155,35 @@ impl SharedFile {
     /// Serves further reads from a downloaded copy.
     pub fn set_local(&self, copy: Arc<dyn FileContent>) {
         debug_assert_eq!(copy.size(), self.size(), "a local copy holds the whole file");
-        *lock(&self.0.source) = ReadSource { content: copy, is_local: true };
+        let mut source = lock(&self.0.source);
+        source.content = copy;
+        source.is_local = true;
     }
 
-    /// Serves further reads from another copy in checkpoint storage, unless there is a local one.
-    pub(crate) fn relocate(&self, copy: Arc<dyn FileContent>) {
+    /// Drops the local copy if the file is uploaded. Returns whether reads now go to checkpoint storage.
+    pub fn release_local(&self) -> bool {
+        let mut source = lock(&self.0.source);
+        if let Some(stored) = source.stored.clone() {
+            source.content = stored;
+            source.is_local = false;
+        }
+        !source.is_local
+    }
+
+    /// Records a new copy in checkpoint storage, which serves the reads unless there is a local one.
+    pub(crate) fn set_stored(&self, copy: Arc<dyn FileContent>) {
         let mut source = lock(&self.0.source);
         if !source.is_local {
-            source.content = copy;
+            source.content = copy.clone();
         }
+        source.stored = Some(copy);
+    }
+
+    /// Withdraws the copy in checkpoint storage before its deletion. Returns false if reads depend on it.
+    pub(crate) fn withdraw_stored(&self) -> bool {
+        let mut source = lock(&self.0.source);
+        source.stored = None;
+        source.is_local
     }
 
     /// Whether a background upload is queued or running. A checkpoint that lists the file would wait for it.

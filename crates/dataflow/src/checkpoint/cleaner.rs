@@ -18,6 +18,8 @@ const MAX_QUEUED_CHECKPOINTS: usize = 4096;
 pub(crate) struct CheckpointCleaner {
     storage: Arc<CheckpointStorage>,
     uses_thread: bool,
+    /// The first checkpoint of which the master knows whether it is retained.
+    first_known: CheckpointId,
     queue: Mutex<DeletionQueue>,
     drained: Condvar,
 }
@@ -32,9 +34,13 @@ struct DeletionQueue {
 impl CheckpointCleaner {
     /// Creates a cleaner. It deletes on the caller's thread if `has_threads` is false or the checkpoints are
     /// in memory.
-    pub(crate) fn new(storage: Arc<CheckpointStorage>, has_threads: bool) -> Arc<Self> {
+    pub(crate) fn new(
+        storage: Arc<CheckpointStorage>,
+        has_threads: bool,
+        first_known: CheckpointId,
+    ) -> Arc<Self> {
         let uses_thread = has_threads && storage.is_durable();
-        Arc::new(Self { storage, uses_thread, queue: Mutex::default(), drained: Condvar::new() })
+        Arc::new(Self { storage, uses_thread, first_known, queue: Mutex::default(), drained: Condvar::new() })
     }
 
     /// Schedules the deletion of the `expired` checkpoints, except the files that the `retained` ones refer to.
@@ -73,7 +79,8 @@ impl CheckpointCleaner {
             let retained = std::mem::take(&mut queue.retained);
             drop(queue);
 
-            self.storage.delete_but_for(&expired, retained.into_iter(), true);
+            let latest = retained.iter().copied().max().unwrap_or(0);
+            self.storage.sweep(&expired, &retained, self.first_known..latest, true);
         }
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Mutex;
 
 use super::storage::CheckpointStorage;
-use crate::base::error::Error;
 use crate::base::sync::lock;
 
 /// Maximum number of requests that one operation has in flight.
@@ -15,11 +14,21 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// The error of the first item that fails. No request starts after a failure.
-    pub(super) fn request_all<T: Sync, R: Send>(
+    pub(super) fn request_all<T: Sync, R: Send, E: Send>(
         &self,
         items: &[T],
-        request: impl Fn(&T) -> Result<R, Error> + Sync,
-    ) -> Result<Vec<R>, Error> {
+        request: impl Fn(&T) -> Result<R, E> + Sync,
+    ) -> Result<Vec<R>, E> {
+        self.request_with_limit(MAX_CONCURRENT_REQUESTS, items, request)
+    }
+
+    /// Like [`Self::request_all`], with at most `limit` requests in flight.
+    pub(super) fn request_with_limit<T: Sync, R: Send, E: Send>(
+        &self,
+        limit: usize,
+        items: &[T],
+        request: impl Fn(&T) -> Result<R, E> + Sync,
+    ) -> Result<Vec<R>, E> {
         if !self.is_remote || !self.has_threads {
             return items.iter().map(request).collect();
         }
@@ -37,7 +46,7 @@ impl CheckpointStorage {
             }
         };
         std::thread::scope(|scope| {
-            for _ in 1..items.len().min(MAX_CONCURRENT_REQUESTS) {
+            for _ in 1..items.len().min(limit) {
                 // Ignore a failed spawn, because the other threads take over the remaining items.
                 let _ = std::thread::Builder::new().name("checkpoint-io".into()).spawn_scoped(scope, work);
             }
@@ -120,7 +129,7 @@ mod tests {
         let store = SimulatedObjectStore::default();
         let storage =
             std::sync::Arc::new(CheckpointStorage::simulated(&store, "l", true).expect("simulated storage"));
-        let cleaner = CheckpointCleaner::new(storage.clone(), true);
+        let cleaner = CheckpointCleaner::new(storage.clone(), true, 0);
         store.block_deletions(true);
         for checkpoint in 1..=20 {
             write_chain(&storage, checkpoint..=checkpoint);

@@ -1,9 +1,10 @@
 //! Deletes checkpoints, and the state that was written for aborted ones.
 //!
-//! Invariant: a file remains while a retained checkpoint refers to it. If a retained manifest is unreadable,
-//! nothing is deleted.
+//! Invariant: a file remains while a retained checkpoint lists or reserves it. If a retained manifest is
+//! unreadable, nothing is deleted.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Mutex;
 
 use object_store::ObjectStoreExt;
@@ -29,8 +30,26 @@ impl CheckpointStorage {
         if checkpoints.is_empty() {
             return;
         }
-        let others: Vec<CheckpointId> = others.collect();
-        if let Err(error) = self.delete_unreferenced(checkpoints, &others, with_claimed) {
+        self.sweep(checkpoints, &Vec::from_iter(others), 0..0, with_claimed);
+    }
+
+    /// Like [`Self::delete_but_for`], for a lineage in which no job runs. It also deletes all files that no
+    /// completed checkpoint has listed.
+    #[doc(hidden)]
+    pub fn delete_after_end(&self, expired: &[CheckpointId], retained: &[CheckpointId], with_claimed: bool) {
+        self.sweep(expired, retained, 0..CheckpointId::MAX, with_claimed);
+    }
+
+    /// Deletes the `expired` checkpoints, and whatever aborted checkpoints and killed processes have left in the
+    /// directories of the `closed` ones. The `retained` checkpoints stay whole.
+    pub(super) fn sweep(
+        &self,
+        expired: &[CheckpointId],
+        retained: &[CheckpointId],
+        closed: Range<CheckpointId>,
+        with_claimed: bool,
+    ) {
+        if let Err(error) = self.delete_unreferenced(expired, retained, closed, with_claimed) {
             tracing::warn!("cannot delete old checkpoints; `gc` will find them: {error}");
         }
     }
@@ -83,6 +102,7 @@ impl CheckpointStorage {
         &self,
         checkpoints: &[CheckpointId],
         others: &[CheckpointId],
+        closed: Range<CheckpointId>,
         with_claimed: bool,
     ) -> Result<(), Error> {
         let listing = self.list()?;
@@ -97,7 +117,7 @@ impl CheckpointStorage {
         self.request_all(&retained, |other| {
             let files = self.own_files(&self.manifest(*other)?);
             lock(&still_referenced).extend(files);
-            Ok(())
+            Ok::<_, Error>(())
         })?;
 
         let inherited = Mutex::new(BTreeSet::new());
@@ -105,7 +125,7 @@ impl CheckpointStorage {
         let origins = self.request_all(&with_manifest, |checkpoint| {
             let Ok(manifest) = self.manifest(*checkpoint) else { return Ok(None) };
             lock(&inherited).extend(self.own_files(&manifest));
-            Ok(manifest.origin)
+            Ok::<_, Error>(manifest.origin)
         })?;
         for origin in origins.into_iter().flatten().filter(|origin| with_claimed && origin.claimed) {
             if let Err(error) = super::import::dispose(&origin) {
@@ -121,7 +141,10 @@ impl CheckpointStorage {
             // Delete an inherited file only if the checkpoint that wrote it is gone. Otherwise the file is
             // deleted with that checkpoint.
             let is_released = inherited.contains(&path) && !listing.manifests.contains(&directory);
-            if (expired.contains(&directory) || is_released) && !still_referenced.contains(&path) {
+            let is_abandoned = closed.contains(&directory) && !others.contains(&directory);
+            if (expired.contains(&directory) || is_released || is_abandoned)
+                && !still_referenced.contains(&path)
+            {
                 unreferenced.push(path);
             }
         }
@@ -129,13 +152,13 @@ impl CheckpointStorage {
         Ok(())
     }
 
-    /// The files in this lineage that a manifest refers to. Files with absolute paths have another owner.
+    /// The files in this lineage that a manifest protects. Files with absolute paths have another owner.
     fn own_files(&self, manifest: &Manifest) -> Vec<Path> {
-        let names: BTreeSet<&str> = manifest.states.iter().map(|state| state.object.as_str()).collect();
+        let names = manifest.protected_objects();
         names.into_iter().filter(|name| name.starts_with("chk-")).map(|name| self.path(name)).collect()
     }
 
-    fn delete_all(&self, paths: Vec<Path>) {
+    pub(super) fn delete_all(&self, paths: Vec<Path>) {
         if let Err(error) = self.runtime.block_on(delete_objects(&*self.store, paths)) {
             tracing::warn!(
                 "cannot delete files of old checkpoints in {}: {}",

@@ -132,29 +132,31 @@ impl CheckpointStorage {
         self.request_all(&files, |(from, name)| self.link_or_copy(from, name)).map(drop)
     }
 
-    /// Hard-links `from` into this storage, so that it survives deletion of the original. That is safe
-    /// because state files are immutable. Falls back to a copy, which is server-side within an S3 bucket.
+    /// Hard-links `from` into this storage, which is safe because state files are immutable, or copies it within
+    /// its bucket. Returns false if the caller must transfer the bytes.
+    pub(super) fn copy_within_store(&self, from: &str, name: &str) -> bool {
+        let source = state_file(FilePath::new(from));
+        let copied = if let Some(to) = self.file_system_path(name) {
+            link(&source, &to).map_err(|error| error.to_string())
+        } else if is_same_bucket(&source, FilePath::new(&self.location))
+            && let Ok((store, key)) = streamkeeper_files::store(&source)
+        {
+            self.runtime.block_on(store.copy(&key, &self.path(name))).map_err(|error| explain(&error))
+        } else {
+            return false;
+        };
+        copied.inspect_err(|error| tracing::debug!("cannot copy {from} within its store: {error}")).is_ok()
+    }
+
+    /// Links or copies `from` into this storage, so that it survives deletion of the original.
     fn link_or_copy(&self, from: &str, name: &str) -> Result<(), Error> {
         let fail = |error: io::Error| match error.kind() {
             io::ErrorKind::NotFound => self.read_error(from, STATE_FILE_DELETED),
             _ => self.read_error(from, error),
         };
-        let source = state_file(FilePath::new(from));
-        let (mut file, _) = object::open(&source).map_err(fail)?;
-        if let Some(to) = self.file_system_path(name) {
-            match link(&source, &to) {
-                Ok(()) => return Ok(()),
-                Err(error) => tracing::debug!("cannot hard-link {from}, copying it instead: {error}"),
-            }
-        }
-
-        if is_same_bucket(&source, FilePath::new(&self.location))
-            && let Ok((store, key)) = streamkeeper_files::store(&source)
-        {
-            match self.runtime.block_on(store.copy(&key, &self.path(name))) {
-                Ok(()) => return Ok(()),
-                Err(error) => tracing::debug!("S3 server-side copy of {from} failed: {}", explain(&error)),
-            }
+        let (mut file, _) = object::open(&state_file(FilePath::new(from))).map_err(fail)?;
+        if self.copy_within_store(from, name) {
+            return Ok(());
         }
 
         let upload_error = |error: object_store::Error| self.read_error(from, explain(&error));

@@ -155,12 +155,12 @@ impl CheckpointStorage {
 
     /// Like [`Self::read_for_graph`], but large parts are read lazily, when an operator restores them.
     pub(crate) fn open_for_graph(
-        self: &Arc<Self>,
+        &self,
         graph: &JobGraph,
         checkpoint: CheckpointId,
         wanted: impl Fn(&StateEntry) -> bool,
     ) -> Result<RestoredCheckpoint, Error> {
-        self.read_parts_for_graph(graph, checkpoint, wanted, Some(self))
+        self.read_parts_for_graph(graph, checkpoint, wanted, Some(&Arc::new(self.with_own_runtime()?)))
     }
 
     fn read_parts_for_graph(
@@ -188,7 +188,7 @@ impl CheckpointStorage {
         remap_uids(&mut manifest, &state_mapping);
         let mut segments = Arc::unwrap_or_clone(segments);
         for segment in &mut segments {
-            if grafted.contains(&segment.uid) {
+            if grafted.contains(&segment.uid) && segment.files.is_empty() {
                 // No delta may build on this state, whose own deltas have the checkpoint ids of another job.
                 segment.read_from = None;
             }

@@ -25,6 +25,10 @@ const FREE_SPACE_DIVISOR: u64 = 10;
 /// The cap on the disk space that local copies leave free, regardless of the disk's size.
 const AMPLE_FREE_BYTES: u64 = 1 << 30;
 
+/// The copy of a large shared file is followed by a checksum for each page of this size, so that a range can be
+/// verified alone. Such a file has a unique name, so its copy is never stale.
+const PAGE_BYTES: u64 = 16 << 10;
+
 /// The local copies of one job.
 pub(super) struct LocalCopies {
     directory: PathBuf,
@@ -53,8 +57,8 @@ impl LocalCopies {
         Some(CopyWriter { copies: self, path, file })
     }
 
-    /// Records the files that this process contributed to a checkpoint, including those that its deltas build
-    /// on.
+    /// Records the files that this process contributed to a checkpoint, including inherited and reserved
+    /// ones.
     pub(super) fn on_checkpoint_written(&self, checkpoint: CheckpointId, states: &[StateEntry]) {
         let files = states.iter().filter_map(|state| file_name(&state.object)).collect();
         lock(&self.files_by_checkpoint).insert(checkpoint, files);
@@ -83,6 +87,11 @@ impl LocalCopies {
     /// Deletes the copy of an object of an aborted checkpoint.
     pub(super) fn on_checkpoint_aborted(&self, checkpoint: CheckpointId, object: &str) {
         lock(&self.files_by_checkpoint).remove(&checkpoint);
+        self.remove_object(object);
+    }
+
+    /// Deletes the copy of an object.
+    pub(super) fn remove_object(&self, object: &str) {
         if let Some(name) = file_name(object) {
             self.remove(&name);
         }
@@ -99,15 +108,30 @@ impl LocalCopies {
             (crc32fast::hash(&bytes) == entry.crc32).then(|| Bytes::from(bytes))
         };
         let parts: Option<Vec<Bytes>> = entries.iter().map(read).collect();
-        if parts.is_none() {
+        self.report_check(object, parts.is_some());
+        parts
+    }
+
+    /// Reads a range of a large file of `size` bytes from its copy. Returns false if that is missing or corrupt.
+    pub(super) fn read_range(&self, object: &str, size: u64, offset: u64, into: &mut [u8]) -> bool {
+        let Some(Ok(file)) = file_name(object).map(|name| File::open(self.directory.join(name))) else {
+            return false;
+        };
+        let is_intact = read_verified(&file, size, offset, into).is_ok();
+        self.report_check(object, is_intact);
+        is_intact
+    }
+
+    /// Logs the first use of a copy, or deletes a corrupt one.
+    fn report_check(&self, object: &str, is_intact: bool) {
+        if !is_intact {
             tracing::warn!(
                 "the local copy of {object} is incomplete or corrupt; reading the checkpoint directory"
             );
-            self.remove(&file_name(object)?);
+            self.remove_object(object);
         } else if lock(&self.logged_objects).insert(object.to_owned()) {
             tracing::info!("restoring {object} from its local copy");
         }
-        parts
     }
 
     fn remove(&self, name: &str) {
@@ -155,6 +179,26 @@ impl CopyWriter<'_> {
             false => Ok(()),
         }
     }
+}
+
+/// The checksums of the pages of `bytes`, which start at a page boundary of their file.
+pub(super) fn page_checksums(bytes: &[u8]) -> impl Iterator<Item = u8> {
+    bytes.chunks(PAGE_BYTES as usize).flat_map(|page| crc32fast::hash(page).to_le_bytes())
+}
+
+fn read_verified(copy: &File, size: u64, offset: u64, into: &mut [u8]) -> io::Result<()> {
+    let pages = offset / PAGE_BYTES..(offset + into.len() as u64).div_ceil(PAGE_BYTES);
+    let start = pages.start * PAGE_BYTES;
+    let mut bytes = vec![0; (size.min(pages.end * PAGE_BYTES) - start) as usize];
+    copy.read_exact_at(&mut bytes, start)?;
+
+    let mut checksums = vec![0; (pages.end - pages.start) as usize * size_of::<u32>()];
+    copy.read_exact_at(&mut checksums, size + pages.start * size_of::<u32>() as u64)?;
+    if !page_checksums(&bytes).eq(checksums) {
+        return Err(ErrorKind::InvalidData.into());
+    }
+    into.copy_from_slice(&bytes[(offset - start) as usize..][..into.len()]);
+    Ok(())
 }
 
 /// The name of an object's copy. Objects outside the lineage, such as those of a savepoint, have none.

@@ -8,6 +8,7 @@
 //! fenced by the `pointer`, and is succeeded through `takeover`. `references` checks the files that a
 //! checkpoint refers to. `deletion` removes those that none needs, and the `cleaner` runs it in the background.
 //! `local_copy` caches a process's state on its own disk. `concurrent` overlaps requests to an object store.
+//! `shared_files` uploads the files of state stores, and `stored_file` reads them back by range.
 //! `undo_log` stores the records that revert a sink to a checkpoint.
 //!
 //! A checkpoint becomes durable in this order, each step before the next: state, manifest, pointer, sink
@@ -39,8 +40,10 @@ mod pointer;
 pub(crate) mod references;
 pub mod requests;
 pub mod savepoint;
+pub(crate) mod shared_files;
 mod state_object;
 pub mod storage;
+mod stored_file;
 pub(crate) mod takeover;
 #[doc(hidden)]
 pub mod undo_log;

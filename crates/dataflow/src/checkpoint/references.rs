@@ -38,16 +38,13 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the checkpoint is missing, corrupt or unreachable.
-    ///
-    /// # Errors
-    /// When a file is missing or corrupt.
     #[doc(hidden)]
     pub fn check_readable(&self, checkpoint: CheckpointId) -> Result<(), Error> {
         let manifest = self.manifest(checkpoint)?;
         if self.is_remote {
             return self.check_references(&manifest.states)?.into_total_bytes().map(drop);
         }
-        self.verify(&manifest)
+        self.verify_where(&manifest, |_| true)
     }
 
     /// Checks the files that `entries` refer to, without reading them.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_absolute;
 
-use super::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint, state_name};
+use super::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint, is_written_by};
 use crate::api::sink::COMMITTABLES;
 use crate::base::error::Error;
 use crate::snapshot::manifest::Manifest;
@@ -104,10 +104,14 @@ pub(crate) fn abandon(path: &str) {
     }
 }
 
-/// Deletes one writer's state file of an aborted savepoint.
+/// Deletes one writer's state files of an aborted savepoint.
 pub(crate) fn abandon_state(path: &str, writer: &str) {
     let path = Path::new(path);
-    match disk::remove_file(&path.join(state_name(writer))) {
+    let removed = disk::list(path).and_then(|entries| {
+        let names = entries.into_iter().map(|(name, _)| name).filter(|name| is_written_by(name, writer));
+        disk::remove_files(&names.map(|name| path.join(name)).collect::<Vec<_>>())
+    });
+    match removed {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
             tracing::warn!("cannot delete the incomplete savepoint {}: {e}", path.display());
         }

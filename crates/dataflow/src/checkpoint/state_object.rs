@@ -10,10 +10,11 @@ use bytes::Bytes;
 use object_store::ObjectStoreExt;
 use streamkeeper_files::explain;
 
+use crate::base::shared_file::{ListedFile, SharedFile};
 use crate::checkpoint::chunked_upload::ChunkedUpload;
 use crate::checkpoint::local_copy::CopyWriter;
 use crate::checkpoint::storage::CheckpointStorage;
-use crate::snapshot::entry::StateEntry;
+use crate::snapshot::entry::{FILE_LAYER, StateEntry};
 use crate::snapshot::frames::encode_frames;
 use crate::snapshot::parts::split;
 use crate::snapshot::state::StateSegment;
@@ -32,17 +33,37 @@ pub(super) struct StateObject<'a> {
     upload: ChunkedUpload<'a>,
     local_copy: Option<CopyWriter<'a>>,
     bytes: u64,
+    part_count: usize,
     states: Vec<StateEntry>,
+    /// The listed files, with entries that lack their location.
+    files: Vec<(SharedFile, StateEntry)>,
 }
 
 impl<'a> StateObject<'a> {
     pub(super) fn new(storage: &'a CheckpointStorage, name: String) -> Self {
         let upload = ChunkedUpload::new(storage, storage.path(&name));
         let local_copy = storage.local.as_ref().and_then(|local| local.writer(&name));
-        Self { storage, name, upload, local_copy, bytes: 0, states: Vec::new() }
+        Self {
+            storage,
+            name,
+            upload,
+            local_copy,
+            bytes: 0,
+            part_count: 0,
+            states: Vec::new(),
+            files: Vec::new(),
+        }
     }
 
-    pub(super) fn add(&mut self, state: StateSegment) -> Result<(), String> {
+    pub(super) fn add(&mut self, mut state: StateSegment) -> Result<(), String> {
+        for listed in std::mem::take(&mut state.files) {
+            let entry = file_entry(&state, &listed);
+            self.files.push((listed.file, entry));
+        }
+        if state.frames.is_empty() {
+            return Ok(());
+        }
+
         for part in split(state) {
             let bytes = encode_frames(&part)?;
             let length = bytes.len() as u64;
@@ -50,10 +71,7 @@ impl<'a> StateObject<'a> {
             let groups = part.frames.iter().map(|(key_group, _)| *key_group);
             let key_groups = (groups.clone().min().unwrap_or(0), groups.max().unwrap_or(0));
 
-            self.check_memory(length)?;
-            self.local_copy = self.local_copy.take().and_then(|copy| copy.append(&bytes));
-            let (object, offset) = self.put(bytes.into()).map_err(|error| explain(&error))?;
-            self.bytes += length;
+            let (object, offset) = self.append(bytes.into())?;
             self.states.push(StateEntry {
                 key_groups,
                 object,
@@ -70,6 +88,35 @@ impl<'a> StateObject<'a> {
             });
         }
         Ok(())
+    }
+
+    /// Appends bytes, and returns their object name and offset.
+    pub(super) fn append(&mut self, bytes: Bytes) -> Result<(String, u64), String> {
+        let length = bytes.len() as u64;
+        self.check_memory(length)?;
+        self.local_copy = self.local_copy.take().and_then(|copy| copy.append(&bytes));
+        let location = self.put(bytes).map_err(|error| explain(&error))?;
+        self.bytes += length;
+        self.part_count += 1;
+        Ok(location)
+    }
+
+    /// The number of bytes written so far.
+    pub(super) fn size(&self) -> u64 {
+        self.bytes
+    }
+
+    /// The files that the snapshots have listed, each once.
+    pub(super) fn distinct_files(&self) -> Vec<SharedFile> {
+        let mut files: Vec<SharedFile> = self.files.iter().map(|(file, _)| file.clone()).collect();
+        files.sort_by_key(SharedFile::id);
+        files.dedup_by_key(|file| file.id());
+        files
+    }
+
+    /// Takes the listed files in their order, each with an entry that lacks its location.
+    pub(super) fn take_files(&mut self) -> Vec<(SharedFile, StateEntry)> {
+        std::mem::take(&mut self.files)
     }
 
     /// Fails before in-memory checkpoints run out of memory, which would abort the process.
@@ -98,7 +145,7 @@ impl<'a> StateObject<'a> {
             storage.runtime.block_on(self.upload.put(part))?;
             return Ok((self.name.clone(), offset));
         }
-        let object = format!("{}-{}", self.name, self.states.len());
+        let object = format!("{}-{}", self.name, self.part_count);
         storage.runtime.block_on(storage.store.put(&storage.path(&object), part.into()))?;
         Ok((object, 0))
     }
@@ -114,5 +161,22 @@ impl<'a> StateObject<'a> {
             self.storage.runtime.block_on(self.upload.finish()).map_err(|error| explain(&error))?;
         }
         Ok(self.states)
+    }
+}
+
+fn file_entry(state: &StateSegment, listed: &ListedFile) -> StateEntry {
+    StateEntry {
+        uid: state.uid.clone(),
+        name: state.name.clone(),
+        kind: state.kind,
+        fingerprint: state.fingerprint.clone(),
+        key_groups: (listed.key_groups.start, listed.key_groups.end - 1),
+        object: String::new(),
+        offset: 0,
+        length: listed.file.size(),
+        crc32: 0,
+        rows: Some(listed.rows),
+        layer: FILE_LAYER,
+        keys: listed.attributes.iter().map(|attribute| *attribute as usize).collect(),
     }
 }

@@ -1,12 +1,13 @@
 //! Stores checkpoints in an object store, as `<lineage>/chk-<id>/{state-<writer>,_metadata,_completed}`. The
-//! checkpoint pointer `<lineage>/_latest` lists the completed ones.
+//! checkpoint pointer `<lineage>/_latest` lists the completed ones. Large shared files are
+//! `chk-<id>/state-<writer>.<random>.run`.
 
-use std::collections::BTreeMap;
+mod read;
+
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use bytes::Bytes;
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
@@ -17,34 +18,26 @@ use streamkeeper_files::{disk, explain, lazy_own_directory, own_directory};
 
 use crate::base::error::{Error, OperatorError};
 use crate::base::fault;
+use crate::base::random::random;
 use crate::checkpoint::local_copy::LocalCopies;
 use crate::checkpoint::pointer::Ownership;
 use crate::checkpoint::state_object::StateObject;
-use crate::snapshot::increment::CheckpointParts;
 use crate::snapshot::manifest::Manifest;
-use crate::snapshot::state::{Frame, LazyFrames, ReadParts, SnapshotFn, StateSegment, StateWriter};
+use crate::snapshot::state::{SnapshotFn, StateSegment, StateWriter};
 
 pub use super::pointer::{CheckpointStore, Pointer};
 use crate::base::ids::CheckpointId;
-use crate::snapshot::entry::{StateEntry, StateKind};
-use crate::snapshot::frames::decode_frames;
+use crate::snapshot::entry::StateEntry;
 
 pub(crate) const MANIFEST_FILE: &str = "_metadata";
+
+/// The end of the name of an object that holds one shared file.
+#[doc(hidden)]
+pub const SHARED_FILE_SUFFIX: &str = ".run";
 
 /// The file, in the directory of a lineage, that names the cluster job that owns the lineage.
 #[doc(hidden)]
 pub const OWNER_FILE: &str = "_owner";
-
-/// Maximum state size for which all checksums are verified before a job starts. Verifying this much takes
-/// about a second.
-const MAX_VERIFIED_BYTES: u64 = 256 << 20;
-
-/// Parts of keyed state of at least this size are read lazily, when an operator loads them. A restore then
-/// needs little more memory than the state itself.
-const MIN_LAZY_READ_BYTES: u64 = 1 << 20;
-
-/// Chunk size for reading state lazily.
-const LAZY_READ_CHUNK_BYTES: u64 = 16 << 20;
 
 /// The state to restore a job from.
 #[derive(Debug, Clone)]
@@ -78,7 +71,7 @@ pub struct CheckpointStorage {
     /// Set when in-memory checkpoints have exhausted the available memory.
     pub(super) is_exhausted: AtomicBool,
     /// Copies of the state that this process writes, for local recovery.
-    pub(super) local: Option<LocalCopies>,
+    pub(super) local: Option<Arc<LocalCopies>>,
 }
 
 impl CheckpointStorage {
@@ -187,6 +180,8 @@ impl CheckpointStorage {
             root: self.root.clone(),
             is_remote: self.is_remote,
             has_threads: self.has_threads,
+            is_savepoint_storage: self.is_savepoint_storage,
+            local: self.local.clone(),
             ..storage
         })
     }
@@ -196,7 +191,7 @@ impl CheckpointStorage {
     #[doc(hidden)]
     #[must_use]
     pub fn with_local_copies(self, directory: PathBuf) -> Self {
-        Self { local: Some(LocalCopies::new(directory)), ..self }
+        Self { local: Some(Arc::new(LocalCopies::new(directory))), ..self }
     }
 
     /// Deletes the local copies that a completed checkpoint has superseded.
@@ -260,12 +255,15 @@ impl CheckpointStorage {
     }
 
     pub(super) fn read_error(&self, object: &str, reason: impl std::fmt::Display) -> Error {
-        // Show absolute paths, which an imported savepoint's state has, without the lineage prefix.
-        let location = match is_absolute(FilePath::new(object)) {
+        Error::CheckpointRead { location: self.full_path(object), reason: reason.to_string() }
+    }
+
+    /// The path of an object, with its directory. The state of an imported savepoint already has such a path.
+    pub(super) fn full_path(&self, object: &str) -> String {
+        match is_absolute(FilePath::new(object)) {
             true => object.to_owned(),
             false => format!("{}/{object}", self.location),
-        };
-        Error::CheckpointRead { location, reason: reason.to_string() }
+        }
     }
 
     /// Writes `writer`'s share of a checkpoint as one object. Writes nothing if there is no state.
@@ -274,6 +272,22 @@ impl CheckpointStorage {
         checkpoint: CheckpointId,
         writer: &str,
         snapshots: Vec<(String, SnapshotFn)>,
+    ) -> Result<Vec<StateEntry>, Error> {
+        self.write_state_with(checkpoint, writer, snapshots, |object| match object.take_files().first() {
+            None => Ok(Vec::new()),
+            Some((_, entry)) => {
+                Err(format!("operator {} lists files in a full snapshot; report this bug", entry.uid))
+            }
+        })
+    }
+
+    /// Like [`Self::write_state`]. `store_files` stores the files that the snapshots list, and returns their entries.
+    pub(super) fn write_state_with(
+        &self,
+        checkpoint: CheckpointId,
+        writer: &str,
+        snapshots: Vec<(String, SnapshotFn)>,
+        store_files: impl FnOnce(&mut StateObject<'_>) -> Result<Vec<StateEntry>, String>,
     ) -> Result<Vec<StateEntry>, Error> {
         let fail =
             |reason: String| Error::CheckpointWrite { checkpoint, location: self.location.clone(), reason };
@@ -294,6 +308,7 @@ impl CheckpointStorage {
             operators.push((object.len(), history));
         }
 
+        let files = store_files(&mut object).map_err(fail)?;
         let mut rest = object.finish().map_err(fail)?;
         let mut states = Vec::new();
         let mut start = 0;
@@ -305,6 +320,7 @@ impl CheckpointStorage {
                 None => own,
             });
         }
+        states.extend(files);
         if let Some(local) = &self.local {
             local.on_checkpoint_written(checkpoint, &states);
         }
@@ -326,106 +342,6 @@ impl CheckpointStorage {
         Ok(size)
     }
 
-    /// Reads a checkpoint back, checking every checksum.
-    ///
-    /// # Errors
-    /// When any part of it is missing or corrupt.
-    pub fn read(&self, checkpoint: CheckpointId) -> Result<RestoredCheckpoint, Error> {
-        self.read_where(checkpoint, |_| true)
-    }
-
-    /// Like [`CheckpointStorage::read`], but reads only the entries that `wanted` selects.
-    ///
-    /// # Errors
-    /// When a selected entry is missing or corrupt.
-    pub fn read_where(
-        &self,
-        checkpoint: CheckpointId,
-        wanted: impl Fn(&StateEntry) -> bool,
-    ) -> Result<RestoredCheckpoint, Error> {
-        self.read_parts(checkpoint, wanted, None)
-    }
-
-    /// Reads the selected entries. With `lazy_storage`, large keyed parts are read on demand instead.
-    pub(super) fn read_parts(
-        &self,
-        checkpoint: CheckpointId,
-        wanted: impl Fn(&StateEntry) -> bool,
-        lazy_storage: Option<&Arc<Self>>,
-    ) -> Result<RestoredCheckpoint, Error> {
-        let manifest = self.manifest(checkpoint)?;
-        let mut objects: BTreeMap<&str, Vec<&StateEntry>> = BTreeMap::new();
-        for entry in manifest.states.iter().filter(|entry| wanted(entry)) {
-            objects.entry(&entry.object).or_default().push(entry);
-        }
-
-        let objects: Vec<_> = objects.into_iter().collect();
-        let segments = self.request_all(&objects, |(object, entries)| {
-            let mut segments = Vec::new();
-            let is_lazy = |entry: &&StateEntry| {
-                lazy_storage.is_some()
-                    && entry.kind == StateKind::Keyed
-                    && entry.length >= MIN_LAZY_READ_BYTES
-            };
-            let (stored, entries): (Vec<_>, Vec<_>) = entries.iter().copied().partition(is_lazy);
-            let Some(parts) = self.get_parts(object, &entries)? else {
-                return Err(self.read_error(object, "the file is missing, but the manifest refers to it"));
-            };
-            let source_of = |entries| Some(CheckpointParts { checkpoint, entries });
-            for (entry, bytes) in entries.into_iter().zip(parts) {
-                let segment =
-                    self.build_segment(entry, decode_frames(&self.verify_checksum(entry, bytes)?))?;
-                segments.push(StateSegment { read_from: source_of(vec![entry.clone()]), ..segment });
-            }
-
-            let Some(lazy_storage) = lazy_storage else { return Ok(segments) };
-            for entries in group_reads(&stored) {
-                let part = |entry: &StateEntry| (entry.key_groups.0..=entry.key_groups.1, entry.length);
-                let parts = entries.iter().map(part).collect();
-                let segment = self.build_segment(&entries[0], Ok(Vec::new()))?;
-                let read_from = source_of(entries.clone());
-                let stored = Some(LazyFrames {
-                    parts,
-                    read: lazy_storage.clone().lazy_reader(entries),
-                    on_frame: None,
-                });
-                segments.push(StateSegment { stored, read_from, ..segment });
-            }
-            Ok(segments)
-        })?;
-        Ok(RestoredCheckpoint { manifest, segments: Arc::new(segments.into_iter().flatten().collect()) })
-    }
-
-    /// Iterates over the selected state of a manifest, reading and verifying one part at a time.
-    pub fn parts<'a, F: Fn(&StateEntry) -> bool>(
-        &'a self,
-        manifest: &'a Manifest,
-        wanted: F,
-    ) -> impl Iterator<Item = Result<StateSegment, Error>> + use<'a, F> {
-        let mut entries: Vec<&StateEntry> = manifest.states.iter().filter(|entry| wanted(entry)).collect();
-        entries.sort_by_key(|entry| &entry.object);
-        entries.into_iter().map(|entry| self.read_part(entry))
-    }
-
-    fn read_part(&self, entry: &StateEntry) -> Result<StateSegment, Error> {
-        let bytes = self.get_parts(&entry.object, &[entry])?.and_then(|mut parts| parts.pop());
-        let missing = "the file is missing, but the manifest refers to it";
-        let bytes = bytes.ok_or_else(|| self.read_error(&entry.object, missing))?;
-        self.build_segment(entry, decode_frames(&self.verify_checksum(entry, bytes)?))
-    }
-
-    /// Verifies the state of a manifest. Up to [`MAX_VERIFIED_BYTES`], every checksum is verified. For larger
-    /// state only the file lengths are, and the restore verifies the checksums.
-    ///
-    /// # Errors
-    /// When any part of it is missing or corrupt.
-    pub fn verify(&self, manifest: &Manifest) -> Result<(), Error> {
-        if manifest.states.iter().map(|entry| entry.length).sum::<u64>() <= MAX_VERIFIED_BYTES {
-            return self.request_all(&manifest.states, |entry| self.read_part(entry).map(drop)).map(drop);
-        }
-        self.check_references(&manifest.states)?.into_total_bytes().map(drop)
-    }
-
     /// Reads the manifest of a checkpoint.
     ///
     /// # Errors
@@ -442,30 +358,6 @@ impl CheckpointStorage {
         Manifest::decode(text).map_err(|reason| self.read_error(&name, reason))
     }
 
-    /// Reads only the byte ranges of `entries` from an object. Returns `None` if the object does not exist.
-    fn get_parts(&self, object: &str, entries: &[&StateEntry]) -> Result<Option<Vec<Bytes>>, Error> {
-        if let Some(parts) = self.local.as_ref().and_then(|local| local.read(object, entries)) {
-            return Ok(Some(parts));
-        }
-        let Some(size) = self.object_size(object)? else { return Ok(None) };
-        let mut ranges = Vec::with_capacity(entries.len());
-        for entry in entries {
-            let end = entry.offset.checked_add(entry.length).filter(|end| *end <= size);
-            let Some(end) = end else {
-                let reason = format!(
-                    "the file is truncated: it has {size} bytes, but the state is at offset {} with \
-                     {} bytes",
-                    entry.offset, entry.length
-                );
-                return Err(self.state_error(entry, reason));
-            };
-            ranges.push(entry.offset..end);
-        }
-        let (store, path) = self.resolve_object(object)?;
-        let parts = self.runtime.block_on(store.get_ranges(&path, &ranges));
-        parts.map(Some).map_err(|e| self.read_error(object, explain(&e)))
-    }
-
     /// The size of an object in bytes, or `None` if it does not exist.
     pub(super) fn object_size(&self, object: &str) -> Result<Option<u64>, Error> {
         let (store, path) = self.resolve_object(object)?;
@@ -477,7 +369,7 @@ impl CheckpointStorage {
     }
 
     /// Resolves an object name to its store and path. Savepoint state has absolute names.
-    fn resolve_object(&self, name: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
+    pub(super) fn resolve_object(&self, name: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
         if is_remote(name) {
             return streamkeeper_files::store(FilePath::new(name)).map_err(|e| self.read_error(name, e));
         }
@@ -501,61 +393,6 @@ impl CheckpointStorage {
         })
     }
 
-    fn state_error(&self, entry: &StateEntry, reason: String) -> Error {
-        let what = format!("state `{}` of operator {}", entry.name, entry.uid);
-        let advice =
-            "restore another checkpoint by its path, if duplicate output since that checkpoint is acceptable";
-        self.read_error(&entry.object, format!("{what}: {reason}; {advice}"))
-    }
-
-    /// Returns a function that reads parts of one object on demand.
-    fn lazy_reader(self: Arc<Self>, entries: Vec<StateEntry>) -> ReadParts {
-        Arc::new(move |wanted: &[usize]| {
-            let wanted: Vec<&StateEntry> = wanted.iter().map(|index| &entries[*index]).collect();
-            let missing_file = || self.state_error(&entries[0], "the file no longer exists".into());
-            let parts =
-                self.get_parts(&entries[0].object, &wanted).and_then(|parts| parts.ok_or_else(missing_file));
-            let mut frames = Vec::new();
-            for (entry, bytes) in wanted.into_iter().zip(parts.map_err(OperatorError::recoverable)?) {
-                let decode = |bytes| decode_frames(&bytes).map_err(|reason| self.state_error(entry, reason));
-                // Report corruption as fatal, because a restart would read the same data.
-                frames.extend(
-                    self.verify_checksum(entry, bytes).and_then(decode).map_err(OperatorError::fatal)?,
-                );
-            }
-            Ok(frames)
-        })
-    }
-
-    /// Returns the bytes of a part if its checksum matches.
-    fn verify_checksum(&self, entry: &StateEntry, bytes: Bytes) -> Result<Bytes, Error> {
-        let crc = crc32fast::hash(&bytes);
-        if crc == entry.crc32 {
-            return Ok(bytes);
-        }
-        let reason = format!("its checksum is {crc:08x}, but the manifest expects {:08x}", entry.crc32);
-        Err(self.state_error(entry, reason))
-    }
-
-    fn build_segment(
-        &self,
-        entry: &StateEntry,
-        frames: Result<Vec<Frame>, String>,
-    ) -> Result<StateSegment, Error> {
-        Ok(StateSegment {
-            uid: entry.uid.clone(),
-            name: entry.name.clone(),
-            kind: entry.kind,
-            fingerprint: entry.fingerprint.clone(),
-            frames: frames.map_err(|reason| self.state_error(entry, reason))?,
-            rows: BTreeMap::new(),
-            layer: entry.layer,
-            stored: None,
-            files: Vec::new(),
-            read_from: None,
-        })
-    }
-
     /// Reads a whole object. Returns `None` if it does not exist.
     pub(super) fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         self.runtime.block_on(async {
@@ -571,30 +408,22 @@ impl CheckpointStorage {
     }
 }
 
-/// Groups adjacent parts of the same state into reads of up to [`LAZY_READ_CHUNK_BYTES`].
-fn group_reads(entries: &[&StateEntry]) -> Vec<Vec<StateEntry>> {
-    let mut reads: Vec<Vec<StateEntry>> = Vec::new();
-    for entry in entries {
-        let fits = |read: &Vec<StateEntry>| {
-            let bytes: u64 = read.iter().map(|entry| entry.length).sum();
-            let state_id = |entry: &StateEntry| {
-                (entry.uid.clone(), entry.name.clone(), entry.fingerprint.clone(), entry.layer)
-            };
-            state_id(&read[0]) == state_id(entry) && bytes + entry.length <= LAZY_READ_CHUNK_BYTES
-        };
-        match reads.last_mut().filter(|read| fits(read)) {
-            Some(read) => read.push((*entry).clone()),
-            None => reads.push(vec![(*entry).clone()]),
-        }
-    }
-    reads
-}
-
 /// The file name of a writer's state. User-chosen TaskManager names are sanitized, and their unique suffix
 /// prevents collisions.
-pub(super) fn state_name(writer: &str) -> String {
+fn state_name(writer: &str) -> String {
     let sanitize = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
     format!("state-{}", writer.chars().map(sanitize).collect::<String>())
+}
+
+/// A unique name for an object that holds one shared file.
+pub(super) fn new_shared_file_name(writer: &str) -> String {
+    format!("{}.{:016x}{SHARED_FILE_SUFFIX}", state_name(writer), random())
+}
+
+/// Whether a savepoint's file is the state object or a shared file of `writer`.
+pub(super) fn is_written_by(file_name: &str, writer: &str) -> bool {
+    let shared_file = file_name.strip_suffix(SHARED_FILE_SUFFIX).and_then(|name| name.rsplit_once('.'));
+    shared_file.map_or(file_name, |(name, _)| name) == state_name(writer)
 }
 
 /// The file name of an object in a manifest. Older manifests contain unsanitized writer names, which are

@@ -5,6 +5,8 @@
 //! [lease](super::lease) is gone. The [checkpoint pointer](super::pointer) names the new owner before that
 //! owner writes or deletes anything else.
 
+use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use object_store::{ObjectStoreExt, PutPayload};
@@ -106,11 +108,7 @@ impl CheckpointStorage {
         }
 
         let needed: Vec<_> = file.pointer.retained.iter().chain(&file.pointer.kept).copied().collect();
-        let is_needed = |id: &CheckpointId| {
-            let directory = format!("chk-{id}/");
-            needed.contains(id) || manifest.states.iter().any(|entry| entry.object.starts_with(&directory))
-        };
-        let garbage: Vec<_> = self.checkpoint_ids()?.into_iter().filter(|id| !is_needed(id)).collect();
+        let garbage: Vec<_> = self.checkpoint_ids()?.into_iter().filter(|id| !needed.contains(id)).collect();
         file.last_id = garbage.iter().copied().fold(file.last_id, CheckpointId::max);
 
         self.become_owner(lease, file).map_err(failed)?;
@@ -179,15 +177,31 @@ impl CheckpointStorage {
     /// Deletes the checkpoints that the former owner left partly written or partly deleted. Files of the
     /// `needed` checkpoints remain.
     fn delete_garbage(&self, garbage: &[CheckpointId], needed: &[CheckpointId]) {
-        for checkpoint in garbage.iter().filter(|id| needed.iter().all(|needed| needed < id)) {
-            // Remove the whole directory, because the object store does not list partially written files.
+        for checkpoint in garbage.iter().chain(needed) {
             let Some(directory) = self.file_system_path(&format!("chk-{checkpoint}")) else { break };
-            if let Err(error) = std::fs::remove_dir_all(&directory) {
-                tracing::warn!("cannot delete the unfinished checkpoint {}: {error}", directory.display());
+            if let Err(error) = remove_partial_files(&directory) {
+                tracing::warn!("cannot delete the unfinished files in {}: {error}", directory.display());
             }
         }
         self.delete_but_for(garbage, needed.iter().copied(), false);
     }
+}
+
+/// Removes the files `NAME#N` of unfinished writes, which the object store does not list.
+fn remove_partial_files(directory: &Path) -> io::Result<()> {
+    let entries = match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().contains('#') {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+    // Ignore the error, which means that the directory has other files.
+    let _ = std::fs::remove_dir(directory);
+    Ok(())
 }
 
 #[cfg(test)]

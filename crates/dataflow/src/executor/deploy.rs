@@ -210,6 +210,7 @@ impl ExecutorLoop {
                 errors,
                 restored: segments.clone(),
                 undo_logs: undo_logs.clone(),
+                uploader: self.shared_files.uploader(),
                 config: deployment.config.clone(),
                 event_time_reset: manifest.as_ref().and_then(EventTimeReset::of),
                 restored_finished: manifest
@@ -283,6 +284,7 @@ impl ExecutorLoop {
                 entry.kind != StateKind::Keyed || (first..=last).any(is_missing)
             })
         })?;
+        self.shared_files.register_restored(&self.setup.storage, &restored);
 
         let mut segments = Arc::unwrap_or_clone(restored.segments);
         for stored in segments.iter_mut().filter_map(|segment| segment.stored.as_mut()) {

@@ -54,6 +54,7 @@ use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
 use crate::base::notice::{Notice, Notices};
 use crate::base::time::Clock;
+use crate::checkpoint::shared_files::SharedFiles;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::graph::{JobGraph, Vertex};
 use crate::monitoring::metrics::TaskMetrics;
@@ -242,6 +243,7 @@ struct ExecutorLoop {
     /// The paused tasks of the previous plan.
     parked_tasks: Vec<HostedTask>,
     snapshots: Snapshots,
+    shared_files: Arc<SharedFiles>,
     highest_checkpoint: CheckpointId,
     /// When [`Report::Restoring`] was last sent.
     restore_reported_at: Option<Instant>,
@@ -262,6 +264,7 @@ impl ExecutorLoop {
         Self {
             memory: StateMemory::of_process().for_job(setup.graph.state_limits()),
             notices: Notices::new(job_log_label(setup.job), Some(send)),
+            shared_files: SharedFiles::new(&setup.storage, &setup.worker.id),
             setup,
             events,
             tasks: HashMap::new(),
@@ -296,6 +299,7 @@ impl ExecutorLoop {
         for checkpoint in self.snapshots.join() {
             self.setup.storage.delete_state(checkpoint, &self.setup.worker.id);
         }
+        self.shared_files.close(&self.setup.storage);
     }
 
     /// The next deadline at which the event loop must wake without an event.
@@ -506,6 +510,7 @@ impl ExecutorLoop {
                 task,
                 checkpoint,
                 timings,
+                base,
                 savepoint,
                 state,
                 rescale_pause,
@@ -535,7 +540,7 @@ impl ExecutorLoop {
                     });
                 }
 
-                self.snapshots.add(checkpoint, task, state, savepoint);
+                self.snapshots.add(checkpoint, task, state, base, savepoint);
                 let lacks_snapshot = |hosted: &HostedTask| {
                     !matches!(hosted.state, TaskState::Exited(_))
                         && !self.snapshots.has_snapshot(checkpoint, hosted.id)

@@ -10,8 +10,11 @@ use super::order::Report;
 use super::{Event, ExecutorLoop};
 use crate::base::ids::{CheckpointId, TaskId};
 use crate::checkpoint::savepoint;
+use crate::checkpoint::shared_files::ProcessSnapshot;
 use crate::snapshot::entry::StateEntry;
+use crate::snapshot::fingerprints;
 use crate::snapshot::state::SnapshotFn;
+use crate::task::TaskEvent;
 
 #[derive(Default)]
 struct PendingSnapshot {
@@ -22,6 +25,8 @@ struct PendingSnapshot {
     /// The write has started, and may have finished.
     is_write_started: bool,
     aborted: bool,
+    /// The base of a checkpoint that may list shared files.
+    base: Option<CheckpointId>,
     /// The savepoint directory, or `None` for a checkpoint.
     savepoint: Option<String>,
 }
@@ -40,12 +45,14 @@ impl Snapshots {
         checkpoint: CheckpointId,
         task: TaskId,
         state: Vec<(String, SnapshotFn)>,
+        base: Option<CheckpointId>,
         savepoint: Option<String>,
     ) {
         if checkpoint > self.last_closed_checkpoint {
             let pending = self.pending.entry(checkpoint).or_default();
             pending.tasks.insert(task);
             pending.snapshots.extend(state);
+            pending.base = base;
             pending.savepoint = savepoint;
         }
     }
@@ -114,20 +121,21 @@ impl ExecutorLoop {
         };
         pending.is_write_started = true;
 
-        let snapshots = std::mem::take(&mut pending.snapshots);
+        let operators = std::mem::take(&mut pending.snapshots);
+        let snapshot = ProcessSnapshot { checkpoint, base: pending.base, operators };
         let storage = self.setup.storage.clone();
         let events = self.events.clone();
-        let worker = self.setup.worker.id.clone();
+        let files = self.shared_files.clone();
         let savepoint = pending.savepoint.clone();
 
         let write = move || {
+            // Ignore failed sends, which mean that the executor has exited.
+            let extend_timeout = || drop(events.send(Event::Task(TaskEvent::Restoring)));
             let written = match savepoint {
-                None => storage.write_state(checkpoint, &worker, snapshots),
-                Some(savepoint) => {
-                    savepoint::storage(&savepoint).and_then(|s| s.write_state(checkpoint, &worker, snapshots))
-                }
+                None => files.write_checkpoint(&storage, snapshot, &extend_timeout),
+                Some(path) => savepoint::storage(&path)
+                    .and_then(|target| files.write_savepoint(&storage, &target, snapshot)),
             };
-            // Ignore a failed send, which means that the executor has exited.
             let _ = events.send(Event::Written(checkpoint, written.map_err(|e| e.to_string())));
         };
 
@@ -140,7 +148,11 @@ impl ExecutorLoop {
         }
     }
 
-    pub(super) fn on_written(&mut self, checkpoint: CheckpointId, result: Result<Vec<StateEntry>, String>) {
+    pub(super) fn on_written(
+        &mut self,
+        checkpoint: CheckpointId,
+        mut result: Result<Vec<StateEntry>, String>,
+    ) {
         let Some(pending) = self.snapshots.pending.get_mut(&checkpoint) else { return };
         if let Some(writer) = pending.writer.take() {
             // Join the writer, which has sent its result and is about to exit.
@@ -158,6 +170,10 @@ impl ExecutorLoop {
             return;
         }
 
+        // A master that permits shared files also expands fingerprints.
+        if let (Some(_), Ok(states)) = (pending.base, &mut result) {
+            fingerprints::deduplicate(states);
+        }
         let tasks = pending.tasks.iter().copied().collect();
         self.report(match result {
             Ok(states) => Report::Snapshot { checkpoint, tasks, states },

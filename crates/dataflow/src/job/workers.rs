@@ -82,6 +82,12 @@ pub trait Workers: Send {
         Ok(state)
     }
 
+    /// Whether every process that may restore the job can read checkpoints with shared files.
+    #[doc(hidden)]
+    fn supports_shared_files(&self) -> bool {
+        true
+    }
+
     /// Whether the job runs without a cluster, so that nothing restarts its master after a failure.
     #[doc(hidden)]
     fn is_in_process(&self) -> bool {

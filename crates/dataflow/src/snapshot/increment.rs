@@ -62,15 +62,18 @@ pub const FILES_LOST: &str = "checkpoint files are missing or truncated";
 /// files stay within twice the live state as a rule, and three times at most. A full checkpoint follows
 /// writes or deletions of about half its size, which amortizes its cost.
 pub(crate) fn needs_full_checkpoint(manifest: &Manifest, stored_bytes: u64) -> bool {
-    let is_own = |entry: &&StateEntry| entry.is_written_for(manifest.checkpoint);
-    let written: u64 = manifest.states.iter().filter(is_own).map(|entry| entry.length).sum();
-    let is_incremental = !manifest.states.iter().all(|entry| is_own(&entry));
-    is_incremental && stored_bytes + written > 2 * live_bytes(&manifest.states)
+    // Shared files never need a full checkpoint, because their stores merge them.
+    let (files, frames): (Vec<_>, Vec<_>) = manifest.states.iter().partition(|entry| entry.is_file());
+    let stored_bytes = stored_bytes.saturating_sub(files.iter().map(|entry| entry.length).sum());
+
+    let own = || frames.iter().filter(|entry| entry.is_written_for(manifest.checkpoint));
+    let written: u64 = own().map(|entry| entry.length).sum();
+    own().count() < frames.len() && stored_bytes + written > 2 * live_bytes(&frames)
 }
 
 /// Estimates the size of a full checkpoint: each operator's base, less the share of its rows that was deleted
 /// and not replaced.
-fn live_bytes(entries: &[StateEntry]) -> u64 {
+fn live_bytes(entries: &[&StateEntry]) -> u64 {
     #[derive(Default)]
     struct Totals {
         base_bytes: u64,

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub use super::entry::StateEntry;
 use super::entry::StateSemantics;
+use super::fingerprints;
 pub use super::frames::{decode_frames, encode_frames};
 use super::plan::{CanonicalState, PlanRecord};
 use super::sink_results::SinkResult;
@@ -24,14 +25,16 @@ pub const VERSION: u32 = 1;
 const INCREMENTAL_VERSION: u32 = 2;
 /// The manifest version of an incremental checkpoint whose deltas may hold only some entries of a key.
 const ENTRY_DELTAS_VERSION: u32 = 3;
+/// The manifest version of a checkpoint with [shared files](crate::shared_file) and deduplicated fingerprints.
+const SHARED_FILES_VERSION: u32 = 4;
 /// The first plan version with which SQL jobs write deltas in the [`ENTRY_DELTAS_VERSION`] format.
 const ENTRY_DELTAS_PLAN_VERSION: u32 = 3;
 
 /// A checkpoint's metadata and the list of its state entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The format version: [`VERSION`], or a later one if there are deltas, which older builds would
-    /// misread.
+    /// The format version: [`VERSION`], or a later one if there are deltas or shared files, which older
+    /// builds would misread.
     pub v: u32,
     /// Identifies the run that the checkpoint belongs to, across restores.
     pub lineage: String,
@@ -81,6 +84,9 @@ const FLINK_METADATA_MAGIC: [u8; 4] = 0x4960_672d_u32.to_be_bytes();
 impl Manifest {
     /// The lowest format version that can represent this manifest.
     pub(crate) fn min_format_version(&self) -> u32 {
+        if self.states.iter().any(StateEntry::is_file) {
+            return SHARED_FILES_VERSION;
+        }
         if self.states.iter().all(|state| state.layer == 0) {
             return VERSION;
         }
@@ -95,7 +101,11 @@ impl Manifest {
     /// # Errors
     /// When it cannot be written as JSON.
     pub fn encode(&self) -> Result<String, String> {
-        let json = serde_json::to_string(self).map_err(|e| e.to_string())?;
+        let mut stored = self.clone();
+        if self.v >= SHARED_FILES_VERSION {
+            fingerprints::deduplicate(&mut stored.states);
+        }
+        let json = serde_json::to_string(&stored).map_err(|e| e.to_string())?;
         let crc = crc32fast::hash(json.as_bytes());
         Ok(format!("{json}\ncrc32 {crc:08x}\n"))
     }
@@ -126,14 +136,20 @@ impl Manifest {
 
         let version = serde_json::from_str::<serde_json::Value>(json).map_err(|e| e.to_string())?;
         match version.get("v").and_then(serde_json::Value::as_u64) {
-            Some(v) if (u64::from(VERSION)..=u64::from(ENTRY_DELTAS_VERSION)).contains(&v) => {}
+            Some(v) if (u64::from(VERSION)..=u64::from(SHARED_FILES_VERSION)).contains(&v) => {}
             v => {
                 return Err(format!(
-                    "the manifest has version {v:?}; this build reads versions {VERSION} to {ENTRY_DELTAS_VERSION}"
+                    "the manifest has version {v:?}; this build reads versions {VERSION} to {SHARED_FILES_VERSION}"
                 ));
             }
         }
-        serde_json::from_str(json).map_err(|e| format!("cannot parse the manifest: {e}"))
+
+        let mut manifest: Self =
+            serde_json::from_str(json).map_err(|e| format!("cannot parse the manifest: {e}"))?;
+        if manifest.v >= SHARED_FILES_VERSION {
+            fingerprints::expand(&mut manifest.states);
+        }
+        Ok(manifest)
     }
 }
 

@@ -1,13 +1,15 @@
 //! The contents of a checkpoint, without I/O. [`checkpoint`](crate::checkpoint) schedules and stores them.
 //!
-//! - [`state`]: writing and restoring an operator's state; [`increment`]: writing only its changes
+//! - [`state`]: writing and restoring an operator's state; [`increment`]: the deltas of custom operators
 //! - [`frames`]: the encoding of state; [`parts`]: splitting large state
 //! - [`manifest`]: the metadata, with an [`entry`] per state, and the [`plan`] of a SQL job
+//! - [`fingerprints`]: storing each fingerprint once; [`reservations`]: uploads that no entry lists yet
 //! - [`undo_log`]: the records that revert external effects to a checkpoint
 //! - [`event_time`]: lowering the stored watermarks at a restore
 
 pub(crate) mod entry;
 pub(crate) mod event_time;
+pub(crate) mod fingerprints;
 pub(crate) mod frames;
 pub(crate) mod generations;
 pub mod increment;
@@ -15,6 +17,7 @@ pub mod manifest;
 pub(crate) mod parts;
 #[doc(hidden)]
 pub mod plan;
+pub(crate) mod reservations;
 pub(crate) mod sink_results;
 pub mod state;
 #[doc(hidden)]

@@ -111,6 +111,7 @@ pub struct StateWriter<'a> {
     /// Whether the checkpoint is stored in memory, and is lost when the process exits.
     is_in_memory: bool,
     without_keyed: bool,
+    takes_files: bool,
     history: Option<IncrementHistory>,
     declared: Vec<(String, StateKind)>,
 }
@@ -349,7 +350,7 @@ fn append_owned_parts(
 
         let is_from_this_operator = entry.uid == segment.uid && !is_absolute(Path::new(&entry.object));
         let is_same_checkpoint = owned_parts.first().is_none_or(|(first, _)| first == checkpoint);
-        if !is_from_this_operator || !is_same_checkpoint || !(first..=last).all(is_owned) {
+        if entry.is_file() || !is_from_this_operator || !is_same_checkpoint || !(first..=last).all(is_owned) {
             return None;
         }
         owned_parts.push((*checkpoint, entry.clone()));

@@ -35,6 +35,7 @@ use crate::api::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
 pub use crate::base::ids::TaskId;
+use crate::base::shared_file::Uploader;
 use crate::base::time::{Clock, Timestamp};
 use crate::data::key_group::range_of;
 use crate::data::live_config::ConfigSnapshot;
@@ -73,6 +74,8 @@ pub(crate) enum TaskEvent {
         task: TaskId,
         checkpoint: CheckpointId,
         timings: BarrierTimings,
+        /// The base of a checkpoint that may list shared files.
+        base: Option<CheckpointId>,
         /// The directory of a savepoint.
         savepoint: Option<String>,
         state: Vec<(String, SnapshotFn)>,
@@ -128,6 +131,7 @@ pub(crate) struct TaskSetup {
     /// State of the restored checkpoint; empty on a fresh start.
     pub(crate) restored: Arc<Vec<StateSegment>>,
     pub(crate) undo_logs: Arc<dyn UndoLogStore>,
+    pub(crate) uploader: Uploader,
     /// Whether the restored checkpoint was taken after this task had finished.
     pub(crate) restored_finished: bool,
     pub(crate) event_time_reset: Option<EventTimeReset>,
@@ -222,7 +226,8 @@ impl TaskSetup {
             metrics: self.metrics.clone(),
             waker: self.mailbox.control.signal().clone(),
             restored: RestoredState::empty(self.is_fresh_start || self.fresh_operators.contains(uid))
-                .with_event_time_reset(self.event_time_reset),
+                .with_event_time_reset(self.event_time_reset)
+                .with_uploader(self.uploader.clone()),
             segments: self.restored.clone(),
             side_outputs: side_outputs.clone(),
         }

@@ -452,7 +452,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.chain.before_stop(&mut self.out)?;
         }
 
-        if let Some(latest) = barrier.builds_on {
+        let base = barrier.shared_files_base();
+        if let Some(latest) = base {
             self.head.operator.builds_on(latest);
             self.chain.builds_on(latest);
         }
@@ -491,6 +492,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             task,
             checkpoint,
             timings,
+            base,
             savepoint,
             state,
             rescale_pause,

@@ -168,8 +168,7 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
     text.push_str(&table(&columns, &lines));
     if manifest.states.iter().any(|entry| entry.layer > 0) {
         text.push_str(
-            "This checkpoint is incremental: a row that changed since an earlier checkpoint is \
-             counted once per delta. A savepoint has each row once\n",
+            "The row counts are estimates: incremental state also holds superseded and deleted rows\n",
         );
     }
 

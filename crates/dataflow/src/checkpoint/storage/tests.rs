@@ -3,6 +3,7 @@ use crate::backend::store::captured;
 use crate::base::error::OperatorResult;
 use crate::data::batch::Records;
 use crate::data::key_group::{KeySelector, hash_i64};
+use crate::snapshot::entry::StateKind;
 use crate::snapshot::increment::IncrementTracker;
 use crate::snapshot::manifest::tests::manifest;
 use crate::snapshot::parts::PART_BYTES;

@@ -23,6 +23,7 @@ use crate::graph::{JobGraph, fence};
 use crate::job::master_snapshot::MasterSnapshot;
 use crate::processing::pacing::stored::{Marker, has_in_flight, remove_markers};
 use crate::snapshot::entry::StateEntry;
+use crate::snapshot::fingerprints;
 use crate::snapshot::increment::{FILES_LOST, needs_full_checkpoint};
 use crate::snapshot::manifest::{Manifest, SKIPPED_ROWS_KEY, VERSION};
 use crate::snapshot::state::SnapshotFn;
@@ -89,10 +90,22 @@ impl Master {
         stop
     }
 
+    fn choose_base(&self, barrier: &mut Barrier) {
+        if !self.config.incremental {
+            return;
+        }
+        let is_savepoint = barrier.savepoint.is_some();
+        let base = if self.needs_full_checkpoint || is_savepoint { 0 } else { self.latest.unwrap_or(0) };
+        if self.workers.supports_shared_files() {
+            barrier.permit_shared_files(base);
+        } else if !is_savepoint && !barrier.kind.ends_job() {
+            // Workers of release 0.2.0 keep writing deltas. All others write full snapshots.
+            barrier.builds_on = Some(base);
+        }
+    }
+
     fn trigger(&mut self, mut barrier: Barrier, now: Timestamp) {
-        let is_checkpoint = !barrier.kind.ends_job() && barrier.savepoint.is_none();
-        let base = if self.needs_full_checkpoint { 0 } else { self.latest.unwrap_or(0) };
-        barrier.builds_on = (is_checkpoint && self.config.incremental).then_some(base);
+        self.choose_base(&mut barrier);
 
         let mut snapshots: Vec<(String, SnapshotFn)> = Vec::new();
         let mut enumerators = BTreeMap::new();
@@ -144,7 +157,7 @@ impl Master {
         &mut self,
         checkpoint: CheckpointId,
         tasks: &[TaskId],
-        states: Vec<StateEntry>,
+        mut states: Vec<StateEntry>,
     ) -> Option<StopReason> {
         if tasks.is_empty() {
             return self.decline(checkpoint);
@@ -154,6 +167,7 @@ impl Master {
         }
 
         let pending = self.pending.as_mut().filter(|pending| pending.barrier.checkpoint == checkpoint)?;
+        fingerprints::expand(&mut states);
         pending.states.extend(states);
         if Marker::Declined.is_in(&pending.states)
             && self.coordinator.awaits_only(&tasks.iter().map(|task| (task.vertex, task.subtask)).collect())
@@ -204,6 +218,7 @@ impl Master {
             finished: std::mem::take(&mut pending.finished),
             states: std::mem::take(&mut pending.states),
         };
+        manifest.record_reservations();
         if has_skipped_rows {
             manifest.names.insert(SKIPPED_ROWS_KEY.to_owned(), String::new());
         }

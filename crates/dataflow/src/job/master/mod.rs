@@ -230,7 +230,9 @@ impl Master {
         let latest = begin.checkpoint();
 
         // Continue if the list of retained checkpoints is unreadable. Older ones are then never deleted.
-        let stored_pointer = pointer.load().unwrap_or_else(|reason| {
+        let stored_pointer = pointer.load();
+        let is_pointer_readable = stored_pointer.is_ok();
+        let stored_pointer = stored_pointer.unwrap_or_else(|reason| {
             tracing::warn!("cannot determine which checkpoints are retained: {reason}");
             None
         });
@@ -258,6 +260,7 @@ impl Master {
             listed => listed?,
         };
         let first = begin.highest_checkpoint().max(stored) + 1;
+        let first_known = if is_pointer_readable { 0 } else { first };
         let now = clock.steady_ms();
         let regions = graph.regions();
         let start = PendingRestart { restart_at: now, waits_for_slots: false };
@@ -269,7 +272,7 @@ impl Master {
             handover,
             retained,
             pinned_checkpoints: pinned,
-            cleaner: CheckpointCleaner::new(storage.clone(), has_threads),
+            cleaner: CheckpointCleaner::new(storage.clone(), has_threads, first_known),
             rescue: Rescue::default(),
             needs_full_checkpoint: false,
             lost_file_failures: 0,

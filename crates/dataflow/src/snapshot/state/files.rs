@@ -7,8 +7,20 @@ use crate::base::error::OperatorResult;
 use crate::base::shared_file::{ListedFile, Uploader};
 
 impl StateWriter<'_> {
-    /// Adds a file to a keyed state. Only a snapshot that follows
-    /// [`Operator::builds_on`](crate::operator::Operator::builds_on) may do so, and it lists all live files.
+    /// Lets the snapshot list files.
+    #[doc(hidden)]
+    pub fn permit_files(&mut self) {
+        self.takes_files = true;
+    }
+
+    /// Whether the snapshot may list files. At the barrier, a call of
+    /// [`Operator::builds_on`](crate::operator::Operator::builds_on) says the same.
+    #[doc(hidden)]
+    pub fn takes_files(&self) -> bool {
+        self.takes_files
+    }
+
+    /// Adds a file to a keyed state. Each snapshot lists all live files.
     #[doc(hidden)]
     pub fn file(&mut self, name: &str, fingerprint: &str, file: ListedFile) {
         if self.takes_keyed() && !file.key_groups.is_empty() {
