@@ -15,12 +15,13 @@ use serde::de::DeserializeOwned;
 
 use super::frame;
 use super::stream::Stream;
-use super::version::{Message, PROTOCOL};
+use super::version::{MULTI_FRAME_PROTOCOL, Message, PROTOCOL};
 
 /// Maximum number of frames in the send queue.
 const MAX_QUEUED_FRAMES: usize = 16_384;
 
-/// Maximum number of bytes in the send queue.
+/// Maximum number of bytes in the send queue. A message of several frames counts as one frame, so that it can exceed
+/// this limit.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 
 /// The heartbeat interval and timeout of an RPC connection.
@@ -91,7 +92,8 @@ impl Connection {
             let mut reader = BufReader::new(read_half);
             let mut buffer = Vec::new();
             let error = loop {
-                match frame::read(&mut reader, &mut buffer) {
+                let read = frame::read_payload(&mut reader, &mut buffer, frame::MAX_MESSAGE_BYTES);
+                match read.and_then(|()| frame::decode(&buffer)) {
                     Ok(message) => on_event(Event::Message(message)),
                     Err(error) => break error,
                 }
@@ -123,13 +125,23 @@ impl Connection {
         if message.min_protocol() > self.protocol {
             return;
         }
-        let sent = frame::encode(message).and_then(|frame| {
-            let bytes = frame.len();
-            if self.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_QUEUED_BYTES {
-                return Err(format!("{MAX_QUEUED_BYTES} bytes are waiting to be sent"));
-            }
-            self.queue.try_send(frame).map_err(|e| e.to_string())
+        let max_bytes = if self.protocol >= MULTI_FRAME_PROTOCOL {
+            frame::MAX_MESSAGE_BYTES
+        } else {
+            frame::MAX_FRAME_BYTES
+        };
+        let encoded = frame::encode_up_to(message, max_bytes).or_else(|reason| {
+            tracing::warn!("cannot send an RPC message: {reason}");
+            frame::encode(&message.substitute(&reason).ok_or(reason)?)
         });
+        let Ok(frame) = encoded else { return self.close() };
+
+        let bytes = queued_size(&frame);
+        let sent = if self.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_QUEUED_BYTES {
+            Err(format!("{MAX_QUEUED_BYTES} bytes are waiting to be sent"))
+        } else {
+            self.queue.try_send(frame).map_err(|e| e.to_string())
+        };
         if let Err(reason) = sent {
             tracing::warn!("closing a connection whose peer is not keeping up: {reason}");
             self.close();
@@ -160,6 +172,10 @@ impl Connection {
     }
 }
 
+fn queued_size(frames: &[u8]) -> usize {
+    frames.len().min(frame::MAX_FRAME_BYTES)
+}
+
 struct Writer {
     stream: Stream,
     frames: Receiver<Vec<u8>>,
@@ -184,12 +200,14 @@ impl Writer {
 
     /// Writes a frame together with further queued frames, up to a limit.
     fn write(&mut self, mut frame: Vec<u8>) -> std::io::Result<()> {
+        let mut bytes = queued_size(&frame);
         while frame.len() < 64 << 10 {
             let Ok(next) = self.frames.try_recv() else { break };
+            bytes += queued_size(&next);
             frame.extend(next);
         }
         let written = self.stream.write_all(&frame);
-        self.queued_bytes.fetch_sub(frame.len(), Ordering::Relaxed);
+        self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         written
     }
 }
@@ -220,8 +238,30 @@ mod tests {
 
     impl Message for String {
         fn min_protocol(&self) -> u32 {
-            PROTOCOL
+            0
         }
+
+        fn substitute(&self, reason: &str) -> Option<Self> {
+            Some(reason.to_owned())
+        }
+    }
+
+    #[test]
+    fn oversized_message_is_split_or_substituted_and_the_connection_stays_open() {
+        let (a, b) = pair();
+        let hour = Duration::from_secs(3600);
+        let timing = Heartbeat { interval: hour, timeout: hour };
+        let (a, _) = open(a, timing);
+        let (events, inbox) = mpsc::channel::<Event<String>>();
+        let _b = Connection::open(b.into(), timing, &0u64, move |event| drop(events.send(event)));
+
+        let large = "x".repeat(MAX_QUEUED_BYTES + 1);
+        a.clone().with_protocol(MULTI_FRAME_PROTOCOL - 1).send(&large);
+        a.send(&large);
+        a.send(&"small".to_owned());
+        assert!(matches!(inbox.recv(), Ok(Event::Message(text)) if text.contains("is longer than")));
+        assert!(matches!(inbox.recv(), Ok(Event::Message(text)) if text == large));
+        assert!(matches!(inbox.recv(), Ok(Event::Message(text)) if text == "small"));
     }
 
     #[test]

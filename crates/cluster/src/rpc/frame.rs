@@ -1,58 +1,84 @@
-//! RPC framing: a four-byte big-endian length, followed by that many bytes of postcard.
+//! RPC framing: a four-byte big-endian length, followed by that many bytes of postcard. Since protocol version 11, the
+//! highest bit of the length says that the message continues in the next frame.
 //!
-//! Invariant: no more than [`MAX_FRAME_BYTES`] are allocated or sent, whatever a length field says.
+//! Invariant: a length field alone allocates nothing. A handshake is limited to [`MAX_FRAME_BYTES`], and any later
+//! message to [`MAX_MESSAGE_BYTES`].
 
 use std::io::{self, Read};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Maximum size of a frame. The largest message holds a job's configuration, which is at most 4 MiB.
+/// Maximum size of a frame.
 pub(crate) const MAX_FRAME_BYTES: usize = 16 << 20;
 
-const LENGTH_BYTES: usize = 4;
+/// Maximum size of a message that spans several frames.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
-/// Encodes a message as a frame.
+const LENGTH_BYTES: usize = 4;
+const CONTINUES_BIT: u32 = 1 << 31;
+
+/// Encodes a message as one frame.
 ///
 /// # Errors
 /// When the message exceeds [`MAX_FRAME_BYTES`].
 pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, String> {
-    let mut frame = postcard::to_extend(message, vec![0; LENGTH_BYTES]).map_err(|e| e.to_string())?;
-    let bytes = frame.len() - LENGTH_BYTES;
-    match u32::try_from(bytes) {
-        Ok(length) if bytes <= MAX_FRAME_BYTES => {
-            frame[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
-            Ok(frame)
-        }
-        _ => Err(format!("a message of {bytes} bytes is longer than {MAX_FRAME_BYTES}")),
-    }
+    encode_up_to(message, MAX_FRAME_BYTES)
 }
 
-/// Reads and decodes the next message. `buffer` is reused from frame to frame.
+/// Encodes a message as consecutive frames.
+///
+/// # Errors
+/// When the message exceeds `max_bytes`.
+pub(crate) fn encode_up_to<T: Serialize>(message: &T, max_bytes: usize) -> Result<Vec<u8>, String> {
+    let payload = postcard::to_allocvec(message).map_err(|e| e.to_string())?;
+    if payload.len() > max_bytes {
+        return Err(format!("a message of {} bytes is longer than {max_bytes}", payload.len()));
+    }
+
+    let mut frames =
+        Vec::with_capacity(payload.len() + LENGTH_BYTES * payload.len().div_ceil(MAX_FRAME_BYTES));
+    let mut chunks = payload.chunks(MAX_FRAME_BYTES);
+    while let Some(chunk) = chunks.next() {
+        let flag = if chunks.len() > 0 { CONTINUES_BIT } else { 0 };
+        frames.extend_from_slice(&(chunk.len() as u32 | flag).to_be_bytes());
+        frames.extend_from_slice(chunk);
+    }
+    Ok(frames)
+}
+
+/// Reads and decodes a message of at most [`MAX_FRAME_BYTES`].
 ///
 /// # Errors
 /// `UnexpectedEof` at the end of the stream; `InvalidData` when the frame or the message is malformed.
 pub(crate) fn read<T: DeserializeOwned>(reader: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<T> {
-    read_payload(reader, buffer)?;
+    read_payload(reader, buffer, MAX_FRAME_BYTES)?;
     decode(buffer)
 }
 
-/// Reads the payload of the next frame into `buffer`.
-pub(crate) fn read_payload(reader: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<()> {
-    let mut length = [0; LENGTH_BYTES];
-    reader.read_exact(&mut length)?;
-    let bytes = u32::from_be_bytes(length) as usize;
-    if bytes > MAX_FRAME_BYTES {
-        let reason = format!("a frame of {bytes} bytes is longer than {MAX_FRAME_BYTES}");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
-    }
-    // The buffer grows as bytes arrive, so a length field alone allocates nothing.
+/// Reads the payload of the next message into `buffer`, which is reused from message to message.
+pub(crate) fn read_payload(reader: &mut impl Read, buffer: &mut Vec<u8>, max_bytes: usize) -> io::Result<()> {
     buffer.clear();
-    reader.by_ref().take(bytes as u64).read_to_end(buffer)?;
-    if buffer.len() < bytes {
-        return Err(io::ErrorKind::UnexpectedEof.into());
+    buffer.shrink_to(MAX_FRAME_BYTES);
+    loop {
+        let mut header = [0; LENGTH_BYTES];
+        reader.read_exact(&mut header)?;
+        let header = u32::from_be_bytes(header);
+        let continues = header == CONTINUES_BIT | MAX_FRAME_BYTES as u32;
+        let bytes = if continues { MAX_FRAME_BYTES } else { header as usize };
+        let limit = MAX_FRAME_BYTES.min(max_bytes - buffer.len());
+        if bytes > limit {
+            let reason = format!("a frame of {bytes} bytes is longer than {limit}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+        }
+
+        if reader.by_ref().take(bytes as u64).read_to_end(buffer)? < bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if !continues {
+            return Ok(());
+        }
     }
-    Ok(())
 }
 
 /// Decodes the payload of a frame.

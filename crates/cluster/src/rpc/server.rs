@@ -182,7 +182,7 @@ fn accept_handshake(
         }
     })?;
     let mut payload = Vec::new();
-    frame::read_payload(&mut stream, &mut payload)?;
+    frame::read_payload(&mut stream, &mut payload, frame::MAX_FRAME_BYTES)?;
 
     // Drop the guard now, because its clone of the socket would keep the connection open.
     drop(guard);

@@ -5,6 +5,8 @@
 //! variants.
 
 use serde_json::Value;
+use streamkeeper_dataflow::OperatorError;
+use streamkeeper_dataflow::executor::order::Report;
 use streamkeeper_dataflow::plan::LATEST_VERSION;
 
 use super::message::{Command, FromLeader, FromTaskManager};
@@ -16,6 +18,17 @@ pub const PROTOCOL: u32 = 11;
 /// The oldest protocol version that this build supports. The release that speaks this version accepts no
 /// other.
 pub(crate) const MIN_PROTOCOL: u32 = 8;
+
+/// The first protocol version whose messages can span several frames.
+pub(crate) const MULTI_FRAME_PROTOCOL: u32 = 11;
+
+/// The first protocol version whose processes write and restore checkpoints with shared files.
+const SHARED_FILES_PROTOCOL: u64 = 11;
+
+/// Whether a TaskManager with these details in its znode supports shared files.
+pub(crate) fn supports_shared_files(details: &Value) -> bool {
+    advertised_protocol(details).is_some_and(|protocol| protocol >= SHARED_FILES_PROTOCOL)
+}
 
 /// The protocol version that a process advertises. Releases before protocol version 9 advertise none.
 fn advertised_protocol(description: &Value) -> Option<u64> {
@@ -43,9 +56,15 @@ pub fn describe_release(description: &Value) -> Option<String> {
 }
 
 /// A message of an established connection.
-pub(crate) trait Message: serde::Serialize {
+pub(crate) trait Message: serde::Serialize + Sized {
     /// The protocol version that introduced this message.
     fn min_protocol(&self) -> u32;
+
+    /// The message to send if this one is too large, so that the other jobs on the connection are unaffected.
+    /// `None` if only a new connection can make up for its loss.
+    fn substitute(&self, _reason: &str) -> Option<Self> {
+        None
+    }
 }
 
 // The matches have no wildcard, so a new variant does not compile until it declares its version.
@@ -68,6 +87,11 @@ impl Message for FromLeader {
             | Command::KeepMasterSnapshot(..) => 10,
         }
     }
+
+    fn substitute(&self, _: &str) -> Option<Self> {
+        let is_optional = matches!(self.command, Command::KeepMasterSnapshot(..));
+        is_optional.then_some(Self { epoch: self.epoch, command: Command::Heartbeat })
+    }
 }
 
 impl Message for FromTaskManager {
@@ -83,6 +107,33 @@ impl Message for FromTaskManager {
             | Self::Results(..) => 8,
             Self::Blocked(..) | Self::Idle(..) | Self::Leaving => 9,
             Self::StorageProbed(..) | Self::Unreachable(_) | Self::MasterSnapshot(..) => 10,
+        }
+    }
+
+    fn substitute(&self, reason: &str) -> Option<Self> {
+        match self {
+            Self::Report(job, Report::Snapshot { checkpoint, .. }) => {
+                let reason = format!(
+                    "cannot send the acknowledgement: {reason}; spread the job over more TaskManagers"
+                );
+                Some(Self::Report(*job, Report::SnapshotFailed { checkpoint: *checkpoint, reason }))
+            }
+            Self::Report(job, Report::Exited(task, Some(error))) => {
+                let reason = format!("cannot send the task's error: {reason}; see the TaskManager's log");
+                let shorter = if error.is_recoverable() {
+                    OperatorError::recoverable(reason)
+                } else {
+                    OperatorError::fatal(reason)
+                };
+                Some(Self::Report(*job, Report::Exited(*task, Some(shorter))))
+            }
+            // The leader works without these, or its request times out.
+            Self::Report(_, Report::Notice(_))
+            | Self::Tasks(_)
+            | Self::Blocked(..)
+            | Self::MasterSnapshot(..)
+            | Self::Results(..) => Some(Self::Heartbeat),
+            _ => None,
         }
     }
 }
