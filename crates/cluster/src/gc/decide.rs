@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use streamkeeper_dataflow::checkpoint::storage::SHARED_FILE_SUFFIX;
+
 use super::claims::{LineageClaim, LineageLocation};
 use super::files::CheckpointListing;
 
@@ -116,6 +118,10 @@ fn classify_claimed(
     let what = if listing.has_manifest() { "complete, but unreferenced" } else { "incomplete" };
     match claim.in_progress_after {
         Some(latest) if listing.checkpoint > latest => {
+            // A store uploads its files ahead of the next checkpoint, however long that takes.
+            if listing.files.iter().any(|file| file.name.ends_with(SHARED_FILE_SUFFIX)) {
+                return None;
+            }
             let newest = listing.files.iter().map(|file| file.modified_ms).chain([listing.modified_ms]).max();
             let age = now_ms.saturating_sub(newest.unwrap_or(i64::MAX));
             (age > MAX_IN_PROGRESS_AGE_MS)
@@ -176,6 +182,7 @@ mod tests {
             listing("a", 5, COMPLETE_FILES, 0),
             listing("a", 6, &["state-t"], MAX_IN_PROGRESS_AGE_MS),
             listing("a", 7, &["state-t"], MAX_IN_PROGRESS_AGE_MS + 1),
+            listing("a", 8, &["state-t.1.run"], MAX_IN_PROGRESS_AGE_MS + 1),
             listing("a", 8, &[], MAX_IN_PROGRESS_AGE_MS + 1),
         ];
         let orphan = |checkpoint| (checkpoint, GcVerdict::Orphan);

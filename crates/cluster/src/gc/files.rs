@@ -97,7 +97,7 @@ pub(super) fn entries(directory: &Path) -> io::Result<Vec<(String, PathMetadata)
     }
 }
 
-/// Returns the paths of a checkpoint's manifest and of the files that it references, relative to the lineage.
+/// Returns the paths of a checkpoint's manifest and of the files that it protects, relative to the lineage.
 /// Returns `None` if the checkpoint does not exist.
 ///
 /// # Errors
@@ -113,7 +113,7 @@ pub(super) fn referenced_files(
         read => read.map_err(|error| format!("{}: {error}", path.display()))?,
     };
     let manifest = Manifest::decode(&text).map_err(|reason| format!("{}: {reason}", path.display()))?;
-    Ok(Some(manifest.states.iter().map(|state| name_on_disk(&state.object)).chain([name]).collect()))
+    Ok(Some(manifest.protected_objects().into_iter().map(name_on_disk).chain([name]).collect()))
 }
 
 /// Deletes a file. A missing file is not an error.

@@ -8,8 +8,9 @@ use std::time::Duration;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::election::{ElectionEvent, LeaderDocument};
 use streamkeeper_coordination::jobs::JobsView;
-use streamkeeper_coordination::membership::TaskManagers;
+use streamkeeper_coordination::membership::{JobManagers, TaskManagers};
 
+use super::checkpoint_format::SharedFilesGate;
 use super::connections::Connections;
 use super::dispatcher;
 use super::event::{Event, LeaderEpoch};
@@ -67,7 +68,9 @@ pub(super) struct MainThread {
     suspended: bool,
     /// The current or most recent leader.
     leader_document: Option<LeaderDocument>,
+    job_managers: Option<Arc<JobManagers>>,
     task_managers: Option<Arc<TaskManagers>>,
+    shared_files: SharedFilesGate,
     jobs: Option<Arc<JobsView>>,
     drains: Option<Arc<Drains>>,
     /// Standbys that watch this leader.
@@ -104,7 +107,9 @@ impl MainThread {
             leader: None,
             suspended: false,
             leader_document: None,
+            job_managers: None,
             task_managers: None,
+            shared_files: SharedFilesGate::default(),
             jobs: None,
             drains: None,
             standbys: Vec::new(),
@@ -150,8 +155,14 @@ impl MainThread {
         match event {
             Event::Election(event) => return self.on_election(event),
             Event::Leader(leader) => self.on_leader_observed(leader),
+            Event::JobManagers(job_managers) => {
+                self.job_managers = Some(job_managers);
+                self.update_checkpoint_format();
+                self.start_leading_if_ready();
+            }
             Event::TaskManagers(task_managers) => {
                 self.task_managers = Some(task_managers.clone());
+                self.update_checkpoint_format();
                 self.depose_leader_if_needed();
                 self.start_leading_if_ready();
                 return dispatcher::Event::TaskManagers(task_managers);
@@ -214,6 +225,12 @@ impl MainThread {
             Event::Dispatcher(..) | Event::Stop => {}
         }
         dispatcher::Event::Tick
+    }
+
+    fn update_checkpoint_format(&self) {
+        if let (Some(job_managers), Some(task_managers)) = (&self.job_managers, &self.task_managers) {
+            self.shared_files.update(job_managers, task_managers);
+        }
     }
 
     /// Deposes a leader whose port refuses connections, but only once. If that process leads again, it is
@@ -311,12 +328,12 @@ impl MainThread {
         self.start_leading_if_ready();
     }
 
-    /// Becomes the leader, once leadership is granted and the TaskManagers, jobs and drains are loaded.
+    /// Becomes the leader, once leadership is granted and the processes, jobs and drains are loaded.
     fn start_leading_if_ready(&mut self) {
         let (Some(task_managers), Some(jobs)) = (self.task_managers.clone(), self.jobs.clone()) else {
             return;
         };
-        let Some(drains) = self.drains.clone() else { return };
+        let (Some(drains), Some(_)) = (self.drains.clone(), &self.job_managers) else { return };
         let Some(store) = self.pending_leadership.take() else { return };
 
         self.standby.stop_monitoring();
@@ -325,6 +342,7 @@ impl MainThread {
             connections: Arc::new(Connections::new(epoch)),
             slots: Arc::new(Mutex::new(SlotManager::new(self.options.placement.clone()))),
             services: self.options.services.clone(),
+            shared_files: self.shared_files.clone(),
             planner: self.planner.clone(),
             checkpoint_directory: self.options.checkpoint_directory.clone(),
             events: self.events.clone(),

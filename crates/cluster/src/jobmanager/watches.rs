@@ -1,4 +1,4 @@
-//! The JobManager's ZooKeeper watches: its election status, the leader, the TaskManagers, the drains and the
+//! The JobManager's ZooKeeper watches: its election status, the leader, the processes, the drains and the
 //! jobs. They run in the background, and are re-established when they end.
 
 use std::future::Future;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
+use serde_json::Value;
 use streamkeeper_coordination::election::{CandidateInfo, Election};
 use streamkeeper_coordination::{Cluster, Result as CoordinationResult, WatchedSubtree};
 use streamkeeper_zookeeper::{SpawnedTask, spawn};
@@ -49,17 +50,25 @@ impl JobManagerWatches {
 pub(super) fn follow(
     cluster: &Cluster,
     candidate: CandidateInfo,
+    details: Value,
     events: Sender<Event>,
 ) -> Result<JobManagerWatches> {
     let (depose, deposed) = mpsc::channel(MAX_PENDING_DEPOSALS);
     let tasks = vec![
-        spawn(run_election(cluster.clone(), candidate, events.clone(), deposed))?,
+        spawn(run_election(cluster.clone(), candidate, details, events.clone(), deposed))?,
         spawn(forward_snapshots(
             "watch the leader",
             cluster.clone(),
             events.clone(),
             |c| async move { c.watch_leader().await },
             |leader| leader.as_ref().clone().map(Event::Leader),
+        ))?,
+        spawn(forward_snapshots(
+            "watch the JobManagers",
+            cluster.clone(),
+            events.clone(),
+            |c| async move { c.watch_job_managers().await },
+            |members| Some(Event::JobManagers(members)),
         ))?,
         spawn(forward_snapshots(
             "watch the TaskManagers",
@@ -89,11 +98,11 @@ pub(super) fn follow(
 async fn run_election(
     cluster: Cluster,
     candidate: CandidateInfo,
+    details: Value,
     events: Sender<Event>,
     mut deposed: mpsc::Receiver<String>,
 ) {
     cluster.made().await;
-    let details = serde_json::json!({ crate::PLAN_VERSION: streamkeeper_dataflow::plan::LATEST_VERSION });
     let mut election = match Election::start_with_details(cluster, candidate, details) {
         Ok(election) => election,
         Err(error) => return tracing::error!("the JobManager cannot join the leader election: {error}"),

@@ -250,11 +250,7 @@ impl JobManagerHandle {
             && !pointer.retained.is_empty()
         {
             let storage = CheckpointStorage::unchecked(Path::new(&pointer.directory), &pointer.lineage);
-            storage.map_err(|error| invalid(record, &error))?.delete_but_for(
-                &pointer.retained,
-                std::iter::empty(),
-                false,
-            );
+            storage.map_err(|error| invalid(record, &error))?.delete_after_end(&pointer.retained, &[], false);
         }
 
         if matches!(outcome, Outcome::RolledBack(_)) && record.repair_attempt < MAX_REPAIR_ATTEMPTS {

@@ -406,9 +406,7 @@ impl RemainingCheckpoints {
             retained.into_iter().partition(|id| is_retained || kept.contains(id));
         if !to_delete.is_empty() {
             match context.services.storage(&location) {
-                Ok(storage) => {
-                    storage.delete_but_for(&to_delete, kept.iter().copied(), self.restored.is_none())
-                }
+                Ok(storage) => storage.delete_after_end(&to_delete, &kept, self.restored.is_none()),
                 Err(error) => return failed(&error),
             }
         }

@@ -24,6 +24,7 @@ use std::path::PathBuf;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
+use super::checkpoint_format::SharedFilesGate;
 use super::connections::Connections;
 use super::dispatcher;
 use super::event::Event;
@@ -45,6 +46,7 @@ pub(crate) struct LeaderContext {
     pub(crate) planner: Arc<dyn Planner>,
     /// The cluster's `execution.checkpointing.dir`.
     pub(crate) checkpoint_directory: PathBuf,
+    pub(crate) shared_files: SharedFilesGate,
     pub(crate) events: Sender<Event>,
     pub(crate) journal: Journal,
 }
