@@ -510,7 +510,7 @@ pub fn check_adoptable_from(
     checkpoint: CheckpointId,
     allow: bool,
 ) -> Result<(), Error> {
-    let manifest = storage.read_where(checkpoint, |entry| entry.name.starts_with('$'))?.manifest;
+    let manifest = storage.read_where(checkpoint, |entry| entry.is_read_by_master())?.manifest;
     check_compatible(graph, &manifest, format!("{}/chk-{checkpoint}", manifest.lineage), allow)
 }
 

@@ -77,10 +77,9 @@ impl StateEntry {
         self.layer == FILE_LAYER
     }
 
-    /// Whether the entry holds the changes since an earlier checkpoint.
-    #[doc(hidden)]
-    pub fn is_delta(&self) -> bool {
-        self.layer != 0 && !self.is_file()
+    /// Whether the job master restores the entry. The tasks read all others on their workers.
+    pub(crate) fn is_read_by_master(&self) -> bool {
+        self.name.starts_with('$') && !self.is_file()
     }
 
     /// Whether `checkpoint` wrote this entry, rather than inheriting it from an earlier checkpoint.

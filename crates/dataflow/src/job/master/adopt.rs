@@ -30,9 +30,7 @@ impl Master {
         let highest = adoption.highest_checkpoint();
         let latest = match (snapshot, self.latest) {
             (None, Some(checkpoint)) => {
-                match self
-                    .storage
-                    .read_for_graph(&self.graph, checkpoint, |entry| entry.name.starts_with('$'))
+                match self.storage.read_for_graph(&self.graph, checkpoint, |entry| entry.is_read_by_master())
                 {
                     Ok(latest) => Some(Arc::new(MasterSnapshot::from_checkpoint(&self.graph, &latest))),
                     Err(error) => return Some(StopReason::Failed(error)),

@@ -115,11 +115,9 @@ impl Master {
 
         let latest = match self.latest {
             None => None,
-            // The master reads only the states whose names start with `$`. The tasks read the others on their
-            // workers.
-            Some(checkpoint) => Some(self.storage.read_for_graph(&self.graph, checkpoint, |entry| {
-                entry.name.starts_with('$') && !entry.is_file()
-            })?),
+            Some(checkpoint) => Some(
+                self.storage.read_for_graph(&self.graph, checkpoint, |entry| entry.is_read_by_master())?,
+            ),
         };
         let config = self.initial_config(latest.as_ref().map(|latest| &latest.manifest));
         if let Some(RestoredCheckpoint { manifest, .. }) = &latest {
