@@ -1,4 +1,7 @@
-//! Spills keyed state to local disk, and reloads a key's rows when the key is accessed again.
+//! The memory budget for state, and the files that hold state beyond it.
+//!
+//! Keyed state lives in the durable `runs`. This module's own store, [`SpilledRows`], holds scratch data that
+//! no checkpoint shares, such as the rows of a sort.
 //!
 //! A row is a byte string with a sort position ([place]): its key group, followed by the hash of its key.
 //! Rows are written in sorted [`run`]s, so many keys can be looked up in one pass, and a checkpoint can read

@@ -44,7 +44,7 @@ impl LazyBatch {
             let batch = encode.ok_or_else(|| OperatorError::recoverable("encoding the state panicked"))?()?;
             let mut writer = FileWriter::new(resources, Destination::Memory);
             batch.sorted().try_for_each(|entry| writer.push(&entry))?;
-            self.charge.shrink_to(0);
+            self.charge.set(0);
             Ok(Run::from_iter(writer.finish(&KeyRange::all())?))
         };
         self.sorted.get_or_init(sort).clone()
@@ -90,7 +90,7 @@ fn write_run(resources: &Arc<Resources>, batches: &[Run]) -> OperatorResult<Run>
         for slice in run.slices().iter().filter(|slice| slice.file.needs_disk_copy()) {
             // While the disk is unusable, the file stays in memory, and `check_disk` reports why.
             if let Err(error) = slice.file.copy_to_disk()
-                && !error.is_recoverable()
+                && !resources.has_disk_failed_with(&error)
             {
                 return Err(error);
             }

@@ -31,6 +31,15 @@ impl FileContent for RunFile {
     }
 }
 
+/// Sizes a buffer for a read of `range`. Its contents are unspecified afterwards.
+pub(super) fn resize_buffer(buffer: &mut Vec<u8>, range: &Range<u64>) {
+    let length = (range.end - range.start) as usize;
+    if length > buffer.len() {
+        *buffer = vec![0; length];
+    }
+    buffer.truncate(length);
+}
+
 /// The bytes of a new file.
 pub(super) enum Content {
     Memory(Vec<u8>),
@@ -55,7 +64,7 @@ impl Trailer {
     pub(super) fn fold_filter(&self) {
         let mut filter = lock(&self.filter);
         filter.fold();
-        self.charge.shrink_to(self.index.memory_bytes() + filter.memory_bytes());
+        self.charge.set(self.index.memory_bytes() + filter.memory_bytes());
     }
 }
 
@@ -142,7 +151,11 @@ impl StateFile {
 
         let mut bytes = Vec::new();
         self.read(self.trailer_offset..self.shared.size(), &mut bytes)?;
-        let (index, mut filter) = BlockIndex::parse_trailer(&bytes, self.trailer_offset)
+        self.set_trailer(&bytes)
+    }
+
+    fn set_trailer(&self, bytes: &[u8]) -> OperatorResult<&Trailer> {
+        let (index, mut filter) = BlockIndex::parse_trailer(bytes, self.trailer_offset)
             .ok_or_else(|| self.corruption("index", self.trailer_offset))?;
 
         let fraction = self.trailer_offset as f64 / self.resources.stored_bytes().max(1) as f64;
@@ -154,11 +167,7 @@ impl StateFile {
 
     /// Replaces the contents of `into` with a range of the file.
     pub(super) fn read(&self, range: Range<u64>, into: &mut Vec<u8>) -> OperatorResult<()> {
-        let length = (range.end - range.start) as usize;
-        if length > into.len() {
-            *into = vec![0; length];
-        }
-        into.truncate(length);
+        resize_buffer(into, &range);
         let result = match self.disk_file() {
             Some(file) => file.read(into, range.start),
             None => self.shared.read_at(range.start, into),
@@ -177,19 +186,18 @@ impl StateFile {
     }
 
     fn name(&self) -> String {
-        if self.is_restored || self.is_remote() {
-            format!("the state file {}", self.shared.name())
-        } else {
-            format!("the state file {} in {}", self.shared.id(), self.resources.memory.directory().display())
+        match self.disk_file() {
+            Some(_) => format!("{} (in {})", self.shared.name(), self.resources.memory.directory().display()),
+            None => self.shared.name(),
         }
     }
 
     fn corruption(&self, part: &str, offset: u64) -> OperatorError {
         let fault = format!("the {part} at offset {offset} of {} is corrupt", self.name());
-        if self.is_restored {
+        if self.is_restored && self.disk_file().is_none() {
             OperatorError::fatal(format!("{fault}. Restore a checkpoint or savepoint without that file"))
         } else {
-            OperatorError::recoverable(format!("{fault}. Check that disk, or set io.tmp.dirs to another one"))
+            OperatorError::recoverable(format!("{fault}. Check the disk, or set io.tmp.dirs to another one"))
         }
     }
 
@@ -203,15 +211,53 @@ impl StateFile {
             copy.append(&chunk).map_err(|error| self.resources.record_disk_failure(&error))?;
         }
 
+        if self.is_remote() {
+            self.verify(&copy, &mut chunk)?;
+        }
         self.shared.set_local(self.disk.get_or_init(|| Arc::new(copy)).clone());
-        self.resident.shrink_to(0);
+        self.resident.set(0);
         Ok(())
+    }
+
+    /// Verifies a download at once, while checkpoints without a corrupt file may still be retained.
+    fn verify(&self, copy: &RunFile, buffer: &mut Vec<u8>) -> OperatorResult<()> {
+        let read = |range: Range<u64>, buffer: &mut Vec<u8>| {
+            resize_buffer(buffer, &range);
+            copy.read(buffer, range.start).map_err(|error| self.resources.record_disk_failure(&error))
+        };
+        read(self.trailer_offset..copy.size(), buffer)?;
+        let index = &self.set_trailer(buffer)?.index;
+
+        let mut buffered = 0..0;
+        for Range { start, end } in (0..index.len()).map(|block| index.byte_range(block..block + 1)) {
+            if end > buffered.end {
+                buffered = start..(start + SLOT_BYTES as u64).clamp(end, self.trailer_offset);
+                read(buffered.clone(), buffer)?;
+            }
+            let bytes = &buffer[(start - buffered.start) as usize..(end - buffered.start) as usize];
+            self.parse_block(bytes, start, |_| Some(()))?;
+        }
+        Ok(())
+    }
+
+    /// Copies a remote file to the local disk, or to memory if the disk is unusable.
+    pub(super) fn download(&self) -> OperatorResult<()> {
+        match self.copy_to_disk() {
+            Err(error) if self.resources.has_disk_failed_with(&error) => {
+                let mut bytes = Vec::new();
+                self.read(0..self.shared.size(), &mut bytes)?;
+                self.resident.set(bytes.len());
+                self.shared.set_local(Arc::new(Bytes::from(bytes)));
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Frees the memory of a large file if checkpoint storage has it.
     pub(super) fn release_if_stored(&self) {
-        if self.resident.bytes() >= SMALL_FILE_BYTES && self.is_remote() {
-            self.resident.shrink_to(0);
+        if self.resident.bytes() >= SMALL_FILE_BYTES && self.shared.release_local() {
+            self.resident.set(0);
         }
     }
 }

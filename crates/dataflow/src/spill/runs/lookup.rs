@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::batch::WriteBatch;
+use super::file::resize_buffer;
 use super::key::{Entry, Key};
 use super::pool::fetch_all;
 use super::run::{Run, Slice, prefetch_trailers};
@@ -217,7 +218,7 @@ fn execute(
             && reads.len().is_multiple_of(READS_PER_CACHE_CHECK)
             && let Some(disk) = file.disk_file()
         {
-            buffer.resize((read.bytes.end - read.bytes.start) as usize, 0);
+            resize_buffer(&mut buffer, &read.bytes);
             is_read = disk.read_cached(&mut buffer, read.bytes.start);
             if !is_read {
                 prefetch(reads);

@@ -58,12 +58,20 @@ pub(super) struct State {
     is_active: [bool; 3],
     /// After a transient error, an activity pauses until this time.
     retry_at: [Option<Instant>; 3],
-    sampled_at: Instant,
+    /// While some files are remote, garbage is not estimated before this time.
+    next_remote_sampling_at: Instant,
 }
 
 impl State {
     pub(super) fn is_active(&self, activity: Activity) -> bool {
         self.is_active[activity as usize]
+    }
+
+    /// Makes a simulation independent of the wall clock.
+    #[cfg(test)]
+    pub(super) fn end_delays(&mut self) {
+        self.retry_at = [None; 3];
+        self.next_remote_sampling_at = Instant::now();
     }
 
     pub(super) fn has_remote_files(&self) -> bool {
@@ -79,7 +87,7 @@ impl SharedStore {
             failure: None,
             is_active: [false; 3],
             retry_at: [None; 3],
-            sampled_at: Instant::now(),
+            next_remote_sampling_at: Instant::now() + REMOTE_SAMPLING_INTERVAL,
         };
         Self {
             resources: Arc::new(resources),
@@ -192,7 +200,7 @@ impl SharedStore {
             && !tree.runs.is_empty()
             && !tree.is_merging_oldest_run()
             && self.first_mergeable_level(tree) == 0
-            && (state.sampled_at.elapsed() >= REMOTE_SAMPLING_INTERVAL || !state.has_remote_files())
+            && (Instant::now() >= state.next_remote_sampling_at || !state.has_remote_files())
     }
 
     fn step(&self, activity: Activity) {
@@ -206,16 +214,13 @@ impl SharedStore {
         let mut state = self.lock();
         match result {
             Ok(Ok(())) => {}
-            Ok(Err(error)) if !error.is_recoverable() || activity == Activity::Flush => {
-                state.failure.get_or_insert(error);
-            }
-            // The operator reports an unusable disk when it needs to spill.
-            Ok(Err(error)) if self.resources.check_disk().as_ref() == Err(&error) => {
+            // The task reports an unusable disk when it needs to spill.
+            Ok(Err(error)) if activity != Activity::Flush && self.resources.has_disk_failed_with(&error) => {
                 if activity == Activity::Merge {
                     state.tree.cancel_merges();
                 }
             }
-            Ok(Err(error)) if may_read_remotely => {
+            Ok(Err(error)) if may_read_remotely && error.is_recoverable() => {
                 state.retry_at[activity as usize] = Some(Instant::now() + RETRY_INTERVAL);
                 self.notices.warn(format_args!("{error}. The read is retried in the background"));
             }
@@ -316,7 +321,7 @@ impl SharedStore {
             return Ok(());
         }
         state.tree.may_have_new_garbage = false;
-        state.sampled_at = Instant::now();
+        state.next_remote_sampling_at = Instant::now() + REMOTE_SAMPLING_INTERVAL;
         let Tree { expired_until, content_version, merge_epoch, .. } = state.tree;
         let runs = state.tree.runs.clone();
         drop(state);

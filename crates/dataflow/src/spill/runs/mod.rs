@@ -42,6 +42,8 @@ mod resources;
 mod run;
 mod scan;
 mod store;
+#[cfg(test)]
+mod tests;
 mod tree;
 mod writer;
 

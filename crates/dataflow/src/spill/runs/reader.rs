@@ -107,12 +107,12 @@ impl RunReader {
         Ok(())
     }
 
-    /// Copies the remote files to the local disk, so that their checkpoint can be deleted.
+    /// Makes local copies of the remote files, so that their checkpoint can be deleted.
     ///
     /// # Errors
-    /// When a file is unreadable, or the disk is unusable.
+    /// When a file is unreadable or corrupt.
     pub fn download(&self) -> OperatorResult<()> {
-        files_of(&self.runs).filter(|file| file.is_remote()).try_for_each(|file| file.copy_to_disk())
+        files_of(&self.runs).filter(|file| file.is_remote()).try_for_each(|file| file.download())
     }
 }
 
@@ -128,7 +128,7 @@ impl RunSnapshot {
     /// Flushes the writes before the barrier, and lists all files. Call it off the task's thread.
     ///
     /// # Errors
-    /// When a deferred write fails, background work has failed, or the job exceeds its disk limit.
+    /// When a deferred write or background work has failed.
     pub fn files(self) -> OperatorResult<Vec<ListedFile>> {
         let RunReader { store, mut runs, sealed, open, content_version, .. } = self.0;
         debug_assert!(open.is_empty(), "a snapshot seals the write buffer");

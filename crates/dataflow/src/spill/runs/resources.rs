@@ -104,10 +104,26 @@ impl Resources {
         error
     }
 
-    /// Fails if a write to the disk has failed recently.
+    /// Whether `error` is the latest failure of the disk, rather than one of the data or of checkpoint storage.
+    pub(super) fn has_disk_failed_with(&self, error: &OperatorError) -> bool {
+        lock(&self.disk_failure).as_ref().is_some_and(|(_, latest)| latest == error)
+    }
+
+    /// Fails if a write to the disk has failed recently, or has ever exceeded the job's limit.
     pub(super) fn check_disk(&self) -> OperatorResult<()> {
         match &*lock(&self.disk_failure) {
-            Some((failed_at, error)) if failed_at.elapsed() < RETRY_INTERVAL => Err(error.clone()),
+            Some((at, error)) if at.elapsed() < RETRY_INTERVAL || !error.is_recoverable() => {
+                Err(error.clone())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if a write has exceeded the job's limit. Only the task may report that: a failed checkpoint would
+    /// restart the job instead of ending it.
+    pub(super) fn check_disk_limit(&self) -> OperatorResult<()> {
+        match self.check_disk() {
+            Err(error) if !error.is_recoverable() => Err(error),
             _ => Ok(()),
         }
     }
@@ -130,15 +146,14 @@ impl MemoryCharge {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Lowers the charge to at most `bytes`.
-    pub(super) fn shrink_to(&self, bytes: usize) {
-        let before = self.bytes.fetch_min(bytes, Ordering::Relaxed);
-        self.resources.charged_bytes.fetch_sub(before.saturating_sub(bytes), Ordering::Relaxed);
+    pub(super) fn set(&self, bytes: usize) {
+        let before = self.bytes.swap(bytes, Ordering::Relaxed);
+        self.resources.charged_bytes.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
     }
 }
 
 impl Drop for MemoryCharge {
     fn drop(&mut self) {
-        self.shrink_to(0);
+        self.set(0);
     }
 }

@@ -77,6 +77,7 @@ impl RunStore {
     /// Takes one step of background work. Returns false if there is none.
     #[cfg(test)]
     pub(crate) fn step(&self, activity: Activity) -> bool {
+        self.shared.lock().end_delays();
         self.shared.try_step(activity)
     }
 
@@ -153,15 +154,16 @@ impl RunStore {
     /// Blocks while flushes or merges lag behind the writes. A long wait raises a warning with its cause.
     ///
     /// # Errors
-    /// When background work has failed, or `check_interrupt` fails.
+    /// When background work has failed, the job has exceeded its disk limit, or `check_interrupt` fails.
     pub fn wait_for_room(&self, check_interrupt: fn() -> OperatorResult<()>) -> OperatorResult<()> {
         let mut waiting_since = None;
         loop {
+            self.shared.resources.check_disk_limit()?;
             let state = self.shared.lock();
             if let Some(error) = &state.failure {
                 return Err(error.clone());
             }
-            let Some(cause) = self.backpressure_cause(&state) else { return Ok(()) };
+            let Some(cause) = self.describe_backpressure(&state) else { return Ok(()) };
             drop(self.shared.has_progressed.wait_timeout(state, INTERRUPT_CHECK_INTERVAL));
 
             self.shared.schedule(Activity::Flush);
@@ -173,7 +175,12 @@ impl RunStore {
         }
     }
 
-    fn backpressure_cause(&self, state: &State) -> Option<String> {
+    #[cfg(test)]
+    pub(super) fn backpressure_cause(&self) -> Option<String> {
+        self.describe_backpressure(&self.shared.lock())
+    }
+
+    fn describe_backpressure(&self, state: &State) -> Option<String> {
         let tree = &state.tree;
         let lagging_work = if tree.sealed.len() > MAX_SEALED_BUFFERS {
             "writing"

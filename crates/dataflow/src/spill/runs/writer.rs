@@ -109,9 +109,8 @@ impl<'a> FileWriter<'a> {
             return Ok(());
         }
         match self.append_to_disk(bytes) {
-            Err(error) if error.is_recoverable() && self.destination == Destination::DiskOrMemory => {
-                self.move_to_memory()
-            }
+            // The task learns of the failure from `check_disk` or `check_disk_limit`.
+            Err(_) if self.destination == Destination::DiskOrMemory => self.move_to_memory(),
             result => result,
         }
     }

@@ -1,0 +1,348 @@
+//! Tests of costs, limits and errors. `checkpoint::shared_files::run_simulation` compares reads with a model.
+
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+
+use super::*;
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::shared_file::{FileContent, ListedFile, SharedFile, UploadQueue, Uploader};
+use crate::base::sync::lock;
+use crate::base::time::Timestamp;
+use crate::data::key_group::hash_i64;
+use crate::spill::limits::{DISK_LIMIT_KEY, StateLimits};
+use crate::spill::memory::StateMemory;
+use crate::spill::{SpilledRows, is_spill_failure, place};
+
+const NEVER: Timestamp = Timestamp::MAX;
+const VALUE: &[u8] = &[7; 200];
+
+fn memory(bytes: usize) -> Arc<StateMemory> {
+    Arc::new(StateMemory::new(bytes, std::env::temp_dir()))
+}
+
+fn new_store() -> RunStore {
+    RunStore::stepped(memory(1 << 30), Uploader::default(), 16 << 10)
+}
+
+fn key(number: i64) -> Key<'static> {
+    Key { position: place(hash_i64(number), 128), suffix: b"k" }
+}
+
+fn put(store: &mut RunStore, numbers: Range<i64>, value: &[u8], expires_at: Timestamp) {
+    let mut batch = WriteBatch::default();
+    numbers.for_each(|number| batch.put(key(number), value, expires_at));
+    store.write(batch);
+}
+
+fn delete(store: &mut RunStore, numbers: Range<i64>) {
+    let mut batch = WriteBatch::default();
+    numbers.for_each(|number| batch.delete(key(number)));
+    store.write(batch);
+}
+
+fn count_found(store: &RunStore, numbers: Range<i64>, value: &[u8]) -> OperatorResult<usize> {
+    let mut count = 0;
+    store.get(&Vec::from_iter(numbers.map(key)), |_, entry| {
+        assert_eq!(entry.value, value);
+        count += 1;
+        Ok(())
+    })?;
+    Ok(count)
+}
+
+fn checkpoint(store: &mut RunStore) -> Vec<ListedFile> {
+    store.snapshot().files().unwrap()
+}
+
+fn settle(store: &mut RunStore) {
+    store.flush();
+    while store.step(Activity::Flush) || store.step(Activity::Merge) {}
+}
+
+fn size_of_files(files: &[ListedFile]) -> u64 {
+    files.iter().map(|listed| listed.file.size()).sum()
+}
+
+fn ids(files: &[ListedFile]) -> Vec<u64> {
+    files.iter().map(|listed| listed.file.id()).collect()
+}
+
+fn content(listed: &ListedFile) -> Vec<u8> {
+    let mut bytes = vec![0; listed.file.size() as usize];
+    listed.file.read_at(0, &mut bytes).unwrap();
+    bytes
+}
+
+#[derive(Debug)]
+struct RemoteCopy {
+    bytes: Bytes,
+    read_bytes: Arc<AtomicU64>,
+}
+
+impl FileContent for RemoteCopy {
+    fn size(&self) -> u64 {
+        self.bytes.size()
+    }
+
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        self.read_bytes.fetch_add(into.len() as u64, Ordering::Relaxed);
+        self.bytes.read_at(offset, into)
+    }
+}
+
+/// Restores remote copies of files after `edit` has changed them. Also returns a counter of the bytes read.
+fn restore_remotely(files: &[ListedFile], edit: impl Fn(&mut [u8])) -> (RunStore, Arc<AtomicU64>) {
+    let read_bytes = Arc::new(AtomicU64::new(0));
+    let mut files = files.to_vec();
+    for listed in &mut files {
+        let mut bytes = content(listed);
+        edit(&mut bytes);
+        let copy = RemoteCopy { bytes: bytes.into(), read_bytes: read_bytes.clone() };
+        listed.file = SharedFile::restored(Arc::new(copy), "s3://bucket/chk-1/file".to_owned());
+    }
+    let mut store = new_store();
+    store.restore(&files).unwrap();
+    (store, read_bytes)
+}
+
+/// Uploads that last until the test ends them.
+#[derive(Debug, Default)]
+struct SlowUploads(Mutex<Vec<SharedFile>>);
+
+impl UploadQueue for SlowUploads {
+    fn push(&self, file: &SharedFile) {
+        file.set_upload_pending(true);
+        lock(&self.0).push(file.clone());
+    }
+
+    fn pending_bytes(&self) -> u64 {
+        lock(&self.0).iter().map(SharedFile::size).sum()
+    }
+}
+
+#[test]
+fn encoding_of_version_1_is_pinned() {
+    let mut batch = WriteBatch::default();
+    batch.delete(key(0));
+    batch.put(key(1), b"expiring", 77);
+    for suffix in 0..20u16 {
+        batch.put(Key { position: 5 << 48, suffix: &suffix.to_be_bytes() }, VALUE, NEVER);
+    }
+    let mut store = new_store();
+    store.write(batch);
+
+    let files = checkpoint(&mut store);
+    assert_eq!(crc32fast::hash(&content(&files[0])), 1_429_092_893);
+    assert_eq!(files[0].attributes, [1, 0, 4384, 4384, 22, 5 << 48, 0, 16_671_600_330_386_650, 0]);
+}
+
+#[test]
+fn every_corrupt_byte_gives_an_error_that_names_the_file() {
+    let mut store = new_store();
+    put(&mut store, 0..7, VALUE, 5);
+    let files = checkpoint(&mut store);
+
+    for offset in 0..size_of_files(&files) as usize {
+        let (store, _) = restore_remotely(&files, |bytes| bytes[offset] ^= 1 << (offset % 8));
+        let result = match offset % 3 {
+            0 => count_found(&store, 0..7, VALUE).map(drop),
+            1 => store.scan(&mut KeyRange::all(), 1 << 20, |_| Ok(())),
+            _ => {
+                assert!(store.step(Activity::Download));
+                store.wait_for_room(|| Ok(()))
+            }
+        };
+        let error = result.unwrap_err();
+        assert!(error.to_string().contains("s3://bucket/chk-1/file is corrupt"), "{error}");
+        assert!(!error.is_recoverable());
+    }
+}
+
+#[test]
+fn file_of_a_newer_format_is_rejected() {
+    let mut store = new_store();
+    put(&mut store, 0..1, VALUE, NEVER);
+    let mut files = checkpoint(&mut store);
+    files[0].attributes[0] += 1;
+    assert!(new_store().restore(&files).unwrap_err().to_string().contains("format version 2"));
+}
+
+#[test]
+fn restore_reads_on_demand_and_a_rescale_writes_no_file() {
+    let mut store = new_store();
+    put(&mut store, 0..5_000, VALUE, NEVER);
+    let files = checkpoint(&mut store);
+    let (mut store, read_bytes) = restore_remotely(&files, |_| ());
+    let restored_ids = ids(&checkpoint(&mut store));
+    assert_eq!(read_bytes.load(Ordering::Relaxed), 0);
+
+    assert_eq!(count_found(&store, 4_995..5_005, VALUE), Ok(5));
+    assert!(read_bytes.swap(0, Ordering::Relaxed) < size_of_files(&files) / 20);
+
+    while store.step(Activity::Download) {}
+    assert_eq!(count_found(&store, 0..5_000, VALUE), Ok(5_000));
+    assert!(read_bytes.load(Ordering::Relaxed) < size_of_files(&files) * 11 / 10);
+
+    store.retain(&(40..80)).unwrap();
+    settle(&mut store);
+    let rescaled_ids = ids(&checkpoint(&mut store));
+    assert!(rescaled_ids.len() < restored_ids.len() / 2);
+    assert!(rescaled_ids.iter().all(|id| restored_ids.contains(id)));
+}
+
+#[test]
+fn files_stay_within_twice_the_live_state_after_each_merge_step() {
+    for workload in ["updates", "deletes", "expiry"] {
+        let mut store = new_store();
+        (0..10).for_each(|round| put(&mut store, round * 200..(round + 1) * 200, VALUE, round + 1));
+        let live_bytes = size_of_files(&checkpoint(&mut store));
+
+        let mut written = std::collections::BTreeMap::new();
+        for round in 0..30 {
+            let first = if workload == "updates" { round % 10 * 200 } else { (round + 10) * 200 };
+            put(&mut store, first..first + 200, VALUE, round + 11);
+            match workload {
+                "deletes" => delete(&mut store, round * 200..(round + 1) * 200),
+                "expiry" => store.expire(round + 1),
+                _ => {}
+            }
+            loop {
+                let files = checkpoint(&mut store);
+                assert!(size_of_files(&files) <= 2 * live_bytes, "{workload}, round {round}");
+                written.extend(files.iter().map(|listed| (listed.file.id(), listed.file.size())));
+                if !store.step(Activity::Merge) {
+                    break;
+                }
+            }
+        }
+        assert!(written.values().sum::<u64>() <= 4 * 4 * live_bytes, "{workload}: write amplification");
+    }
+}
+
+#[test]
+fn one_tombstone_frees_a_huge_value_and_an_emptied_store_has_no_files() {
+    let mut store = new_store();
+    put(&mut store, 0..1_000, VALUE, 10);
+    put(&mut store, -1..0, &vec![0; 1 << 20], NEVER);
+    settle(&mut store);
+    delete(&mut store, -1..0);
+    settle(&mut store);
+    assert!(size_of_files(&checkpoint(&mut store)) < 300_000);
+
+    store.expire(10);
+    settle(&mut store);
+    assert!(store.is_empty());
+    assert_eq!(store.memory_bytes(), 0);
+}
+
+#[test]
+fn small_state_is_one_file_in_memory_that_is_written_only_after_a_change() {
+    let mut store = RunStore::new(memory(1 << 30), Uploader::default());
+    for _ in 0..10 {
+        put(&mut store, 0..50, VALUE, NEVER);
+        let files = checkpoint(&mut store);
+        assert_eq!((files.len(), store.disk_bytes()), (1, 0));
+        assert_eq!(ids(&checkpoint(&mut store)), ids(&files));
+    }
+}
+
+#[test]
+fn slow_uploads_backpressure_the_task_but_no_checkpoint_lists_a_merge_in_flight() {
+    let uploads = Arc::new(SlowUploads::default());
+    let mut store = RunStore::new(memory(1 << 30), Uploader(Some(uploads.clone())));
+    let cancelled = || Err(OperatorError::recoverable("cancelled"));
+    let mut count = 0;
+    while store.wait_for_room(cancelled).is_ok() {
+        assert!(count < 1_000, "the number of runs is unbounded");
+        put(&mut store, count..count + 1, VALUE, NEVER);
+        assert!(checkpoint(&mut store).iter().all(|listed| !listed.file.is_upload_pending()));
+        count += 1;
+    }
+    assert!(store.backpressure_cause().unwrap().contains("execution.checkpointing.dir"));
+
+    store.set_uploader(Uploader::default());
+    lock(&uploads.0).drain(..).for_each(|file| file.set_upload_pending(false));
+    store.wait_for_room(|| Ok(())).unwrap();
+    assert_eq!(count_found(&store, 0..count, VALUE), Ok(count as usize));
+}
+
+#[test]
+fn lagging_flushes_backpressure_the_task_and_name_the_disk() {
+    let mut store = new_store();
+    for _ in 0..3 {
+        assert_eq!(store.backpressure_cause(), None);
+        put(&mut store, 0..1, VALUE, NEVER);
+        store.flush();
+    }
+    assert!(store.backpressure_cause().unwrap().contains("io.tmp.dirs"));
+}
+
+#[test]
+fn unusable_directory_fails_no_write_merge_or_restore() {
+    let memory = Arc::new(StateMemory::new(1 << 16, "/dev/null/spill"));
+    let mut store = RunStore::stepped(memory, Uploader::default(), 16 << 10);
+    for round in 0..12 {
+        put(&mut store, 0..300, &[round; 100], NEVER);
+        settle(&mut store);
+    }
+    assert_eq!((store.wait_for_room(|| Ok(())), store.entry_count()), (Ok(()), 300));
+    assert!(is_spill_failure(&store.check_disk().unwrap_err().to_string()));
+
+    let (mut remote, _) = restore_remotely(&checkpoint(&mut store), |_| ());
+    store.clear();
+    store.restore(&checkpoint(&mut remote)).unwrap();
+    store.reader().download().unwrap();
+    assert!(checkpoint(&mut store).iter().all(|listed| listed.file.is_local()));
+    assert_eq!(count_found(&store, 0..300, &[11; 100]), Ok(300));
+}
+
+#[test]
+fn disk_limit_covers_all_live_files_of_one_job() {
+    let process = memory(1 << 16);
+    let job = process.for_job(StateLimits { memory_bytes: None, disk_bytes: Some(150_000) });
+    let fill = |memory: &Arc<StateMemory>| {
+        let mut store = RunStore::stepped(memory.clone(), Uploader::default(), 16 << 10);
+        put(&mut store, 0..400, VALUE, NEVER);
+        checkpoint(&mut store);
+        store.wait_for_room(|| Ok(())).map(|()| store)
+    };
+    drop(fill(&job).unwrap());
+    let _first = fill(&job).unwrap();
+    let error = fill(&job).unwrap_err();
+    assert!(!error.is_recoverable() && error.to_string().contains(DISK_LIMIT_KEY), "{error}");
+    fill(&process).unwrap();
+
+    crate::spill::limits::DiskQuota::set_current(job.disk_quota());
+    let scratch = SpilledRows::new(job.directory(), false).add(0, 1, 0, |out| out.push(0, &[0; 100_000]));
+    crate::spill::limits::DiskQuota::set_current(None);
+    assert_eq!(scratch, Err(error));
+}
+
+#[test]
+fn snapshots_and_reads_are_exact_while_background_threads_flush_and_merge() {
+    let mut store = RunStore::new(memory(1 << 19), Uploader::default());
+    let mut checks = Vec::new();
+    for round in 0..streamkeeper_test_rounds::count(100, 5_000) as i64 {
+        let value = round.to_le_bytes().repeat(40);
+        let live = round * 20..round * 20 + 100;
+        delete(&mut store, live.start - 20..live.start);
+        put(&mut store, live.clone(), &value, NEVER);
+        store.wait_for_room(|| Ok(())).unwrap();
+        assert_eq!(count_found(&store, live.start - 200..live.end, &value), Ok(100));
+
+        if round % 10 == 0 {
+            let snapshot = store.snapshot();
+            checks.push(std::thread::spawn(move || {
+                let mut restored = new_store();
+                restored.restore(&snapshot.files().unwrap()).unwrap();
+                assert_eq!(count_found(&restored, live.start - 500..live.end + 500, &value), Ok(100));
+            }));
+        }
+    }
+    drop(store);
+    checks.into_iter().for_each(|check| check.join().unwrap());
+}
