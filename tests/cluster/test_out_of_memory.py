@@ -6,6 +6,7 @@ A TaskManager and its other job survive; that test needs `prlimit` from util-lin
 import os
 import re
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -29,6 +30,18 @@ CREATE TABLE ticks (n BIGINT, text AS CAST(n AS STRING) || REPEAT('.', 8000))
   WITH ('connector' = 'datagen', 'rows-per-second' = '10000', 'fields.n.kind' = 'sequence', 'fields.n.start' = '0', 'fields.n.end' = '400000');
 CREATE TABLE seen (n BIGINT, text STRING) WITH ('connector' = 'blackhole');
 INSERT INTO seen SELECT n, MAX(text) FROM ticks GROUP BY n;"""
+# The join can spill its 8 kB per key. `LISTAGG` cannot spill its only group.
+LIMITED = """SET 'pipeline.name' = 'limited';
+SET 'execution.checkpointing.interval' = '200 ms';
+SET '{key}' = '{limit}';
+CREATE TEMPORARY TABLE events (k BIGINT, pad AS REPEAT(MD5(CAST(k AS STRING)), 256))
+  WITH ('connector' = 'filesystem', 'path' = '{home}/in', 'format' = 'csv', 'source.monitor-interval' = '50 ms');
+CREATE TEMPORARY TABLE pairs (k BIGINT) WITH ('connector' = 'filesystem', 'path' = '{home}/out', 'format' = 'csv');
+CREATE TEMPORARY TABLE texts (n INT) WITH ('connector' = 'blackhole');
+EXECUTE STATEMENT SET BEGIN
+INSERT INTO pairs SELECT a.k FROM events a JOIN events b ON a.k = -b.k WHERE a.k > 0 AND b.k < 0 AND a.pad <> b.pad;
+INSERT INTO texts SELECT CHAR_LENGTH(LISTAGG(pad)) FROM events;
+END;"""
 
 
 def subtasks(cluster, job):
@@ -61,6 +74,44 @@ def test_only_the_greedy_job_fails(binary, directory, cleanup):
     cluster.until("the other job goes on", lambda: rows(cluster, steady) > before)
     check(all(subtask["attempt"] == 0 for subtask in subtasks(cluster, steady)), "the other job has restarted")
     print(f"within {most >> 20} MiB one job went on, and one failed: {re.search('out of memory[^.]*', told)[0]}")
+
+
+@pytest.mark.parametrize("key", ["state.job.disk-limit", pytest.param("state.job.memory-limit", marks=pytest.mark.nightly)])
+def test_job_beyond_its_limit_fails_alone_and_resumes(binary, directory, cleanup, key):
+    cluster = Cluster(binary, f"keeper:{binary}", directory, job_managers=1, task_managers=1, slots=3, keys=[f"io.tmp.dirs={directory}"])
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+    home = Path(directory)
+    (home / "in").mkdir()
+
+    def add(keys):
+        (home / "new").write_text("".join(f"{k}\n" for k in keys))
+        (home / "new").rename(home / "in" / f"{keys[0]}.csv")
+
+    def pairs():
+        return sorted(int(line) for path in home.glob("out/part-*") for line in path.read_text().split())
+
+    steady = cluster.submit(JOB.format(name="steady", interval="1 s", rate=10, query=STEADY))
+    limited = cluster.submit(LIMITED.format(key=key, limit="2 mb", home=home))
+    add([1, 2, -1])
+    cluster.until("a checkpoint commits", lambda: pairs() == [1])
+    expected = [1, 2]
+    while cluster.job(limited)["state"] != "FAILED":
+        first = 1000 * len(expected)
+        check(first < 30_000, "the job outgrows its limit")
+        add([*range(first, first + 400), -first])
+        expected.append(first)
+        cluster.until("a commit or the failure", lambda: expected[-1] in pairs() or cluster.job(limited)["state"] == "FAILED", 120)
+    error = cluster.job(limited)["error"]
+    check(f"Raise {key}" in error, f"the error does not name the limit: {error}")
+
+    command = [binary, "upgrade", limited, "-e", LIMITED.format(key=key, limit="1 gb", home=home), *cluster.keys_of("tm0")]
+    subprocess.run(command, stdin=subprocess.DEVNULL, timeout=120, check=True)
+    add([-2])
+    cluster.until("each pair is written once", lambda: pairs() == expected, 120)
+    cluster.wait_running(steady)
+    check(all(subtask["attempt"] == 0 for subtask in subtasks(cluster, steady)), "the other job has restarted")
 
 
 @pytest.mark.nightly

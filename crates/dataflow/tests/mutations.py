@@ -39,6 +39,10 @@ MUTATIONS = [
     ("a checkpoint builds on lost files again", "job/master/checkpoints.rs", "        self.needs_full_checkpoint = true;\n", ""),
     ("superseded state stays", "snapshot/increment.rs", "> 2 * live_bytes(", "> 200 * live_bytes("),
     ("a job runs before it has restored", "job/master/deploy.rs", "self.restoring.insert((v, s));", ""),
+    ("every merge drops tombstones", "spill/runs/maintenance.rs", "has_older_runs: merge.levels.start > 0,", "has_older_runs: false,"),
+    ("a checkpoint lists writes after its barrier", "spill/runs/reader.rs", "state.tree.content_version == content_version;", "state.tree.content_version >= content_version;"),
+    ("a merge is installed before its upload", "spill/runs/tree.rs", "slice.file.shared.is_upload_pending()", "slice.bytes == 0"),
+    ("garbage stays in the runs", "spill/runs/policy.rs", "const GARBAGE_DIVISOR: usize = 3;", "const GARBAGE_DIVISOR: usize = 1;"),
 ]
 
 main("crates/dataflow/src", MUTATIONS, ["-p", "streamkeeper-dataflow", "--lib", "--test", "it"], timeout_s=150)

@@ -9,6 +9,7 @@
 //! - `security`: SCRAM, X.509 and key stores
 //! - `cluster`: checkpoint manifests and RPC frames
 //! - `savepoints`: Apache Flink's savepoints
+//! - `state_files`: the sorted runs of keyed state
 
 mod cluster;
 mod columns;
@@ -17,12 +18,13 @@ mod keeper;
 mod logs;
 mod savepoints;
 mod security;
+mod state_files;
 
 /// A function that checks one input.
 pub type Target = fn(&[u8]);
 
 /// All targets, by the name of their directory in `corpus`.
-pub const TARGETS: [(&str, Target); 23] = [
+pub const TARGETS: [(&str, Target); 24] = [
     ("avro", formats::avro),
     ("avro_file", formats::avro_file),
     ("certificate", keeper::certificate),
@@ -43,6 +45,7 @@ pub const TARGETS: [(&str, Target); 23] = [
     ("scram", security::scram),
     ("snapshot", keeper::snapshot),
     ("snapshot_stream", keeper::snapshot_stream),
+    ("state_file", state_files::state_file),
     ("transactions", keeper::transactions),
     ("x509", security::x509),
     ("zoo_cfg", keeper::zoo_cfg),

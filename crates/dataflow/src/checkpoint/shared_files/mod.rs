@@ -20,6 +20,8 @@
 
 mod registry;
 #[cfg(test)]
+mod run_simulation;
+#[cfg(test)]
 mod simulation;
 mod uploads;
 

@@ -95,7 +95,7 @@ impl Worker {
     }
 }
 
-fn manifest_of(checkpoint: CheckpointId, states: Vec<StateEntry>) -> Manifest {
+pub(super) fn manifest_of(checkpoint: CheckpointId, states: Vec<StateEntry>) -> Manifest {
     let mut manifest = Manifest { checkpoint, states, ..manifest() };
     manifest.record_reservations();
     manifest.v = manifest.min_format_version();
