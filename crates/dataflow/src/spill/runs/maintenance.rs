@@ -28,6 +28,9 @@ const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How often garbage is estimated while some files are remote, where each sample costs a request.
 const REMOTE_SAMPLING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// A merge of garbage permits at least this many new files of the minimum size, so a small store never waits.
+const MIN_WRITE_ALLOWANCE_FILES: u64 = 8;
+
 /// The pool of each [`Activity`].
 static POOLS: [Pool; 3] = [Pool::new("state-flush"), Pool::new("state-merge"), Pool::new("state-download")];
 
@@ -72,6 +75,11 @@ impl State {
     pub(super) fn end_delays(&mut self) {
         self.retry_at = [None; 3];
         self.next_remote_sampling_at = Instant::now();
+    }
+
+    /// Whether an activity pauses after a transient error.
+    fn is_backing_off(&self, activity: Activity) -> bool {
+        self.retry_at[activity as usize].is_some_and(|at| Instant::now() < at)
     }
 
     pub(super) fn has_remote_files(&self) -> bool {
@@ -166,9 +174,8 @@ impl SharedStore {
         state.is_active(activity)
     }
 
-    fn has_work(&self, state: &State, activity: Activity) -> bool {
-        if state.failure.is_some() || state.retry_at[activity as usize].is_some_and(|at| Instant::now() < at)
-        {
+    pub(super) fn has_work(&self, state: &State, activity: Activity) -> bool {
+        if state.failure.is_some() || state.is_backing_off(activity) {
             return false;
         }
         let tree = &state.tree;
@@ -314,7 +321,7 @@ impl SharedStore {
         Ok(())
     }
 
-    /// Replaces the merges in progress with a merge of all runs, if the runs hold too much garbage.
+    /// Starts a merge of all runs if they hold too much garbage.
     fn collect_garbage_if_due(&self) -> OperatorResult<()> {
         let mut state = self.lock();
         if !self.is_sampling_due(&state) {
@@ -331,8 +338,7 @@ impl SharedStore {
         let tree = &mut self.lock().tree;
         tree.may_have_new_garbage |= is_due.is_err();
         if is_due? && tree.merge_epoch == merge_epoch {
-            tree.cancel_merges();
-            tree.start_merge(0..tree.runs.len());
+            tree.start_garbage_merge(MIN_WRITE_ALLOWANCE_FILES * self.resources.min_file_bytes);
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::key::{Entry, KeyRange};
 use super::resources::{MemoryCharge, Resources};
-use super::run::{Run, Slice, files_of};
+use super::run::{Run, Slice, files_of, total_bytes};
 use super::scan::read_page;
 use super::writer::{Destination, FileWriter};
 use crate::base::error::OperatorResult;
@@ -41,7 +41,7 @@ impl MergeInput<'_> {
         remaining: &KeyRange,
     ) -> OperatorResult<MergeOutput> {
         let page_bytes = resources.merge_page_bytes(files_of(self.runs).any(|file| file.is_remote()));
-        let input_bytes: u64 = self.runs.iter().map(|run| run.bytes).sum();
+        let input_bytes = total_bytes(self.runs);
         let _charge = MemoryCharge::new(resources, PAGE_MEMORY_FACTOR * page_bytes.min(input_bytes as usize));
 
         let file_bytes = resources.file_bytes();

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::key::OwnedKey;
 use super::lookup;
-use super::run::{Run, Slice};
+use super::run::{Run, Slice, total_bytes};
 use crate::base::error::OperatorResult;
 use crate::base::sync::lock;
 use crate::base::time::Timestamp;
@@ -53,8 +53,7 @@ pub(super) fn select_similar_runs(sizes: &[u64]) -> Option<Range<usize>> {
 /// It samples bytes, because counts would mislead: one tombstone can delete most of the state, and a run of
 /// inserts supersedes nothing.
 pub(super) fn has_too_much_garbage(runs: &[Run], now: Timestamp, seed: u64) -> OperatorResult<bool> {
-    let total_bytes: u64 = runs.iter().map(|run| run.bytes).sum();
-    let stride = (total_bytes / GARBAGE_SAMPLES).max(8);
+    let stride = (total_bytes(runs) / GARBAGE_SAMPLES).max(8);
     let offset_of = |stratum: u64| stratum * stride + hash_i64((seed << 16 ^ stratum) as i64) % stride;
     let mut offsets = (0..).map(offset_of).peekable();
 

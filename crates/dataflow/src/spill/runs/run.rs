@@ -92,6 +92,10 @@ impl Run {
     }
 }
 
+pub(super) fn total_bytes(runs: &[Run]) -> u64 {
+    runs.iter().map(|run| run.bytes).sum()
+}
+
 /// The file of each slice of some runs.
 pub(super) fn files_of(runs: &[Run]) -> impl DoubleEndedIterator<Item = &Arc<StateFile>> {
     runs.iter().flat_map(Run::slices).map(|slice| &slice.file)

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::key::{Entry, Key, KeyRange};
 use super::pool::fetch_all;
-use super::run::{Run, Slice, prefetch_trailers};
+use super::run::{Run, Slice, prefetch_trailers, total_bytes};
 use crate::base::error::OperatorResult;
 
 /// The blocks that one run contributes to a page.
@@ -96,7 +96,7 @@ fn first_slice<'a>(run: &'a Run, range: &KeyRange) -> Option<&'a Slice> {
 
 /// The lowest key at which a run exceeds its part of the page, or continues in another slice.
 fn page_end<'a>(runs: &'a [Run], range: &'a KeyRange, page_bytes: usize) -> OperatorResult<Key<'a>> {
-    let total_bytes = runs.iter().map(|run| run.bytes).sum::<u64>().max(1);
+    let total_bytes = total_bytes(runs).max(1);
     let mut end = range.end.as_key();
     for run in runs {
         let Some((slice, later)) = run.slices_from(range.start.as_key()).split_first() else { continue };

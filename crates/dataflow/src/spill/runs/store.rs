@@ -24,9 +24,8 @@ use crate::spill::memory::StateMemory;
 /// A buffer is flushed at this many batches, because a lookup searches each of them.
 const MAX_BUFFERED_BATCHES: usize = 16;
 
-/// The task waits while more buffers await their flush, or more runs await a merge.
+/// The task waits while more buffers await their flush.
 const MAX_SEALED_BUFFERS: usize = 2;
-const MAX_RUNS: usize = 48;
 
 /// How often a waiting task checks whether it is cancelled.
 const INTERRUPT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -167,6 +166,7 @@ impl RunStore {
             drop(self.shared.has_progressed.wait_timeout(state, INTERRUPT_CHECK_INTERVAL));
 
             self.shared.schedule(Activity::Flush);
+            self.shared.schedule(Activity::Merge);
             check_interrupt()?;
             if waiting_since.get_or_insert_with(Instant::now).elapsed() >= BACKPRESSURE_WARNING_DELAY {
                 notice::warn(format_args!("the job is backpressured, because {cause}"));
@@ -184,7 +184,7 @@ impl RunStore {
         let tree = &state.tree;
         let lagging_work = if tree.sealed.len() > MAX_SEALED_BUFFERS {
             "writing"
-        } else if tree.runs.len() <= MAX_RUNS || !state.is_active(Activity::Merge) {
+        } else if !tree.are_merges_lagging() || !self.shared.has_work(state, Activity::Merge) {
             return None;
         } else if tree.merges.iter().any(Merge::is_uploading) {
             return Some(

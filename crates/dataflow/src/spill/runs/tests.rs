@@ -224,6 +224,22 @@ fn files_stay_within_twice_the_live_state_after_each_merge_step() {
 }
 
 #[test]
+fn writes_that_outpace_a_merge_of_garbage_are_backpressured() {
+    let mut store = RunStore::stepped(memory(1 << 30), Uploader::default(), 4 << 10);
+    put(&mut store, 0..2_000, VALUE, NEVER);
+    settle(&mut store);
+    let live_bytes = store.stored_bytes();
+
+    for round in 0..100 {
+        let first = round * 100 % 2_000;
+        put(&mut store, first..first + 100, VALUE, NEVER);
+        checkpoint(&mut store);
+        while store.step(Activity::Merge) && store.backpressure_cause().is_some() {}
+        assert!(store.stored_bytes() <= 2 * live_bytes, "round {round}");
+    }
+}
+
+#[test]
 fn one_tombstone_frees_a_huge_value_and_an_emptied_store_has_no_files() {
     let mut store = new_store();
     put(&mut store, 0..1_000, VALUE, 10);

@@ -10,8 +10,15 @@ use super::buffer::SealedBuffer;
 use super::key::KeyRange;
 use super::merge::MergeOutput;
 use super::policy::select_similar_runs;
-use super::run::Run;
+use super::run::{Run, total_bytes};
 use crate::base::time::Timestamp;
+
+/// With more runs, writes wait for merges.
+const MAX_RUNS: usize = 48;
+
+/// During a merge of garbage, new runs may grow by this fraction (1/n) of its input at once, and by as much
+/// again as it advances. In total that is the third which it frees.
+const WRITE_ALLOWANCE_DIVISOR: u64 = 6;
 
 /// A merge of adjacent runs. Its output accumulates in the oldest one, so it can stop after any step.
 pub(super) struct Merge {
@@ -19,6 +26,8 @@ pub(super) struct Merge {
     pub(super) remaining: KeyRange,
     /// The result of the last step, while it is being uploaded.
     pub(super) output: Option<MergeOutput>,
+    /// The size that the newer runs may reach before writes wait for this merge.
+    write_allowance: u64,
 }
 
 impl Merge {
@@ -59,7 +68,7 @@ impl Tree {
     }
 
     pub(super) fn run_bytes(&self) -> u64 {
-        self.runs.iter().map(|run| run.bytes).sum()
+        total_bytes(&self.runs)
     }
 
     pub(super) fn replace_runs(&mut self, runs: Vec<Run>) {
@@ -102,8 +111,29 @@ impl Tree {
     pub(super) fn start_merge(&mut self, levels: Range<usize>) {
         debug_assert!(self.merges.iter().all(|merge| merge.levels.end <= levels.start));
         if !levels.is_empty() {
-            self.merges.push_front(Merge { levels, remaining: KeyRange::all(), output: None });
+            self.merges.push_front(Merge {
+                levels,
+                remaining: KeyRange::all(),
+                output: None,
+                write_allowance: u64::MAX,
+            });
         }
+    }
+
+    /// Replaces the merges in progress with a merge of all runs, which limits the writes to its own pace.
+    pub(super) fn start_garbage_merge(&mut self, min_write_allowance: u64) {
+        self.cancel_merges();
+        self.start_merge(0..self.runs.len());
+        let write_allowance = (self.run_bytes() / WRITE_ALLOWANCE_DIVISOR).max(min_write_allowance);
+        if let Some(merge) = self.merges.front_mut() {
+            merge.write_allowance = write_allowance;
+        }
+    }
+
+    /// Whether further writes would make lookups too slow, or the files too large.
+    pub(super) fn are_merges_lagging(&self) -> bool {
+        let is_outpaced = |merge: &Merge| total_bytes(&self.runs[merge.levels.end..]) > merge.write_allowance;
+        self.runs.len() > MAX_RUNS || self.merges.iter().any(is_outpaced)
     }
 
     /// Replaces a range of the first merge's input with the output of its step, and ends its turn.
@@ -111,6 +141,9 @@ impl Tree {
         let Some(mut merge) = self.merges.pop_front() else { return };
         debug_assert_eq!(range.start, merge.remaining.start);
         for run in &mut self.runs[merge.levels.clone()] {
+            let merged_bytes: u64 = run.clipped(&range).map(|slice| slice.bytes).sum();
+            merge.write_allowance =
+                merge.write_allowance.saturating_add(merged_bytes / WRITE_ALLOWANCE_DIVISOR);
             *run = run.spliced(&range, slice.take());
         }
         merge.remaining.start = range.end;
