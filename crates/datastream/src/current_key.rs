@@ -17,8 +17,8 @@ pub trait CurrentKey<T>: Clone + Send + Sync + 'static {
     /// Fails if the subtask does not own the key group.
     fn find(&self, value: &T, keys: &mut Keys<Self::Key>) -> OperatorResult<KeySlot>;
 
-    /// Returns the hash of the key of `value`, and whether the key is in memory.
-    fn locate(&self, value: &T, keys: &Keys<Self::Key>) -> (u64, bool);
+    /// Returns the hash of the key of `value`.
+    fn hash_of(&self, value: &T) -> u64;
 }
 
 impl<T, S: KeySelector<T>> CurrentKey<T> for S
@@ -33,8 +33,8 @@ where
     }
 
     #[inline]
-    fn locate(&self, value: &T, keys: &Keys<S::Key>) -> (u64, bool) {
-        self.with(value, |key| (key.key_hash(), keys.contains(key)))
+    fn hash_of(&self, value: &T) -> u64 {
+        self.with(value, KeyHash::key_hash)
     }
 }
 
@@ -58,10 +58,10 @@ where
     }
 
     #[inline]
-    fn locate(&self, value: &Either<A, B>, keys: &Keys<S1::Key>) -> (u64, bool) {
+    fn hash_of(&self, value: &Either<A, B>) -> u64 {
         match value {
-            Either::First(value) => self.0.locate(value, keys),
-            Either::Second(value) => self.1.locate(value, keys),
+            Either::First(value) => self.0.hash_of(value),
+            Either::Second(value) => self.1.hash_of(value),
         }
     }
 }

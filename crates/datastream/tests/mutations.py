@@ -12,11 +12,11 @@ from mutate import main  # noqa: E402
 # name, file, text, text in its place
 MUTATIONS = [
     ("restored splits wait in the enumerator", "dataflow/src/job/master/deploy.rs", "for i in 0..restored_split_count.max(parallelism) {", "for i in 0..restored_split_count.max(parallelism).min(0) {"),
-    ("event timers are not in the snapshot", "datastream/src/state/timers.rs", "BOTH.into_iter().zip(all) {", "BOTH.into_iter().zip(all).skip(1) {"),
-    ("processing timers are not in the snapshot", "datastream/src/state/timers.rs", "BOTH.into_iter().zip(all) {", "BOTH.into_iter().zip(all).take(1) {"),
-    ("event timers are not restored", "datastream/src/state/backend.rs", "for domain in TimeDomain::BOTH {", "for domain in [TimeDomain::ProcessingTime] {"),
+    ("event timers are not in the snapshot", "datastream/src/state/resident.rs", "for domain in TimeDomain::BOTH {", "for domain in [TimeDomain::ProcessingTime] {"),
+    ("processing timers are not in the snapshot", "datastream/src/state/resident.rs", "for domain in TimeDomain::BOTH {", "for domain in [TimeDomain::EventTime] {"),
+    ("event timers are not restored", "datastream/src/state/backend.rs", "TimeDomain::BOTH.into_iter().try_for_each(", "TimeDomain::BOTH.into_iter().skip(1).try_for_each("),
 ] + [
-    (f"{kind} state is not restored", "datastream/src/state/backend.rs", "in restored.keyed(&name, decoder.stored_layout())? {", f'in restored.keyed(&name, decoder.stored_layout())?.filter(|_| kind != "{kind}") {{')
+    (f"{kind} state is not restored", "datastream/src/state/backend.rs", "in restore.frames(&name, decoder.stored_layout())? {", f'in restore.frames(&name, decoder.stored_layout())?.filter(|_| kind != "{kind}") {{')
     for kind in ("value", "list", "map", "reducing", "aggregating")
 ] + [
     ("a rolling fold has no snapshot", "datastream/src/keyed.rs", "self.values.as_mut().map(Values::snapshot).transpose()", "Ok(None)"),
@@ -28,14 +28,15 @@ MUTATIONS = [
     ("the end does not wait for async calls", "datastream/src/async_io/operator.rs", "        self.queue.is_empty() && self.due_watermark.is_none()", "        true"),
     ("results that wait for their turn are not in the snapshot", "datastream/src/async_io/queue.rs", "        self.records.values().map(|record| (&record.value, record.timestamp))", "        self.records.iter().filter(|(n, _)| !self.segments.iter().any(|s| s.completed.iter().any(|(d, _)| d == *n))).map(|(_, record)| (&record.value, record.timestamp))"),
     ("ordered results leave as they come", "datastream/src/async_io/queue.rs", "if !is_segment_open || self.mode == OutputMode::Ordered {", "if !is_segment_open {"),
-    ("a key's state is not in the snapshot", "datastream/src/state/table.rs", "let mut values = self.values.borrow().clone();", "let mut values = self.values.borrow().clone(); values.truncate(values.len().saturating_sub(1));"),
-    ("panes of aligned windows are not restored", "datastream/src/window/aligned.rs", "in restored.keyed(CONTENTS_STATE, decoder.stored_layout())? {", "in restored.keyed(CONTENTS_STATE, decoder.stored_layout())?.take(0) {"),
-    ("windows by key are not restored", "datastream/src/window/store.rs", "in restored.keyed(CONTENTS_STATE, decoder.stored_layout())? {", "in restored.keyed(CONTENTS_STATE, decoder.stored_layout())?.take(0) {"),
+    ("a changed key is not in the snapshot", "datastream/src/state/slots.rs", "self.changes.note(key_slot.slot as usize, || key.key_hash());", ""),
+    ("a removed key stays in the runs", "datastream/src/state/spill/batch.rs", "writes.delete(key_at(*address));", ""),
+    ("panes of aligned windows are not restored", "datastream/src/window/aligned.rs", "in restore.frames(name, decoder.stored_layout())? {", "in restore.frames(name, decoder.stored_layout())?.take(0) {"),
+    ("windows by key are not restored", "datastream/src/window/store.rs", "in restore.frames(CONTENTS_STATE, decoder.stored_layout())? {", "in restore.frames(CONTENTS_STATE, decoder.stored_layout())?.take(0) {"),
     ("a skipped field is written positionally", "dataflow/src/data/codec/encoder.rs", "if TAGGED { Ok(()) } else { Err(", "if true { Ok(()) } else { Err("),
     ("unclaimed state is not in the snapshot", "datastream/src/state/unclaimed.rs", "if self.states.is_empty() {", "if true {"),
     ("a stop does not drain the channel", "datastream/src/feed/mod.rs", "        !self.is_replayable\n", "        false\n"),
-    ("keys on disk are not in the snapshot", "datastream/src/state/spill/disk.rs", "if rows.is_empty() || !writer.takes_keyed() {", "if true {"),
-    ("timers of keys on disk do not fire", "datastream/src/state/resident.rs", "evicted.push_timer(address, domain, time);", ""),
+    ("keys on disk are not in the snapshot", "datastream/src/state/spill/checkpoint.rs", "if !writer.takes_keyed() {", "if true {"),
+    ("timers of keys on disk do not fire", "datastream/src/state/resident.rs", "batch.push_timer(address, domain as usize, time);", ""),
     ("timers in memory overtake those on disk", "datastream/src/state/spill/mod.rs", "next_timer(resident).is_none_or(|first| due < first)", "next_timer(resident).is_none_or(|first| first > now)"),
     ("rows of side outputs stay behind", "datastream/src/process/keyed.rs", "        self.runtime.sides.flush();\n        Ok(())\n", "        Ok(())\n"),
     ("the barrier overtakes rows of side outputs", "dataflow/src/processing/output.rs", "        self.drain_sides()?;\n        self.edges.broadcast(control)?;", "        self.edges.broadcast(control)?;"),

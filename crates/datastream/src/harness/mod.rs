@@ -196,6 +196,11 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
     /// # Errors
     /// Returns the error of an operator that fails.
     pub fn snapshot(&mut self) -> Result<HarnessSnapshot, Error> {
+        self.snapshot_with(false)
+    }
+
+    /// Captures the state as frames, or as the files of an incremental checkpoint.
+    fn snapshot_with(&mut self, lists_files: bool) -> Result<HarnessSnapshot, Error> {
         self.operator.flush(&mut self.recorder)?;
         self.checkpoint += 1;
         let mut parts = Vec::new();
@@ -203,6 +208,9 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         let mut segments = Vec::new();
         for (uid, write) in parts {
             let mut writer = StateWriter::new(uid);
+            if lists_files {
+                writer.permit_files();
+            }
             write(&mut writer)?;
             segments.extend(writer.into_segments());
         }

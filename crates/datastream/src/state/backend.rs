@@ -11,14 +11,14 @@ use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, codec, notice};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::layout::Layout;
 use super::migration::{self, Selection};
 use super::resident::{FIRST_USER_STATE_NUMBER, NamedState, ResidentState};
 use super::schema::Schema;
 use super::slots::{KeySlot, Keys};
-use super::spill::{MAX_LOAD_KEYS, Spillable, Spiller, decode_key, split_row};
+use super::spill::{KeyedRestore, MAX_LOAD_KEYS, Spillable, Spiller, TimerIndexNames, decode_key};
 use super::table::{RestoreSettings, Table};
 use super::timers::{TIMER_FINGERPRINT, TimeDomain, Timers};
 use super::ttl::{ExpiryGranularity, StateDescriptor};
@@ -33,12 +33,14 @@ pub(crate) const LOOKUP_BATCH_KEYS: usize = 256;
 /// The key count above which values are prefetched. With fewer keys, the values fit in the CPU cache.
 const PREFETCH_THRESHOLD_KEYS: usize = 1 << 14;
 
+const TIMER_INDEXES: TimerIndexNames = ["$event-timer-index", "$processing-timer-index"];
+
 /// The keyed state of one operator in one subtask. Functions access it through handles such as
 /// [`ValueState`](super::ValueState).
 pub struct StateBackend<K> {
     resident: ResidentState<K>,
     spiller: Spiller,
-    restored: RestoredState,
+    restore: KeyedRestore,
     clock: Arc<dyn Clock>,
     /// The incremental cleanup, if any state has a TTL.
     cleanup: Option<Cleanup>,
@@ -64,7 +66,7 @@ impl<K: Key + Sync> StateBackend<K> {
         Self {
             resident: ResidentState { keys, states: Vec::new(), timers },
             spiller: Spiller::new(context),
-            restored: context.restored.clone(),
+            restore: KeyedRestore::new(context),
             clock: context.clock.clone(),
             cleanup: None,
             current: None,
@@ -79,16 +81,17 @@ impl<K: Key + Sync> StateBackend<K> {
         }
         self.resident.keys.key_groups = context.key_groups.clone();
         self.resident.states.iter_mut().for_each(|state| state.is_declared = false);
-        let restored = context.restored.clone();
+        let restore = KeyedRestore::new(context);
         let clock = context.clock.clone();
-        Self { restored, clock, cleanup: None, current: None, ..self }
+        Self { restore, clock, cleanup: None, current: None, ..self }
     }
 
     /// Like [`Self::reassign`], and also drops the spilled keys outside the retained key groups. The public
     /// method can skip that step: only this crate can register states and timers, so only its backends spill.
     pub(crate) fn reassign_with_spilled(mut self, context: &OperatorContext) -> OperatorResult<Self> {
         if let Some(kept) = context.keeps_of(&self.resident.keys.key_groups) {
-            self.spiller.disk.retain(kept.groups())?;
+            self.spiller.disk.retain(&mut self.resident, kept.groups())?;
+            self.resident.keys.key_groups = kept.groups().clone();
         }
         Ok(self.reassign(context))
     }
@@ -195,8 +198,9 @@ impl<K: Key + Sync> StateBackend<K> {
             }
         }
 
-        let restored = std::mem::take(&mut self.restored);
-        let stored_layout_text = restored.written_as(&name, StateKind::Keyed);
+        let number = FIRST_USER_STATE_NUMBER + existing.unwrap_or(self.resident.states.len() - 1);
+        let Self { resident, spiller, restore, .. } = self;
+        let stored_layout_text = restore.restored.written_as(&name, StateKind::Keyed);
         let (migration, skipped) =
             match migration::select::<V>(&name, &migrations, stored_layout_text, key_layout.text())? {
                 Selection::NotNeeded => (None, None),
@@ -205,22 +209,40 @@ impl<K: Key + Sync> StateBackend<K> {
             };
         let decoder = match migration {
             Some(migration) => key_layout.literal(migration.from()).exact_decoder(),
-            None => layout.decoder(&restored, (name.as_str(), StateKind::Keyed), |[key, value]| {
-                let stamps = L::stamps_schema(&value);
-                if ttl.is_some() { Schema::tuple([key, value, stamps]) } else { Schema::tuple([key, value]) }
-            })?,
+            None => {
+                layout.decoder(&restore.restored, (name.as_str(), StateKind::Keyed), |[key, value]| {
+                    let stamps = L::stamps_schema(&value);
+                    if ttl.is_some() {
+                        Schema::tuple([key, value, stamps])
+                    } else {
+                        Schema::tuple([key, value])
+                    }
+                })?
+            }
         };
 
         let settings = RestoreSettings { name: &name, decoder: &decoder, migration };
-        let mut restore = || -> OperatorResult<()> {
-            for frame in restored.keyed(&name, decoder.stored_layout())? {
-                self.restore_entries(table.entries(&frame?.1, &settings)?, |resident, key, entry| {
-                    resident.keys.put(&key, |slot| table.restore(slot, entry))
-                })?;
+        let mut load = || -> OperatorResult<()> {
+            let can_adopt = match (migration, ttl) {
+                (Some(_), _) => false,
+                (None, Some(_)) => restore.can_adopt::<(K, V, L::Stamps)>(&name, &decoder)?,
+                (None, None) => restore.can_adopt::<(K, V)>(&name, &decoder)?,
+            };
+            if can_adopt {
+                return restore.adopt(&mut spiller.disk, resident, number, &name, decoder.stored_layout());
+            }
+            for frame in restore.frames(&name, decoder.stored_layout())? {
+                let entries = table.entries::<K>(&frame?.1, &settings)?;
+                spiller.restore_entries(
+                    resident,
+                    entries,
+                    |(key, _)| key.key_hash(),
+                    |resident, (key, entry)| resident.keys.put(&key, |slot| table.restore(slot, entry)),
+                )?;
             }
             Ok(())
         };
-        match (restore(), skipped) {
+        match (load(), skipped) {
             (Ok(()), Some(skipped)) => {
                 notice::warn(format_args!("{skipped}. The state is read by field names"))
             }
@@ -229,23 +251,7 @@ impl<K: Key + Sync> StateBackend<K> {
             }
             (result, _) => result?,
         }
-        self.restored = restored;
         Ok(table)
-    }
-
-    /// Merges restored entries into their keys' state with `add`, within the memory budget.
-    fn restore_entries<X>(
-        &mut self,
-        entries: Vec<(K, X)>,
-        mut add: impl FnMut(&mut ResidentState<K>, K, X) -> OperatorResult<()>,
-    ) -> OperatorResult<()> {
-        let mut entries = entries.into_iter();
-        while entries.len() > 0 {
-            let count = entries.len().min(self.spiller.max_load_keys());
-            self.reload(entries.as_slice()[..count].iter().map(|(key, _)| key))?;
-            entries.by_ref().take(count).try_for_each(|(key, entry)| add(&mut self.resident, key, entry))?;
-        }
-        Ok(())
     }
 
     /// Ends the registration of states, and frees the restored checkpoint data.
@@ -254,7 +260,7 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Fails if a state from before [`Self::reassign`] was not registered again. A restart recovers from
     /// that.
     pub fn opened(&mut self) -> OperatorResult<()> {
-        self.restored = RestoredState::default();
+        self.restore.restored = RestoredState::default();
         if let Some(NamedState { name, .. }) = self.resident.states.iter().find(|state| !state.is_declared) {
             return Err(OperatorError::recoverable(format!(
                 "state `{name}` was declared before rescaling, but not afterwards; `open` must declare the same states in every subtask"
@@ -265,27 +271,59 @@ impl<K: Key + Sync> StateBackend<K> {
 
     /// Like [`Self::opened`], and also restores the timers of the checkpoint.
     pub(crate) fn finish_open_with_timers(&mut self) -> OperatorResult<()> {
-        let restored = std::mem::take(&mut self.restored);
-        self.opened()?;
+        let mut is_lazy = false;
         for domain in TimeDomain::BOTH {
-            let name = domain.state_name();
-            let mut timers = restored.keyed(name, TIMER_FINGERPRINT)?.map(|frame| {
-                let (_, frame) = frame?;
-                let ((time, key), _) = codec::decode::<(Timestamp, K)>(&frame).map_err(|e| {
-                    OperatorError::fatal(format!("a timer of `{name}` in the checkpoint is corrupt: {e}"))
-                })?;
-                Ok((key, time))
-            });
-            loop {
-                let chunk = timers.by_ref().take(MAX_LOAD_KEYS).collect::<OperatorResult<Vec<_>>>()?;
-                if chunk.is_empty() {
-                    break;
-                }
-                self.restore_entries(chunk, |resident, key, time| {
+            is_lazy |= self.restore.is_lazy(domain.state_name(), TIMER_FINGERPRINT)?;
+        }
+        if is_lazy {
+            self.adopt_timers()?;
+        } else {
+            TimeDomain::BOTH.into_iter().try_for_each(|domain| self.load_timers(domain))?;
+        }
+        self.opened()
+    }
+
+    fn adopt_timers(&mut self) -> OperatorResult<()> {
+        let Self { resident, spiller, restore, .. } = self;
+        for domain in TimeDomain::BOTH {
+            restore.adopt(
+                &mut spiller.disk,
+                resident,
+                domain as usize,
+                domain.state_name(),
+                TIMER_FINGERPRINT,
+            )?;
+        }
+        restore.adopt_timer_indexes(&mut spiller.disk, TIMER_INDEXES)
+    }
+
+    fn load_timers(&mut self, domain: TimeDomain) -> OperatorResult<()> {
+        let Self { resident, spiller, restore, .. } = self;
+        let name = domain.state_name();
+        let decoder = Layout::default().exact_decoder();
+        let mut load = |timers: Vec<(Timestamp, K)>| {
+            spiller.restore_entries(
+                resident,
+                timers,
+                |(_, key)| key.key_hash(),
+                |resident, (time, key)| {
                     resident.timers.register(domain, time, key);
                     Ok(())
-                })?;
-            }
+                },
+            )
+        };
+        for frame in restore.file_frames(name, TIMER_FINGERPRINT)? {
+            load(decoder.read_list(name, &frame?.1)?)?;
+        }
+
+        // A full snapshot has a frame for each timer.
+        let mut timers = restore
+            .restored
+            .keyed(name, TIMER_FINGERPRINT)?
+            .map(|frame| decoder.read(name, &frame?.1))
+            .peekable();
+        while timers.peek().is_some() {
+            load(timers.by_ref().take(MAX_LOAD_KEYS).collect::<OperatorResult<_>>()?)?;
         }
         Ok(())
     }
@@ -296,22 +334,23 @@ impl<K: Key + Sync> StateBackend<K> {
         records: &[T],
         selector: &impl CurrentKey<T, Key = K>,
     ) -> OperatorResult<()> {
-        if self.cleanup.is_some() {
-            self.spiller.disk.expire(self.clock.now_ms());
-        }
-        self.spiller.prepare(&mut self.resident, records.len(), |resident, batch_keys| {
-            for record in records {
-                let (hash, is_in_memory) = selector.locate(record, &resident.keys);
-                batch_keys.push(hash, is_in_memory);
-            }
-        })
+        self.expire_stored();
+        self.spiller.prepare(&mut self.resident, records.iter().map(|record| selector.hash_of(record)))
     }
 
     /// Reloads these keys if they are spilled, and reserves memory for their state.
     pub(crate) fn reload<'a>(&mut self, keys: impl ExactSizeIterator<Item = &'a K>) -> OperatorResult<()> {
-        self.spiller.prepare(&mut self.resident, keys.len(), |resident, batch_keys| {
-            keys.for_each(|key| batch_keys.push(key.key_hash(), resident.keys.contains(key)));
-        })
+        self.spiller.prepare(&mut self.resident, keys.map(K::key_hash))
+    }
+
+    /// Hides the expired entries in the runs. The TTL cleanup therefore writes no deletions.
+    fn expire_stored(&mut self) {
+        self.refresh_ttl_clock();
+        for (number, state) in (FIRST_USER_STATE_NUMBER..).zip(&self.resident.states) {
+            if let Some(stamp) = state.table.expired_until() {
+                self.spiller.disk.expire(number, stamp);
+            }
+        }
     }
 
     /// Looks up the keys of records in a [prepared](Self::prepare) batch. The slots are valid until they are
@@ -390,11 +429,11 @@ impl<K: Key + Sync> StateBackend<K> {
 
     /// Returns a lower bound on the firing time of the next timer of a time domain, in memory or spilled.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
-        self.resident.timers.next(domain).into_iter().chain(self.spiller.disk.next_due(domain)).min()
+        self.resident.timers.next(domain).into_iter().chain(self.spiller.next_due(domain)).min()
     }
 
     /// Removes the earliest timer of a time domain that is due at `now`, and reloads its key if it is
-    /// spilled.
+    /// spilled. The caller must [enter](Self::enter) the key, which records the change.
     pub(crate) fn pop_due(
         &mut self,
         domain: TimeDomain,
@@ -419,51 +458,34 @@ impl<K: Key + Sync> StateBackend<K> {
             })
         };
 
-        let spilled_rows = self.spiller.disk.rows();
         let chunk_size = self.spiller.max_load_keys();
-        let in_memory: Vec<K> = self.resident.keys.iter().map(|(key, _)| key.clone()).collect();
-        in_memory.chunks(chunk_size).try_for_each(|keys| visit(self, keys))?;
-        drop(in_memory);
+        if !self.spiller.disk.has_spilled_keys() {
+            let keys: Vec<K> = self.resident.keys.iter().map(|(key, _)| key.clone()).collect();
+            return keys.chunks(chunk_size).try_for_each(|keys| visit(self, keys));
+        }
 
-        // `keys[address_start..]` share the spill address of the last row, so only they are checked for
-        // duplicates.
-        let mut keys = Vec::new();
-        let mut address_start = 0;
-        let mut last_address = None;
-        spilled_rows.read(|address, row| {
-            if last_address.replace(address) != Some(address) {
-                if keys.len() >= chunk_size {
-                    visit(self, &std::mem::take(&mut keys))?;
-                }
-                address_start = keys.len();
-            }
-            if let (FIRST_USER_STATE_NUMBER.., entry) = split_row(row)? {
-                let key = decode_key::<K>(entry)?;
-                if !keys[address_start..].contains(&key) {
-                    keys.push(key);
-                }
-            }
-            Ok(())
-        })?;
-        visit(self, &keys)
+        let mut stored = self.spiller.disk.scan_all(&mut self.resident, FIRST_USER_STATE_NUMBER)?;
+        while !stored.is_done() {
+            let mut keys = stored.next_decoded(decode_key::<K>)?;
+            keys.sort_unstable();
+            keys.dedup();
+            keys.chunks(chunk_size).try_for_each(|keys| visit(self, keys))?;
+        }
+        Ok(())
     }
 
-    /// Takes a snapshot, after spilling if memory is short: other operators may need the memory even while
-    /// this one receives no records.
+    /// Takes a snapshot of all states and timers, after spilling if memory is short.
     pub(crate) fn spill_and_snapshot(&mut self) -> OperatorResult<SnapshotFn> {
-        self.refresh_ttl_clock();
-        self.spiller.reserve(&mut self.resident, 0)?;
-        Ok(self.snapshot())
+        self.expire_stored();
+        self.spiller.relieve(&mut self.resident)?;
+        let writers = self.resident.checkpoint_writers();
+        Ok(self.spiller.disk.snapshot(&mut self.resident, writers, Some(TIMER_INDEXES)))
     }
 
-    /// Captures all states and timers for a checkpoint.
+    /// Captures a backend that a program has created itself. The snapshot is empty, because only the operators of
+    /// this crate can register states and timers.
     pub fn snapshot(&self) -> SnapshotFn {
-        self.refresh_ttl_clock();
-        let in_memory = self.resident.snapshot();
-        let on_disk = self.spiller.disk.capture(self.resident.checkpoint_writers());
-        Box::new(move |writer| {
-            in_memory(writer)?;
-            on_disk(writer)
-        })
+        debug_assert!(self.resident.states.is_empty(), "an operator uses `spill_and_snapshot`");
+        Box::new(|_| Ok(()))
     }
 }

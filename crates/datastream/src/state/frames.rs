@@ -5,12 +5,8 @@
 
 use serde::Serialize;
 use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::state::StateWriter;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-
-use crate::Data;
-use crate::key::KeyHash;
 
 /// The target size of a frame. A frame ends after the entry with which it reaches this size.
 const FRAME_BYTES: usize = 256 << 10;
@@ -51,20 +47,8 @@ impl Frames {
         Self { has_list_frames: false, ..Self::of_entry_lists(name, fingerprint) }
     }
 
-    /// Encodes an entry with `codec`, and adds it to a frame of `key_group`.
+    /// Adds an encoded entry to a frame of `key_group`.
     pub(crate) fn push(
-        &mut self,
-        writer: &mut StateWriter<'_>,
-        key_group: u16,
-        codec: &Codec,
-        entry: &impl Serialize,
-    ) -> OperatorResult<()> {
-        self.begin_entry(writer, key_group)?;
-        codec.encode(entry, &mut self.bytes).map_err(|e| encode_error(&self.name, &e))
-    }
-
-    /// Adds an entry that is encoded already.
-    pub(crate) fn push_bytes(
         &mut self,
         writer: &mut StateWriter<'_>,
         key_group: u16,
@@ -118,23 +102,4 @@ pub(crate) fn encode_item(state: &str, codec: &Codec, item: &impl Serialize) -> 
     let mut bytes = Vec::new();
     codec.encode(item, &mut bytes).map_err(|e| encode_error(state, &e))?;
     Ok(bytes)
-}
-
-/// Encodes entries of a state as one frame. Each entry is encoded separately, in the same format as spilled
-/// entries.
-pub(crate) fn encode_list<T: Data>(state: &str, codec: &Codec, entries: &[T]) -> OperatorResult<Vec<u8>> {
-    let mut bytes = postcard::to_allocvec(&entries.len()).map_err(|e| encode_error(state, &e))?;
-    let encoded = entries.iter().try_for_each(|entry| codec.encode(entry, &mut bytes));
-    encoded.map(|()| bytes).map_err(|e| encode_error(state, &e))
-}
-
-/// Partitions keyed entries into one list per key group.
-pub(crate) fn by_key_group<K: KeyHash, V>(entries: Vec<(K, V)>, max_parallelism: u16) -> Vec<Vec<(K, V)>> {
-    let groups: Vec<u16> =
-        entries.iter().map(|(key, _)| key_group(key.key_hash(), max_parallelism)).collect();
-    let mut counts = vec![0; usize::from(max_parallelism)];
-    groups.iter().for_each(|group| counts[usize::from(*group)] += 1);
-    let mut lists: Vec<Vec<(K, V)>> = counts.into_iter().map(Vec::with_capacity).collect();
-    entries.into_iter().zip(groups).for_each(|(entry, group)| lists[usize::from(group)].push(entry));
-    lists
 }

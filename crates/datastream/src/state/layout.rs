@@ -178,6 +178,11 @@ impl StateDecoder {
         &self.stored_layout
     }
 
+    /// Whether the stored types are the current ones.
+    pub(crate) fn is_exact(&self) -> bool {
+        self.schema.is_none()
+    }
+
     /// Reads an item of the state `name`.
     pub(crate) fn read<T: Data>(&self, name: &str, bytes: &[u8]) -> OperatorResult<T> {
         Ok(self.read_entry(name, bytes)?.0)

@@ -5,8 +5,8 @@
 //! values indexed by slot. Invariant: a key has a slot only while one of its states has a value, or while the
 //! function runs for it.
 //!
-//! When state exceeds the process's budget (`taskmanager.memory.managed.size`), idle keys are spilled to
-//! local disk with their values and timers, in the checkpoint encoding, and are reloaded on demand.
+//! Changed keys are written to sorted runs, which checkpoints share. When state exceeds the process's budget
+//! (`taskmanager.memory.managed.size`), idle keys are evicted with their values and timers, and reloaded on demand.
 
 mod backend;
 mod fingerprint;
@@ -28,7 +28,7 @@ mod values;
 pub(crate) use backend::LOOKUP_BATCH_KEYS;
 pub use backend::StateBackend;
 pub use fingerprint::fingerprint;
-pub(crate) use frames::{Frames, encode_item, encode_list};
+pub(crate) use frames::encode_item;
 pub use handles::{AggregatingState, ListState, MapState, ReducingState, ValueState};
 pub(crate) use layout::Layout;
 pub use operator::{OperatorStateReader, OperatorStateWriter};

@@ -1,23 +1,22 @@
 //! The in-memory part of a keyed state backend: keys, state values and timers.
 //!
-//! Invariant: each state has a number that never changes during the life of the subtask, because spilled
-//! entries refer to the state by that number. Numbers 0 and 1 are the timers of the two time domains.
+//! Invariant: each state has a number that never changes during the life of the subtask, because the state's
+//! runs are found by that number. Numbers 0 and 1 are the timers of the two time domains.
 
 use std::rc::Rc;
 
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::frames::{Frames, by_key_group};
 use super::layout::Layout;
 use super::slots::Keys;
 use super::spill::{
-    CheckpointWriter, EvictionPlan, MemoryUsage, Sample, SpillBatch, Spillable, decode, heap_bytes,
+    Changes, CheckpointWriter, EarliestTimers, MemoryUsage, NEVER_EXPIRES, Sample, SpillBatch, Spillable,
+    StateColumn, decode, heap_bytes,
 };
 use super::table::AnyTable;
-use super::timers::{TimeDomain, Timers};
+use super::timers::{TIMER_FINGERPRINT, TimeDomain, Timers};
 use crate::key::Key;
 
 /// The state number of the first user-declared state. The lower numbers belong to the timers.
@@ -32,12 +31,6 @@ pub(super) struct NamedState<K> {
     pub(super) is_declared: bool,
 }
 
-impl<K> NamedState<K> {
-    fn frame_builder(&self) -> Frames {
-        Frames::of_entry_lists(&self.name, self.layout.text())
-    }
-}
-
 /// The keys, state values and timers that are in memory.
 pub(super) struct ResidentState<K> {
     pub(super) keys: Keys<K>,
@@ -46,36 +39,17 @@ pub(super) struct ResidentState<K> {
 }
 
 impl<K: Key> ResidentState<K> {
-    /// Captures the in-memory keys, values and timers.
-    pub(super) fn snapshot(&self) -> SnapshotFn {
-        let keys: Vec<_> = self.keys.iter().cloned().collect();
-        let max_parallelism = self.keys.max_parallelism;
-        let capture =
-            |state: &NamedState<K>| (state.layout.clone(), state.frame_builder(), state.table.capture());
-        let states: Vec<_> = self.states.iter().map(capture).collect();
-        let write_timers = self.timers.snapshot();
-
-        Box::new(move |writer| {
-            if !writer.takes_keyed() {
-                return Ok(());
-            }
-            let keys = by_key_group(keys, max_parallelism);
-            for (layout, mut frames, write) in states {
-                layout.write_types(writer)?;
-                write(&keys, &mut frames, writer)?;
-                frames.finish(writer)?;
-            }
-            write_timers(writer)
-        })
-    }
-
-    /// Returns the checkpoint writers for spilled entries, indexed by state number.
+    /// Returns the checkpoint writers, indexed by state number.
     pub(super) fn checkpoint_writers(&self) -> Vec<CheckpointWriter> {
-        let states = self.states.iter().map(|state| CheckpointWriter {
-            frames: state.frame_builder(),
-            expiry_filter: state.table.expiry_filter(),
+        let timers = TimeDomain::BOTH.map(|domain| CheckpointWriter {
+            frames: domain.frames(),
+            ..CheckpointWriter::new(domain.state_name(), Layout::default().literal(TIMER_FINGERPRINT))
         });
-        TimeDomain::BOTH.into_iter().map(|domain| domain.frames().into()).chain(states).collect()
+        let states = self.states.iter().map(|state| CheckpointWriter {
+            expiry_filter: state.table.expiry_filter(),
+            ..CheckpointWriter::new(&state.name, state.layout.clone())
+        });
+        timers.into_iter().chain(states).collect()
     }
 }
 
@@ -105,21 +79,29 @@ impl<K: Key> MemoryUsage for ResidentState<K> {
 }
 
 impl<K: Key> Spillable for ResidentState<K> {
-    fn write(&self, plan: &EvictionPlan, evicted: &mut SpillBatch) -> OperatorResult<()> {
-        let codecs: Vec<&Codec> = self.states.iter().map(|state| state.table.codec()).collect();
+    fn changes(&mut self) -> &mut Changes {
+        &mut self.keys.changes
+    }
+
+    fn write(&self, batch: &mut SpillBatch<'_>) -> OperatorResult<()> {
+        let numbered = (FIRST_USER_STATE_NUMBER..).zip(&self.states);
+        let columns: Vec<_> = numbered
+            .map(|(number, state)| StateColumn { number, name: &state.name, codec: state.table.codec() })
+            .collect();
         for (key, slot) in self.keys.iter() {
-            let Some(address) = plan.eviction_address(key.key_hash()) else { continue };
-            for ((number, state), codec) in (FIRST_USER_STATE_NUMBER..).zip(&self.states).zip(&codecs) {
-                state.table.write(key, *slot as usize, (address, number), codec, evicted)?;
+            let Some(address) = batch.select(key.key_hash()) else { continue };
+            for (state, column) in self.states.iter().zip(&columns) {
+                state.table.write(key, *slot as usize, address, column, batch)?;
             }
         }
 
         let codec = Codec::of::<(Timestamp, K)>();
         for domain in TimeDomain::BOTH {
+            let column = StateColumn { number: domain as usize, name: domain.state_name(), codec };
             for (time, key) in self.timers.iter(domain) {
-                let Some(address) = plan.eviction_address(key.key_hash()) else { continue };
-                evicted.push(address, (domain as usize, Timestamp::MAX), codec, &(time, key))?;
-                evicted.push_timer(address, domain, time);
+                let Some(address) = batch.select(key.key_hash()) else { continue };
+                batch.push(&column, address, NEVER_EXPIRES, &(time, key))?;
+                batch.push_timer(address, domain as usize, time);
             }
         }
         Ok(())
@@ -131,16 +113,15 @@ impl<K: Key> Spillable for ResidentState<K> {
         self.timers.retain(keep);
     }
 
-    fn read(&mut self, state: usize, entry: &[u8]) -> OperatorResult<()> {
+    fn read(&mut self, state: usize, entry: &[u8]) -> OperatorResult<EarliestTimers> {
+        let mut earliest = EarliestTimers::default();
         if let Some(domain) = TimeDomain::BOTH.get(state) {
             let (time, key) = decode(entry)?;
             self.timers.register(*domain, time, key);
-            return Ok(());
+            earliest[state] = Some(time);
+        } else {
+            self.states[state - FIRST_USER_STATE_NUMBER].table.read(&mut self.keys, entry)?;
         }
-        let state = self.states.get(state - FIRST_USER_STATE_NUMBER);
-        let state = state.ok_or_else(|| {
-            OperatorError::recoverable("a spill file is corrupt: a row refers to an unknown state")
-        })?;
-        state.table.read(&mut self.keys, entry)
+        Ok(earliest)
     }
 }

@@ -18,7 +18,8 @@ use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use crate::key::{Key, KeyHash};
+use super::spill::Changes;
+use crate::key::Key;
 
 /// Tracks which slots hold state values, and the slot of the current key. Shared by all states of a backend.
 #[derive(Default)]
@@ -70,6 +71,7 @@ pub struct Keys<K> {
     free_slots: Vec<u32>,
     /// The buckets of the keys that were added since [`Keys::begin_batch`].
     added_buckets: Vec<usize>,
+    pub(super) changes: Changes,
     pub(super) key_groups: Range<u16>,
     pub(super) max_parallelism: u16,
 }
@@ -82,6 +84,7 @@ impl<K: Key> Keys<K> {
             slots: Rc::default(),
             free_slots: Vec::new(),
             added_buckets: Vec::new(),
+            changes: Changes::default(),
             key_groups: context.key_groups.clone(),
             max_parallelism: context.max_parallelism,
         }
@@ -115,15 +118,7 @@ impl<K: Key> Keys<K> {
         index
             + vector_bytes(&self.slots.value_counts.borrow(), self.slot_count_after(additional))
             + vector_bytes(&self.free_slots, 0)
-    }
-
-    #[inline]
-    pub(crate) fn contains<Q>(&self, key: &Q) -> bool
-    where
-        K: Borrow<Q>,
-        Q: ?Sized + KeyHash,
-    {
-        self.index.find(self.hasher.hash_one(key), |(stored, _)| stored.borrow() == key).is_some()
+            + self.changes.memory_bytes()
     }
 
     /// Starts a batch of up to `keys` lookups, and reserves capacity for them.
@@ -196,14 +191,16 @@ impl<K: Key> Keys<K> {
         Ok(())
     }
 
-    /// Scopes all states to a key, and returns the stored key.
+    /// Scopes all states to a key, which then counts as changed, and returns the stored key.
     #[inline]
-    pub(super) fn enter(&self, key_slot: KeySlot) -> OperatorResult<&K> {
+    pub(super) fn enter(&mut self, key_slot: KeySlot) -> OperatorResult<&K> {
         self.slots.current.set(key_slot.slot as usize);
         let stored = self.index.get_bucket(key_slot.bucket).map(|(key, _)| key);
-        stored.ok_or_else(|| {
+        let key = stored.ok_or_else(|| {
             OperatorError::fatal("internal error: a key was removed while its records were being processed")
-        })
+        })?;
+        self.changes.note(key_slot.slot as usize, || key.key_hash());
+        Ok(key)
     }
 
     /// Ends a batch of lookups, and removes those of its keys that have no state.
@@ -223,7 +220,9 @@ impl<K: Key> Keys<K> {
         if let Ok(entry) = self.index.get_bucket_entry(bucket)
             && self.slots.value_counts.borrow()[entry.get().1 as usize] == 0
         {
-            self.free_slots.push(entry.remove().0.1);
+            let (_, slot) = entry.remove().0;
+            self.changes.free_slot(slot as usize);
+            self.free_slots.push(slot);
         }
     }
 

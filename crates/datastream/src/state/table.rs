@@ -9,17 +9,15 @@ use std::rc::Rc;
 use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::state::StateWriter;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::Data;
 use crate::key::Key;
-use crate::state::frames::Frames;
 use crate::state::layout::StateDecoder;
 use crate::state::migration::Migration;
 use crate::state::slots::{KeySlot, Keys, Slots};
-use crate::state::spill::{ExpiryFilter, SpillBatch, decode, heap_bytes};
+use crate::state::spill::{ExpiryFilter, NEVER_EXPIRES, SpillBatch, StateColumn, decode, heap_bytes};
 use crate::state::ttl::{
     Expiry, ExpiryGranularity, StateTtlConfig, StateVisibility, UpdateType, WholeValueExpiry,
 };
@@ -192,10 +190,6 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
     }
 }
 
-/// A function that writes a table's snapshot to a checkpoint, given the keys and slots of each key group.
-pub(crate) type WriteTable<K> =
-    Box<dyn FnOnce(&[Vec<(K, u32)>], &mut Frames, &mut StateWriter) -> OperatorResult<()> + Send>;
-
 /// The settings for restoring one state from a checkpoint.
 pub(crate) struct RestoreSettings<'a> {
     pub(crate) name: &'a str,
@@ -260,8 +254,8 @@ pub(crate) trait AnyTable<K> {
     /// Prefetches the values of these keys into the CPU cache.
     fn prefetch(&self, keys: &[KeySlot]);
 
-    /// Copies the values for a checkpoint, and returns the function that writes them.
-    fn capture(&self) -> WriteTable<K>;
+    /// The latest TTL timestamp that has expired, if the state has a TTL.
+    fn expired_until(&self) -> Option<Timestamp>;
 
     /// Removes the expired parts of the value at `slot`.
     fn remove_expired(&self, slot: usize);
@@ -278,14 +272,14 @@ pub(crate) trait AnyTable<K> {
     /// Returns the codec of the table's entries.
     fn codec(&self) -> &'static Codec;
 
-    /// Serializes the entry of an evicted key, under its spill address and state number.
+    /// Serializes the entry of a key, under its spill address.
     fn write(
         &self,
         key: &K,
         slot: usize,
-        location: (u64, usize),
-        codec: &Codec,
-        evicted: &mut SpillBatch,
+        address: u64,
+        column: &StateColumn<'_>,
+        batch: &mut SpillBatch<'_>,
     ) -> OperatorResult<()>;
 
     /// Reloads a spilled entry.
@@ -312,27 +306,9 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
         std::hint::black_box(keys.iter().map(has_value).sum::<usize>());
     }
 
-    fn capture(&self) -> WriteTable<K> {
-        let mut values = self.values.borrow().clone();
-        let mut ttl_state =
-            self.ttl.map(|ttl| (Expiry::new(&ttl, self.slots.now()), self.stamps.borrow().clone()));
-        let codec = AnyTable::<K>::codec(self);
-        Box::new(move |keys, frames, writer| {
-            for (key_group, keys) in (0..).zip(keys) {
-                for (key, slot) in keys {
-                    let Some(Some(value)) = values.get_mut(*slot as usize) else { continue };
-                    let Some((expiry, stamps)) = &mut ttl_state else {
-                        frames.push(writer, key_group, codec, &(key, value))?;
-                        continue;
-                    };
-                    let stamps = &mut stamps[*slot as usize];
-                    if !L::expire(value, stamps, *expiry) {
-                        frames.push(writer, key_group, codec, &(key, value, stamps))?;
-                    }
-                }
-            }
-            Ok(())
-        })
+    fn expired_until(&self) -> Option<Timestamp> {
+        let now = self.slots.now();
+        Some(now.saturating_sub(Expiry::new(self.ttl.as_ref()?, now).ttl_ms))
     }
 
     fn remove_expired(&self, slot: usize) {
@@ -362,19 +338,18 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
         &self,
         key: &K,
         slot: usize,
-        (address, state): (u64, usize),
-        codec: &Codec,
-        evicted: &mut SpillBatch,
+        address: u64,
+        column: &StateColumn<'_>,
+        batch: &mut SpillBatch<'_>,
     ) -> OperatorResult<()> {
         let values = self.values.borrow();
         let Some(Some(value)) = values.get(slot) else { return Ok(()) };
-        let Some(ttl) = &self.ttl else {
-            return evicted.push(address, (state, Timestamp::MAX), codec, &(key, value));
-        };
+        if self.ttl.is_none() {
+            return batch.push(column, address, NEVER_EXPIRES, &(key, value));
+        }
 
         let stamps = &self.stamps.borrow()[slot];
-        let expires_at = L::latest_stamp(stamps).saturating_add(Expiry::new(ttl, self.slots.now()).ttl_ms);
-        evicted.push(address, (state, expires_at), codec, &(key, value, stamps))
+        batch.push(column, address, L::latest_stamp(stamps), &(key, value, stamps))
     }
 
     fn read(&self, keys: &mut Keys<K>, entry: &[u8]) -> OperatorResult<()> {

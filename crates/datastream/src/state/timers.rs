@@ -5,9 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::frames::Frames;
@@ -110,22 +108,6 @@ impl<K: Key> Timers<K> {
         for timers in &mut self.by_domain {
             *timers = std::mem::take(timers).into_iter().filter(|(.., key)| keep(key.key_hash())).collect();
         }
-    }
-
-    pub(super) fn snapshot(&self) -> SnapshotFn {
-        let all = self.by_domain.each_ref().map(|timers| timers.iter().cloned().collect::<Vec<_>>());
-        Box::new(move |writer| {
-            for (domain, mut timers) in TimeDomain::BOTH.into_iter().zip(all) {
-                timers.sort_by_key(|(_, key_group, _)| *key_group);
-                let mut frames = domain.frames();
-                let codec = Codec::of::<(Timestamp, K)>();
-                timers.iter().try_for_each(|(time, key_group, key)| {
-                    frames.push(writer, *key_group, codec, &(time, key))
-                })?;
-                frames.finish(writer)?;
-            }
-            Ok(())
-        })
     }
 }
 

@@ -41,8 +41,8 @@ pub enum StateVisibility {
 /// individually.
 ///
 /// Expired values are removed on access, and by a cleanup that checks a few keys per record
-/// ([`StateTtlConfig::cleanup_incrementally`]). Checkpoints omit them. The TTL can change between restores,
-/// but it cannot be enabled or disabled for existing state.
+/// ([`StateTtlConfig::cleanup_incrementally`]). Merges drop them from checkpoints. The TTL can change between
+/// restores, but it cannot be enabled or disabled for existing state.
 ///
 /// ```
 /// use std::time::Duration;

@@ -16,6 +16,7 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::{SnapshotFn, StateKind, StateWriter};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
+use super::spill::KeyedRestore;
 use super::{Layout, TimeDomain};
 
 /// How much unclaimed state one subtask of an operator holds in memory. The rest is spilled.
@@ -86,8 +87,8 @@ impl UnclaimedStates {
                 }
             };
             let frames: OperatorResult<Vec<_>> = match kind {
-                StateKind::Keyed => restored
-                    .keyed(name, fingerprint)?
+                StateKind::Keyed => KeyedRestore::new(context)
+                    .frames(name, fingerprint)?
                     .map(|frame| frame.and_then(|(key_group, bytes)| store(key_group, &bytes)))
                     .collect(),
                 StateKind::List => restored.list(name, fingerprint)?.map(|item| store(0, item)).collect(),

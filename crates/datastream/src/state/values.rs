@@ -11,11 +11,10 @@ use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::table_bytes;
 use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
-use streamkeeper_dataflow::time::Timestamp;
 
-use super::frames::{Frames, by_key_group};
 use super::spill::{
-    EvictionPlan, MAX_LOAD_KEYS, MemoryUsage, Sample, SpillBatch, Spillable, Spiller, decode, heap_bytes,
+    Changes, CheckpointWriter, EarliestTimers, KeyedRestore, MemoryUsage, NEVER_EXPIRES, Sample, SpillBatch,
+    Spillable, Spiller, StateColumn, decode, heap_bytes,
 };
 use super::{Layout, Schema};
 use crate::Data;
@@ -29,12 +28,13 @@ pub(crate) struct Values<K, V> {
     resident: InMemory<K, V>,
     spiller: Spiller,
     key_groups: Range<u16>,
-    max_parallelism: u16,
 }
 
 struct InMemory<K, V> {
     entries: HashTable<(K, V)>,
     hasher: RandomState,
+    /// The changed keys, with their buckets as slots.
+    changes: Changes,
 }
 
 impl<K: Key, V: Data> Values<K, V> {
@@ -42,27 +42,43 @@ impl<K: Key, V: Data> Values<K, V> {
     /// previous state, whose values in the retained key groups are reused.
     pub(crate) fn open(before: Option<Self>, context: &OperatorContext) -> OperatorResult<Self> {
         let mut values = before.unwrap_or_else(|| Self {
-            resident: InMemory { entries: HashTable::new(), hasher: RandomState::default() },
+            resident: InMemory {
+                entries: HashTable::new(),
+                hasher: RandomState::default(),
+                changes: Changes::default(),
+            },
             spiller: Spiller::new(context),
             key_groups: context.kept.clone(),
-            max_parallelism: context.max_parallelism,
         });
         if let Some(kept) = context.keeps_of(&values.key_groups) {
-            values.resident.retain(&|hash| kept.keeps(hash));
-            values.spiller.disk.retain(kept.groups())?;
+            values.spiller.disk.retain(&mut values.resident, kept.groups())?;
         }
 
         values.key_groups = context.key_groups.clone();
-        let decoder =
-            Self::layout().decoder(&context.restored, (STATE_NAME, StateKind::Keyed), Schema::tuple::<2>)?;
-        for frame in context.restored.keyed(STATE_NAME, decoder.stored_layout())? {
-            let mut entries = decoder.read_list::<(K, V)>(STATE_NAME, &frame?.1)?.into_iter();
-            while entries.len() > 0 {
-                values.spiller.reserve(&mut values.resident, entries.len().min(MAX_LOAD_KEYS))?;
-                entries.by_ref().take(MAX_LOAD_KEYS).for_each(|entry| values.resident.insert(entry));
-            }
-        }
+        values.restore(&KeyedRestore::new(context))?;
         Ok(values)
+    }
+
+    fn restore(&mut self, restore: &KeyedRestore) -> OperatorResult<()> {
+        let Self { resident, spiller, .. } = self;
+        let decoder =
+            Self::layout().decoder(&restore.restored, (STATE_NAME, StateKind::Keyed), Schema::tuple::<2>)?;
+        if restore.can_adopt::<(K, V)>(STATE_NAME, &decoder)? {
+            return restore.adopt(&mut spiller.disk, resident, 0, STATE_NAME, decoder.stored_layout());
+        }
+        for frame in restore.frames(STATE_NAME, decoder.stored_layout())? {
+            let entries = decoder.read_list::<(K, V)>(STATE_NAME, &frame?.1)?;
+            spiller.restore_entries(
+                resident,
+                entries,
+                |(key, _)| key.key_hash(),
+                |resident, entry| {
+                    resident.insert(entry);
+                    Ok(())
+                },
+            )?;
+        }
+        Ok(())
     }
 
     /// Returns the layout that describes the key and value types in a checkpoint.
@@ -76,14 +92,10 @@ impl<K: Key, V: Data> Values<K, V> {
         S: KeySelector<T, Key = K>,
         K: Borrow<S::Borrowed>,
     {
-        self.spiller.prepare(&mut self.resident, records.len(), |InMemory { entries, hasher }, batch_keys| {
-            for record in records {
-                selector.with(record, |key| {
-                    let found = entries.find(hasher.hash_one(key), |(stored, _)| stored.borrow() == key);
-                    batch_keys.push(key.key_hash(), found.is_some());
-                });
-            }
-        })
+        self.spiller.prepare(
+            &mut self.resident,
+            records.iter().map(|record| selector.with(record, KeyHash::key_hash)),
+        )
     }
 
     /// Returns the stored key and the value for a key of a [prepared](Self::prepare) batch. `make` creates a
@@ -94,44 +106,44 @@ impl<K: Key, V: Data> Values<K, V> {
         K: Borrow<Q>,
         Q: ?Sized + KeyHash + ToOwned<Owned = K>,
     {
-        let InMemory { entries, hasher } = &mut self.resident;
+        self.resident.reserve_one();
+        let InMemory { entries, hasher, changes } = &mut self.resident;
         let found = entries.entry(
             hasher.hash_one(key),
             |(stored, _)| stored.borrow() == key,
             |(stored, _)| hasher.hash_one(stored.borrow()),
         );
-        let (key, value) = found.or_insert_with(|| (key.to_owned(), make())).into_mut();
+        let entry = found.or_insert_with(|| (key.to_owned(), make()));
+        changes.note(entry.bucket_index(), || key.key_hash());
+        let (key, value) = entry.into_mut();
         (key, value)
     }
 
     /// Captures all in-memory and spilled values for a checkpoint.
     pub(crate) fn snapshot(&mut self) -> OperatorResult<SnapshotFn> {
-        // Spill if necessary: other operators may need the memory while this one receives no records.
-        self.spiller.reserve(&mut self.resident, 0)?;
-        let layout = Self::layout();
-        let max_parallelism = self.max_parallelism;
-        let entries: Vec<(K, V)> = self.resident.entries.iter().cloned().collect();
-        let write_spilled =
-            self.spiller.disk.capture(vec![Frames::of_entry_lists(STATE_NAME, layout.text()).into()]);
-        Ok(Box::new(move |writer| {
-            if !writer.takes_keyed() {
-                return Ok(());
-            }
-            layout.write_types(writer)?;
-            let mut frames = Frames::of_entry_lists(STATE_NAME, layout.text());
-            let codec = Codec::of::<(K, V)>();
-            for (key_group, entries) in (0..).zip(by_key_group(entries, max_parallelism)) {
-                entries.iter().try_for_each(|entry| frames.push(writer, key_group, codec, entry))?;
-            }
-            frames.finish(writer)?;
-            write_spilled(writer)
-        }))
+        self.spiller.relieve(&mut self.resident)?;
+        Ok(self.spiller.disk.snapshot(
+            &mut self.resident,
+            vec![CheckpointWriter::new(STATE_NAME, Self::layout())],
+            None,
+        ))
     }
 }
 
 impl<K: Key, V> InMemory<K, V> {
+    /// Makes room for another key. Only this moves keys to other buckets.
+    #[inline]
+    fn reserve_one(&mut self) {
+        if self.entries.len() == self.entries.capacity() {
+            let hasher = &self.hasher;
+            self.entries.reserve(1, |(key, _)| hasher.hash_one(key));
+            self.changes.free_all_slots();
+        }
+    }
+
     /// Inserts a key, which must be new.
     fn insert(&mut self, entry: (K, V)) {
+        self.reserve_one();
         let hasher = &self.hasher;
         self.entries.insert_unique(hasher.hash_one(&entry.0), entry, |(key, _)| hasher.hash_one(key));
     }
@@ -144,6 +156,7 @@ impl<K: Key, V: Data> MemoryUsage for InMemory<K, V> {
 
     fn memory_bytes(&self, additional: usize) -> usize {
         table_bytes(self.entries.allocation_size(), self.entries.capacity(), self.entries.len() + additional)
+            + self.changes.memory_bytes()
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {
@@ -152,10 +165,14 @@ impl<K: Key, V: Data> MemoryUsage for InMemory<K, V> {
 }
 
 impl<K: Key, V: Data> Spillable for InMemory<K, V> {
-    fn write(&self, plan: &EvictionPlan, evicted: &mut SpillBatch) -> OperatorResult<()> {
-        let codec = Codec::of::<(K, V)>();
-        self.entries.iter().try_for_each(|entry| match plan.eviction_address(entry.0.key_hash()) {
-            Some(address) => evicted.push(address, (0, Timestamp::MAX), codec, entry),
+    fn changes(&mut self) -> &mut Changes {
+        &mut self.changes
+    }
+
+    fn write(&self, batch: &mut SpillBatch<'_>) -> OperatorResult<()> {
+        let column = StateColumn { number: 0, name: STATE_NAME, codec: Codec::of::<(K, V)>() };
+        self.entries.iter().try_for_each(|entry| match batch.select(entry.0.key_hash()) {
+            Some(address) => batch.push(&column, address, NEVER_EXPIRES, entry),
             None => Ok(()),
         })
     }
@@ -167,8 +184,8 @@ impl<K: Key, V: Data> Spillable for InMemory<K, V> {
         std::mem::replace(&mut self.entries, compacted).into_iter().for_each(|entry| self.insert(entry));
     }
 
-    fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {
+    fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<EarliestTimers> {
         self.insert(decode(entry)?);
-        Ok(())
+        Ok(EarliestTimers::default())
     }
 }

@@ -2,31 +2,32 @@
 //! one hash per record.
 //!
 //! Invariants: a window fires when the watermark reaches its last millisecond, and again for each record
-//! within the allowed lateness. Then its [`Pane`], which holds the window's contents for all keys, is
+//! within the allowed lateness. Then its pane, which holds the window's contents for all keys, is
 //! dropped.
 
 use std::borrow::Borrow;
+use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 
 use foldhash::fast::RandomState;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
+use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::pacing;
-use streamkeeper_dataflow::state::{RestoredState, StateKind};
-use streamkeeper_dataflow::store::{CapturedState, KeyedShare};
+use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
+use streamkeeper_dataflow::store::KeyedShare;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::assigner::event_time;
 use super::operator::{CONTENTS_STATE, WindowRuntime};
-use super::panes::{HashedPane, Pane, PaneSnapshot, Panes};
+use super::panes::{HashedPane, PaneContext, PaneSnapshot, Panes, pane_state_name, pane_states};
 use super::{Aligned, AlignedAs, TimeWindow, Window, WindowFold};
 use crate::Data;
 use crate::chain::Push;
 use crate::error::operator_error;
 use crate::key::{Key, KeyHash, KeySelector};
-use crate::state::spill::{BatchKeys, MAX_LOAD_KEYS, MemoryBudget, Spillable};
-use crate::state::{Frames, Layout, Schema, encode_list};
+use crate::state::spill::{CheckpointWriter, KeyedRestore, MemoryBudget, StoreContext, decode};
+use crate::state::{Layout, Schema};
 
 /// The window operator for aligned event-time windows, with one pane per window.
 pub(crate) struct AlignedWindows<K, W, C> {
@@ -35,7 +36,7 @@ pub(crate) struct AlignedWindows<K, W, C> {
     /// The allowed lateness, in milliseconds.
     lateness: i64,
     panes: Panes<K, C>,
-    hasher: RandomState,
+    context: PaneContext,
     budget: MemoryBudget,
     /// The start of the previous record's latest window, cached because the next record probably shares it.
     last_start: Timestamp,
@@ -44,14 +45,14 @@ pub(crate) struct AlignedWindows<K, W, C> {
 }
 
 impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
-    pub(crate) fn new((aligned, window): AlignedAs<W>, lateness: i64, budget: MemoryBudget) -> Self {
+    pub(crate) fn new((aligned, window): AlignedAs<W>, lateness: i64, context: &OperatorContext) -> Self {
         Self {
             aligned,
             window,
             lateness,
             panes: Panes::default(),
-            hasher: RandomState::default(),
-            budget,
+            context: PaneContext { hasher: RandomState::default(), stores: StoreContext::new(context) },
+            budget: MemoryBudget::new(context),
             last_start: Timestamp::MIN,
             positions: Vec::new(),
         }
@@ -59,47 +60,56 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
 
     /// Takes over the panes and the memory budget of `before`.
     pub(crate) fn take_from(&mut self, before: Self) {
-        (self.panes, self.hasher, self.budget) = (before.panes, before.hasher, before.budget);
+        self.panes = before.panes;
+        self.context = before.context;
+        self.budget = before.budget;
     }
 
     /// Drops the keys outside the retained key groups.
     pub(crate) fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
         for pane in &mut self.panes.panes {
-            if let Some(disk) = &mut pane.disk {
-                disk.retain(kept.groups())?;
-            }
-            HashedPane(pane, &self.hasher).retain(&|hash| kept.keeps(hash));
+            pane.with_runs(&self.context, |disk, pane| disk.retain(pane, kept.groups()))?;
         }
         self.panes.retain(|pane| !pane.entries.is_empty() || pane.has_spilled_keys());
         Ok(())
     }
 
-    /// Reserves memory for a batch. `keys` collects the batch's keys, and is called only if memory is tight.
-    pub(crate) fn reserve(
-        &mut self,
-        records: usize,
-        keys: impl FnOnce(&mut BatchKeys),
-    ) -> OperatorResult<()> {
-        let spill_index_bytes =
-            self.panes.panes.iter().flat_map(|pane| &pane.disk).map(|disk| disk.memory_bytes()).sum();
-        if !self.budget.is_under_pressure(&self.panes, spill_index_bytes, records)? {
-            return Ok(());
+    /// Reserves memory for a batch. The `hashes` of its keys are read only if memory is tight. Returns whether it is.
+    fn reserve(&mut self, hashes: impl ExactSizeIterator<Item = u64>) -> OperatorResult<bool> {
+        let mut index_bytes = 0;
+        for pane in self.panes.panes.iter_mut().filter(|pane| pane.disk.is_some()) {
+            let key_count = pane.entries.len();
+            index_bytes += pane.with_runs(&self.context, |disk, pane| {
+                disk.maintain(pane, key_count).map(|()| disk.memory_bytes())
+            })?;
+        }
+        if !self.budget.is_under_pressure(&self.panes, index_bytes, hashes.len())? {
+            return Ok(false);
         }
 
-        let mut batch_keys = self.budget.new_batch_keys(records);
-        keys(&mut batch_keys);
+        let batch_keys = self.budget.batch_keys(hashes.len(), hashes);
         self.budget.spill_if_needed(&mut self.panes, &batch_keys, |panes, plan| {
-            let spill_stores = panes.panes.len();
+            let memory = plan.memory / panes.panes.len();
             for pane in &mut panes.panes {
-                let mut disk = pane.disk.take().unwrap_or_else(|| Box::new(plan.create_spill_store()));
-                let has_spilled = disk.spill(&mut HashedPane(pane, &self.hasher), plan, spill_stores);
-                pane.disk = Some(disk);
-                if !has_spilled? {
+                if !pane.with_runs(&self.context, |disk, pane| {
+                    disk.spill(pane, &|address| plan.retains(address), memory)
+                })? {
                     return Ok(false);
                 }
             }
             Ok(true)
-        })
+        })?;
+        Ok(true)
+    }
+
+    /// Reloads some keys of a pane, if they are spilled.
+    fn reload(&mut self, pane_index: usize, hashes: impl Iterator<Item = u64>) -> OperatorResult<()> {
+        let pane = &mut self.panes.panes[pane_index];
+        if !pane.has_spilled_keys() {
+            return Ok(());
+        }
+        let keys = self.budget.batch_keys(0, hashes);
+        pane.with_runs(&self.context, |disk, pane| disk.reload(pane, &keys.addresses))
     }
 
     /// Reloads the spilled window contents that a batch needs, and reserves memory for more.
@@ -113,44 +123,75 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         S: KeySelector<T, Key = K>,
         K: Borrow<S::Borrowed>,
     {
-        self.reserve(records.len(), |batch_keys| {
-            records.iter().for_each(|record| batch_keys.push(selector.with(record, KeyHash::key_hash), true));
-        })?;
-        for pane in self.panes.panes.iter_mut().filter(|pane| pane.has_spilled_keys()) {
-            let times = pane.start..=pane.start.saturating_add(self.aligned.size - 1);
-            let mut batch_keys = self.budget.new_batch_keys(records.len());
-            for (record, _) in records.iter().zip(timestamps).filter(|(_, time)| times.contains(*time)) {
-                selector.with(record, |key| {
-                    batch_keys.push(key.key_hash(), pane.contains::<S::Borrowed>(&self.hasher, key))
-                });
-            }
-            let Some(mut disk) = pane.disk.take() else { continue };
-            let reload_result = disk.reload(&mut HashedPane(pane, &self.hasher), batch_keys.into_missing());
-            pane.disk = Some(disk);
-            reload_result?;
+        let hash_of = |record| selector.with(record, KeyHash::key_hash);
+        let is_under_pressure = self.reserve(records.iter().map(hash_of))?;
+        if !is_under_pressure
+            && let Some(pane) = self.panes.panes.iter_mut().find(|pane| pane.has_spilled_keys())
+        {
+            pane.with_runs(&self.context, |disk, pane| disk.warm_up(pane))?;
+        }
+
+        for pane_index in 0..self.panes.panes.len() {
+            let start = self.panes.panes[pane_index].start;
+            let times = start..=self.max_timestamp(start);
+            let pane_records = records.iter().zip(timestamps).filter(|(_, time)| times.contains(*time));
+            self.reload(pane_index, pane_records.map(|(record, _)| hash_of(record)))?;
         }
         Ok(())
     }
 
-    /// Restores the panes from the checkpoint.
-    pub(crate) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+    /// Restores the panes from the checkpoint. A full snapshot has all of them in one state.
+    pub(crate) fn restore(&mut self, restore: &KeyedRestore) -> OperatorResult<()> {
+        for (name, start) in pane_states(&restore.restored) {
+            self.restore_state(restore, &name, Some(start))?;
+        }
+        self.restore_state(restore, CONTENTS_STATE, None)
+    }
+
+    fn restore_state(
+        &mut self,
+        restore: &KeyedRestore,
+        name: &str,
+        pane_start: Option<Timestamp>,
+    ) -> OperatorResult<()> {
         let decoder =
-            self.layout().decoder(restored, (CONTENTS_STATE, StateKind::Keyed), |[key, contents]| {
+            self.layout().decoder(&restore.restored, (name, StateKind::Keyed), |[key, contents]| {
                 let entries = Schema::list(Schema::tuple([key, contents]));
                 Schema::tuple([Schema::I64, entries])
             })?;
-        for frame in restored.keyed(CONTENTS_STATE, decoder.stored_layout())? {
-            let panes: Vec<PaneSnapshot<K, C>> = decoder.read_list(CONTENTS_STATE, &frame?.1)?;
-            let pending = panes
-                .into_iter()
-                .flat_map(|(start, entries)| entries.into_iter().map(move |entry| (start, entry)));
-            let mut pending = pending.collect::<Vec<_>>().into_iter();
-            while pending.len() > 0 {
-                self.reserve(pending.len().min(MAX_LOAD_KEYS), |_| ())?;
-                for (start, entry) in pending.by_ref().take(MAX_LOAD_KEYS) {
-                    let pane_index = self.panes.locate(start, 1, self.aligned.slide);
-                    HashedPane(&mut self.panes.panes[pane_index], &self.hasher).add(entry);
-                }
+        if let Some(start) = pane_start
+            && restore.can_adopt::<PaneSnapshot<K, C>>(name, &decoder)?
+        {
+            let pane_index = self.panes.locate(start, 1, self.aligned.slide);
+            let pane = &mut self.panes.panes[pane_index];
+            return pane.with_runs(&self.context, |disk, pane| {
+                restore.adopt(disk, pane, 0, name, decoder.stored_layout())
+            });
+        }
+
+        for frame in restore.frames(name, decoder.stored_layout())? {
+            let mut panes: BTreeMap<Timestamp, Vec<(K, C)>> = BTreeMap::new();
+            for (start, entries) in decoder.read_list::<PaneSnapshot<K, C>>(name, &frame?.1)? {
+                panes.entry(start).or_default().extend(entries);
+            }
+            panes.into_iter().try_for_each(|(start, entries)| self.restore_entries(start, entries))?;
+        }
+        Ok(())
+    }
+
+    fn restore_entries(&mut self, start: Timestamp, entries: Vec<(K, C)>) -> OperatorResult<()> {
+        let pane_index = self.panes.locate(start, 1, self.aligned.slide);
+        let mut entries = entries.into_iter();
+        while entries.len() > 0 {
+            let count = entries.len().min(self.budget.max_load_keys());
+            let hashes = entries.as_slice()[..count].iter().map(|(key, _)| key.key_hash());
+            self.reserve(hashes.clone())?;
+            self.reload(pane_index, hashes)?;
+
+            let pane = &mut self.panes.panes[pane_index];
+            for entry in entries.by_ref().take(count) {
+                pane.changes.note_hash(entry.0.key_hash());
+                HashedPane(pane, &self.context.hasher).add(entry);
             }
         }
         Ok(())
@@ -220,7 +261,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
 
         let earliest_start = earliest_start + slide;
         let pane_index = self.panes.locate(earliest_start, count, slide);
-        let hasher = &self.hasher;
+        let hasher = &self.context.hasher;
         let positions = &mut self.positions;
         positions.clear();
         selector.with(&value, |key| {
@@ -240,7 +281,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             let pane = &mut self.panes.panes[pane_index + n];
             let start = pane.start;
             let position = self.positions[n] as usize;
-            fold.add(&mut pane.entries[position].1, value, timestamp);
+            fold.add(&mut pane.entry_mut(position).1, value, timestamp);
             if self.max_timestamp(start) <= watermark {
                 let window = self.time_window(start);
                 let (key, contents) = &mut self.panes.panes[pane_index + n].entries[position];
@@ -290,8 +331,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         Ok(())
     }
 
-    /// Fires the keys of a pane: first the in-memory keys, then the spilled keys in small groups. A window's
-    /// final firing can be interrupted, because it removes the contents of each key that has fired.
+    /// Fires all keys of a pane. `is_expired` marks the window's final firing.
     fn fire<T, F, N>(
         &mut self,
         pane_index: usize,
@@ -311,93 +351,101 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         let has_fired_before_restore =
             |key: &K| share.has_watermarks_ahead() && share.restored_watermark(key.key_hash()) >= Some(end);
 
-        // Keys that are spilled from now on have already fired, so they go to a separate spill store.
-        let mut unfired_keys = self.panes.panes[pane_index].disk.take();
-        let mut fired_count = 0;
+        let fire_key = |(key, contents): &mut (K, Option<C>)| {
+            if contents.is_none() || has_fired_before_restore(key) {
+                return Ok(());
+            }
+            services.fire(fold, key, &window, contents, !is_expired)?;
+            services.out.drain(next)
+        };
+        if is_expired { self.drain_pane(pane_index, fire_key) } else { self.visit_pane(pane_index, fire_key) }
+    }
+
+    /// Visits and removes the contents of a pane's keys: those in memory, and then the spilled ones in small groups.
+    /// Stops early if the task asks the operator to yield, and continues with the next call.
+    fn drain_pane(
+        &mut self,
+        pane_index: usize,
+        mut visit: impl FnMut(&mut (K, Option<C>)) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let pane = &mut self.panes.panes[pane_index];
         loop {
-            for (key, contents) in &mut self.panes.panes[pane_index].entries[fired_count..] {
-                if contents.is_none() || has_fired_before_restore(key) {
+            for position in 0..pane.entries.len() {
+                if pane.entries[position].1.is_none() {
                     continue;
                 }
-                services.fire(fold, key, &window, contents, !is_expired)?;
-                services.out.drain(next)?;
-                if is_expired {
-                    *contents = None;
-                    if pacing::should_yield() {
-                        self.panes.panes[pane_index].disk = unfired_keys;
-                        return Ok(());
-                    }
+                let entry = pane.entry_mut(position);
+                visit(entry)?;
+                entry.1 = None;
+                if pacing::should_yield() {
+                    return Ok(());
                 }
             }
-            let Some(disk) = unfired_keys.as_mut().filter(|disk| !disk.is_empty()) else { return Ok(()) };
-            if is_expired {
-                HashedPane(&mut self.panes.panes[pane_index], &self.hasher).retain(&|_| false);
-            } else {
-                self.reserve(0, |_| ())?;
+
+            if !pane.has_spilled_keys() {
+                return Ok(());
             }
-            fired_count = self.panes.panes[pane_index].entries.len();
-            disk.reload_some(&mut HashedPane(&mut self.panes.panes[pane_index], &self.hasher))?;
+            pane.with_runs(&self.context, |disk, pane| {
+                disk.compact(pane, &|_| false)?;
+                disk.maintain(pane, 0)?;
+                disk.load_more(pane)
+            })?;
         }
     }
 
-    /// Captures all panes.
-    pub(crate) fn capture(&self) -> CapturedState {
+    /// Visits each key of a pane once, within the memory budget.
+    fn visit_pane(
+        &mut self,
+        pane_index: usize,
+        mut visit: impl FnMut(&mut (K, Option<C>)) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let pane = &mut self.panes.panes[pane_index];
+        if !pane.has_spilled_keys() {
+            return (0..pane.entries.len()).try_for_each(|position| visit(pane.entry_mut(position)));
+        }
+
+        let mut stored = pane.with_runs(&self.context, |disk, pane| disk.scan_all(pane, 0))?;
+        while !stored.is_done() {
+            let entries = stored
+                .next_decoded(decode::<PaneSnapshot<K, C>>)?
+                .into_iter()
+                .flat_map(|(_, entries)| entries);
+            let keys: Vec<K> = entries.map(|(key, _)| key).collect();
+            self.reserve(keys.iter().map(K::key_hash))?;
+            self.reload(pane_index, keys.iter().map(K::key_hash))?;
+
+            let hasher = &self.context.hasher;
+            let pane = &mut self.panes.panes[pane_index];
+            for key in &keys {
+                let position = pane.find_or_insert(hasher, hasher.hash_one(key), key);
+                visit(pane.entry_mut(position as usize))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Captures each pane, after spilling if memory is short.
+    pub(crate) fn snapshot(&mut self) -> OperatorResult<Vec<SnapshotFn>> {
+        self.reserve(std::iter::empty())?;
         let layout = self.layout();
-        let panes: Vec<PaneSnapshot<K, Option<C>>> = self.panes.panes.iter().map(capture).collect();
-        let spill_stores = self.panes.panes.iter().flat_map(|pane| &pane.disk);
-        let on_disk: Vec<_> = spill_stores
-            .map(|disk| disk.capture(vec![Frames::of_entry_lists(CONTENTS_STATE, layout.text()).into()]))
-            .collect();
-        Box::new(move |writer, max_parallelism| {
-            let groups = split_by_key_group(panes, max_parallelism);
-            layout.write_types(writer)?;
-            let codec = Codec::of::<PaneSnapshot<K, C>>();
-            for (group, panes) in (0..).zip(groups).filter(|(_, panes)| !panes.is_empty()) {
-                let rows = panes.iter().map(|(_, entries)| entries.len()).sum();
-                writer.keyed_rows(
-                    CONTENTS_STATE,
-                    layout.text(),
-                    group,
-                    rows,
-                    encode_list(CONTENTS_STATE, codec, &panes)?,
-                );
-            }
-            on_disk.into_iter().try_for_each(|write| write(writer))
-        })
-    }
-}
-
-/// Splits captured panes into one list per key group. Keys without contents are omitted.
-fn split_by_key_group<K: Key, C>(
-    panes: Vec<PaneSnapshot<K, Option<C>>>,
-    max_parallelism: u16,
-) -> Vec<Vec<PaneSnapshot<K, C>>> {
-    let mut groups: Vec<Vec<PaneSnapshot<K, C>>> = Vec::new();
-    groups.resize_with(usize::from(max_parallelism), Vec::new);
-    for (start, entries) in panes {
-        for (key, contents) in entries {
-            let Some(contents) = contents else { continue };
-            let group = streamkeeper_dataflow::key_group::key_group(key.key_hash(), max_parallelism);
-            let panes = &mut groups[usize::from(group)];
-            if panes.last().is_none_or(|(last, _)| *last != start) {
-                panes.push((start, Vec::new()));
-            }
-            if let Some((_, entries)) = panes.last_mut() {
-                entries.push((key, contents));
-            }
+        // The panes share one copy of the schemas.
+        let pane_layout = Layout::default().literal(layout.text());
+        let mut snapshots: Vec<SnapshotFn> = vec![Box::new(move |writer| layout.write_types(writer))];
+        for pane in &mut self.panes.panes {
+            let state = CheckpointWriter {
+                name: pane_state_name(pane.start),
+                ..CheckpointWriter::new(CONTENTS_STATE, pane_layout.clone())
+            };
+            snapshots
+                .push(pane.with_runs(&self.context, |disk, pane| disk.snapshot(pane, vec![state], None)));
         }
+        Ok(snapshots)
     }
-    groups
-}
-
-fn capture<K: Clone, C: Clone>(pane: &Pane<K, C>) -> PaneSnapshot<K, Option<C>> {
-    (pane.start, pane.entries.clone())
 }
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_dataflow::operator::OperatorContext;
-    use streamkeeper_dataflow::state::StateWriter;
+    use streamkeeper_dataflow::state::{RestoredState, StateWriter};
 
     use super::*;
 
@@ -406,21 +454,28 @@ mod tests {
     #[test]
     fn panes_are_restored_only_for_the_same_window_definition() {
         let aligned = |size| (Aligned { size, slide: 10, offset: 0 }, (|window| window) as fn(_) -> _);
-        let budget = || MemoryBudget::new(&OperatorContext::detached("op", 0, 1));
-        let mut windows = Sums::new(aligned(10), 0, budget());
+        let context = OperatorContext::detached("op", 0, 1);
+        let mut windows = Sums::new(aligned(10), 0, &context);
         for (start, key, sum) in [(10, "a", 1), (-10, "b", 2), (10, "b", 3)] {
             let pane_index = windows.panes.locate(start, 1, 10);
             let pane = &mut windows.panes.panes[pane_index];
-            let position = pane.find_or_insert(&windows.hasher, windows.hasher.hash_one(key), key);
+            let position =
+                pane.find_or_insert(&windows.context.hasher, windows.context.hasher.hash_one(key), key);
             pane.entries[position as usize].1 = Some(sum);
         }
 
         let mut writer = StateWriter::new("op");
-        windows.capture()(&mut writer, 128).expect("the values are serializable");
-        let state =
-            RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("the fingerprints match");
-        let mut restored = Sums::new(aligned(10), 0, budget());
-        restored.restore(&state).expect("the windows are unchanged");
+        writer.permit_files();
+        for write in windows.snapshot().expect("a snapshot") {
+            write(&mut writer).expect("the values are serializable");
+        }
+        let segments = writer.into_segments();
+        let state = || {
+            let restored = RestoredState::share(&segments, 0, 1, |_| true).expect("the fingerprints match");
+            KeyedRestore::new(&OperatorContext { restored, ..context.clone() })
+        };
+        let mut restored = Sums::new(aligned(10), 0, &context);
+        restored.restore(&state()).expect("the windows are unchanged");
 
         let contents = |windows: &Sums| {
             let panes = windows
@@ -435,7 +490,8 @@ mod tests {
 
         assert_eq!(contents(&restored).len(), 3);
         assert_eq!(contents(&restored), contents(&windows));
-        let error = Sums::new(aligned(20), 0, budget()).restore(&state).err().map(|error| error.to_string());
+        let error =
+            Sums::new(aligned(20), 0, &context).restore(&state()).err().map(|error| error.to_string());
         assert!(error.is_some_and(|error| error.contains("windows of 20 ms every 10 ms at 0 ms")));
     }
 }

@@ -85,17 +85,13 @@ where
         S: KeySelector<T, Key = K>,
         K: Borrow<S::Borrowed>,
     {
-        self.spiller.prepare(&mut self.store, records.len(), |store, batch_keys| {
-            for record in records {
-                selector
-                    .with(record, |key| batch_keys.push(key.key_hash(), store.contains::<S::Borrowed>(key)));
-            }
-        })
+        self.spiller
+            .prepare(&mut self.store, records.iter().map(|record| selector.with(record, KeyHash::key_hash)))
     }
 
     /// Returns a lower bound on the firing time of the next timer of a time domain, in memory or spilled.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
-        self.store.next_timer(domain).into_iter().chain(self.spiller.disk.next_due(domain)).min()
+        self.store.next_timer(domain).into_iter().chain(self.spiller.next_due(domain)).min()
     }
 
     /// Takes the earliest timer of a time domain that is due at `now`, with the slot of its key.

@@ -30,7 +30,7 @@ use crate::key::{Key, KeyHash, KeySelector};
 use crate::process::{Runtime, TaskInfo};
 use crate::side_output::OutputTag;
 use crate::state::TimeDomain;
-use crate::state::spill::{MemoryBudget, Spillable, Spiller};
+use crate::state::spill::{KeyedRestore, Spiller};
 
 /// The name of the state that holds the windows.
 pub(crate) const CONTENTS_STATE: &str = "window-contents";
@@ -162,6 +162,8 @@ where
     windows: WindowOperator<T, S, A, G, F>,
     /// The key groups that this subtask owns, and their restored watermarks.
     share: KeyedShare,
+    /// The state to restore, until the operator is open.
+    restore: Option<KeyedRestore>,
 }
 
 impl<T, S, A, G, F> Running<T, S, A, G, F>
@@ -234,10 +236,11 @@ where
         &mut self.share
     }
 
-    fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+    fn restore(&mut self, _: &RestoredState) -> OperatorResult<()> {
+        let Some(restore) = self.restore.take() else { return Ok(()) };
         match &mut self.windows {
-            WindowOperator::Aligned(windows) => windows.restore(restored),
-            WindowOperator::General(windows, _) => windows.store.restore(restored, &mut windows.spiller),
+            WindowOperator::Aligned(windows) => windows.restore(&restore),
+            WindowOperator::General(windows, _) => windows.store.restore(&restore, &mut windows.spiller),
         }
     }
 
@@ -245,29 +248,22 @@ where
         match &mut self.windows {
             WindowOperator::Aligned(windows) => windows.retain(kept),
             WindowOperator::General(windows, _) => {
-                windows.store.retain(&|hash| kept.keeps(hash));
-                windows.spiller.disk.retain(kept.groups())
+                windows.spiller.disk.retain(&mut windows.store, kept.groups())
             }
         }
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        // Spill if necessary: other operators may need the memory while this one receives no records.
-        let mut captured = vec![match &mut self.windows {
-            WindowOperator::Aligned(windows) => {
-                windows.reserve(0, |_| ())?;
-                windows.capture()
-            }
+        let mut snapshots = match &mut self.windows {
+            WindowOperator::Aligned(windows) => windows.snapshot()?,
             WindowOperator::General(GeneralWindows { store, spiller, .. }, _) => {
-                spiller.reserve(store, 0)?;
-                store.capture(&spiller.disk)
+                vec![store.snapshot(spiller)?]
             }
-        }];
+        };
         if let Some(states) = &mut self.services.states {
-            let write = states.backend.spill_and_snapshot()?;
-            captured.push(Box::new(move |writer, _| write(writer)));
+            snapshots.push(states.backend.spill_and_snapshot()?);
         }
-        Ok(captured)
+        Ok(vec![Box::new(move |writer, _| snapshots.into_iter().try_for_each(|write| write(writer)))])
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -313,9 +309,9 @@ where
         let states =
             FunctionState::open(states.flatten(), context, lifetime, |states| fold.declare_state(states))?;
         let windows = match self.assigner.aligned() {
-            Some(aligned) if self.trigger.is_event_time_trigger() => WindowOperator::Aligned(
-                AlignedWindows::new(aligned, self.lateness, MemoryBudget::new(context)),
-            ),
+            Some(aligned) if self.trigger.is_event_time_trigger() => {
+                WindowOperator::Aligned(AlignedWindows::new(aligned, self.lateness, context))
+            }
             _ => WindowOperator::General(
                 GeneralWindows {
                     assigner: self.assigner.clone(),
@@ -339,7 +335,13 @@ where
             states,
         };
 
-        let mut running = Running { fold, services, windows, share: KeyedShare::default() };
+        let mut running = Running {
+            fold,
+            services,
+            windows,
+            share: KeyedShare::default(),
+            restore: Some(KeyedRestore::new(context)),
+        };
         if let Some((before, share, watermark)) = before {
             running.windows.take_from(before)?;
             (running.share, running.services.runtime.watermark) = (share, watermark);
@@ -388,7 +390,7 @@ where
         timestamps: Vec<Timestamp>,
         next: &mut N,
     ) -> OperatorResult<()> {
-        let Some(Running { fold, services, windows, share }) = &mut self.running else { return Ok(()) };
+        let Some(Running { fold, services, windows, share, .. }) = &mut self.running else { return Ok(()) };
         let selector = &self.stage.selector;
         let values = values.collect::<Vec<T>>();
 
@@ -428,7 +430,7 @@ where
         watermark: Timestamp,
         next: &mut N,
     ) -> OperatorResult<Timestamp> {
-        let Some(Running { fold, services, windows, share }) = &mut self.running else {
+        let Some(Running { fold, services, windows, share, .. }) = &mut self.running else {
             return Ok(watermark);
         };
         let previous_watermark = services.runtime.watermark;

@@ -1,7 +1,7 @@
 //! Panes, which store aligned event-time windows: one map of keys per window, emitted and dropped as a whole.
 //!
 //! Invariants: panes are ordered by start time. Within a pane, keys are in arrival order, so the output is
-//! deterministic while nothing is spilled. A key's contents are either in memory or on disk, never both.
+//! deterministic while nothing is spilled. Each pane has its own runs, which are dropped with it.
 
 use std::borrow::Borrow;
 use std::collections::VecDeque;
@@ -12,16 +12,32 @@ use hashbrown::HashTable;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
+use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::time::Timestamp;
 
+use super::operator::CONTENTS_STATE;
 use crate::Data;
 use crate::key::Key;
 use crate::state::spill::{
-    EvictionPlan, MemoryUsage, Sample, SpillBatch, SpillStore, Spillable, decode, heap_bytes,
+    Changes, EarliestTimers, MemoryUsage, NEVER_EXPIRES, Sample, SpillBatch, SpillStore, Spillable,
+    StateColumn, StoreContext, decode, heap_bytes,
 };
 
 /// A window's start and its contents by key, as stored in checkpoints and spill files.
 pub(crate) type PaneSnapshot<K, C> = (Timestamp, Vec<(K, C)>);
+
+/// The name under which a checkpoint lists the files of the pane that begins at `start`.
+pub(crate) fn pane_state_name(start: Timestamp) -> String {
+    format!("{CONTENTS_STATE}@{start}")
+}
+
+/// The state name and the start of each restored pane that no operator has read yet.
+pub(crate) fn pane_states(restored: &RestoredState) -> Vec<(String, Timestamp)> {
+    let parse = |name: &str| {
+        Some((name.to_owned(), name.strip_prefix(CONTENTS_STATE)?.strip_prefix('@')?.parse().ok()?))
+    };
+    restored.unclaimed().into_iter().filter_map(|(name, ..)| parse(name)).collect()
+}
 
 /// The contents of one window, by key.
 pub(crate) struct Pane<K, C> {
@@ -32,11 +48,19 @@ pub(crate) struct Pane<K, C> {
     pub(crate) entries: Vec<(K, Option<C>)>,
     /// Positions in `entries`, by hash.
     index: HashTable<u32>,
-    /// The spilled keys, created at the first spill.
+    /// The changed keys, with their positions as slots.
+    pub(crate) changes: Changes,
+    /// The runs, created at the first spill or snapshot.
     pub(crate) disk: Option<Box<SpillStore>>,
 }
 
-impl<K: Hash + Eq, C> Pane<K, C> {
+/// What all panes of an operator share.
+pub(crate) struct PaneContext {
+    pub(crate) hasher: RandomState,
+    pub(crate) stores: StoreContext,
+}
+
+impl<K: Key, C> Pane<K, C> {
     /// Returns the position of a key's entry, creating the entry if it is missing.
     #[inline]
     pub(crate) fn find_or_insert<Q>(&mut self, hasher: &RandomState, hash: u64, key: &Q) -> u32
@@ -61,17 +85,29 @@ impl<K: Hash + Eq, C> Pane<K, C> {
         }
     }
 
-    pub(crate) fn contains<Q>(&self, hasher: &RandomState, key: &Q) -> bool
-    where
-        K: Borrow<Q>,
-        Q: ?Sized + Eq + Hash,
-    {
-        self.index.find(hasher.hash_one(key), |at| self.entries[*at as usize].0.borrow() == key).is_some()
+    /// Returns an entry for an update.
+    #[inline]
+    pub(crate) fn entry_mut(&mut self, position: usize) -> &mut (K, Option<C>) {
+        let entry = &mut self.entries[position];
+        self.changes.note(position, || entry.0.key_hash());
+        entry
+    }
+
+    /// Calls `operation` with the pane's runs and its in-memory keys.
+    pub(crate) fn with_runs<R>(
+        &mut self,
+        context: &PaneContext,
+        operation: impl FnOnce(&mut SpillStore, &mut HashedPane<'_, K, C>) -> R,
+    ) -> R {
+        let mut disk = self.disk.take().unwrap_or_else(|| Box::new(SpillStore::new(&context.stores)));
+        let result = operation(&mut disk, &mut HashedPane(self, &context.hasher));
+        self.disk = Some(disk);
+        result
     }
 
     /// Whether any of the pane's keys is spilled.
     pub(crate) fn has_spilled_keys(&self) -> bool {
-        self.disk.as_ref().is_some_and(|disk| !disk.is_empty())
+        self.disk.as_ref().is_some_and(|disk| disk.has_spilled_keys())
     }
 }
 
@@ -87,16 +123,16 @@ impl<K: Key, C: Data> HashedPane<'_, K, C> {
 }
 
 impl<K: Key, C: Data> Spillable for HashedPane<'_, K, C> {
-    fn write(&self, plan: &EvictionPlan, evicted: &mut SpillBatch) -> OperatorResult<()> {
-        let codec = Codec::of::<PaneSnapshot<K, C>>();
+    fn changes(&mut self) -> &mut Changes {
+        &mut self.0.changes
+    }
+
+    fn write(&self, batch: &mut SpillBatch<'_>) -> OperatorResult<()> {
+        let column =
+            StateColumn { number: 0, name: CONTENTS_STATE, codec: Codec::of::<PaneSnapshot<K, C>>() };
         for (key, contents) in &self.0.entries {
-            if let (Some(address), Some(contents)) = (plan.eviction_address(key.key_hash()), contents) {
-                evicted.push(
-                    address,
-                    (0, Timestamp::MAX),
-                    codec,
-                    &(self.0.start, [(key, contents)].as_slice()),
-                )?;
+            if let (Some(address), Some(contents)) = (batch.select(key.key_hash()), contents) {
+                batch.push(&column, address, NEVER_EXPIRES, &(self.0.start, [(key, contents)].as_slice()))?;
             }
         }
         Ok(())
@@ -113,10 +149,10 @@ impl<K: Key, C: Data> Spillable for HashedPane<'_, K, C> {
         }
     }
 
-    fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {
+    fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<EarliestTimers> {
         let (_, entries) = decode::<PaneSnapshot<K, C>>(entry)?;
         entries.into_iter().for_each(|entry| self.add(entry));
-        Ok(())
+        Ok(EarliestTimers::default())
     }
 }
 
@@ -160,7 +196,13 @@ impl<K, C> Panes<K, C> {
                 let entries = Vec::with_capacity(self.capacity_hint);
                 self.panes.insert(
                     pane_index,
-                    Pane { start, entries, index: HashTable::with_capacity(self.capacity_hint), disk: None },
+                    Pane {
+                        start,
+                        entries,
+                        index: HashTable::with_capacity(self.capacity_hint),
+                        changes: Changes::default(),
+                        disk: None,
+                    },
                 );
             }
         }
@@ -189,9 +231,11 @@ impl<K: Key, C: Data> MemoryUsage for Panes<K, C> {
     }
 
     fn memory_bytes(&self, additional: usize) -> usize {
-        let pane_bytes = |Pane { entries, index, .. }: &Pane<K, C>| {
+        let pane_bytes = |Pane { entries, index, changes, .. }: &Pane<K, C>| {
             let keys = entries.len() + additional;
-            vector_bytes(entries, keys) + table_bytes(index.allocation_size(), index.capacity(), keys)
+            vector_bytes(entries, keys)
+                + table_bytes(index.allocation_size(), index.capacity(), keys)
+                + changes.memory_bytes()
         };
         self.panes.iter().map(pane_bytes).sum()
     }

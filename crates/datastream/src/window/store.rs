@@ -14,23 +14,22 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
-use streamkeeper_dataflow::state::{RestoredState, StateKind};
-use streamkeeper_dataflow::store::CapturedState;
+use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::Window;
 use super::operator::CONTENTS_STATE;
+use super::panes::pane_states;
 use super::trigger::{CachedTimer, ScopedTimers, WindowTimer, WindowTimers};
 use crate::Data;
 use crate::key::Key;
 use crate::state::spill::{
-    EvictionPlan, MAX_LOAD_KEYS, MemoryUsage, Sample, SpillBatch, SpillStore, Spillable, Spiller, decode,
-    heap_bytes,
+    Changes, CheckpointWriter, EarliestTimers, KeyedRestore, MemoryUsage, NEVER_EXPIRES, Sample, SpillBatch,
+    Spillable, Spiller, StateColumn, TimerIndexNames, decode, heap_bytes,
 };
-use crate::state::{Frames, Layout, Schema, TimeDomain, encode_list};
+use crate::state::{Layout, Schema, TimeDomain};
 
 /// An open window, with its contents and trigger state.
-#[derive(Clone)]
 pub(crate) struct OpenWindow<W, C, S> {
     pub(crate) window: W,
     pub(crate) contents: Option<C>,
@@ -45,7 +44,6 @@ impl<W, C, S> OpenWindow<W, C, S> {
 }
 
 /// A key and its windows.
-#[derive(Clone)]
 pub(crate) struct KeyWindows<K, W, C, S> {
     pub(crate) key: K,
     pub(crate) windows: Vec<OpenWindow<W, C, S>>,
@@ -59,14 +57,14 @@ pub(crate) struct Store<K, W, C, S> {
     hasher: RandomState,
     pub(crate) slots: Vec<Option<KeyWindows<K, W, C, S>>>,
     free_slots: Vec<u32>,
+    changes: Changes,
     pub(crate) timers: WindowTimers<W>,
 }
 
 /// The checkpointed form of a key: its windows, its event-time timers and its processing-time timers.
 type KeySnapshot<K, W, C, S> = (K, Vec<(W, Option<C>, Option<S>)>, Vec<(Timestamp, W)>, Vec<(Timestamp, W)>);
 
-/// The maximum number of keys in one checkpoint frame.
-const FRAME_KEYS: usize = 4096;
+const TIMER_INDEXES: TimerIndexNames = ["$event-window-timer-index", "$processing-window-timer-index"];
 
 impl<K, W, C, S> Default for Store<K, W, C, S> {
     fn default() -> Self {
@@ -75,6 +73,7 @@ impl<K, W, C, S> Default for Store<K, W, C, S> {
             hasher: RandomState::default(),
             slots: Vec::new(),
             free_slots: Vec::new(),
+            changes: Changes::default(),
             timers: WindowTimers::default(),
         }
     }
@@ -82,9 +81,14 @@ impl<K, W, C, S> Default for Store<K, W, C, S> {
 
 impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     /// Restores the keys from the checkpoint.
-    pub(crate) fn restore(&mut self, restored: &RestoredState, spiller: &mut Spiller) -> OperatorResult<()> {
+    pub(crate) fn restore(&mut self, restore: &KeyedRestore, spiller: &mut Spiller) -> OperatorResult<()> {
+        // The panes of aligned windows have another layout, so this rejects them.
+        for (name, _) in pane_states(&restore.restored) {
+            restore.restored.files(&name, Self::layout().text())?;
+        }
+
         let decoder = Self::layout().decoder(
-            restored,
+            &restore.restored,
             (CONTENTS_STATE, StateKind::Keyed),
             |[w, key, contents, trigger]| {
                 let timers = Schema::list(Schema::tuple([Schema::I64, w.clone()]));
@@ -92,13 +96,21 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
                 Schema::tuple([key, Schema::list(open), timers.clone(), timers])
             },
         )?;
-        for frame in restored.keyed(CONTENTS_STATE, decoder.stored_layout())? {
-            let mut snapshots =
-                decoder.read_list::<KeySnapshot<K, W, C, S>>(CONTENTS_STATE, &frame?.1)?.into_iter();
-            while snapshots.len() > 0 {
-                spiller.reserve(self, snapshots.len().min(MAX_LOAD_KEYS))?;
-                snapshots.by_ref().take(MAX_LOAD_KEYS).for_each(|key_windows| self.add(key_windows));
-            }
+        if restore.can_adopt::<KeySnapshot<K, W, C, S>>(CONTENTS_STATE, &decoder)? {
+            restore.adopt(&mut spiller.disk, self, 0, CONTENTS_STATE, decoder.stored_layout())?;
+            return restore.adopt_timer_indexes(&mut spiller.disk, TIMER_INDEXES);
+        }
+        for frame in restore.frames(CONTENTS_STATE, decoder.stored_layout())? {
+            let snapshots = decoder.read_list::<KeySnapshot<K, W, C, S>>(CONTENTS_STATE, &frame?.1)?;
+            spiller.restore_entries(
+                self,
+                snapshots,
+                |(key, ..)| key.key_hash(),
+                |store, snapshot| {
+                    store.add(snapshot);
+                    Ok(())
+                },
+            )?;
         }
         Ok(())
     }
@@ -133,17 +145,6 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     /// Returns the time of the earliest timer of a time domain.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
         self.domain_timers(domain).first().map(|(time, ..)| *time)
-    }
-
-    pub(crate) fn contains<Q>(&self, key: &Q) -> bool
-    where
-        K: Borrow<Q>,
-        Q: ?Sized + Eq + Hash,
-    {
-        let has_key = |slot: &u32| {
-            self.slots[*slot as usize].as_ref().is_some_and(|key_windows| key_windows.key.borrow() == key)
-        };
-        self.index.find(self.hasher.hash_one(key), has_key).is_some()
     }
 
     fn layout() -> Layout {
@@ -182,10 +183,13 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         }
     }
 
-    /// Removes the key of a slot if it has neither windows nor timers.
+    /// Marks the key of a slot as changed, and removes it if it has neither windows nor timers.
     #[inline]
     pub(crate) fn release(&mut self, slot: u32) {
         let stored = &mut self.slots[slot as usize];
+        if let Some(key_windows) = stored {
+            self.changes.note(slot as usize, || key_windows.key.key_hash());
+        }
         if let Some(key_windows) =
             stored.take_if(|key_windows| key_windows.windows.is_empty() && key_windows.timers == 0)
         {
@@ -193,6 +197,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
             if let Ok(entry) = self.index.find_entry(hash, |other| *other == slot) {
                 entry.remove();
             }
+            self.changes.free_slot(slot as usize);
             self.free_slots.push(slot);
         }
     }
@@ -210,65 +215,14 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         Some(timer)
     }
 
-    /// Combines the windows and timers of each key. The result is indexed by slot.
-    fn key_snapshots(
-        slots: Vec<Option<KeyWindows<K, W, C, S>>>,
-        event: BTreeSet<WindowTimer<W>>,
-        processing: BTreeSet<WindowTimer<W>>,
-    ) -> Vec<Option<KeySnapshot<K, W, C, S>>> {
-        let mut snapshots: Vec<Option<KeySnapshot<K, W, C, S>>> = Vec::with_capacity(slots.len());
-        snapshots.extend(slots.into_iter().map(|key_windows| {
-            let KeyWindows { key, windows, .. } = key_windows?;
-            let windows = windows.into_iter().map(|open| (open.window, open.contents, open.trigger));
-            Some((key, windows.collect(), Vec::new(), Vec::new()))
-        }));
-        for (time, slot, window) in event {
-            if let Some((_, _, timers, _)) = &mut snapshots[slot as usize] {
-                timers.push((time, window));
-            }
-        }
-
-        for (time, slot, window) in processing {
-            if let Some((_, _, _, timers)) = &mut snapshots[slot as usize] {
-                timers.push((time, window));
-            }
-        }
-        snapshots
-    }
-
-    /// Captures all keys, including those spilled to `disk`.
-    pub(crate) fn capture(&self, disk: &SpillStore) -> CapturedState {
-        let on_disk =
-            disk.capture(vec![Frames::of_entry_lists(CONTENTS_STATE, Self::layout().text()).into()]);
-        let slots = self.slots.clone();
-        let event = self.timers.event.clone();
-        let processing = self.timers.processing.clone();
-        Box::new(move |writer, max_parallelism| {
-            let snapshots = Self::key_snapshots(slots, event, processing);
-            let mut groups: Vec<Vec<KeySnapshot<K, W, C, S>>> = Vec::new();
-            groups.resize_with(usize::from(max_parallelism), Vec::new);
-            for key_windows in snapshots.into_iter().flatten() {
-                let group =
-                    streamkeeper_dataflow::key_group::key_group(key_windows.0.key_hash(), max_parallelism);
-                groups[usize::from(group)].push(key_windows);
-            }
-            let layout = Self::layout();
-            let codec = Codec::of::<KeySnapshot<K, W, C, S>>();
-            layout.write_types(writer)?;
-            for (group, keys) in (0..).zip(groups) {
-                for keys in keys.chunks(FRAME_KEYS) {
-                    let rows = keys.iter().map(|(_, windows, ..)| windows.len()).sum();
-                    writer.keyed_rows(
-                        CONTENTS_STATE,
-                        layout.text(),
-                        group,
-                        rows,
-                        encode_list(CONTENTS_STATE, codec, keys)?,
-                    );
-                }
-            }
-            on_disk(writer)
-        })
+    /// Captures all keys for a checkpoint.
+    pub(crate) fn snapshot(&mut self, spiller: &mut Spiller) -> OperatorResult<SnapshotFn> {
+        spiller.relieve(self)?;
+        Ok(spiller.disk.snapshot(
+            self,
+            vec![CheckpointWriter::new(CONTENTS_STATE, Self::layout())],
+            Some(TIMER_INDEXES),
+        ))
     }
 }
 
@@ -285,6 +239,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> MemoryUsage for Store<K, W, C, 
         table_bytes(self.index.allocation_size(), self.index.capacity(), keys)
             + vector_bytes(&self.slots, keys)
             + timers
+            + self.changes.memory_bytes()
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {
@@ -298,22 +253,26 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> MemoryUsage for Store<K, W, C, 
 }
 
 impl<K: Key + Sync, W: Window, C: Data, S: Data> Spillable for Store<K, W, C, S> {
-    fn write(&self, plan: &EvictionPlan, evicted: &mut SpillBatch) -> OperatorResult<()> {
-        let address = |key_windows: &Option<KeyWindows<K, W, C, S>>| {
-            plan.eviction_address(key_windows.as_ref()?.key.key_hash())
-        };
+    fn changes(&mut self) -> &mut Changes {
+        &mut self.changes
+    }
+
+    fn write(&self, batch: &mut SpillBatch<'_>) -> OperatorResult<()> {
+        let address =
+            |key_windows: &Option<KeyWindows<K, W, C, S>>| batch.select(key_windows.as_ref()?.key.key_hash());
         let addresses: Vec<Option<u64>> = self.slots.iter().map(address).collect();
 
-        // Collect the evicted keys' timers for each time domain, sorted by slot and then by time.
+        // Collect the selected keys' timers for each time domain, sorted by slot and then by time.
         let mut timers = TimeDomain::BOTH.map(|domain| {
-            let evicted_timers =
+            let selected_timers =
                 self.domain_timers(domain).iter().filter(|(_, slot, _)| addresses[*slot as usize].is_some());
-            let mut evicted_timers: Vec<&WindowTimer<W>> = evicted_timers.collect();
-            evicted_timers.sort_by_key(|(_, slot, _)| *slot);
-            evicted_timers.into_iter().peekable()
+            let mut selected_timers: Vec<&WindowTimer<W>> = selected_timers.collect();
+            selected_timers.sort_by_key(|(_, slot, _)| *slot);
+            selected_timers.into_iter().peekable()
         });
 
-        let codec = Codec::of::<KeySnapshot<K, W, C, S>>();
+        let column =
+            StateColumn { number: 0, name: CONTENTS_STATE, codec: Codec::of::<KeySnapshot<K, W, C, S>>() };
         let mut windows = Vec::new();
         let mut key_timers = [Vec::new(), Vec::new()];
         for (slot, (key_windows, address)) in (0..).zip(self.slots.iter().zip(addresses.iter().copied())) {
@@ -326,16 +285,16 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Spillable for Store<K, W, C, S>
                     key_timers.push((*time, window));
                 }
                 if let Some((time, _)) = key_timers.first() {
-                    evicted.push_timer(address, domain, *time);
+                    batch.push_timer(address, domain as usize, *time);
                 }
             }
             windows.clear();
             windows
                 .extend(key_windows.windows.iter().map(|open| (&open.window, &open.contents, &open.trigger)));
-            evicted.push(
+            batch.push(
+                &column,
                 address,
-                (0, Timestamp::MAX),
-                codec,
+                NEVER_EXPIRES,
                 &(&key_windows.key, &windows, &key_timers[0], &key_timers[1]),
             )?;
         }
@@ -367,9 +326,11 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Spillable for Store<K, W, C, S>
         }
     }
 
-    fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {
-        self.add(decode(entry)?);
-        Ok(())
+    fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<EarliestTimers> {
+        let snapshot: KeySnapshot<K, W, C, S> = decode(entry)?;
+        let earliest = [&snapshot.2, &snapshot.3].map(|timers| timers.iter().map(|(time, _)| *time).min());
+        self.add(snapshot);
+        Ok(earliest)
     }
 }
 
@@ -378,7 +339,7 @@ mod tests {
     use super::*;
     use crate::window::TimeWindow;
     use streamkeeper_dataflow::operator::OperatorContext;
-    use streamkeeper_dataflow::state::StateWriter;
+    use streamkeeper_dataflow::state::{RestoredState, StateWriter};
 
     type Sums = Store<String, TimeWindow, i64, u64>;
 
@@ -422,7 +383,10 @@ mod tests {
 
         let mut writer = StateWriter::new("op");
         let mut spiller = Spiller::new(&OperatorContext::detached("op", 0, 1));
-        store.capture(&spiller.disk)(&mut writer, 128).expect("the values are serializable");
+        store
+            .snapshot(&mut spiller)
+            .and_then(|write| write(&mut writer))
+            .expect("the values are serializable");
         let segments = writer.into_segments();
 
         let mut timer_times = Vec::new();
@@ -430,7 +394,10 @@ mod tests {
             let restored = RestoredState::share(&segments, subtask, 2, |group| groups.contains(&group))
                 .expect("the fingerprints match");
             let mut new_store = Sums::default();
-            new_store.restore(&restored, &mut spiller).expect("the types are unchanged");
+            let context = OperatorContext { restored, ..OperatorContext::detached("op", 0, 1) };
+            new_store
+                .restore(&KeyedRestore::new(&context), &mut Spiller::new(&context))
+                .expect("the types are unchanged");
             for is_event_time in [true, false] {
                 while let Some((time, slot, window)) = new_store.pop_due(is_event_time, 1000) {
                     let key_windows = new_store.slots[slot as usize].as_ref().expect("the slot is in use");

@@ -54,6 +54,12 @@ impl RestoredState {
         states.map(|((name, _), share)| (name.as_str(), share.fingerprint.as_str()))
     }
 
+    /// The total size of all states' files.
+    #[doc(hidden)]
+    pub fn file_bytes(&self) -> u64 {
+        self.states.values().flat_map(|share| &share.files).map(|listed| listed.file.size()).sum()
+    }
+
     /// Whether any state has files.
     #[doc(hidden)]
     pub fn has_files(&self) -> bool {

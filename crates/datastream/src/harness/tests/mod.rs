@@ -5,6 +5,7 @@
 //! its state, its later output, its timers and the records that it drops as late.
 
 mod functions;
+mod incremental;
 mod on_disk;
 mod serde_types;
 mod windows;
@@ -165,7 +166,9 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
             }
         }
 
-        let snapshots = subtasks.tasks.iter_mut().map(|task| task.snapshot().expect("a snapshot"));
+        let lists_files = random.below(2) == 0;
+        let snapshots =
+            subtasks.tasks.iter_mut().map(|task| task.snapshot_with(lists_files).expect("a snapshot"));
         let snapshot = HarnessSnapshot::merge(snapshots.collect::<Vec<_>>());
         let mut old_tasks = std::mem::take(&mut subtasks.tasks).into_iter().map(Some).collect::<Vec<_>>();
         let parallelism = 1 + random.below(4) as usize;

@@ -11,16 +11,15 @@ use std::time::Duration;
 use streamkeeper_dataflow::batch::{Either, Records};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_test_rounds::Xorshift;
+use streamkeeper_test_rounds::{Xorshift, seeds};
 
 use super::{GENERATIONS, STEP_MS, WATERMARK_LAG_MS, state_bytes};
 use crate::chain::Feed;
 use crate::harness::{HarnessOutput, HarnessSnapshot, OperatorHarness};
+use crate::state::spill::SPILL_COUNT;
 use crate::state::{ListState, ValueState};
 use crate::window::{EventTimeSessionWindows, TumblingEventTimeWindows};
 use crate::{Collector, Data, KeyedContext, KeyedProcessFunction, OpenContext, Result, TimeDomain};
-
-const SEEDS: u64 = 4;
 
 /// A batch type that supports concatenation.
 pub(super) trait ConcatBatches: Feed + Clone {
@@ -56,14 +55,6 @@ pub(super) fn with_memory_budget<B: Feed, O: Data>(
     template
 }
 
-/// Returns whether the process has an open, unlinked file in a directory. Returns true if `/proc` is
-/// unavailable.
-fn has_open_spill_files(directory: &Path) -> bool {
-    let Ok(open) = std::fs::read_dir("/proc/self/fd") else { return true };
-    let directory = directory.canonicalize().expect("the directory exists");
-    open.flatten().any(|file| std::fs::read_link(file.path()).is_ok_and(|path| path.starts_with(&directory)))
-}
-
 /// Returns the sorted output, the record timestamps in emission order (only if `is_in_order`), and the
 /// late-record count.
 fn comparable_output<B: Feed, O: Data + Debug>(
@@ -88,11 +79,11 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
     next: impl Fn(&mut Xorshift, i64) -> (usize, B),
 ) {
     let directory = tempfile::tempdir().expect("a directory");
-    let mut was_on_disk = false;
-    for seed in 1..=SEEDS {
+    let spilled_before = SPILL_COUNT.get();
+    for seed in seeds(4, 400) {
         let label = format!("{name} on disk, seed {seed}");
-        let random = &mut Xorshift(seed);
-        let budget = if seed % 2 == 0 { 1 } else { 600 };
+        let random = &mut Xorshift(seed + 1);
+        let budget = [600, 1, 6_000, 1][seed as usize % 4];
         let mut templates =
             [budget, usize::MAX].map(|bytes| with_memory_budget(harness, bytes, directory.path()));
         let mut task_sets =
@@ -114,7 +105,12 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
                     task_sets.iter_mut().flatten().for_each(|task| push(task, &records));
                     compare(&mut task_sets);
                 }
-                was_on_disk = was_on_disk || has_open_spill_files(directory.path());
+                if random.below(3) == 0 {
+                    // Only the spilling subtasks take this checkpoint, so the others reveal a change that it misses.
+                    for task in &mut task_sets[0] {
+                        task.snapshot_with(true).expect("a snapshot");
+                    }
+                }
                 now += STEP_MS;
                 for task in task_sets.iter_mut().flatten().chain(&mut templates) {
                     task.watermark(now - WATERMARK_LAG_MS)
@@ -123,8 +119,11 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
                 }
                 compare(&mut task_sets);
             }
+            let lists_files = random.below(4) > 0;
             let snapshots = task_sets.each_mut().map(|tasks| {
-                HarnessSnapshot::merge(tasks.iter_mut().map(|task| task.snapshot().expect("a snapshot")))
+                HarnessSnapshot::merge(
+                    tasks.iter_mut().map(|task| task.snapshot_with(lists_files).expect("a snapshot")),
+                )
             });
             // Restore each snapshot and take it again before comparing, because spilling changes frame
             // boundaries.
@@ -156,7 +155,7 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
         task_sets.iter_mut().flatten().for_each(|task| task.finish().expect("the input ends"));
         compare(&mut task_sets);
     }
-    assert!(was_on_disk, "{name}: no state was spilled");
+    assert!(SPILL_COUNT.get() > spilled_before, "{name}: no state was spilled");
 }
 
 /// Pushes the records that a subtask owns, in as few batches as their inputs allow.
@@ -172,10 +171,10 @@ fn push<B: ConcatBatches, O: Data>(task: &mut OperatorHarness<B, O>, records: &[
     }
 }
 
-const KEYS: u64 = 4_000;
+pub(super) const KEYS: u64 = 4_000;
 const BUDGET_BYTES: usize = 200_000;
 
-type Note = (u64, String);
+pub(super) type Note = (u64, String);
 
 /// Pushes two 200-byte notes per key under [`BUDGET_BYTES`], with a restore in between, and ends the input. Returns
 /// the output and the peak memory demand.
@@ -196,7 +195,7 @@ fn run_with_many_keys<O: Data>(
         }
         out.extend(task.take_records());
 
-        let snapshot = task.snapshot().expect("a snapshot");
+        let snapshot = task.snapshot_with(round == 1).expect("a snapshot");
         drop(task);
         task = template.restore(&snapshot, 0, 1).expect("the state is restored");
         peak_bytes = peak_bytes.max(template.context.memory.used());
@@ -252,15 +251,17 @@ fn concat_notes((key, a): Note, (_, b): Note) -> Note {
 }
 
 /// Asserts that each key was emitted once, with both its notes.
-fn assert_complete(name: &str, out: &[((u64, usize), Timestamp)]) {
+pub(super) fn assert_complete(name: &str, out: &[((u64, usize), Timestamp)]) {
     let mut keys: Vec<(u64, usize)> = out.iter().map(|(key_and_size, _)| *key_and_size).collect();
     keys.sort_unstable();
     assert!(keys.into_iter().eq((0..KEYS).map(|key| (key, 400))), "{name}");
 }
 
-#[test]
-fn state_far_above_the_memory_budget_stays_intact_and_timers_fire_in_order() {
-    let directory = tempfile::tempdir().expect("a directory");
+/// A harness that emits each key with the total length of its notes.
+pub(super) type NotesHarness = OperatorHarness<Records<Note>, (u64, usize)>;
+
+/// One operator for each kind of keyed store.
+pub(super) fn notes_harnesses() -> [(&'static str, NotesHarness); 4] {
     let (key, size) = (|(key, _): &Note| *key, |(key, note): Note| (key, note.len()));
     let second = Duration::from_secs(1);
     let harnesses = [
@@ -292,8 +293,14 @@ fn state_far_above_the_memory_budget_stays_intact_and_timers_fire_in_order() {
             }),
         ),
     ];
-    for (name, harness) in harnesses {
-        let (out, peak_demand) = run_with_many_keys(&harness.expect("the harness opens"), directory.path());
+    harnesses.map(|(name, harness)| (name, harness.expect("the harness opens")))
+}
+
+#[test]
+fn state_far_above_the_memory_budget_stays_intact_and_timers_fire_in_order() {
+    let directory = tempfile::tempdir().expect("a directory");
+    for (name, harness) in notes_harnesses() {
+        let (out, peak_demand) = run_with_many_keys(&harness, directory.path());
         assert_complete(name, &out);
         assert!(name == "reduce" || out.is_sorted_by_key(|(_, time)| *time), "{name}");
         // Allow three times the budget, because a checkpoint frame is loaded as a whole.

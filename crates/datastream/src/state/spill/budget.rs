@@ -3,7 +3,6 @@
 //!
 //! Invariant: the keys of the current batch are never evicted.
 
-use std::path::PathBuf;
 use std::time::Instant;
 
 use foldhash::HashSet;
@@ -14,13 +13,19 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::{RETRY_INTERVAL, place};
 
-use super::{MAX_LOAD_KEYS, Sample, SpillStore};
+use super::{MAX_LOAD_KEYS, Sample};
 
 /// After a spill that freed little memory, spilling backs off for this multiple of that spill's duration.
 const BACKOFF_FACTOR: u32 = 8;
 
 /// Heap use is sampled again after this many records, or after one record per key if that is fewer.
 const SAMPLE_INTERVAL_RECORDS: usize = 4096;
+
+#[cfg(test)]
+thread_local! {
+    /// The number of keys that this thread has spilled. Small runs stay in memory, so no file reveals a spill.
+    pub(crate) static SPILL_COUNT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
 
 /// Reports the memory use of a keyed store.
 pub(crate) trait MemoryUsage {
@@ -37,27 +42,8 @@ pub(crate) trait MemoryUsage {
 /// The spill addresses of a batch's keys. A spill address ([`place`]) is derived from a key's hash, and
 /// locates the key's rows on disk.
 pub(crate) struct BatchKeys {
-    max_parallelism: u16,
     records: usize,
-    addresses: Vec<u64>,
-    non_resident_addresses: Vec<u64>,
-}
-
-impl BatchKeys {
-    /// Adds a key of the batch by its hash.
-    #[inline]
-    pub(crate) fn push(&mut self, hash: u64, is_in_memory: bool) {
-        let address = place(hash, self.max_parallelism);
-        self.addresses.push(address);
-        if !is_in_memory {
-            self.non_resident_addresses.push(address);
-        }
-    }
-
-    /// Returns the spill addresses of the keys that are not in memory.
-    pub(crate) fn into_missing(self) -> Vec<u64> {
-        self.non_resident_addresses
-    }
+    pub(crate) addresses: Vec<u64>,
 }
 
 /// An approximate bit set of the keys used since the last eviction.
@@ -92,7 +78,6 @@ impl RecentKeys {
 
 /// Decides which keys one spill evicts.
 pub(crate) struct EvictionPlan {
-    max_parallelism: u16,
     batch_keys: HashSet<u64>,
     recent: RecentKeys,
     /// The fractions of idle and of recently used keys to retain, scaled to 2^32.
@@ -100,23 +85,15 @@ pub(crate) struct EvictionPlan {
     /// The seed of this eviction's pseudo-random choice of keys.
     round: u64,
     /// The store's share of the memory budget, in bytes.
-    pub(super) memory: usize,
-    directory: PathBuf,
+    pub(crate) memory: usize,
 }
 
 impl EvictionPlan {
-    /// Creates a store for the evicted keys.
-    pub(crate) fn create_spill_store(&self) -> SpillStore {
-        SpillStore::new(&self.directory)
-    }
-
-    /// Returns the spill address of a key if it is evicted. Keys with the same address are evicted together.
-    pub(crate) fn eviction_address(&self, hash: u64) -> Option<u64> {
-        let address = place(hash, self.max_parallelism);
+    /// Whether the keys at a spill address stay in memory.
+    pub(crate) fn retains(&self, address: u64) -> bool {
         let draw = hash_i64(address.wrapping_add(self.round).cast_signed()) >> 32;
-        (draw >= self.retained_fractions[usize::from(self.recent.contains(address))]
-            && !self.batch_keys.contains(&address))
-        .then_some(address)
+        draw < self.retained_fractions[usize::from(self.recent.contains(address))]
+            || self.batch_keys.contains(&address)
     }
 }
 
@@ -134,6 +111,7 @@ pub(crate) struct MemoryBudget {
     spill_index_bytes: usize,
     /// Whether the store exceeded its share of the budget at the last check.
     is_too_large: bool,
+    has_warned: bool,
     /// Spilling backs off until this time, after an attempt failed or freed little memory.
     next_spill_at: Option<Instant>,
 }
@@ -149,22 +127,18 @@ impl MemoryBudget {
             round: 0,
             spill_index_bytes: 0,
             is_too_large: false,
+            has_warned: false,
             next_spill_at: None,
         }
     }
 
-    /// Creates an empty key set for a batch of `records` records.
-    pub(crate) fn new_batch_keys(&self, records: usize) -> BatchKeys {
-        BatchKeys {
-            max_parallelism: self.max_parallelism,
-            records,
-            addresses: Vec::new(),
-            non_resident_addresses: Vec::new(),
-        }
+    /// Collects the keys of a batch of `records` records from their hashes.
+    pub(crate) fn batch_keys(&self, records: usize, hashes: impl Iterator<Item = u64>) -> BatchKeys {
+        BatchKeys { records, addresses: hashes.map(|hash| place(hash, self.max_parallelism)).collect() }
     }
 
     /// Returns how many keys can be loaded at once within a small fraction of the budget.
-    pub(super) fn max_load_keys(&self) -> usize {
+    pub(crate) fn max_load_keys(&self) -> usize {
         (self.share.part() / 8 / self.heap_per_key.max(64)).clamp(4, MAX_LOAD_KEYS)
     }
 
@@ -223,6 +197,8 @@ impl MemoryBudget {
         let keys = resident.key_count();
         let has_spilled = spill(resident, &plan)?;
         let spilled_keys = keys.saturating_sub(resident.key_count());
+        #[cfg(test)]
+        SPILL_COUNT.set(SPILL_COUNT.get() + spilled_keys);
 
         self.is_too_large = self.share.is_too_large(self.memory_demand(resident, batch_keys.records));
         if !has_spilled {
@@ -250,7 +226,7 @@ impl MemoryBudget {
             return None;
         }
 
-        if self.spill_index_bytes == 0 {
+        if !std::mem::replace(&mut self.has_warned, true) {
             self.warn_about_spilling();
         }
         let recent = std::mem::replace(&mut self.recent, RecentKeys::for_keys(keys));
@@ -259,7 +235,6 @@ impl MemoryBudget {
         let fraction = |count: usize, total: usize| ((count as u64) << 32) / total.max(1) as u64;
         self.round += 1;
         Some(EvictionPlan {
-            max_parallelism: self.max_parallelism,
             batch_keys: batch_keys.addresses.iter().copied().collect(),
             recent,
             retained_fractions: [
@@ -268,7 +243,6 @@ impl MemoryBudget {
             ],
             round: self.round,
             memory: self.share.part(),
-            directory: self.share.memory().directory().to_owned(),
         })
     }
 
@@ -315,14 +289,12 @@ mod tests {
             MemoryBudget::new(&OperatorContext { memory, ..OperatorContext::detached("op", 0, 1) });
         let mut batch = |keys: usize, used: std::ops::Range<i64>| {
             assert_eq!(budget.is_under_pressure(&Keys(keys), 0, 100), Ok(true));
-            let mut batch_keys = budget.new_batch_keys(100);
-            used.for_each(|key| batch_keys.push(hash_i64(key), true));
+            let batch_keys = budget.batch_keys(100, used.map(hash_i64));
             budget.plan_eviction(&Keys(keys), &batch_keys)
         };
         assert!(batch(10_000, 0..100).is_none(), "the keys fit in the budget");
         let plan = batch(11_000, 100..200).expect("the budget is exceeded");
-        let evicted: Vec<i64> =
-            (0..11_000).filter(|key| plan.eviction_address(hash_i64(*key)).is_some()).collect();
+        let evicted: Vec<i64> = (0..11_000).filter(|key| !plan.retains(place(hash_i64(*key), 128))).collect();
         assert!((5_000..6_000).contains(&evicted.len()) && evicted[0] >= 200, "{}", evicted.len());
     }
 }

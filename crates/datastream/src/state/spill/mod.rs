@@ -1,18 +1,19 @@
-//! Spilling: keys that do not fit in memory move to local disk, and are reloaded for their next record or
-//! timer.
+//! The sorted runs behind keyed state. They hold the keys that do not fit in memory, and are the checkpoint.
 //!
-//! A keyed store reports its size through [`MemoryUsage`], and moves entries out and in through
-//! [`Spillable`].
+//! A keyed store reports its size through [`MemoryUsage`], and moves entries out and in through [`Spillable`]. It
+//! writes a key when the key has changed, and is evicted or a barrier passes.
 //!
-//! Invariants: a key's data is either entirely in memory or entirely on disk. While all keys fit, the only
-//! cost is counting bytes once per batch.
+//! Invariant: while all keys fit, a record costs one flag, and nothing is read from the runs.
 //!
-//! - [`budget`]: when to spill, and which keys
-//! - [`size`]: estimates of memory use
-//! - [`disk`]: the spilled entries
-//! - [`timer_index`]: the earliest timer of each spilled key
+//! - [`budget`]: when to spill, and which keys; [`size`]: estimates of memory use
+//! - [`changes`]: the changed keys; [`batch`]: their encoding
+//! - [`disk`]: the runs, and which keys are cached; [`timer_index`]: the earliest timer of each stored key
+//! - [`checkpoint`]: snapshots and restores
 
+mod batch;
 mod budget;
+mod changes;
+mod checkpoint;
 mod disk;
 mod size;
 mod timer_index;
@@ -21,17 +22,20 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::time::Timestamp;
 
-pub(crate) use self::budget::{BatchKeys, EvictionPlan, MemoryBudget, MemoryUsage};
-pub(crate) use self::disk::{
-    CheckpointWriter, ExpiryFilter, SpillBatch, SpillStore, Spillable, decode, decode_key, split_row,
-};
+pub(crate) use self::batch::{EarliestTimers, NEVER_EXPIRES, SpillBatch, StateColumn, decode, decode_key};
+#[cfg(test)]
+pub(crate) use self::budget::SPILL_COUNT;
+pub(crate) use self::budget::{MemoryBudget, MemoryUsage};
+pub(crate) use self::changes::Changes;
+pub(crate) use self::checkpoint::{CheckpointWriter, ExpiryFilter, KeyedRestore, TimerIndexNames};
+pub(crate) use self::disk::{SpillStore, Spillable, StoreContext};
 pub(crate) use self::size::{Sample, heap_bytes};
 use super::TimeDomain;
 
 /// The maximum number of keys loaded at once from a checkpoint or for timers, where no batch sets a limit.
 pub(crate) const MAX_LOAD_KEYS: usize = 4096;
 
-/// The memory budget and the spilled keys of one store.
+/// The memory budget and the runs of one store.
 pub(crate) struct Spiller {
     budget: MemoryBudget,
     pub(crate) disk: SpillStore,
@@ -39,27 +43,41 @@ pub(crate) struct Spiller {
 
 impl Spiller {
     pub(crate) fn new(context: &OperatorContext) -> Self {
-        Self { budget: MemoryBudget::new(context), disk: SpillStore::new(context.memory.directory()) }
+        Self { budget: MemoryBudget::new(context), disk: SpillStore::new(&StoreContext::new(context)) }
     }
 
-    /// Reserves memory for a batch, and reloads its spilled keys. `keys` collects the batch's keys, and is
-    /// called only if memory is tight or some keys are spilled.
+    /// Reserves memory for a batch, and reloads its spilled keys. `hashes` yields the hashes of the batch's keys,
+    /// and is read only if memory is tight or some keys are spilled.
     pub(crate) fn prepare<H: MemoryUsage + Spillable>(
         &mut self,
         resident: &mut H,
-        records: usize,
-        keys: impl FnOnce(&H, &mut BatchKeys),
+        hashes: impl ExactSizeIterator<Item = u64>,
     ) -> OperatorResult<()> {
-        if !self.budget.is_under_pressure(resident, self.disk.memory_bytes(), records)?
-            && self.disk.is_empty()
-        {
+        self.prepare_for(resident, hashes.len(), hashes)
+    }
+
+    fn prepare_for<H: MemoryUsage + Spillable>(
+        &mut self,
+        resident: &mut H,
+        key_count: usize,
+        hashes: impl Iterator<Item = u64>,
+    ) -> OperatorResult<()> {
+        let Self { budget, disk } = self;
+        let resident_count = resident.key_count();
+        disk.maintain(resident, resident_count)?;
+        let is_under_pressure = budget.is_under_pressure(resident, disk.memory_bytes(), key_count)?;
+        if !is_under_pressure && !disk.has_spilled_keys() {
             return Ok(());
         }
-        let mut batch_keys = self.budget.new_batch_keys(records);
-        keys(resident, &mut batch_keys);
-        let disk = &mut self.disk;
-        self.budget.spill_if_needed(resident, &batch_keys, |resident, plan| disk.spill(resident, plan, 1))?;
-        disk.reload(resident, batch_keys.into_missing())
+
+        let batch_keys = budget.batch_keys(key_count, hashes);
+        budget.spill_if_needed(resident, &batch_keys, |resident, plan| {
+            disk.spill(resident, &|address| plan.retains(address), plan.memory)
+        })?;
+        if !is_under_pressure {
+            disk.warm_up(resident)?;
+        }
+        disk.reload(resident, &batch_keys.addresses)
     }
 
     /// Returns how many keys can be loaded at once within a small fraction of the budget.
@@ -67,13 +85,35 @@ impl Spiller {
         self.budget.max_load_keys()
     }
 
-    /// Reserves memory for new keys, none of which is spilled.
-    pub(crate) fn reserve<H: MemoryUsage + Spillable>(
+    /// Spills if memory is short. Other operators may need it even while this one receives no records.
+    pub(crate) fn relieve<H: MemoryUsage + Spillable>(&mut self, resident: &mut H) -> OperatorResult<()> {
+        self.prepare(resident, std::iter::empty())
+    }
+
+    /// Merges restored entries into their keys' state with `add`, within the memory budget.
+    pub(crate) fn restore_entries<H: MemoryUsage + Spillable, E>(
         &mut self,
         resident: &mut H,
-        keys: usize,
+        entries: Vec<E>,
+        key_hash: impl Fn(&E) -> u64,
+        mut add: impl FnMut(&mut H, E) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.prepare(resident, keys, |_, _| ())
+        let mut entries = entries.into_iter();
+        while entries.len() > 0 {
+            let count = entries.len().min(self.max_load_keys());
+            self.prepare(resident, entries.as_slice()[..count].iter().map(&key_hash))?;
+            for entry in entries.by_ref().take(count) {
+                resident.changes().note_hash(key_hash(&entry));
+                add(resident, entry)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a lower bound for the next timer of any spilled key.
+    #[inline]
+    pub(crate) fn next_due(&self, domain: TimeDomain) -> Option<Timestamp> {
+        self.disk.next_due(domain as usize)
     }
 
     /// Reloads keys until the earliest timer of a time domain is in memory, if it is due at `now`.
@@ -87,13 +127,13 @@ impl Spiller {
         next_timer: impl Fn(&H) -> Option<Timestamp>,
     ) -> OperatorResult<()> {
         while self
-            .disk
             .next_due(domain)
             .is_some_and(|due| due <= now && next_timer(resident).is_none_or(|first| due < first))
         {
-            let keys = self.disk.count_due(domain, now).min(self.budget.max_load_keys());
-            self.reserve(resident, keys)?;
-            self.disk.reload_due(resident, domain, now, keys)?;
+            let key_count = self.max_load_keys();
+            self.prepare_for(resident, key_count, std::iter::empty())?;
+            let addresses = self.disk.timers[domain as usize].take_due(now, key_count)?;
+            self.disk.reload(resident, &addresses)?;
         }
         Ok(())
     }

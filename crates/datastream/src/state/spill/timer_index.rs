@@ -1,134 +1,220 @@
-//! An index of the timers of spilled keys, ordered by time.
+//! An index of the stored timers of one time domain, ordered by key group and time.
 //!
-//! Invariants: each spilled key with timers has an entry for its earliest timer. Stale entries may remain,
-//! and only reload a key early. The earliest entries are in memory, and after [`TimerIndex::refill`] the
-//! in-memory part is empty only if the whole index is.
+//! Invariants: the runs hold exactly the earliest stored timer of each address. For each address that is not in
+//! memory, the queue has that timer, or an earlier cursor of its key group.
 
-use std::collections::VecDeque;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
-use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::spill::SpilledRows;
+use foldhash::HashMap;
+use streamkeeper_dataflow::shared_file::ListedFile;
+use streamkeeper_dataflow::spill::key_group_of;
+use streamkeeper_dataflow::spill::runs::{Key, KeyRange, RunStore, WriteBatch};
 use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-/// The maximum number of entries that an insertion leaves in memory.
-const MAX_IN_MEMORY: usize = 1 << 16;
+/// Maximum number of timers that a cursor queues at a time.
+const MAX_QUEUED_PER_KEY_GROUP: usize = 128;
 
-/// A timer's time, and its key's spill address (`spill::place`).
-pub(super) type Entry = (Timestamp, u64);
+const PAGE_BYTES: usize = 4 << 10;
+const SIGN_BIT: u64 = 1 << 63;
 
-/// The spill addresses of keys, ordered by the time of their earliest timer.
-pub(super) struct TimerIndex {
-    earliest: VecDeque<Entry>,
-    spilled: SpilledRows,
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Timer {
+    time: Timestamp,
+    address: u64,
 }
 
-/// Maps a timestamp to a number below `u64::MAX`, preserving order.
-fn sort_key(time: Timestamp) -> u64 {
-    (time.cast_unsigned() ^ 1 << 63).saturating_sub(1)
+impl Timer {
+    /// Calls `use_key` with the timer's key: its key group, then its time and address in big-endian order.
+    fn with_key<R>(self, use_key: impl FnOnce(Key<'_>) -> R) -> R {
+        let suffix = [(self.time.cast_unsigned() ^ SIGN_BIT).to_be_bytes(), self.address.to_be_bytes()];
+        use_key(Key { position: first_address_of(key_group_of(self.address)), suffix: suffix.as_flattened() })
+    }
+
+    fn from_key(key: Key<'_>) -> OperatorResult<Self> {
+        let ([time, address], []) = key.suffix.as_chunks() else {
+            return Err(OperatorError::fatal("the timer index in the checkpoint is corrupt"));
+        };
+        Ok(Self {
+            time: (u64::from_be_bytes(*time) ^ SIGN_BIT).cast_signed(),
+            address: u64::from_be_bytes(*address),
+        })
+    }
+}
+
+fn first_address_of(key_group: u16) -> u64 {
+    u64::from(key_group) << 48
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Queued {
+    Timer,
+    /// The runs are unread from this timer on, within its key group.
+    Cursor,
+}
+
+/// Finds the addresses whose timers are due.
+pub(super) struct TimerIndex {
+    pub(super) runs: RunStore,
+    /// The indexed time of each address that is in memory, which its next write deletes.
+    cached: HashMap<u64, Timestamp>,
+    queue: BTreeSet<(Timer, Queued)>,
 }
 
 impl TimerIndex {
-    pub(super) fn new(directory: &Path) -> Self {
-        Self { earliest: VecDeque::new(), spilled: SpilledRows::new(directory, false) }
+    pub(super) fn new(runs: RunStore) -> Self {
+        Self { runs, cached: HashMap::default(), queue: BTreeSet::new() }
     }
 
-    /// Returns the index's memory use, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.earliest.capacity() * size_of::<Entry>() + self.spilled.bytes()
+        self.cached.capacity() * size_of::<Timer>()
+            + self.queue.len() * size_of::<(Timer, Queued)>()
+            + self.runs.memory_bytes()
     }
 
+    /// A lower bound for the timers that are not in memory.
     #[inline]
     pub(super) fn earliest_time(&self) -> Option<Timestamp> {
-        self.earliest.front().map(|(time, _)| *time)
+        self.queue.first().map(|(timer, _)| timer.time)
     }
 
-    /// Adds all entries, or none if the disk write fails.
-    pub(super) fn add(&mut self, entries: Vec<Entry>) -> OperatorResult<()> {
-        let latest_in_memory = self.earliest.back().map_or(Timestamp::MIN, |(time, _)| *time);
-        let (mut early, mut later): (Vec<_>, Vec<_>) =
-            entries.into_iter().partition(|(time, _)| *time < latest_in_memory);
-        let must_spill_all = !early.is_empty() && self.earliest.len() + early.len() > MAX_IN_MEMORY;
-        if must_spill_all {
-            later.extend(early.drain(..).chain(self.earliest.iter().copied()));
-        }
-
-        if !later.is_empty() {
-            later.sort_unstable();
-            self.spilled.add(0, later.len() as u64, 0, |out| {
-                later.iter().try_for_each(|(time, address)| {
-                    out.push(sort_key(*time), [time.to_le_bytes(), address.to_le_bytes()].as_flattened())
-                })
-            })?;
-        }
-
-        if must_spill_all {
-            self.earliest.clear();
-        } else if !early.is_empty() {
-            self.earliest.extend(early);
-            self.earliest.make_contiguous().sort();
-        }
-        Ok(())
+    /// Records a stored timer of an address that is being loaded.
+    pub(super) fn note_loaded(&mut self, address: u64, time: Timestamp) {
+        let earliest = self.cached.entry(address).or_insert(time);
+        *earliest = time.min(*earliest);
     }
 
-    /// Loads the earliest entries from disk, if there are none in memory.
-    pub(super) fn refill(&mut self) -> OperatorResult<()> {
-        while self.earliest.is_empty() && !self.spilled.is_empty() {
-            let mut read = Vec::new();
-            let is_exhausted = self.spilled.take_before(u64::MAX, |row| {
-                if let [time, address] = row.as_chunks().0 {
-                    read.push((Timestamp::from_le_bytes(*time), u64::from_le_bytes(*address)));
-                }
-            })?;
-            read.sort_unstable();
-            self.earliest = read.into();
-            if is_exhausted {
-                break;
+    /// Indexes `timers`, by address and time, and removes the other timers of the `replaced` addresses.
+    pub(super) fn update(&mut self, replaced: &[u64], mut timers: Vec<(u64, Timestamp)>) {
+        timers.sort_unstable();
+        timers.dedup_by_key(|(address, _)| *address);
+
+        let mut writes = WriteBatch::default();
+        for &address in replaced {
+            if let Some(&time) = self.cached.get(&address)
+                && timers.binary_search(&(address, time)).is_err()
+            {
+                self.cached.remove(&address);
+                Timer { time, address }.with_key(|key| writes.delete(key));
             }
         }
+        for (address, time) in timers {
+            if self.cached.insert(address, time).is_none() {
+                Timer { time, address }.with_key(|key| writes.put(key, &[], Timestamp::MAX));
+            }
+        }
+        self.runs.write(writes);
+    }
+
+    /// Rewinds the cursors to the timers of the addresses that have left memory.
+    pub(super) fn unload(&mut self, is_cached: impl Fn(u64) -> bool) {
+        let unloaded = self.cached.extract_if(|address, _| !is_cached(*address));
+        let unloaded = unloaded.map(|(address, time)| Timer { time, address });
+
+        let mut cursors = BTreeMap::new();
+        for timer in unloaded.chain(self.queue.iter().map(|(timer, _)| *timer)) {
+            let cursor = cursors.entry(key_group_of(timer.address)).or_insert(timer);
+            *cursor = timer.min(*cursor);
+        }
+        self.queue = cursors.into_values().map(|timer| (timer, Queued::Cursor)).collect();
+        self.cached.shrink_to_fit();
+    }
+
+    /// Empties the queue, because all addresses are in memory.
+    pub(super) fn note_all_loaded(&mut self) {
+        self.queue.clear();
+    }
+
+    /// Dequeues up to `limit` addresses with a timer due by `now`, earliest first. The caller must load them.
+    pub(super) fn take_due(&mut self, now: Timestamp, limit: usize) -> OperatorResult<Vec<u64>> {
+        let mut addresses = Vec::new();
+        while addresses.len() < limit
+            && self.earliest_time().is_some_and(|time| time <= now)
+            && let Some((timer, kind)) = self.queue.pop_first()
+        {
+            match kind {
+                Queued::Timer => addresses.push(timer.address),
+                Queued::Cursor => self.read_from(timer, limit.div_ceil(16).min(MAX_QUEUED_PER_KEY_GROUP))?,
+            }
+        }
+        Ok(addresses)
+    }
+
+    /// Queues `count` timers from a cursor on, and a cursor for the rest.
+    fn read_from(&mut self, cursor: Timer, count: usize) -> OperatorResult<()> {
+        let mut range =
+            cursor.with_key(|key| KeyRange { start: key.into(), ..KeyRange::prefix(key.position, &[]) });
+        let mut found = 0;
+        while found <= count && !range.is_empty() {
+            self.runs.scan(&mut range, PAGE_BYTES, |entry| {
+                if found <= count {
+                    let kind = if found < count { Queued::Timer } else { Queued::Cursor };
+                    self.queue.insert((Timer::from_key(entry.key)?, kind));
+                    found += 1;
+                }
+                Ok(())
+            })?;
+        }
         Ok(())
     }
 
-    /// How many of the entries in memory are due by `now`.
-    pub(super) fn count_due(&self, now: Timestamp) -> usize {
-        self.earliest.partition_point(|(time, _)| *time <= now)
+    /// Adopts the index of restored key groups.
+    pub(super) fn adopt(&mut self, files: &[ListedFile]) -> OperatorResult<()> {
+        for key_group in files.iter().flat_map(|file| file.key_groups.clone()) {
+            self.queue.insert((
+                Timer { time: Timestamp::MIN, address: first_address_of(key_group) },
+                Queued::Cursor,
+            ));
+        }
+        self.runs.restore(files)
     }
 
-    /// Removes and returns the first `limit` spill addresses with a timer due by `now`.
-    pub(super) fn take_due(&mut self, now: Timestamp, limit: usize) -> OperatorResult<Vec<u64>> {
-        let addresses =
-            self.earliest.drain(..self.count_due(now).min(limit)).map(|(_, address)| address).collect();
-        self.refill()?;
-        Ok(addresses)
+    pub(super) fn retain(&mut self, key_groups: &Range<u16>) -> OperatorResult<()> {
+        self.cached.retain(|address, _| key_groups.contains(&key_group_of(*address)));
+        self.queue.retain(|(timer, _)| key_groups.contains(&key_group_of(timer.address)));
+        self.runs.retain(key_groups)
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.cached = HashMap::default();
+        self.queue.clear();
+        self.runs.clear();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use streamkeeper_dataflow::key_group::hash_i64;
+    use streamkeeper_dataflow::spill::memory::StateMemory;
+    use streamkeeper_dataflow::spill::place;
+
     use super::*;
 
     #[test]
-    fn addresses_are_returned_in_time_order_for_any_insertion_order() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let mut index = TimerIndex::new(directory.path());
-        let mut all = vec![(Timestamp::MAX, 1), (Timestamp::MIN, 2)];
-        // Later rounds insert before existing entries, and the second round does not fit in memory.
-        let rounds = [all.clone(), (0..70_000).map(|n| (n, n as u64 + 10)).collect(), vec![(-5, 3)]];
-        all.extend(rounds[1..].concat());
+    fn addresses_are_returned_once_in_time_order_after_their_timers_moved() {
+        let directory = tempfile::tempdir().unwrap();
+        let memory = Arc::new(StateMemory::new(1 << 20, directory.path()));
+        let mut index = TimerIndex::new(RunStore::new(memory, Default::default()));
+        let times = (-1_000..1_000).chain([Timestamp::MIN, Timestamp::MAX]);
+        let mut timers: Vec<_> = times.map(|time| (place(hash_i64(time), 4), time)).collect();
+        let addresses: Vec<u64> = timers.iter().map(|(address, _)| *address).collect();
 
-        for entries in rounds {
-            index.add(entries).and_then(|()| index.refill()).expect("the disk has space");
-            assert!(index.earliest.len() <= MAX_IN_MEMORY);
-        }
+        index.update(&[], addresses.iter().map(|address| (*address, 7)).collect());
+        timers.remove(0);
+        index.update(&addresses, timers.clone());
+        index.unload(|_| false);
 
-        all.sort_unstable();
-        let mut addresses = Vec::new();
-        for now in [-6, 50_000, Timestamp::MAX] {
+        timers.sort_unstable_by_key(|(_, time)| *time);
+        let mut due = Vec::new();
+        for now in [-6, 500, Timestamp::MAX] {
             while index.earliest_time().is_some_and(|next| next <= now) {
-                addresses.extend(index.take_due(now, 1000).expect("the spill files are readable"));
+                due.extend(index.take_due(now, 300).unwrap());
             }
             assert!(
-                addresses.iter().eq(all.iter().filter(|(time, _)| *time <= now).map(|(_, address)| address))
+                due.iter().eq(timers.iter().filter(|(_, time)| *time <= now).map(|(address, _)| address))
             );
         }
     }
