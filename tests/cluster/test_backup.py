@@ -79,7 +79,7 @@ class Site(Cluster):
         self.run(*options)
         self.advance()
         self.advance()
-        assert json.loads((self.newest() / "_metadata").read_text().splitlines()[0])["v"] == 3
+        assert json.loads((self.newest() / "_metadata").read_text().splitlines()[0])["v"] == 4
 
     def newest(self):
         return self.lineage / f"chk-{self.newest_checkpoint()}"

@@ -14,6 +14,7 @@ import subprocess
 import threading
 import time
 import urllib.request
+from pathlib import Path
 
 import pytest
 
@@ -36,6 +37,8 @@ SINK = "CREATE TEMPORARY TABLE {name} (a BIGINT, b BIGINT) WITH ('connector' = '
 PAIRS = f"INSERT INTO pairs SELECT a.id, b.id FROM events a JOIN events b ON a.k = b.k AND a.id = b.id + {LAG}"
 COUNTS = "INSERT INTO counts SELECT k, COUNT(*) OVER (PARTITION BY k ORDER BY pt) FROM events"
 TOTALS = "CREATE MATERIALIZED TABLE totals FRESHNESS = INTERVAL '1' SECOND AS SELECT k, COUNT(*) AS n FROM events GROUP BY k"
+# The previous release cannot restore checkpoints with shared files.
+HOLD_BACK = "execution.checkpointing.shared-files=false"
 
 
 class Workload:
@@ -149,7 +152,7 @@ def test_three_hosts(binary, directory, cleanup, leader):
     running = {}
 
     def start(name: str, release: str) -> None:
-        keys = [f"execution.checkpointing.dir={directory}/checkpoints", "taskmanager.numberOfTaskSlots=6"]
+        keys = [f"execution.checkpointing.dir={directory}/checkpoints", "taskmanager.numberOfTaskSlots=6", HOLD_BACK]
         arguments = ["standalone", "--data-dir", f"{directory}/{name}", "--hosts", ",".join(map(network.address, rest))]
         with open(f"{directory}/{name}.log", "a") as log:
             settings = [part for key in keys for part in ("--set", key)]
@@ -199,6 +202,23 @@ class MixedCluster(Cluster):
         self.start(name)
         self.wait_for_processes()
 
+    def wait_for_format(self, has_shared_files: bool) -> None:
+        def is_used_by_all() -> bool:
+            with contextlib.suppress(FileNotFoundError):
+                manifests = [json.loads(path.read_text().splitlines()[0]) for path in Path(self.directory).glob("checkpoints/*/*/_metadata")]
+                return {manifest["v"] >= 4 for manifest in manifests} == {has_shared_files}
+            return False
+
+        until(f"checkpoints {'with' if has_shared_files else 'without'} shared files", is_used_by_all)
+
+    def prepare_rollback(self, binary: str) -> None:
+        """Returns the jobs of an upgraded cluster to the previous release's checkpoint format."""
+        self.wait_for_format(has_shared_files=True)
+        self.keys.append(HOLD_BACK)
+        for name in self.rest:
+            self.replace(name, binary)
+        self.wait_for_format(has_shared_files=False)
+
 
 def test_separate_processes_in_random_order(parameters, directory, cleanup):
     args = parameters()
@@ -209,6 +229,8 @@ def test_separate_processes_in_random_order(parameters, directory, cleanup):
     command(args.binary, cluster.addresses()[0], "run", "--detached", "-f", "-", script=workload.script(TOTALS, PAIRS, COUNTS))
     check_clients(args.binary, cluster.addresses()[0], workload)
     for release in (args.binary, PREVIOUS):
+        if release == PREVIOUS:
+            cluster.prepare_rollback(args.binary)
         for name in rng.sample(sorted(cluster.running), len(cluster.running)):
             print(f"{name} runs {release}", flush=True)
             cluster.replace(name, release)
@@ -231,6 +253,7 @@ def test_a_job_returns_to_the_previous_plan_version(binary, directory, cleanup):
         options = ["--savepoint-dir", f"{directory}/savepoints", "--set", f"table.plan.version={version}"]
         command(binary, address, "upgrade", job, "-f", "-", *options, script=workload.script(PAIRS))
         workload.wait_for_progress("pairs")
+    cluster.prepare_rollback(binary)
     for name in ("tm0", "jm0"):
         cluster.replace(name, PREVIOUS)
     workload.wait_for_progress("pairs")
@@ -247,7 +270,9 @@ def test_a_new_job_gets_the_plan_version_of_the_oldest_process(binary, directory
         cluster.replace(name, PREVIOUS if name == last else binary)
     old = cluster.submit(workload.script(PAIRS))
     workload.wait_for_progress("pairs")
+    cluster.wait_for_format(has_shared_files=False)
     cluster.replace(last, binary)
+    cluster.wait_for_format(has_shared_files=True)
     new = cluster.submit(workload.script(COUNTS))
     versions = [cluster.wait_running(job)[0]["plan"]["version"] for job in (old, new)]
     check(versions == [PREVIOUS_PLAN_VERSION, LATEST_PLAN_VERSION], f"the jobs have the plan versions {versions}")
@@ -285,6 +310,7 @@ def test_a_job_that_started_after_the_upgrade_waits_during_a_rollback(binary, di
     job = cluster.submit(workload.script(PAIRS))
     workload.wait_for_progress("pairs")
 
+    cluster.prepare_rollback(binary)
     for name in ("tm0", "jm0"):
         cluster.replace(name, PREVIOUS)
     until("the planner's error", lambda: f"it has plan version {LATEST_PLAN_VERSION}" in str(cluster.job(job)["problems"]))

@@ -90,6 +90,8 @@ def run_in_turns(releases, statements, directory, rate, write="CREATE TABLE sink
 
     for turn, release in enumerate(releases, 1):
         restore = [part for lineage in glob.glob(f"{directory}/state/*") for part in ("--from-checkpoint", lineage)]
+        if release != PREVIOUS and PREVIOUS in releases[turn:]:
+            restore += ["--set", "execution.checkpointing.incremental=false"]
         target = latest() + 4
         with subprocess.Popen([release, "sql", "--quiet", *options, *restore], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
             while turn < len(releases) and process.poll() is None:
