@@ -14,7 +14,7 @@ MASTER = "../../dataflow/src/job/master/"
 
 # name, file, text, text in its place
 MUTATIONS = [
-    ("a frame may be of any length", "rpc/frame.rs", "    if bytes > MAX_FRAME_BYTES {", "    if false {"),
+    ("a frame may be of any length", "rpc/frame.rs", "    if bytes > limit {", "    if false {"),
     ("who does not read is waited for", "rpc/connection.rs", "+ bytes > MAX_QUEUED_BYTES", "+ bytes > usize::MAX / 2"),
     ("silence is no end", "rpc/stream.rs", "self.socket.set_read_timeout(Some(timeout))?;", "self.socket.set_read_timeout(None)?;"),
     ("there are no heartbeats", "rpc/connection.rs", "Err(RecvTimeoutError::Timeout) => self.stream.write_all(heartbeat),", "Err(RecvTimeoutError::Timeout) => { let _ = heartbeat; Ok(()) }"),
