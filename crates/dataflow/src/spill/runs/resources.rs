@@ -86,8 +86,8 @@ impl Resources {
 
     /// The bytes that a merge reads at a time. Requests to checkpoint storage are slow, so they are larger.
     pub(super) fn merge_page_bytes(&self, is_remote: bool) -> usize {
-        let local_bytes = (self.memory_share() / SCRATCH_MEMORY_DIVISOR).clamp(64 << 10, 512 << 10);
-        let bytes = if is_remote { 8 * local_bytes } else { local_bytes };
+        let local_bytes = (self.memory_share() / SCRATCH_MEMORY_DIVISOR).clamp(4 << 10, 512 << 10);
+        let bytes = if is_remote { 8 * local_bytes.max(64 << 10) } else { local_bytes };
         bytes.min(self.file_bytes() as usize)
     }
 

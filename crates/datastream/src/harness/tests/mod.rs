@@ -15,13 +15,12 @@ use std::fmt::Debug;
 
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_test_rounds::Xorshift;
+use streamkeeper_test_rounds::{Xorshift, seeds};
 
 use self::on_disk::ConcatBatches;
 use super::{HarnessSnapshot, OperatorHarness};
 use crate::{Data, chain::Feed};
 
-const SEEDS: u64 = 30;
 /// How often the subtasks are reassigned in a run.
 const GENERATIONS: usize = 3;
 /// Event time and processing time that pass between watermarks, in milliseconds.
@@ -109,18 +108,19 @@ fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
     assert!(template.operator.is_reassignable());
     let mut kept = 0;
     let mut now = 0;
-    for seed in 1..=SEEDS {
+    let seeds = seeds(10, 300);
+    for seed in seeds.clone() {
         let label = format!("{name}, seed {seed}");
         kept += run(
             &label,
-            &mut Xorshift(seed),
+            &mut Xorshift(seed + 1),
             &mut template,
             &mut now,
             &|random, now| row(random, now),
             &to_batch,
         );
     }
-    assert!(kept > SEEDS, "{name}: state was retained only {kept} times");
+    assert!(kept > seeds.end - seeds.start, "{name}: state was retained only {kept} times");
 }
 
 /// Runs one seed, and returns the number of reassigned subtasks.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::batch::{Either, Records};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_test_rounds::{Xorshift, seeds};
+use streamkeeper_test_rounds::{Xorshift, is_long, pairs, seeds};
 
 use super::{GENERATIONS, STEP_MS, WATERMARK_LAG_MS, state_bytes};
 use crate::chain::Feed;
@@ -181,6 +181,7 @@ pub(super) type Note = (u64, String);
 fn run_with_many_keys<O: Data>(
     harness: &OperatorHarness<Records<Note>, O>,
     directory: &Path,
+    lists_files: bool,
 ) -> (Vec<(O, Timestamp)>, usize) {
     let template = with_memory_budget(harness, BUDGET_BYTES, directory);
     let mut task = template.subtask(0, 1).expect("the subtask opens");
@@ -195,7 +196,7 @@ fn run_with_many_keys<O: Data>(
         }
         out.extend(task.take_records());
 
-        let snapshot = task.snapshot_with(round == 1).expect("a snapshot");
+        let snapshot = task.snapshot_with(lists_files).expect("a snapshot");
         drop(task);
         task = template.restore(&snapshot, 0, 1).expect("the state is restored");
         peak_bytes = peak_bytes.max(template.context.memory.used());
@@ -299,12 +300,15 @@ pub(super) fn notes_harnesses() -> [(&'static str, NotesHarness); 4] {
 #[test]
 fn state_far_above_the_memory_budget_stays_intact_and_timers_fire_in_order() {
     let directory = tempfile::tempdir().expect("a directory");
-    for (name, harness) in notes_harnesses() {
-        let (out, peak_demand) = run_with_many_keys(&harness, directory.path());
+    let harnesses = notes_harnesses();
+    let formats: &[bool] = if is_long() { &[false, true] } else { &[false] };
+    for ((name, harness), lists_files) in pairs(&harnesses.each_ref(), formats) {
+        let (out, peak_demand) = run_with_many_keys(harness, directory.path(), lists_files);
         assert_complete(name, &out);
-        assert!(name == "reduce" || out.is_sorted_by_key(|(_, time)| *time), "{name}");
-        // Allow three times the budget, because a checkpoint frame is loaded as a whole.
-        assert!(peak_demand < 3 * BUDGET_BYTES, "{name} has needed {peak_demand} bytes");
+        assert!(*name == "reduce" || out.is_sorted_by_key(|(_, time)| *time), "{name}");
+        // Allow three times the budget, because a checkpoint frame is loaded as a whole. Small files are
+        // restored in memory, and move to the disk in the background, so their peak depends on timing.
+        assert!(lists_files || peak_demand < 3 * BUDGET_BYTES, "{name} has needed {peak_demand} bytes");
     }
 }
 
@@ -312,7 +316,7 @@ fn state_far_above_the_memory_budget_stays_intact_and_timers_fire_in_order() {
 fn keys_stay_in_memory_while_spilling_fails() {
     let harness = OperatorHarness::new(|notes| notes.key_by(|(key, _): &Note| *key).process(BufferNotes));
     let (out, peak_demand) =
-        run_with_many_keys(&harness.expect("the harness opens"), Path::new("/nowhere/at/all"));
+        run_with_many_keys(&harness.expect("the harness opens"), Path::new("/nowhere/at/all"), false);
     assert_complete("process", &out);
     assert!(peak_demand > 8 * BUDGET_BYTES, "unspilled keys count as memory: {peak_demand} bytes");
 }

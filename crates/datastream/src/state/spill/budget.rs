@@ -107,11 +107,11 @@ pub(crate) struct MemoryBudget {
     records_since_sample: usize,
     /// Counts samplings and evictions, so that each uses a different seed.
     round: u64,
-    /// The memory used by the index of spilled keys.
+    /// The memory used by the indexes and buffers of the runs.
     spill_index_bytes: usize,
     /// Whether the store exceeded its share of the budget at the last check.
     is_too_large: bool,
-    has_warned: bool,
+    has_spilled: bool,
     /// Spilling backs off until this time, after an attempt failed or freed little memory.
     next_spill_at: Option<Instant>,
 }
@@ -127,7 +127,7 @@ impl MemoryBudget {
             round: 0,
             spill_index_bytes: 0,
             is_too_large: false,
-            has_warned: false,
+            has_spilled: false,
             next_spill_at: None,
         }
     }
@@ -177,8 +177,11 @@ impl MemoryBudget {
     /// Returns the memory demand, including the copy that a checkpoint makes.
     fn memory_demand(&self, resident: &dyn MemoryUsage, additional: usize) -> usize {
         let heap = self.heap_per_key * resident.key_count();
-        let overhead = self.spill_index_bytes + self.recent.words.len() * size_of::<u64>();
-        resident.memory_bytes(additional) + heap + (resident.memory_bytes(0) + heap) / 2 + overhead
+        let copy = (resident.memory_bytes(0) + heap) / 2;
+        // While all keys fit, the memory of the runs is mostly that copy. Counting it twice would make a checkpoint spill.
+        let runs =
+            if self.has_spilled { copy + self.spill_index_bytes } else { copy.max(self.spill_index_bytes) };
+        resident.memory_bytes(additional) + heap + runs + self.recent.words.len() * size_of::<u64>()
     }
 
     /// Spills keys if [`MemoryBudget::is_under_pressure`] found the budget exceeded. `spill` writes them, and
@@ -226,7 +229,7 @@ impl MemoryBudget {
             return None;
         }
 
-        if !std::mem::replace(&mut self.has_warned, true) {
+        if !std::mem::replace(&mut self.has_spilled, true) {
             self.warn_about_spilling();
         }
         let recent = std::mem::replace(&mut self.recent, RecentKeys::for_keys(keys));
