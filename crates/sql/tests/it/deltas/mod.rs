@@ -3,6 +3,7 @@
 
 mod cases;
 mod input;
+mod released;
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
