@@ -66,11 +66,6 @@ pub trait SqlOperator: Operator<RecordBatch, RecordBatch> {
     fn set_ttl_options(&mut self, options: TtlOptions) {
         let _ = options;
     }
-
-    /// Restricts incremental checkpoints to the deltas that plan version 2 can restore. Those deltas contain
-    /// whole keys, and come only from operators that wrote deltas in that version. It is called before the
-    /// operator is opened. A wrapping operator must forward the call.
-    fn restrict_deltas(&mut self) {}
 }
 
 /// Runs an operator, and charges its [`Footprint`].

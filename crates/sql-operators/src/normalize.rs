@@ -255,10 +255,6 @@ impl KeyedLogic for NormalizeState {
         Some(self.rows.capture(None))
     }
 
-    fn captured_keys(&self, _state: usize, ids: &[u32]) -> Option<Vec<CapturedChunk>> {
-        Some(self.rows.capture_slots(ids.iter().map(|id| self.last_slots[*id as usize])))
-    }
-
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
         let keys = self.intern_keys(&rows)?;
         let slots = self.rows.add(rows)?;

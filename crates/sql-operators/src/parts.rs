@@ -8,9 +8,6 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::batch::{Batch, Rows};
 use streamkeeper_dataflow::store::ChunkReader;
 
-/// Spilled rows that take less disk space than this are combined with others by [`coalescing_reader`].
-pub(crate) const SMALL_SPILL_BYTES: u64 = 8 << 20;
-
 const COALESCED_BYTES: usize = 4 << 20;
 
 /// Creates a reader of batches that are already in memory.

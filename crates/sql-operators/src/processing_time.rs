@@ -31,20 +31,12 @@ pub struct ProcessingTimeAdapter {
     /// The latest time that was passed to the operator.
     now: Timestamp,
     next_tick: Option<Timestamp>,
-    has_restricted_deltas: bool,
 }
 
 impl ProcessingTimeAdapter {
     /// Wraps `inner`, which reads the time of each input from the column in `times`.
     pub fn new(inner: BoxedOperator, times: Vec<Option<usize>>) -> Self {
-        Self {
-            inner,
-            time_columns: times,
-            clock: Arc::new(SystemClock),
-            now: MIN_WATERMARK,
-            next_tick: None,
-            has_restricted_deltas: false,
-        }
+        Self { inner, time_columns: times, clock: Arc::new(SystemClock), now: MIN_WATERMARK, next_tick: None }
     }
 
     /// Advances time monotonically: if the clock is set back, time stands still until it has caught up.
@@ -61,11 +53,6 @@ impl SqlOperator for ProcessingTimeAdapter {
 
     fn footprint(&self) -> Footprint<'_> {
         self.inner.footprint()
-    }
-
-    fn restrict_deltas(&mut self) {
-        self.has_restricted_deltas = true;
-        self.inner.restrict_deltas();
     }
 }
 
@@ -129,9 +116,7 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
     }
 
     fn builds_on(&mut self, checkpoint: CheckpointId) {
-        if !self.has_restricted_deltas {
-            self.inner.builds_on(checkpoint);
-        }
+        self.inner.builds_on(checkpoint);
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {

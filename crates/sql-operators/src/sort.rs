@@ -8,14 +8,13 @@ use std::sync::Arc;
 
 use arrow::array::{BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
-use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore, captured_parts};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::Field;
@@ -24,8 +23,7 @@ use super::account::{Footprint, SqlOperator};
 use super::changelog_sort::ChangelogSort;
 use super::external_sort::{ExternalSort, event_times};
 use super::join::fingerprint;
-use super::keyed::AppendedRows;
-use super::keys::HashKeys;
+use super::keyed::{AppendedRows, BufferedState};
 use crate::spec::SortKey;
 
 const ROWS_STATE: &str = "sort";
@@ -225,8 +223,12 @@ impl KeyedStore for Sort {
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let fingerprint = fingerprint(&self.spec.input, &[]);
         let rows_seen = self.input_row_count;
-        let rows = self.appended.delta_rows(0).or_else(|| self.buffer.as_ref().map(Buffer::snapshot));
-        let rows = rows.map(|rows| captured_parts(ROWS_STATE, fingerprint, HashKeys::new(Vec::new()), rows));
+        let mut rows = Vec::new();
+        if let Some(buffer) = &self.buffer {
+            let all_rows =
+                || Ok(vec![(BufferedState::by_key(ROWS_STATE, fingerprint, &[]), buffer.snapshot())]);
+            rows = self.appended.capture(buffer.share(), buffer.data_bytes(), all_rows)?;
+        }
 
         let count: CapturedState = Box::new(move |writer, max_parallelism| {
             if rows_seen > 0 {
@@ -245,10 +247,6 @@ impl KeyedStore for Sort {
         Ok(rows.into_iter().chain([count]).collect())
     }
 
-    fn history(&mut self) -> Option<IncrementHistory> {
-        self.appended.finish_capture()
-    }
-
     fn watermark(&mut self) -> Option<&mut Timestamp> {
         self.spec.by_time.then_some(&mut self.watermark)
     }
@@ -258,14 +256,11 @@ impl SqlOperator for Sort {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.buffer.as_ref().map(Buffer::share))
     }
-
-    fn restrict_deltas(&mut self) {
-        self.appended.disable();
-    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for Sort {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.appended.open(context);
         self.metrics = Arc::clone(&context.metrics);
         self.buffer = Buffer::new(&self.spec, context)?;
         KeyedShare::open(self, context)
@@ -280,8 +275,9 @@ impl Operator<RecordBatch, RecordBatch> for Sort {
         let batch = if self.spec.by_time { self.drop_late(&batch)? } else { batch };
         match &mut self.buffer {
             Some(buffer) => {
+                self.appended.on_buffered_size(buffer.data_bytes());
                 if self.appended.is_logging() {
-                    self.appended.push(0, &buffer.to_stored(&batch)?);
+                    self.appended.push(0, &buffer.to_stored(&batch)?)?;
                 }
                 buffer.push(batch)
             }
@@ -313,14 +309,11 @@ impl Operator<RecordBatch, RecordBatch> for Sort {
         self.emit(MAX_WATERMARK, out)
     }
 
-    fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.appended.builds_on(checkpoint);
+    fn builds_on(&mut self, _checkpoint: CheckpointId) {
+        self.appended.may_list_runs = true;
     }
 
-    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        if let Some(buffer) = &self.buffer {
-            self.appended.begin_checkpoint(checkpoint, buffer.share(), buffer.data_bytes());
-        }
+    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         KeyedShare::snapshot(self)
     }
 }

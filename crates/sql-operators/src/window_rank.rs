@@ -9,7 +9,6 @@ use arrow::array::{Array, ArrayRef, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::{SortOptions, concat_batches, take_record_batch};
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::metrics::TaskMetrics;
@@ -87,7 +86,7 @@ impl WindowRank {
             batch,
             || spill_context.new_window(),
             |window, batch| {
-                self.appended.push(0, &batch);
+                self.appended.push(0, &batch)?;
                 window.add(spill_context, 0, batch)?;
                 if total_row_count(window.resident_batches(0)) > 2 * window.rows_after_pruning + OUTPUT_ROWS {
                     let (rows, order, _) = rank(spec, last_of_equals, window.resident_batches(0))?;
@@ -220,11 +219,7 @@ impl KeyedStore for WindowRank {
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
         self.windows.make_room(spill_context)?;
-        Ok(spill_context.capture_rows(self.windows.iter(), &self.appended))
-    }
-
-    fn history(&mut self) -> Option<IncrementHistory> {
-        self.appended.finish_capture()
+        spill_context.capture_rows(self.windows.iter(), &mut self.appended)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -236,14 +231,11 @@ impl SqlOperator for WindowRank {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.spill_context.as_ref().map(WindowSpillContext::share))
     }
-
-    fn restrict_deltas(&mut self) {
-        self.appended.disable();
-    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for WindowRank {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.appended.open(context);
         self.metrics = Arc::clone(&context.metrics);
         self.windows = OpenWindows::new(self.time_zone.as_deref())?;
 
@@ -262,7 +254,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Arc::clone(&context.metrics);
-        self.appended.force_full_checkpoint();
+        self.appended.open(context);
         KeyedShare::reassign(self, context)
     }
 
@@ -275,6 +267,9 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
         let late_rows = self.add(batch, MIN_WATERMARK)?;
         if late_rows > 0 {
             self.metrics.num_late_records_dropped.add(late_rows);
+        }
+        if self.appended.is_logging() {
+            self.appended.on_buffered_size(self.windows.iter().map(WindowRows::data_bytes).sum());
         }
         self.windows.make_room(self.spill_context.as_ref().ok_or_else(not_open_error)?)
     }
@@ -292,17 +287,11 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
         Ok(watermark)
     }
 
-    fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.appended.builds_on(checkpoint);
+    fn builds_on(&mut self, _checkpoint: CheckpointId) {
+        self.appended.may_list_runs = true;
     }
 
-    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let share = self.spill_context.as_ref().ok_or_else(not_open_error)?.share();
-        self.appended.begin_checkpoint(
-            checkpoint,
-            share,
-            self.windows.iter().map(WindowRows::data_bytes).sum(),
-        );
+    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         KeyedShare::snapshot(self)
     }
 }

@@ -16,15 +16,13 @@ use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::{RowBytes, Snapshot, SpilledRows, place};
-use streamkeeper_dataflow::store::{
-    CapturedState, ChunkReader, SpillDecoder, captured_parts, captured_spilled,
-};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::join::{captured, retain_rows};
-use super::keyed::{AppendedRows, warn_about_spilling};
+use super::join::retain_rows;
+use super::keyed::{AppendedRows, BufferedState, warn_about_spilling};
 use super::keys::HashKeys;
-use super::parts::{SMALL_SPILL_BYTES, coalescing_reader};
+use super::parts::{coalescing_reader, in_memory_reader};
 
 /// Number of batches per input that a window buffers before it merges them.
 const MAX_UNMERGED_BATCHES: usize = 64;
@@ -37,6 +35,9 @@ const SPILL_RUN_BYTES: usize = 32 << 20;
 /// The approximate number of spilled rows that are decoded at a time when their window closes.
 const DECODE_CHUNK_ROWS: usize = 1 << 17;
 const DECODE_CHUNK_BYTES: usize = 8 << 20;
+
+/// The approximate size of the spilled rows that a checkpoint decodes at a time.
+const CHECKPOINT_CHUNK_BYTES: usize = 1 << 20;
 
 /// Delay before a failed spill is retried. The rows stay in memory meanwhile.
 const SPILL_RETRY_DELAY: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
@@ -104,76 +105,45 @@ impl WindowSpillContext {
         self.share.memory().used() > self.share.memory().limit()
     }
 
-    /// Captures the rows for a checkpoint: all rows, or only the `appended` rows for an incremental
-    /// checkpoint.
+    /// Captures the rows of all windows for a checkpoint.
     pub(crate) fn capture_rows<'a>(
         &self,
         windows: impl Iterator<Item = &'a WindowRows> + Clone,
-        appended: &AppendedRows,
-    ) -> Vec<CapturedState> {
-        let inputs = || self.format.0.iter().map(|(input, _)| input);
-        let delta = |(input_index, input): (usize, &Input)| {
-            let keys = HashKeys::new(input.keys.clone());
-            Some(captured_parts(
-                input.state,
-                input.fingerprint.clone(),
-                keys,
-                appended.delta_rows(input_index)?,
-            ))
+        appended: &mut AppendedRows,
+    ) -> OperatorResult<Vec<CapturedState>> {
+        let rows_of_input = |(input_index, (input, _)): (usize, &(Input, _))| {
+            let mut readers = Vec::new();
+            for window in windows.clone() {
+                // Spilled rows are older, so they are written first.
+                readers.push(
+                    self.format.clone().spilled_rows_reader(input_index, window.disk.spilled.snapshot(None)),
+                );
+                readers.push(in_memory_reader(window.batches[input_index].clone()));
+            }
+            (
+                BufferedState::by_key(input.state, input.fingerprint.clone(), &input.keys),
+                coalescing_reader(readers),
+            )
         };
-        if let Some(deltas) = inputs().enumerate().map(delta).collect() {
-            return deltas;
-        }
-
-        let names: Vec<_> = inputs().map(|input| (input.state, input.fingerprint.clone())).collect();
-
-        // Spilled rows are older, so they are written first.
-        let on_disk =
-            windows.clone().map(|window| &window.disk.spilled).filter(|spilled| !spilled.is_empty());
-        let (small, large): (Vec<_>, Vec<_>) =
-            on_disk.partition(|spilled| spilled.disk_bytes() < SMALL_SPILL_BYTES);
-        let mut states: Vec<CapturedState> = large
-            .into_iter()
-            .map(|spilled| {
-                captured_spilled(names.clone(), spilled.snapshot(None), WindowRowDecoder(self.format.clone()))
-            })
-            .collect();
-
-        for (input_index, input) in inputs().enumerate() {
-            let spilled = small
-                .iter()
-                .map(|spilled| self.format.clone().spilled_rows_reader(input_index, spilled.snapshot(None)));
-            let keys = HashKeys::new(input.keys.clone());
-            let spilled = coalescing_reader(spilled.collect());
-            states.push(captured_parts(input.state, input.fingerprint.clone(), keys, spilled));
-            let rows = windows.clone().flat_map(|window| window.batches[input_index].iter().cloned());
-            states.push(captured(input.state, input.fingerprint.clone(), &input.keys, rows));
-        }
-        states
-    }
-}
-
-struct WindowRowDecoder(Arc<WindowRowFormat>);
-
-impl SpillDecoder for WindowRowDecoder {
-    type Batch = RecordBatch;
-
-    fn state_of<'a>(&self, row: &'a [u8]) -> Option<(usize, &'a [u8])> {
-        row.split_first().map(|(input, row)| (usize::from(*input), row))
-    }
-
-    fn decode(&self, state: usize, rows: &RowBytes) -> OperatorResult<RecordBatch> {
-        self.0.decode(state, rows)
+        let state_bytes = windows.clone().map(WindowRows::data_bytes).sum();
+        appended.capture(&self.share, state_bytes, || {
+            Ok(self.format.0.iter().enumerate().map(rows_of_input).collect())
+        })
     }
 }
 
 impl WindowRowFormat {
-    /// Returns a reader that decodes the spilled rows of one input into a single batch. The window must be
-    /// small.
+    /// Returns a reader that decodes the spilled rows of one input in chunks, without splitting a key.
     fn spilled_rows_reader(self: Arc<Self>, input: usize, spilled: Snapshot) -> ChunkReader<RecordBatch> {
         Box::new(move |emit| {
             let mut rows = RowBytes::default();
-            spilled.read(|_, row| {
+            let mut last_position = 0;
+            spilled.read(|position, row| {
+                if std::mem::replace(&mut last_position, position) != position
+                    && rows.bytes() >= CHECKPOINT_CHUNK_BYTES
+                {
+                    emit(self.decode(input, &std::mem::take(&mut rows))?)?;
+                }
                 if let Some((_, row)) = row.split_first().filter(|(index, _)| usize::from(**index) == input) {
                     rows.push(row);
                 }

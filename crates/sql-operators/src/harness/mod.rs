@@ -3,19 +3,16 @@
 
 mod text;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int8Array, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::{Field as ArrowField, Int8Type, Schema};
-use streamkeeper_dataflow::checkpoint::increment::CheckpointParts;
-use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
 use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, range_of};
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext};
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::{RestoredState, StateSegment, StateWriter};
+use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateSegment, StateWriter};
 use streamkeeper_dataflow::time::{ManualClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
@@ -32,10 +29,6 @@ pub struct Harness {
     pub metrics: Arc<TaskMetrics>,
     clock: Arc<ManualClock>,
     next_checkpoint: u64,
-    /// The base checkpoint for the next incremental one.
-    base_checkpoint: u64,
-    /// The checkpointed state segments, by object name.
-    parts: BTreeMap<String, StateSegment>,
 }
 
 impl Harness {
@@ -101,23 +94,8 @@ impl Harness {
         };
         operator.open(&context)?;
 
-        // Index the restored segments by object name, because an incremental checkpoint can refer to them.
-        let read_from = |segment: &StateSegment| {
-            let parts = segment.read_from.as_ref()?;
-            parts.entries.first().map(|entry| (entry.object.clone(), segment.clone()))
-        };
-        let restored_checkpoint = context.restored.read_from().map_or(0, |parts| parts.checkpoint);
         let OperatorContext { key_groups, metrics, .. } = context;
-        Ok(Self {
-            operator,
-            key_groups,
-            output: Vec::new(),
-            metrics,
-            clock,
-            next_checkpoint: restored_checkpoint + 1,
-            base_checkpoint: restored_checkpoint,
-            parts: segments.iter().filter_map(read_from).collect(),
-        })
+        Ok(Self { operator, key_groups, output: Vec::new(), metrics, clock, next_checkpoint: 1 })
     }
 
     /// Rescales the running operator to `subtask` of `parallelism`. It retains the key groups that it still
@@ -221,7 +199,11 @@ impl Harness {
     /// # Errors
     /// When the operator fails.
     pub fn snapshot(&mut self) -> OperatorResult<Vec<StateSegment>> {
-        Ok(self.take_snapshot()?.into_segments())
+        let mut writer = StateWriter::new("operator");
+        if let Some(write) = self.capture()? {
+            write(&mut writer)?;
+        }
+        Ok(writer.into_segments())
     }
 
     /// Notifies the operator that its last checkpoint is complete.
@@ -232,60 +214,29 @@ impl Harness {
         self.operator.on_checkpoint_complete(self.next_checkpoint - 1)
     }
 
-    fn take_snapshot(&mut self) -> OperatorResult<StateWriter<'static>> {
+    fn capture(&mut self) -> OperatorResult<Option<SnapshotFn>> {
         self.operator.flush(&mut self.output)?;
-        let captured = self.operator.snapshot(self.next_checkpoint)?;
         self.next_checkpoint += 1;
-        let mut writer = StateWriter::new("operator");
-        if let Some(write) = captured {
-            write(&mut writer)?;
-        }
-        Ok(writer)
+        self.operator.snapshot(self.next_checkpoint - 1)
     }
 
-    /// Takes an incremental checkpoint if the operator supports it, and returns all its segments, including
-    /// inherited ones. If `completes` is set, this checkpoint becomes the base of the next one.
+    /// Takes a checkpoint that lists runs, if the operator supports that. An operator does not depend on whether
+    /// its checkpoint completes.
     ///
     /// # Errors
     /// When the operator fails.
-    pub fn checkpoint(&mut self, completes: bool) -> OperatorResult<Vec<StateSegment>> {
-        self.operator.builds_on(self.base_checkpoint);
-        let checkpoint = self.next_checkpoint;
-        let mut writer = self.take_snapshot()?;
-        let Some(history) = writer.take_checked_history()? else { return Ok(writer.into_segments()) };
+    pub fn checkpoint(&mut self, _completes: bool) -> OperatorResult<Vec<StateSegment>> {
+        self.operator.builds_on(0);
+        self.snapshot()
+    }
 
-        let mut new_entries = Vec::new();
-        for (at, segment) in writer.into_segments().into_iter().enumerate() {
-            let Range { start, end } = self.key_groups;
-            let object = format!("chk-{checkpoint}/{start}-{at}");
-            new_entries.push(StateEntry {
-                uid: segment.uid.clone(),
-                name: segment.name.clone(),
-                kind: segment.kind,
-                fingerprint: segment.fingerprint.clone(),
-                key_groups: (start, end - 1),
-                object: object.clone(),
-                offset: 0,
-                // Report a large size, so that writing a delta is worthwhile.
-                length: (1 << 60) >> (2 * checkpoint).min(60),
-                crc32: 0,
-                rows: None,
-                layer: 0,
-                keys: Vec::new(),
-            });
-            self.parts.insert(object, segment);
-        }
-
-        if completes {
-            self.base_checkpoint = checkpoint;
-        }
-        let part = |entry: StateEntry| {
-            let mut part = self.parts.get(&entry.object)?.clone();
-            part.layer = entry.layer;
-            part.read_from = Some(CheckpointParts { checkpoint, entries: vec![entry] });
-            Some(part)
-        };
-        Ok(history.complete(new_entries).into_iter().filter_map(part).collect())
+    /// Captures a checkpoint, and aborts it before anything is written.
+    ///
+    /// # Errors
+    /// When the operator fails.
+    pub fn abort_checkpoint(&mut self) -> OperatorResult<()> {
+        self.operator.builds_on(0);
+        self.capture().map(drop)
     }
 }
 

@@ -63,10 +63,6 @@ impl SqlOperator for FinalVersionJoin {
     fn footprint(&self) -> Footprint<'_> {
         self.join.footprint()
     }
-
-    fn restrict_deltas(&mut self) {
-        self.join.restrict_deltas();
-    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for FinalVersionJoin {

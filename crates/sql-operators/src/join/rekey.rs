@@ -5,7 +5,7 @@
 //! all rows, computes their keys, and takes its share. The extra integer that is stored with a row, such as
 //! its match count, does not depend on the keys.
 //!
-//! Invariant: each stored row is restored by exactly one subtask, and the next checkpoint is a full one.
+//! Invariant: each stored row is restored by exactly one subtask.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use super::output::rows_with_null;
 use super::state::fingerprint;
 use crate::calc::to_operator_error;
 use crate::expr::ExprRef;
-use crate::keyed::{AppendedRows, DELETED_KEYS_STATE, EditedKeys, state_names};
+use crate::keyed::{AppendedRows, DELETED_KEYS_STATE, EditedKeys, StoredRuns, state_names};
 use crate::keys::{GroupTable, NO_GROUP, hash_columns, key_columns};
 use crate::spec::JoinSpec;
 use crate::write_times::{WRITE_TIME_COLUMN, untimed_fingerprint};
@@ -99,19 +99,28 @@ impl StoredKeys {
         rest.split_once(']')?.0.split_terminator(", ").map(|key| key.parse().ok()).collect()
     }
 
+    /// Whether a stored state has rows of an input under different keys, as frames or as runs.
+    fn has_other_keys(&self, state: &str, fingerprint: &str) -> bool {
+        let differs =
+            |state: &str, fingerprint: &str| self.stored_keys_if_different(state, fingerprint).is_some();
+        differs(state, fingerprint)
+            || StoredRuns::states_in(state, fingerprint)
+                .iter()
+                .any(|(state, fingerprint)| differs(state, fingerprint))
+    }
+
     /// Whether every subtask may need this part of a checkpoint, whatever its key groups are.
     pub fn is_needed_by_all(&self, entry: &StateEntry) -> bool {
         entry.name == DELETED_KEYS_STATE
             || EditedKeys::are_listed_in(&entry.name)
-            || (entry.name == WATERMARK_STATE && entry.layer > 0)
-            || self.stored_keys_if_different(&entry.name, &entry.fingerprint).is_some()
+            || entry.name == WATERMARK_STATE
+            || self.has_other_keys(&entry.name, &entry.fingerprint)
     }
 
     /// Whether the operator's checkpoint uses different keys, so that it needs [`StoredKeys::rekey`].
     pub(crate) fn differ_from_checkpoint(&self, context: &OperatorContext) -> bool {
         let mut own_segments = context.segments.iter().filter(|segment| segment.uid == context.uid);
-        own_segments
-            .any(|segment| self.stored_keys_if_different(&segment.name, &segment.fingerprint).is_some())
+        own_segments.any(|segment| self.has_other_keys(&segment.name, &segment.fingerprint))
     }
 
     /// Passes the subtask's rows to `add`, with their new keys. Returns the restored watermark.
@@ -121,6 +130,12 @@ impl StoredKeys {
             let rows = self.rekey_owned_rows(input, &rows, context)?;
             if rows.num_rows() > 0 { add(input, rows) } else { Ok(()) }
         };
+
+        for runs in StoredRuns::find(&all_state)? {
+            runs.read(&context.memory, |rows| {
+                self.for_each_stored_batch(rows, |input, _, rows| add_owned_rows(input, rows))
+            })?;
+        }
 
         let edited = EditedKeys::find(&all_state)?;
         edited.for_each_slice(&all_state, context.memory.limit(), |_, rows| {
@@ -151,7 +166,7 @@ impl StoredKeys {
         restored_watermark(context)
     }
 
-    /// Like [`StoredKeys::rekey`], for a join whose deltas hold [`AppendedRows`]. Each batch comes with the
+    /// Like [`StoredKeys::rekey`], for a join that stores [`AppendedRows`]. Each batch comes with the
     /// watermark of its previous key group.
     pub(crate) fn rekey_appended(
         &self,
@@ -160,8 +175,7 @@ impl StoredKeys {
     ) -> OperatorResult<Timestamp> {
         let all_state = state_of_all_subtasks(context)?;
         for (input, state) in STATES.into_iter().enumerate() {
-            let mut layers = std::iter::once(&all_state).chain(all_state.layers());
-            let stored_fingerprint = layers.find_map(|layer| layer.written_as(state, StateKind::Keyed));
+            let stored_fingerprint = AppendedRows::written_as(&all_state, state);
             // Accept the stored fingerprint if only its keys differ. Otherwise pass this operator's
             // fingerprint, so that the restore rejects an incompatible layout.
             let fingerprint = match stored_fingerprint {
@@ -322,7 +336,7 @@ mod tests {
 
         /// A change retracts its row if that is present, and inserts it otherwise.
         #[test]
-        fn deltas_and_deleted_keys_are_rekeyed(changes in prop::collection::vec((0usize..2, 0u8..8, 0usize..3), 60)) {
+        fn runs_with_deleted_keys_are_rekeyed(changes in prop::collection::vec((0usize..2, 0u8..8, 0usize..3), 60)) {
             let mut present = std::collections::HashSet::new();
             let mut changes = changes.into_iter().map(|change @ (input, a, b)| {
                 let kind = if present.remove(&change) { "-D" } else { "+I" };
@@ -335,7 +349,7 @@ mod tests {
                 changes.by_ref().take(count).for_each(|(input, row)| old.push(input, row).unwrap());
                 state = old.checkpoint(true).unwrap();
             }
-            prop_assert!(state.iter().any(|segment| segment.layer > 0));
+            prop_assert!(state.iter().any(|segment| !segment.files().is_empty()));
             old.take_batches();
             let mut new = [0, 1].map(|subtask| Harness::restore(new_join(true), &state, subtask, 2).unwrap());
             for (input, row) in changes {

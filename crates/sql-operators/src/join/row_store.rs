@@ -24,7 +24,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::batch_size::{self, MAX_BATCH_BYTES, row_bytes, widest_row};
 pub(crate) use crate::gather::NO_ROW;
-use crate::gather::{WIDE_ROWS, retain_branchless, take};
+use crate::gather::{WIDE_ROWS, take};
 use crate::write_times::{WriteTimes, timed_schema};
 
 /// Batches below both this row count and the byte limit are merged. Merging temporarily doubles their memory,
@@ -37,6 +37,8 @@ const SMALL_BATCHES_PER_MERGE: usize = 64;
 const MAX_REWRITTEN_BATCH_ROWS: usize = 1 << 16;
 /// Compaction rewrites batches up to this total size, and frees them before it continues.
 const REWRITE_CHUNK_BYTES: usize = 4 << 20;
+/// The total size of the batches that one call of [`RowStore::compact`] rewrites.
+pub(crate) const MAX_COMPACTED_BYTES: usize = 16 << 20;
 /// The row budget for rewriting sparse batches when a batch is added with
 /// [short pauses](RowStore::with_short_pauses). Each added row raises the budget by four.
 const REWRITE_STEP_ROWS: usize = 1 << 12;
@@ -416,29 +418,6 @@ impl RowStore {
         self.chunks.iter().flatten().map(chunk).collect()
     }
 
-    /// Captures the live rows in `slots` without copying them.
-    pub(crate) fn capture_slots(&self, slots: impl Iterator<Item = u32>) -> Vec<CapturedChunk> {
-        // Scan the chunks against a bitmap, which fits the CPU cache; each lookup in `positions` would miss
-        // the cache.
-        let mut selected = vec![0u64; self.capacity() / 64 + 1];
-        slots.for_each(|slot| selected[slot as usize / 64] |= 1 << (slot % 64));
-        let is_selected = |slot: u32| {
-            let slot = self.capacity().min(slot as usize);
-            (selected[slot / 64] >> (slot % 64)) & 1 == 1
-        };
-        let capture = |chunk: &Chunk| {
-            let mut rows: Vec<u32> = (0..chunk.slots.len() as u32).collect();
-            retain_branchless(&mut rows, |row| is_selected(chunk.slots[row as usize]));
-            (!rows.is_empty()).then(|| CapturedChunk {
-                batch: chunk.batch.clone(),
-                rows: Some(rows),
-                extra_values: None,
-                write_times: None,
-            })
-        };
-        self.chunks.iter().flatten().filter_map(capture).collect()
-    }
-
     /// Stores a batch whose rows are all live.
     fn insert_chunk(&mut self, batch: RecordBatch, slots: Vec<u32>) {
         if slots.is_empty() {
@@ -460,9 +439,14 @@ impl RowStore {
         self.chunks[id as usize] = Some(chunk);
     }
 
-    /// Rewrites the batches in which more than an eighth of the rows are dead, to free their memory.
+    /// Rewrites batches in which more than an eighth of the rows are dead, up to [`MAX_COMPACTED_BYTES`].
     pub(crate) fn compact(&mut self) -> OperatorResult<()> {
-        self.rewrite_sparse_chunks(|chunk| chunk.live_rows * 8 < chunk.slots.len() * 7)
+        let mut bytes = 0;
+        self.rewrite_sparse_chunks(|chunk| {
+            let is_chosen = chunk.live_rows * 8 < chunk.slots.len() * 7 && bytes < MAX_COMPACTED_BYTES;
+            bytes += if is_chosen { chunk.bytes } else { 0 };
+            is_chosen
+        })
     }
 
     fn rewrite_sparse_chunks(&mut self, mut is_sparse: impl FnMut(&Chunk) -> bool) -> OperatorResult<()> {

@@ -9,7 +9,6 @@ use arrow::array::{ArrayRef, RecordBatch};
 use arrow::compute::concat_batches;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::metrics::TaskMetrics;
@@ -126,7 +125,7 @@ impl WindowJoin {
             batch,
             || spill_context.new_window(),
             |window, batch| {
-                self.appended.push(input, &batch);
+                self.appended.push(input, &batch)?;
                 window.add(spill_context, input, batch)?;
                 window.make_room(spill_context)
             },
@@ -348,11 +347,7 @@ impl KeyedStore for WindowJoin {
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
         self.windows.make_room(spill_context)?;
-        Ok(spill_context.capture_rows(self.windows.iter(), &self.appended))
-    }
-
-    fn history(&mut self) -> Option<IncrementHistory> {
-        self.appended.finish_capture()
+        spill_context.capture_rows(self.windows.iter(), &mut self.appended)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -368,14 +363,11 @@ impl SqlOperator for WindowJoin {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.spill_context.as_ref().map(WindowSpillContext::share))
     }
-
-    fn restrict_deltas(&mut self) {
-        self.appended.disable();
-    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for WindowJoin {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.appended.open(context);
         self.metrics = Arc::clone(&context.metrics);
         self.windows = OpenWindows::new(self.time_zone.as_deref())?;
         let inputs = self.sides.iter().map(Side::window_input).collect();
@@ -395,7 +387,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Arc::clone(&context.metrics);
-        self.appended.force_full_checkpoint();
+        self.appended.open(context);
         KeyedShare::reassign(self, context)
     }
 
@@ -408,6 +400,9 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
         let late_rows = self.add(input, batch, self.sides[input].watermark)?;
         if late_rows > 0 {
             self.metrics.num_late_records_dropped.add(late_rows);
+        }
+        if self.appended.is_logging() {
+            self.appended.on_buffered_size(self.windows.iter().map(WindowRows::data_bytes).sum());
         }
         self.windows.make_room(self.spill_context.as_ref().ok_or_else(not_open_error)?)
     }
@@ -431,17 +426,11 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
         Ok(watermark)
     }
 
-    fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.appended.builds_on(checkpoint);
+    fn builds_on(&mut self, _checkpoint: CheckpointId) {
+        self.appended.may_list_runs = true;
     }
 
-    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let share = self.spill_context.as_ref().ok_or_else(not_open_error)?.share();
-        self.appended.begin_checkpoint(
-            checkpoint,
-            share,
-            self.windows.iter().map(WindowRows::data_bytes).sum(),
-        );
+    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         KeyedShare::snapshot(self)
     }
 }

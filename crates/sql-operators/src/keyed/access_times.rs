@@ -1,4 +1,4 @@
-//! The access times of keys with a [TTL](super::ttl), as checkpoints store them.
+//! The access times of keys with a [TTL](super::ttl), as full snapshots and 0.2.0's deltas store them.
 //!
 //! Each TTL has its own keyed state, so the operator's rows are stored in the same way with and without a
 //! TTL, and an older release without access times ignores that state. An entry is the key's hash ([`place`])
@@ -15,23 +15,18 @@ use streamkeeper_dataflow::store::CapturedState;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::cold::keys_per_chunk;
+use super::cold::{SpilledKeys, keys_per_chunk};
+use super::state_names::{ACCESS_TIMES_FINGERPRINT, access_times_name};
 use super::ttl::Ttls;
-use super::{KeyedLogic, KeyedStateDescriptor, TieredState};
+use super::{KeyedLogic, TieredState};
 use crate::keys::hash_columns;
 
-const FINGERPRINT: &str = "(key hash, epoch milliseconds)";
 const ENTRY_BYTES: usize = 16;
 const MAX_FRAME_BYTES: usize = 1 << 20;
 /// Frames are passed to the checkpoint storage once they add up to this size.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 
-/// The name of the state that holds the access times for the TTL at `index`.
-fn state_name(states: &[KeyedStateDescriptor], index: usize) -> String {
-    format!("{}-access-times", states[index].name)
-}
-
-/// The [spill key](super::cold) of each row.
+/// The sort position of each row.
 fn spill_keys(keys: &[ArrayRef], rows: usize, max_parallelism: u16) -> OperatorResult<Vec<u64>> {
     let mut hashes = Vec::new();
     hash_columns(keys, rows, &mut hashes)?;
@@ -39,18 +34,17 @@ fn spill_keys(keys: &[ArrayRef], rows: usize, max_parallelism: u16) -> OperatorR
     Ok(hashes)
 }
 
-/// Captures the access times of all keys, in memory and spilled. With `since`, it captures only the keys that
-/// changed after that [turn](super::incremental).
+/// Captures the access times of all keys, in memory and spilled.
 pub(super) fn capture(
     tiers: &TieredState<impl KeyedLogic>,
-    since: Option<u32>,
+    spilled: Option<SpilledKeys>,
 ) -> OperatorResult<Option<CapturedState>> {
     let ttls = &tiers.access.ttls;
     if !ttls.is_enabled() {
         return Ok(None);
     }
 
-    let ids = tiers.ids_since(since);
+    let ids = tiers.state.table().ids();
     let mut in_memory: Vec<_> =
         ttls.enabled_ttls().map(|(index, _)| (index, Vec::with_capacity(ids.len()))).collect();
     for ids in ids.chunks(keys_per_chunk(&tiers.state)) {
@@ -65,11 +59,8 @@ pub(super) fn capture(
 
     let mut encoders: Vec<_> = ttls
         .enabled_ttls()
-        .map(|(index, millis)| Encoder::new(state_name(&tiers.states, index), millis))
+        .map(|(index, _)| Encoder::new(access_times_name(tiers.states[index].name)))
         .collect();
-    let encoder_of = |state| in_memory.iter().position(|(index, _)| Some(*index) == ttls.index_of(state));
-    let encoder_of: Vec<_> = (0..tiers.states.len()).map(encoder_of).collect();
-    let spilled = tiers.cold.as_ref().map(|cold| cold.expiries(since));
 
     Ok(Some(Box::new(move |writer, _| {
         if !writer.takes_keyed() {
@@ -80,9 +71,13 @@ pub(super) fn capture(
             entries.into_iter().try_for_each(|(spill_key, time)| encoder.push(writer, spill_key, time))?;
         }
         if let Some(spilled) = spilled {
-            spilled.read(|spill_key, state, expiry| {
-                let Some(encoder) = encoder_of[state].map(|at| &mut encoders[at]) else { return Ok(()) };
-                encoder.push(writer, spill_key, expiry.saturating_sub(encoder.ttl_millis))
+            spilled.read(|decoded| {
+                for (key, times) in decoded.keys.iter().zip(decoded.access_times.chunks(encoders.len())) {
+                    for (encoder, time) in encoders.iter_mut().zip(times) {
+                        encoder.push(writer, key.position, *time)?;
+                    }
+                }
+                Ok(())
             })?;
         }
         encoders.iter_mut().try_for_each(|encoder| encoder.flush(writer))
@@ -92,22 +87,17 @@ pub(super) fn capture(
 /// Writes the entries of one TTL as frames, each of one key group.
 struct Encoder {
     name: String,
-    ttl_millis: i64,
     frame: Vec<u8>,
     last_entry: Option<(u64, Timestamp)>,
     buffered_bytes: usize,
 }
 
 impl Encoder {
-    fn new(name: String, ttl_millis: i64) -> Self {
-        Self { name, ttl_millis, frame: Vec::new(), last_entry: None, buffered_bytes: 0 }
+    fn new(name: String) -> Self {
+        Self { name, frame: Vec::new(), last_entry: None, buffered_bytes: 0 }
     }
 
     fn push(&mut self, writer: &mut StateWriter<'_>, spill_key: u64, time: Timestamp) -> OperatorResult<()> {
-        // Every spilled row of a key carries the key's access time, so skip the duplicates.
-        if self.last_entry == Some((spill_key, time)) {
-            return Ok(());
-        }
         let starts_key_group =
             self.last_entry.is_some_and(|(last, _)| key_group_of(last) != key_group_of(spill_key));
         if starts_key_group || self.frame.len() >= MAX_FRAME_BYTES {
@@ -123,7 +113,7 @@ impl Encoder {
         let Some((last, _)) = self.last_entry.take() else { return Ok(()) };
         self.buffered_bytes += self.frame.len();
         // Report a row count of 0, because access times are metadata and not rows of state.
-        writer.keyed_rows(&self.name, FINGERPRINT, key_group_of(last), 0, self.frame.clone());
+        writer.keyed_rows(&self.name, ACCESS_TIMES_FINGERPRINT, key_group_of(last), 0, self.frame.clone());
         self.frame.clear();
         if self.buffered_bytes >= MAX_BUFFERED_BYTES {
             self.buffered_bytes = 0;
@@ -150,8 +140,8 @@ impl AccessTimes {
         let mut read = Self { times: Vec::new(), max_parallelism: tiers.max_parallelism };
         for (index, _) in tiers.access.ttls.enabled_ttls() {
             read.times.resize_with(index + 1, Default::default);
-            let name = state_name(&tiers.states, index);
-            for frame in restored.keyed(&name, FINGERPRINT)? {
+            let name = access_times_name(tiers.states[index].name);
+            for frame in restored.keyed(&name, ACCESS_TIMES_FINGERPRINT)? {
                 let (_, bytes) = frame?;
                 let (entries, []) = bytes.as_chunks::<ENTRY_BYTES>() else {
                     return Err(OperatorError::fatal(format!(

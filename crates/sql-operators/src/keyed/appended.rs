@@ -1,164 +1,370 @@
-//! Incremental checkpoints for operators that only buffer their input, such as sorts and window joins.
+//! Checkpoints for operators that only buffer their input, such as sorts and window joins.
 //!
-//! Such a buffer is not organized by key, and grows until it is emitted. A delta holds the rows that arrived
-//! after its base, and a restore adds the base and all deltas in order. Rows that a watermark has released
-//! (caused to be emitted) need no tombstones: the restored watermark identifies them.
+//! Such a buffer is not organized by key, and grows until it is emitted. Its checkpoint is a *base*, which has
+//! the rows at one barrier, and a *log* of the rows that arrived later. Both are
+//! [runs](streamkeeper_dataflow::spill::runs) whose entries are the frames of a full snapshot, by key group and
+//! sequence number. Rows that a watermark has released (caused to be emitted) need no tombstones: the restored
+//! watermark identifies them. A new base is written once they are the majority.
 //!
-//! Invariant: adding the logged rows to any usable base, and dropping those that the watermark has released,
-//! yields the current state. The operator must call [`AppendedRows::force_full_checkpoint`] after any other
-//! change.
+//! Invariant: adding the log to the base, and dropping the rows that the watermark has released, yields the
+//! current state. The operator must call [`AppendedRows::force_full_checkpoint`] after any other change.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::{Batch, Rows};
-use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::state::RestoredState;
-use streamkeeper_dataflow::store::{ChunkReader, watermarks};
+use streamkeeper_dataflow::key_group::KeySelector;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::shared_file::{ListedFile, Uploader};
+use streamkeeper_dataflow::spill::key_group_of;
+use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
+use streamkeeper_dataflow::spill::runs::{Key, KeyRange, RunStore, WriteBatch};
+use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured_parts, watermarks};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
-use super::incremental::IncrementalTracker;
+use super::runs::PORTION_BYTES;
+use crate::keys::HashKeys;
 use crate::parts::{coalescing_reader, in_memory_reader};
 
-/// The log is limited to this fraction (1/n) of the state memory, because it keeps spilled rows in memory.
-const MEMORY_DIVISOR: usize = 8;
+/// The suffixes that turn the name of a state into those of its base and its log.
+const APPENDED_SUFFIXES: [&str; 2] = ["#base", "#log"];
 
-/// A checkpoint is full if its base and deltas would hold more than this multiple of the buffered rows.
-const MAX_CHAIN_FACTOR: usize = 2;
+/// The buffers of a log take about this fraction (1/n) of the operator's memory.
+const MEMORY_DIVISOR: usize = 16;
 
-/// While the log is within this fraction (1/n) of its limit, it retains the rows needed to merge earlier
-/// deltas into the next one.
-const MERGEABLE_LOG_DIVISOR: usize = 4;
+/// The range of sizes at which logged rows are written. Each write has a frame per key group.
+const WRITE_BYTES: (usize, usize) = (256 << 10, 4 << 20);
+
+/// A new base is written if the base and the log would hold more than this multiple of the buffered rows.
+const MAX_STORED_FACTOR: usize = 2;
 
 /// The memory of an array apart from its values.
 const ARRAY_OVERHEAD_BYTES: usize = 128;
 
-/// The rows that an operator has buffered since the base of its next checkpoint.
-#[derive(Default)]
-pub(crate) struct AppendedRows {
-    incremental: IncrementalTracker,
-    batches: Vec<LoggedBatch>,
-    bytes: usize,
-    /// The size of the rows in the last full checkpoint, plus the size of all rows logged since.
-    chain_bytes: usize,
-    /// `None` while the next checkpoint is a full one, so that nothing is logged.
-    budget: Option<Budget>,
+/// Assigns buffered rows to key groups.
+#[derive(Clone)]
+pub(crate) enum Placement {
+    ByKey(HashKeys),
+    KeyGroup(u16),
 }
 
-struct Budget {
-    share: MemoryShare,
-    max_bytes: usize,
-}
-
-struct LoggedBatch {
-    /// The [turn](super::incremental) in which the rows were buffered.
-    turn: u32,
-    input: usize,
-    rows: RecordBatch,
-}
-
-impl LoggedBatch {
-    fn memory_bytes(&self) -> usize {
-        self.rows.num_bytes() + self.rows.num_columns() * ARRAY_OVERHEAD_BYTES
+impl KeySelector<RecordBatch> for Placement {
+    fn hash(&self, batch: &RecordBatch, hashes: &mut Vec<u64>) -> OperatorResult<()> {
+        match self {
+            Self::ByKey(keys) => keys.hash(batch, hashes),
+            Self::KeyGroup(key_group) => {
+                hashes.clear();
+                hashes.resize(batch.num_rows(), u64::from(*key_group) << 32);
+                Ok(())
+            }
+        }
     }
 }
 
-impl AppendedRows {
-    /// Logs rows that were added to the buffer of an input.
-    pub(crate) fn push(&mut self, input: usize, rows: &RecordBatch) {
-        let Some(budget) = &mut self.budget else { return };
-        let batch = LoggedBatch { turn: self.incremental.current_turn(), input, rows: rows.clone() };
-        self.bytes += batch.memory_bytes();
-        self.chain_bytes += rows.num_bytes();
-        self.batches.push(batch);
-        if budget.share.is_too_large(self.bytes) || self.bytes > budget.max_bytes {
-            self.force_full_checkpoint();
+/// Describes the state that holds the rows of one input.
+#[derive(Clone)]
+pub(crate) struct BufferedState {
+    pub(crate) name: &'static str,
+    pub(crate) fingerprint: String,
+    pub(crate) placement: Placement,
+}
+
+impl BufferedState {
+    pub(crate) fn by_key(name: &'static str, fingerprint: String, keys: &[usize]) -> Self {
+        Self { name, fingerprint, placement: Placement::ByKey(HashKeys::new(keys)) }
+    }
+
+    fn capture_frames(&self, rows: ChunkReader<RecordBatch>) -> CapturedState {
+        captured_parts(self.name, self.fingerprint.clone(), self.placement.clone(), rows)
+    }
+
+    /// Encodes the rows of the write with this `sequence` number.
+    fn encode(
+        &self,
+        rows: Vec<RecordBatch>,
+        sequence: u64,
+        max_parallelism: u16,
+    ) -> OperatorResult<WriteBatch> {
+        let mut writer = StateWriter::default();
+        self.capture_frames(coalescing_reader(vec![in_memory_reader(rows)]))(&mut writer, max_parallelism)?;
+
+        let mut batch = WriteBatch::default();
+        let frames = writer.into_segments().into_iter().flat_map(|segment| segment.frames);
+        for (number, (key_group, frame)) in (0u32..).zip(frames) {
+            let position = u64::from(key_group) << 48 | sequence;
+            batch.put(Key { position, suffix: &number.to_be_bytes() }, &frame, Timestamp::MAX);
         }
+        Ok(batch)
+    }
+}
+
+/// The rows of an input at one barrier. The first checkpoint that needs them writes them, on its own thread.
+struct Base {
+    state: BufferedState,
+    unwritten: Mutex<Option<(ChunkReader<RecordBatch>, RunStore)>>,
+    files: OnceLock<OperatorResult<Vec<ListedFile>>>,
+}
+
+impl Base {
+    fn write(&self, max_parallelism: u16) -> OperatorResult<Vec<ListedFile>> {
+        let unwritten = self.unwritten.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let (rows, mut runs) =
+            unwritten.ok_or_else(|| OperatorError::recoverable("writing buffered rows has panicked"))?;
+
+        let mut sequence = 0;
+        let mut row_count = 0;
+        coalescing_reader(vec![rows])(&mut |rows| {
+            sequence += 1;
+            row_count += rows.num_rows() as u64;
+            runs.write(self.state.encode(vec![rows], sequence, max_parallelism)?);
+            runs.wait_for_room(interrupt::check)
+        })?;
+        Ok(with_row_count(runs.snapshot().files()?, row_count))
+    }
+}
+
+/// Divides `row_count` among the files, whose own counts are those of frames.
+fn with_row_count(mut files: Vec<ListedFile>, mut row_count: u64) -> Vec<ListedFile> {
+    let mut frame_count: u64 = files.iter().map(|file| file.rows).sum();
+    for file in &mut files {
+        let rows = u128::from(row_count) * u128::from(file.rows) / u128::from(frame_count.max(1));
+        frame_count -= std::mem::replace(&mut file.rows, rows as u64);
+        row_count -= file.rows;
+    }
+    files
+}
+
+/// The base and the log of one input.
+struct InputLog {
+    base: Arc<Base>,
+    runs: RunStore,
+    unwritten: Vec<RecordBatch>,
+    unwritten_bytes: usize,
+    sequence: u64,
+    row_count: u64,
+    max_parallelism: u16,
+}
+
+impl InputLog {
+    fn new(
+        context: &OperatorContext,
+        state: BufferedState,
+        rows: ChunkReader<RecordBatch>,
+        memory_share: usize,
+    ) -> Self {
+        let new_store = |uploader| {
+            let mut runs = RunStore::new(Arc::clone(&context.memory), uploader);
+            runs.set_memory_share(memory_share);
+            runs
+        };
+        let unwritten = Mutex::new(Some((rows, new_store(Uploader::default()))));
+        Self {
+            base: Arc::new(Base { state, unwritten, files: OnceLock::new() }),
+            runs: new_store(context.restored.uploader()),
+            unwritten: Vec::new(),
+            unwritten_bytes: 0,
+            sequence: 0,
+            row_count: 0,
+            max_parallelism: context.max_parallelism,
+        }
+    }
+
+    fn write(&mut self) {
+        if self.unwritten.is_empty() {
+            return;
+        }
+        self.sequence += 1;
+        let Self { sequence, max_parallelism, .. } = *self;
+        let state = self.base.state.clone();
+        let rows = std::mem::take(&mut self.unwritten);
+        let bytes = std::mem::take(&mut self.unwritten_bytes);
+        self.runs.write_deferred(bytes, move || state.encode(rows, sequence, max_parallelism));
+    }
+
+    fn capture(&mut self) -> CapturedState {
+        self.write();
+        let base = Arc::clone(&self.base);
+        let log = self.runs.snapshot();
+        let row_count = self.row_count;
+        Box::new(move |writer, max_parallelism| {
+            if !writer.takes_keyed() {
+                return Ok(());
+            }
+            let base_files = base.files.get_or_init(|| base.write(max_parallelism)).clone()?;
+            let log_files = with_row_count(log.files()?, row_count);
+            for (name, files) in stored_names(base.state.name).iter().zip([base_files, log_files]) {
+                files.into_iter().for_each(|file| writer.file(name, &base.state.fingerprint, file));
+            }
+            Ok(())
+        })
+    }
+}
+
+/// The names under which the base and the log of a state are stored.
+fn stored_names(state: &str) -> [String; 2] {
+    APPENDED_SUFFIXES.map(|suffix| format!("{state}{suffix}"))
+}
+
+struct Log {
+    inputs: Vec<InputLog>,
+    /// The size of the rows in the bases and the logs.
+    stored_bytes: usize,
+    share: MemoryShare,
+    write_bytes: usize,
+}
+
+impl Log {
+    fn charge(&mut self) {
+        // The result is ignored: the operator's buffers spill to make room.
+        self.share.is_too_large(
+            self.inputs.iter().map(|input| input.unwritten_bytes + input.runs.memory_bytes()).sum(),
+        );
+    }
+}
+
+/// The stored form of the rows that an operator has buffered.
+#[doc(hidden)]
+#[derive(Default)]
+pub struct AppendedRows {
+    context: Option<OperatorContext>,
+    /// Whether the next snapshot may list runs.
+    pub(crate) may_list_runs: bool,
+    /// `None` while the next checkpoint writes all rows, so that nothing is logged.
+    log: Option<Log>,
+}
+
+impl AppendedRows {
+    /// Called when the subtask starts, and when it is reassigned.
+    pub(crate) fn open(&mut self, context: &OperatorContext) {
+        *self = Self { context: Some(context.without_state()), ..Self::default() };
+    }
+
+    /// Logs rows that were added to the buffer of an input.
+    pub(crate) fn push(&mut self, input: usize, rows: &RecordBatch) -> OperatorResult<()> {
+        let Some(log) = &mut self.log else { return Ok(()) };
+        let input = &mut log.inputs[input];
+        input.unwritten.push(rows.clone());
+        input.unwritten_bytes += rows.num_bytes() + rows.num_columns() * ARRAY_OVERHEAD_BYTES;
+        input.row_count += rows.num_rows() as u64;
+        log.stored_bytes += rows.num_bytes();
+
+        if input.unwritten_bytes >= log.write_bytes {
+            input.write();
+            input.runs.flush();
+            input.runs.wait_for_room(interrupt::check)?;
+        }
+        log.charge();
+        Ok(())
     }
 
     /// Whether [`AppendedRows::push`] has any effect until the next checkpoint.
     pub(crate) fn is_logging(&self) -> bool {
-        self.budget.is_some()
+        self.log.is_some()
+    }
+
+    /// Ends the log if the operator, which now buffers `state_bytes`, has dropped most of its rows. An operator
+    /// that drops rows quickly thus does not pay for logging them.
+    pub(crate) fn on_buffered_size(&mut self, state_bytes: usize) {
+        self.log.take_if(|log| log.stored_bytes > MAX_STORED_FACTOR * state_bytes);
     }
 
     pub(crate) fn force_full_checkpoint(&mut self) {
-        self.incremental.force_full_checkpoint();
-        self.batches = Vec::new();
-        self.bytes = 0;
-        self.budget = None;
+        self.log = None;
     }
 
-    /// Makes all checkpoints full ones.
-    pub(crate) fn disable(&mut self) {
-        self.incremental.is_restricted = true;
-    }
-
-    /// Sets the base of the next checkpoint.
-    pub(crate) fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.incremental.builds_on(checkpoint);
-    }
-
-    /// Starts a checkpoint. The log's memory is charged to the same account as `parent_share`. The log is
-    /// dropped once it exceeds `state_bytes`, the size of a full checkpoint.
-    pub(crate) fn begin_checkpoint(
+    /// Captures the rows for a checkpoint. `all_rows` returns the state and the buffered rows of each input, and
+    /// `state_bytes` is their size. The log's memory is charged to the same account as `parent_share`.
+    pub(crate) fn capture(
         &mut self,
-        checkpoint: CheckpointId,
         parent_share: &MemoryShare,
         state_bytes: usize,
-    ) {
-        if self.chain_bytes > MAX_CHAIN_FACTOR * state_bytes {
-            self.force_full_checkpoint();
-        }
-
-        let is_enabled = !self.incremental.is_restricted;
-        let max_bytes = state_bytes.min(parent_share.memory().limit() / MEMORY_DIVISOR);
-        let has_room = self.bytes <= max_bytes / MERGEABLE_LOG_DIVISOR;
-        let Some(in_progress) = self.incremental.begin_checkpoint(checkpoint, is_enabled, |_| has_room)
-        else {
-            return;
+        all_rows: impl FnOnce() -> OperatorResult<Vec<(BufferedState, ChunkReader<RecordBatch>)>>,
+    ) -> OperatorResult<Vec<CapturedState>> {
+        self.on_buffered_size(state_bytes);
+        self.log.take_if(|log| log.inputs.iter().any(|input| matches!(input.base.files.get(), Some(Err(_)))));
+        let (Some(context), true) = (&self.context, std::mem::take(&mut self.may_list_runs)) else {
+            self.log = None;
+            return Ok(all_rows()?.into_iter().map(|(state, rows)| state.capture_frames(rows)).collect());
         };
-        if in_progress.scope.since.is_none() {
-            self.chain_bytes = state_bytes;
-        }
-        self.batches.retain(|batch| batch.turn > in_progress.scope.done);
-        self.bytes = self.batches.iter().map(LoggedBatch::memory_bytes).sum();
 
-        let budget = self.budget.insert(Budget { share: parent_share.beside(), max_bytes });
-        budget.share.is_too_large(self.bytes);
+        let log = match &mut self.log {
+            Some(log) => log,
+            none => {
+                let memory_share = parent_share.part();
+                let inputs = all_rows()?
+                    .into_iter()
+                    .map(|(state, rows)| InputLog::new(context, state, rows, memory_share));
+                none.insert(Log {
+                    inputs: inputs.collect(),
+                    stored_bytes: state_bytes,
+                    share: parent_share.beside(),
+                    write_bytes: (memory_share / MEMORY_DIVISOR).clamp(WRITE_BYTES.0, WRITE_BYTES.1),
+                })
+            }
+        };
+        log.charge();
+        Ok(log.inputs.iter_mut().map(InputLog::capture).collect())
     }
 
-    /// The rows of an input for the checkpoint in progress, or `None` if it is a full one.
-    pub(crate) fn delta_rows(&self, input: usize) -> Option<ChunkReader<RecordBatch>> {
-        let since = self.incremental.base_turn()?;
-        let batches = self.batches.iter().filter(|batch| batch.turn > since && batch.input == input);
-        Some(coalescing_reader(vec![in_memory_reader(batches.map(|batch| batch.rows.clone()).collect())]))
+    /// Whether a stored state is a log.
+    pub fn is_log(stored_name: &str) -> bool {
+        stored_name.ends_with(APPENDED_SUFFIXES[1])
     }
 
-    /// Ends the capture of a checkpoint. The history lists no key columns, because a delta only appends rows.
-    pub(crate) fn finish_capture(&mut self) -> Option<IncrementHistory> {
-        self.incremental.finish_capture(Vec::new())
+    /// The fingerprint under which a state was stored, in any form.
+    pub fn written_as<'a>(restored: &'a RestoredState, name: &str) -> Option<&'a str> {
+        let mut layers = std::iter::once(restored).chain(restored.layers());
+        let in_runs = stored_names(name).iter().find_map(|name| restored.written_as(name, StateKind::Keyed));
+        in_runs.or_else(|| layers.find_map(|layer| layer.written_as(name, StateKind::Keyed)))
     }
 
-    /// Passes the rows of a state to `add`, in the order in which they arrived. Each batch comes with the
-    /// watermark of its key group, and the operator must drop the rows that this watermark has released.
-    pub(crate) fn restore(
+    /// Marks a state as used without reading it.
+    pub(crate) fn claim(restored: &RestoredState, name: &str, fingerprint: &str) -> OperatorResult<()> {
+        drop(restored.keyed(name, fingerprint)?);
+        stored_names(name).iter().try_for_each(|name| restored.files(name, fingerprint).map(drop))
+    }
+
+    /// Passes the rows of a state to `add`, those of each key group in the order in which they arrived. Each batch
+    /// comes with the watermark of its key group, and the operator must drop the rows that it has released.
+    ///
+    /// # Errors
+    /// When the state has another fingerprint or is corrupt, or when `add` fails.
+    pub fn restore(
         restored: &RestoredState,
         name: &str,
         fingerprint: &str,
         mut add: impl FnMut(RecordBatch, Timestamp) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        // Only deltas need the watermarks, because a full checkpoint contains no released rows.
-        let has_deltas = restored.layers().next().is_some();
-        let watermarks = if has_deltas { watermarks(restored)? } else { BTreeMap::new() };
+        // A full snapshot contains no released rows. Runs and the deltas of release 0.2.0 do.
+        let has_released_rows = restored.has_files() || restored.layers().next().is_some();
+        let watermarks = if has_released_rows { watermarks(restored)? } else { BTreeMap::new() };
+        let mut add_frame = |key_group: u16, frame: &[u8]| {
+            add(RecordBatch::decode(frame)?, watermarks.get(&key_group).copied().unwrap_or(MIN_WATERMARK))
+        };
 
         for layer in std::iter::once(restored).chain(restored.layers()) {
             for frame in layer.keyed(name, fingerprint)? {
                 let (key_group, bytes) = frame?;
-                let watermark = watermarks.get(&key_group).copied().unwrap_or(MIN_WATERMARK);
-                add(RecordBatch::decode(&bytes)?, watermark)?;
+                add_frame(key_group, &bytes)?;
+            }
+        }
+
+        for name in stored_names(name) {
+            let files = restored.files(&name, fingerprint)?;
+            if files.is_empty() {
+                continue;
+            }
+            let mut runs = RunStore::new(StateMemory::of_process(), Uploader::default());
+            runs.restore(files)?;
+            let mut range = KeyRange::all();
+            while !range.is_empty() {
+                interrupt::check()?;
+                runs.scan(&mut range, PORTION_BYTES, |entry| {
+                    add_frame(key_group_of(entry.key.position), entry.value)
+                })?;
             }
         }
         Ok(())

@@ -18,10 +18,6 @@ impl<S: KeyedLogic> SqlOperator for KeyedOperator<S> {
         }
     }
 
-    fn restrict_deltas(&mut self) {
-        self.incremental.is_restricted = true;
-    }
-
     fn set_ttl_options(&mut self, options: TtlOptions) {
         self.tiers.access.ttls.expires_entries = options.expires_entries;
         self.unmatched.is_explained_by_ttl |= options.has_upstream_ttl;

@@ -1,4 +1,4 @@
-//! Restores large state lazily, while rows are already being processed.
+//! Restores a large full snapshot lazily, while rows are already being processed.
 //!
 //! The state is read in slices of key groups. A slice is read immediately when a row for it arrives; the
 //! others are read between batches.

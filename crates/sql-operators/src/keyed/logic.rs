@@ -104,6 +104,12 @@ pub trait KeyedLogic {
         self.table().len()
     }
 
+    /// The number of rows in memory that are not indexed by key, so that exporting any key scans them all.
+    #[doc(hidden)]
+    fn unindexed_rows(&self) -> usize {
+        0
+    }
+
     /// Estimates the state's memory in bytes after `extra_keys` new keys are added.
     fn bytes(&self, extra_keys: usize) -> usize;
 
@@ -121,7 +127,8 @@ pub trait KeyedLogic {
         None
     }
 
-    /// Like [`KeyedLogic::captured`], but only for the given keys, as an incremental checkpoint needs them.
+    /// Like [`KeyedLogic::captured`], but only for the given keys.
+    #[deprecated(note = "no longer called: checkpoints export changed keys with `rows`")]
     fn captured_keys(&self, state: usize, ids: &[u32]) -> Option<Vec<CapturedChunk>> {
         let _ = (state, ids);
         None
@@ -174,7 +181,8 @@ pub trait KeyedLogic {
     /// Removes these keys and all their state.
     fn forget(&mut self, ids: &[u32]);
 
-    /// Frees the memory that the rows of removed keys still occupy.
+    /// Frees the memory that the rows of removed keys still occupy. A call may do only a part of the work: it is
+    /// repeated while it frees much memory.
     ///
     /// # Errors
     /// When a row cannot be moved.
@@ -270,16 +278,6 @@ pub trait KeyedLogic {
     fn wide_sources(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
         let _ = (state, ids);
         Ok(Vec::new())
-    }
-
-    /// The columns that identify these keys in a checkpoint: the pane id columns, if any, and the key
-    /// columns.
-    ///
-    /// # Errors
-    /// When a key cannot be read.
-    #[doc(hidden)]
-    fn identity_columns(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        self.table().key_columns(ids)
     }
 
     /// The time of a key's next event-time timer. A spilled key is reloaded when the watermark reaches it.

@@ -5,10 +5,11 @@
 //! and restore, redistribution by key group, state TTL, and spilling when memory is full.
 //!
 //! - [`logic`]: the trait that an operator implements; [`operator`]: the operator that runs it
-//! - [`tiered`]: the memory and disk tiers; [`cold`]: spilling; [`spilled_timers`]: timers of spilled keys
+//! - [`tiered`]: the memory and disk tiers; [`cold`]: the disk tier; [`runs`]: its stored format
 //! - [`wide_source`]: the spilled entries of keys that stay in memory
-//! - [`last_access`]: last access per key; [`incremental`]: incremental checkpoints; [`lazy_restore`]: lazy restore
-//! - [`edits`]: deltas within large keys; [`appended`]: deltas of operators that only buffer rows
+//! - [`last_access`]: the accesses to each key, with its [`heat`] and its [`changes`]
+//! - [`capture`]: checkpoints; [`appended`]: checkpoints of operators that only buffer rows
+//! - [`lazy_restore`]: lazy restore of full snapshots; [`edits`]: reads the deltas within large keys of 0.2.0
 //! - [`restore`]: restoring within the memory budget; [`added_columns`]: restoring rows that lack new columns
 //! - [`slices`]: the steps of a restore; [`tombstones`]: deleted keys; [`state_names`]: well-known states
 //! - [`ttl`]: state TTL; [`access_times`]: the access times that checkpoints store for the TTL
@@ -17,10 +18,12 @@
 mod access_times;
 mod added_columns;
 mod appended;
+mod capture;
+mod changes;
 mod cold;
 mod edits;
 mod footprint;
-mod incremental;
+mod heat;
 mod last_access;
 mod lazy_restore;
 mod logic;
@@ -28,15 +31,17 @@ mod operator;
 mod panes;
 mod pending;
 mod restore;
+mod runs;
 mod slices;
-mod spilled_timers;
 pub(crate) mod state_names;
 mod tiered;
 mod tombstones;
 mod ttl;
 mod wide_source;
 
-pub(crate) use self::appended::AppendedRows;
+#[doc(hidden)]
+pub use self::appended::AppendedRows;
+pub(crate) use self::appended::{BufferedState, Placement};
 pub(crate) use self::cold::warn_about_spilling;
 #[doc(hidden)]
 pub use self::edits::{EDITS_STATE, EditedKeys};
@@ -47,6 +52,8 @@ pub use self::logic::{KeyedLogic, KeyedStateDescriptor};
 pub use self::operator::KeyedOperator;
 pub(crate) use self::panes::{PaneId, Panes};
 pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
+#[doc(hidden)]
+pub use self::runs::StoredRuns;
 pub(crate) use self::tiered::TieredState;
 pub(crate) use self::wide_source::EntryRun;
 #[doc(hidden)]
@@ -55,7 +62,7 @@ pub use self::wide_source::WideSource;
 /// Number of rows that are processed in one chunk.
 const CHUNK_ROWS: usize = 1 << 16;
 
-/// Name of the state that lists the keys deleted since the base of an incremental checkpoint.
+/// Name of the state that lists the deleted keys in a delta of release 0.2.0.
 pub(super) const DELETED_KEYS_STATE: &str = "gone-keys";
 
 #[deprecated(note = "renamed to `KeyedLogic`")]

@@ -7,28 +7,23 @@ use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::checkpoint::increment::{DeltaBase, IncrementHistory};
-use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, captured_parts};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
-use super::edits::{EDITS_STATE, EditFormat, EditedKeys};
-use super::incremental::IncrementalTracker;
 use super::lazy_restore::LazyRestore;
-use super::tombstones::{tombstone_fingerprint, tombstone_schema};
-use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, LastAccess, TieredState, access_times};
-use crate::join::{StoredKeys, captured};
-use crate::keys::{HashKeys, key_columns};
+use super::runs::StoredRuns;
+use super::{KeyedLogic, LastAccess, TieredState};
+use crate::join::StoredKeys;
+use crate::keys::key_columns;
 use crate::unmatched::UnmatchedRetractions;
 
-/// Deleted keys are no longer tracked once their number since the last checkpoint exceeds both this limit and
-/// the number of live keys.
-const MAX_DELETED_KEYS: usize = 1 << 16;
+/// How often an idle operator checks whether its restored runs are downloaded, so that it can load them.
+const DOWNLOAD_POLL_INTERVAL_MS: Timestamp = 100;
 
 /// An operator with keyed state.
 pub struct KeyedOperator<S> {
@@ -38,7 +33,14 @@ pub struct KeyedOperator<S> {
     has_ended: bool,
     /// Whether [`Operator::finish`] was called, after which no row changes the state.
     is_finished: bool,
-    pub(super) incremental: IncrementalTracker,
+    /// Whether the next snapshot may list runs.
+    may_list_runs: bool,
+    /// Whether the latest snapshot was allowed to list runs, or else whether runs were restored.
+    pub(crate) uses_runs: bool,
+    /// Whether restored runs are imported row by row, even if they could be adopted.
+    pub(crate) rewrites_restored_runs: bool,
+    /// When an idle operator loads the next restored keys.
+    next_warm_up_at: Timestamp,
     lazy_restore: Option<LazyRestore>,
     pub(super) unmatched: UnmatchedRetractions,
     /// The key layout of a join, which can restore rows that were stored under other keys. `None` for other
@@ -58,7 +60,10 @@ impl<S: KeyedLogic> KeyedOperator<S> {
             share: KeyedShare::default(),
             has_ended: false,
             is_finished: false,
-            incremental: IncrementalTracker::default(),
+            may_list_runs: false,
+            uses_runs: false,
+            rewrites_restored_runs: false,
+            next_warm_up_at: Timestamp::MIN,
             lazy_restore: None,
             unmatched: UnmatchedRetractions::default(),
             stored_keys: None,
@@ -73,19 +78,6 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         self
     }
 
-    /// Whether checkpoints can be incremental. For state without a key, a delta can only be an
-    /// [edit](super::edits).
-    fn is_incremental(&self) -> bool {
-        self.tiers.has_keys() || !self.incremental.is_restricted
-    }
-
-    /// Makes the next checkpoint a full one.
-    fn force_full_checkpoint(&mut self) {
-        self.tiers.state.table_mut().track_tombstones(false);
-        self.tiers.access.prune_tombstones(u32::MAX);
-        self.incremental.force_full_checkpoint();
-    }
-
     /// The time of the next TTL sweep, which drops expired state. Sweeps wait for a lazy restore to end.
     fn next_sweep(&self) -> Option<Timestamp> {
         if self.lazy_restore.is_some() {
@@ -94,58 +86,44 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         self.tiers.access.ttls.next_sweep()
     }
 
-    /// Drops expired state, in memory and spilled. Spilled keys expire without being read, so a delta could
-    /// not list them as deleted. The next checkpoint is therefore full, which also frees their space in the
-    /// checkpoint directory.
+    /// Drops expired state, in memory and spilled. Spilled keys expire without being read.
     fn sweep(&mut self, now: Timestamp) {
-        self.force_full_checkpoint();
-        self.tiers.access.ttls.sweep(&mut self.tiers.state, now);
+        let expired = self.tiers.access.ttls.sweep(&mut self.tiers.state, now);
+        self.tiers.access.changes.mark_changed(&expired);
         if let Some(cold) = &mut self.tiers.cold {
             cold.expire(now);
         }
     }
 
-    /// Makes the restored checkpoint the base of the next one, if its state format and keys are unchanged.
-    fn use_as_checkpoint_base(&mut self, restored: &RestoredState) {
-        let is_unchanged = |entry: &StateEntry| {
-            if EditedKeys::are_listed_in(&entry.name) {
-                return !self.incremental.is_restricted;
+    /// Adds the runs of the subtask's new key groups.
+    fn restore_runs(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        // A reset of event time also applies to the times that operators store with their keys.
+        let resets_event_time = context.restored.resumed_watermark(MAX_WATERMARK) != MAX_WATERMARK;
+        for runs in StoredRuns::find(&context.restored)? {
+            self.uses_runs = true;
+            if self.tiers.can_adopt(&runs) && !self.rewrites_restored_runs && !resets_event_time {
+                self.tiers.adopt_runs(&runs)?;
+            } else {
+                runs.read(&context.memory, |frames| self.tiers.restore(frames))?;
             }
-            let name = EditedKeys::state_of(&entry.name);
-            let is_chunked = name != entry.name;
-            let descriptor = self.tiers.states.iter().find(|descriptor| descriptor.name == name);
-            descriptor.is_none_or(|descriptor| {
-                descriptor.fingerprint == entry.fingerprint && (is_chunked || descriptor.keys == entry.keys)
-            })
-        };
-        // With a TTL the first checkpoint is full: the restored one may lack access times.
-        if !self.is_incremental() || self.tiers.access.ttls.is_enabled() {
-            return;
         }
-        let Some(parts) = restored.read_from() else { return };
-        if !parts.entries.iter().all(is_unchanged) {
-            return;
-        }
-
-        self.incremental.register_restored(parts.clone());
-        let turn = self.incremental.current_turn();
-        self.tiers.start_turn(turn);
-        if let Some(cold) = &mut self.tiers.cold {
-            cold.mark_checkpointed(Some(turn - 1));
-        }
+        Ok(())
     }
 
     /// Emits the final results of all keys, in memory and spilled, and drops their state.
     fn emit_final_results(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let Self { tiers: TieredState { state, cold, .. }, share, .. } = self;
-        if !state.waits_for_end() || std::mem::replace(&mut self.has_ended, true) {
+        let Self { tiers, share, .. } = self;
+        if !tiers.state.waits_for_end() || std::mem::replace(&mut self.has_ended, true) {
             return Ok(());
         }
 
+        let spilled = tiers.spilled_rows_reader()?;
+        tiers.cold = None;
+        let state = &mut tiers.state;
         state.give(share, out)?;
         state.clear()?;
-        if let Some(cold) = cold.take() {
-            cold.rows()(&mut |rows| {
+        if let Some(spilled) = spilled {
+            spilled(&mut |rows| {
                 state.add(0, rows)?;
                 state.give(share, out)?;
                 state.clear()
@@ -188,60 +166,18 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        let tiers = &mut self.tiers;
-        let since = self.incremental.base_turn();
-        let is_final_checkpoint =
-            self.is_finished && since.is_none() && self.incremental.checkpoint_with_edits().is_none();
-        let mut captured_states = Vec::new();
-        for state_index in 0..tiers.states.len() {
-            if is_final_checkpoint && let Some(captured) = tiers.capture_deferred(state_index)? {
-                captured_states.push(captured);
-                continue;
-            }
-            if let Some(reader) = tiers.export_reader(state_index, &self.incremental) {
-                let KeyedStateDescriptor { name, fingerprint, keys, .. } = &tiers.states[state_index];
-                captured_states.push(captured_parts(
-                    name,
-                    fingerprint.clone(),
-                    HashKeys::new(keys.clone()),
-                    reader,
-                ));
-                continue;
-            }
-
-            let export = tiers.export(state_index, &self.incremental)?;
-            captured_states.push(EditFormat::new(&tiers.states, state_index, 0).captured(export));
+        // The only checkpoint of a bounded job often omits keyed state, and a full capture copies nothing.
+        let is_only_checkpoint = self.is_finished && !self.uses_runs;
+        self.uses_runs = std::mem::take(&mut self.may_list_runs);
+        if self.uses_runs && !is_only_checkpoint {
+            self.tiers.capture_runs(self.tiers.states[0].name)
+        } else {
+            self.tiers.capture_full(self.is_finished)
         }
-        captured_states.extend(tiers.capture_spilled_rows(&self.incremental)?);
-        captured_states.extend(access_times::capture(tiers, since)?);
-
-        if let Some(since) = since {
-            let schema = tombstone_schema(&tiers.states);
-            let deleted = tiers.access.tombstones_since(since);
-            let deleted = deleted.map(|keys| Ok(RecordBatch::try_new(schema.clone(), keys.clone())?));
-            let deleted = deleted.collect::<OperatorResult<Vec<_>>>()?;
-            let keys: Vec<usize> = (0..schema.fields().len()).collect();
-            captured_states.push(captured(
-                DELETED_KEYS_STATE,
-                tombstone_fingerprint(&tiers.states),
-                &keys,
-                deleted,
-            ));
-        }
-        Ok(captured_states)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
         self.tiers.state.watermark()
-    }
-
-    fn history(&mut self) -> Option<IncrementHistory> {
-        let states = &self.tiers.states;
-        let mut keys: Vec<_> = states.iter().map(|state| (state.name, state.keys.clone())).collect();
-        keys.extend(
-            [DELETED_KEYS_STATE, EDITS_STATE].map(|name| (name, (0..states[0].keys.len()).collect())),
-        );
-        self.incremental.finish_capture(keys)
     }
 }
 
@@ -254,8 +190,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
             return self.tiers.restore_rekeyed(&keys, context);
         }
         KeyedShare::open(self, context)?;
-        self.use_as_checkpoint_base(&context.restored);
-        Ok(())
+        self.restore_runs(context)
     }
 
     fn is_reassignable(&self) -> bool {
@@ -263,13 +198,14 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     }
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        // The state that a rescale moves to this subtask is missing from its earlier checkpoints, so the next
-        // checkpoint must be full.
-        self.incremental.force_full_checkpoint();
+        if let Some(cold) = &mut self.tiers.cold {
+            cold.reassign(context);
+        }
         self.unmatched.open(context);
         self.tiers.state.adopt(context);
         self.tiers.access.ttls.open(&context.clock);
-        KeyedShare::reassign(self, context)
+        KeyedShare::reassign(self, context)?;
+        self.restore_runs(context)
     }
 
     fn on_batch(
@@ -286,12 +222,12 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
         self.tiers.on_batch(input, batch, out)?;
         self.unmatched.report(self.tiers.state.take_unmatched_retractions());
 
-        let table = self.tiers.state.table();
-        let access = &self.tiers.access;
-        if table.tombstone_count() + access.tombstone_count() > MAX_DELETED_KEYS.max(table.len()) {
-            self.force_full_checkpoint();
+        match &mut self.tiers {
+            TieredState { state, states, access, cold: Some(cold), .. } if self.uses_runs => {
+                cold.write_early(state, states, access)
+            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     fn on_watermark(
@@ -325,7 +261,11 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
 
     fn next_processing_time(&self) -> Option<Timestamp> {
         let lazy_restore = self.lazy_restore.as_ref().map(LazyRestore::next_slice_at);
-        [self.next_sweep(), self.tiers.state.next_processing_time(), lazy_restore].into_iter().flatten().min()
+        let warm_up = self.tiers.can_warm_up().then_some(self.next_warm_up_at);
+        [self.next_sweep(), self.tiers.state.next_processing_time(), lazy_restore, warm_up]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn on_processing_time(
@@ -337,6 +277,15 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
         self.restore_slices(|lazy_restore| Ok(Vec::from_iter(lazy_restore.take_next())))?;
         if let Some(lazy_restore) = &mut self.lazy_restore {
             lazy_restore.schedule_next(now, started.elapsed());
+        }
+        if self.next_warm_up_at <= now {
+            // Leave half of the time to the input.
+            let delay_ms = if self.tiers.warm_up()? {
+                2 * started.elapsed().as_millis() as i64
+            } else {
+                DOWNLOAD_POLL_INTERVAL_MS
+            };
+            self.next_warm_up_at = now.saturating_add(delay_ms);
         }
 
         if self.next_sweep().is_some_and(|due| due <= now) {
@@ -351,35 +300,15 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
         self.tiers.state.finish(&mut self.tiers.access, out)
     }
 
-    fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.incremental.builds_on(checkpoint);
+    fn builds_on(&mut self, _checkpoint: CheckpointId) {
+        self.may_list_runs = true;
     }
 
-    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         self.complete_restore()?;
 
         // Spill now if memory is short: other operators may need it, even if this operator receives no rows.
         self.tiers.make_room(0)?;
-        if !self.tiers.has_keys()
-            && self.incremental.base().is_some_and(|base| !self.tiers.can_edit_only_key(base))
-        {
-            self.force_full_checkpoint();
-        }
-
-        let is_incremental = self.is_incremental();
-        let tiers = &self.tiers;
-        let can_build_on = |anchor: DeltaBase| {
-            tiers.is_cheap_to_build_on(anchor)
-                && (tiers.has_keys() || tiers.can_edit_only_key(anchor.checkpoint))
-        };
-        let in_progress = self.incremental.begin_checkpoint(checkpoint, is_incremental, can_build_on);
-        if let Some(in_progress) = &in_progress {
-            self.tiers.begin_checkpoint(in_progress)?;
-        }
-        let captured = KeyedShare::snapshot(self)?;
-        if in_progress.is_some() {
-            self.tiers.start_turn(self.incremental.current_turn());
-        }
-        Ok(captured)
+        KeyedShare::snapshot(self)
     }
 }

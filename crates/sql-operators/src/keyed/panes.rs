@@ -1,23 +1,22 @@
 //! Panes: keyed state that belongs to a time range, and is dropped as a whole.
 //!
-//! Each pane has its own spill files, so dropping it requires no scan for expired entries.
+//! Each pane has its own runs, so dropping it requires neither a scan nor tombstones.
+//!
+//! Invariant: the name of its runs in a checkpoint identifies a pane. The id in their rows can be an earlier one.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::sync::Arc;
 
-use arrow::array::RecordBatch;
-use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
-use streamkeeper_dataflow::element::CheckpointId;
+use arrow::array::{Int64Array, RecordBatch};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::store::{CapturedState, captured_parts};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::edits::{EDITS_STATE, EditFormat, StateExport};
-use super::incremental::IncrementalTracker;
-use super::{KeyedLogic, KeyedStateDescriptor, TieredState};
-use crate::keys::HashKeys;
-use crate::parts::{SMALL_SPILL_BYTES, coalescing_reader};
+use super::cold::{ColdState, wide_keys};
+use super::{KeyedLogic, StoredRuns, TieredState};
+use crate::parts::coalescing_reader;
 
 /// A pane below this size is spilled as a whole, because repeated halving would write many tiny runs.
 const SMALL_PANE_BYTES: usize = 1 << 20;
@@ -30,12 +29,13 @@ pub(crate) struct Panes<S> {
     pub(crate) by_id: BTreeMap<PaneId, TieredState<S>>,
     /// The context and memory account for spilling. If `None`, the panes are short-lived, and stay in memory.
     spill_context: Option<(OperatorContext, MemoryShare)>,
-    incremental: IncrementalTracker,
+    /// Whether the next snapshot may list runs.
+    pub(crate) may_list_runs: bool,
 }
 
 impl<S> Default for Panes<S> {
     fn default() -> Self {
-        Self { by_id: BTreeMap::new(), spill_context: None, incremental: IncrementalTracker::default() }
+        Self { by_id: BTreeMap::new(), spill_context: None, may_list_runs: false }
     }
 }
 
@@ -46,9 +46,10 @@ impl<S: KeyedLogic> Panes<S> {
         match &mut self.spill_context {
             Some((current, _)) => {
                 *current = context.without_state();
-                // The state that a rescale moves to this subtask is missing from its earlier checkpoints, so
-                // the next checkpoint must be full.
-                self.incremental.force_full_checkpoint();
+                self.by_id
+                    .values_mut()
+                    .flat_map(|pane| &mut pane.cold)
+                    .for_each(|cold| cold.reassign(context));
             }
             none => *none = Some((context.without_state(), MemoryShare::new(context.memory.clone()))),
         }
@@ -56,7 +57,7 @@ impl<S: KeyedLogic> Panes<S> {
 
     /// Creates a pane that the caller owns, and that is not registered in [`Panes::by_id`].
     pub(crate) fn new_pane(&self, state: S) -> OperatorResult<TieredState<S>> {
-        new_pane(&self.spill_context, &self.incremental, state)
+        new_pane(&self.spill_context, state)
     }
 
     /// The memory account that all panes share.
@@ -74,9 +75,7 @@ impl<S: KeyedLogic> Panes<S> {
     ) -> OperatorResult<()> {
         let pane = match self.by_id.entry(id) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(vacant) => {
-                vacant.insert(new_pane(&self.spill_context, &self.incremental, new_state())?)
-            }
+            Entry::Vacant(vacant) => vacant.insert(new_pane(&self.spill_context, new_state())?),
         };
         add(pane)?;
         // Charge the pane's new size now: a pane charges only before it adds rows, and may receive no more.
@@ -113,109 +112,71 @@ impl<S: KeyedLogic> Panes<S> {
         Ok(())
     }
 
-    /// Sets the base of the next checkpoint.
-    pub(crate) fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.incremental.builds_on(checkpoint);
+    /// The pane that restored runs belong to.
+    pub(crate) fn id_of(runs: &StoredRuns<'_>) -> OperatorResult<PaneId> {
+        let numbers: Option<Vec<i64>> =
+            runs.owner.split('#').skip(1).map(|number| number.parse().ok()).collect();
+        numbers.and_then(|numbers| numbers.try_into().ok()).ok_or_else(|| {
+            OperatorError::fatal(format!("corrupt window state: `{}` names no pane", runs.owner))
+        })
     }
 
-    /// Restricts deltas to the formats that plan version 2 can restore; see
-    /// [`SqlOperator::restrict_deltas`](crate::account::SqlOperator::restrict_deltas).
-    pub(crate) fn restrict_deltas(&mut self) {
-        self.incremental.is_restricted = true;
-    }
-
-    pub(crate) fn has_restricted_deltas(&self) -> bool {
-        self.incremental.is_restricted
-    }
-
-    pub(crate) fn force_full_checkpoint(&mut self) {
-        self.incremental.force_full_checkpoint();
-    }
-
-    /// Starts a checkpoint. Set `has_released_deltas` if plan version 2 can restore this operator's deltas,
-    /// so that the checkpoint can be incremental even if deltas are restricted.
-    pub(crate) fn begin_checkpoint(
-        &mut self,
-        checkpoint: CheckpointId,
-        has_released_deltas: bool,
-    ) -> OperatorResult<()> {
-        let is_incremental = has_released_deltas || !self.incremental.is_restricted;
-        let can_build_on = |anchor| self.by_id.values().all(|pane| pane.is_cheap_to_build_on(anchor));
-        match self.incremental.begin_checkpoint(checkpoint, is_incremental, can_build_on) {
-            Some(in_progress) => {
-                self.by_id.values_mut().try_for_each(|pane| pane.begin_checkpoint(&in_progress))
-            }
-            None => Ok(()),
+    /// Captures all panes for a checkpoint. They have one state, whose rows start with a [`PaneId`], and no TTL.
+    pub(crate) fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
+        if !std::mem::take(&mut self.may_list_runs) {
+            return self.capture_full();
         }
-    }
 
-    /// Captures the in-memory rows for the checkpoint in progress. A row starts with its [`PaneId`].
-    pub(crate) fn capture_resident_rows(&mut self) -> OperatorResult<Option<CapturedState>> {
-        let mut export = StateExport::default();
-        for pane in self.by_id.values_mut() {
-            export.extend(pane.export(0, &self.incremental)?);
-        }
-        let first = self.by_id.first_key_value();
-        Ok(first.map(|(id, pane)| EditFormat::new(&pane.states, 0, id.len()).captured(export)))
-    }
-
-    /// Captures the spilled rows for the checkpoint in progress. Panes have one state, and no TTL.
-    pub(crate) fn capture_spilled_rows(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let mut captured_states = Vec::new();
-        let mut small_pane_readers = Vec::new();
-        for pane in self.by_id.values_mut() {
-            let is_small =
-                pane.spilled_rows_and_bytes().1 < SMALL_SPILL_BYTES && pane.state.wide_keys().is_empty();
-            match &pane.cold {
-                Some(cold) if is_small => {
-                    if !cold.is_empty() {
-                        small_pane_readers.push(cold.rows_since(self.incremental.base_turn()));
-                    }
-                }
-                _ => captured_states.extend(pane.capture_spilled_rows(&self.incremental)?),
-            }
-        }
-
-        if !small_pane_readers.is_empty()
-            && let Some(pane) = self.by_id.values().next()
-        {
-            let KeyedStateDescriptor { name, fingerprint, keys, .. } = &pane.states[0];
-            let keys = HashKeys::new(keys.clone());
-            captured_states.push(captured_parts::<RecordBatch>(
-                name,
-                fingerprint.clone(),
-                keys,
-                coalescing_reader(small_pane_readers),
-            ));
+        for ([kind, first, second], pane) in &mut self.by_id {
+            pane.warm_up()?;
+            captured_states
+                .extend(pane.capture_runs(&format!("{}#{kind}#{first}#{second}", pane.states[0].name))?);
         }
         Ok(captured_states)
     }
 
-    /// Ends the capture of a checkpoint, and starts the next [turn](super::incremental). `keys` are the key
-    /// columns of `state`.
-    pub(crate) fn finish_capture(
-        &mut self,
-        state: &'static str,
-        keys: Vec<usize>,
-    ) -> Option<IncrementHistory> {
-        let history = self.incremental.finish_capture(vec![(state, keys.clone()), (EDITS_STATE, keys)])?;
-        self.by_id.values_mut().for_each(|pane| pane.start_turn(self.incremental.current_turn()));
-        Some(history)
+    /// Captures a [full snapshot](super::capture), in which the panes share their frames.
+    fn capture_full(&self) -> OperatorResult<Vec<CapturedState>> {
+        let mut captured_states = Vec::new();
+        let mut resident = Vec::new();
+        let mut spilled = Vec::new();
+        for (id, pane) in &self.by_id {
+            captured_states.extend(pane.cold.as_ref().map(ColdState::capture_download));
+            resident.extend(pane.resident_rows(0)?);
+            spilled.extend(pane.spilled_rows_reader()?.map(|rows| with_pane_id(rows, *id)));
+            spilled.extend(pane.state.wide_rows(0, &wide_keys(&pane.state))?);
+        }
+
+        if let Some(pane) = self.by_id.values().next() {
+            captured_states.push(pane.states[0].capture_chunks(resident));
+            captured_states.push(pane.states[0].capture_reader(coalescing_reader(spilled)));
+        }
+        Ok(captured_states)
     }
+}
+
+/// Replaces the pane id in stored rows.
+fn with_pane_id(rows: ChunkReader<RecordBatch>, id: PaneId) -> ChunkReader<RecordBatch> {
+    Box::new(move |visit| {
+        rows(&mut |rows| {
+            let mut columns = rows.columns().to_vec();
+            for (column, number) in columns.iter_mut().zip(id) {
+                *column = Arc::new(Int64Array::from_value(number, rows.num_rows()));
+            }
+            visit(RecordBatch::try_new(rows.schema(), columns)?)
+        })
+    })
 }
 
 fn new_pane<S: KeyedLogic>(
     spill_context: &Option<(OperatorContext, MemoryShare)>,
-    incremental: &IncrementalTracker,
     state: S,
 ) -> OperatorResult<TieredState<S>> {
     let mut pane = TieredState::new(state);
     match spill_context {
         Some((context, share)) => pane.open(context, share.beside())?,
         None => pane.open_in_memory()?,
-    }
-    if incremental.current_turn() > 0 {
-        pane.start_turn(incremental.current_turn());
     }
     Ok(pane)
 }

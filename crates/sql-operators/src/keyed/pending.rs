@@ -121,6 +121,10 @@ impl<T: Copy> PendingRows<T> {
         queued.into_iter().chain(self.stragglers.first_key_value().map(|(order, _)| order.0)).min()
     }
 
+    pub(crate) fn total_row_count(&self) -> usize {
+        self.queue.len() + self.stragglers.len()
+    }
+
     pub(crate) fn row_count(&self, key: u32) -> usize {
         self.counts.get(key as usize).map_or(0, |count| *count as usize)
     }

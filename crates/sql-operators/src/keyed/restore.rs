@@ -1,37 +1,77 @@
 //! Restores keyed state within the memory budget.
 //!
-//! A checkpoint stores each state of an operator separately, so the rows of one key arrive far apart, and
+//! Runs are adopted as they are, and their keys are loaded on demand. They are imported row by row only if the
+//! layout or the TTL has changed, as full snapshots and the deltas of release 0.2.0 always are.
+//!
+//! A full snapshot stores each state of an operator separately, so the rows of one key arrive far apart, and
 //! some operators cannot spill before they have all rows of a key ([`KeyedLogic::is_settled`]). Such state is
 //! restored one slice of key groups at a time. State with a TTL is also restored in slices, because a slice's
 //! access times must fit in memory.
 //!
 //! Invariant: at the end of a slice every key in it is complete and can be spilled.
 
+use std::sync::Arc;
+
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::RestoredState;
-use streamkeeper_dataflow::time::Timestamp;
 
 use super::access_times::AccessTimes;
 use super::edits::EditedKeys;
+use super::runs::{StoredRuns, read_as_frames};
 use super::slices::key_group_slices;
 use super::tombstones::tombstone_fingerprint;
 use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, TieredState};
 use crate::join::StoredKeys;
 use crate::keys::key_columns;
 
+/// Adopted runs up to this size are loaded at once, which is quick enough.
+const MAX_EAGER_RUN_BYTES: u64 = 1 << 20;
+
 impl<S: KeyedLogic> TieredState<S> {
-    /// Adds the state of a checkpoint and its deltas. None of the checkpoint's keys may be present yet. The
-    /// restored keys count as unchanged, so the next incremental checkpoint may omit them.
+    /// Whether the records of `runs` have the layout of this state.
+    pub(crate) fn can_adopt(&self, runs: &StoredRuns<'_>) -> bool {
+        self.cold.as_ref().is_some_and(|cold| cold.layout().fingerprint == runs.fingerprint)
+    }
+
+    /// Adds runs that this state [can adopt](Self::can_adopt). None of their keys may be present yet.
+    pub(crate) fn adopt_runs(&mut self, runs: &StoredRuns<'_>) -> OperatorResult<()> {
+        debug_assert!(self.can_adopt(runs));
+        let Some(cold) = &mut self.cold else { return Ok(()) };
+        cold.write_deletions(&mut self.state, &mut self.access)?;
+        cold.adopt(runs)?;
+        self.access.ttls.request_sweep();
+
+        while self.load_pinned_keys()? {}
+        while let Some(cold) = &mut self.cold
+            && cold.stored_bytes() <= MAX_EAGER_RUN_BYTES
+            && cold.can_warm_up()
+        {
+            cold.warm_up(&mut self.state, &mut self.access)?;
+        }
+        Ok(())
+    }
+
+    /// Loads some of the adopted keys that must be in memory. Returns `false` if there are no more.
+    fn load_pinned_keys(&mut self) -> OperatorResult<bool> {
+        let Some(cold) = &mut self.cold else { return Ok(false) };
+        let Some(records) = cold.next_pinned_records()? else { return Ok(false) };
+        let (wide, others): (Vec<usize>, Vec<usize>) =
+            records.indices().partition(|index| records.has_chunks(*index));
+        cold.load(&mut self.state, &mut self.access, &records, others)?;
+        self.state.settle()?;
+
+        // The entries of a wide key must return to the operator's scratch files, so the key is stored anew.
+        wide.iter().try_for_each(|index| cold.delete_pinned(records.keys.get(*index)))?;
+        let layout = Arc::clone(cold.layout());
+        read_as_frames(&records, wide, &layout, &mut |frames| self.restore(frames))?;
+        Ok(true)
+    }
+
+    /// Adds the frames of a checkpoint and its deltas.
     pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let states = self.state.states()?;
-        if let Some(cold) = &mut self.cold {
-            // Suspend expiry until the next sweep, because a key may be spilled before its pending rows are
-            // restored.
-            cold.expire(Timestamp::MIN);
-        }
-
         let edited = EditedKeys::find(restored)?;
         self.for_each_slice(restored, |tiers, slice| {
             tiers.import_rows(&states, slice, &edited, &AccessTimes::read(tiers, slice)?)
@@ -124,17 +164,12 @@ impl<S: KeyedLogic> TieredState<S> {
         let keys = key_columns(&rows, &self.states[state_index].keys)?;
         let count = rows.num_rows();
         self.add(state_index, rows)?;
-        if !self.access.has_turns() && !self.access.ttls.is_enabled() {
+        if !self.access.ttls.is_enabled() {
             return Ok(());
         }
 
         let mut ids = Vec::new();
         self.state.table().lookup(&keys, count, &mut ids)?;
-        access_times.apply(&mut self.access.ttls, state_index, &keys, &ids)?;
-        if self.access.has_turns() {
-            // Mark the restored keys as unchanged, because they may have reused the ids of changed keys.
-            self.access.mark_unchanged(&ids);
-        }
-        Ok(())
+        access_times.apply(&mut self.access.ttls, state_index, &keys, &ids)
     }
 }

@@ -11,3 +11,11 @@ pub(crate) const NORMALIZED_ROWS: &str = "last-rows";
 
 /// The state of `ON CONFLICT`.
 pub(crate) const CONFLICT_ROWS: &str = "on-conflict";
+
+/// The fingerprint of the states with [access times](super::access_times).
+pub(super) const ACCESS_TIMES_FINGERPRINT: &str = "(key hash, epoch milliseconds)";
+
+/// The name of the state that holds the access times for the TTL of `state`.
+pub(super) fn access_times_name(state: &str) -> String {
+    format!("{state}-access-times")
+}

@@ -83,7 +83,7 @@ impl Ttl {
     }
 
     /// Drops the expired entries of the keys `ids`. Skips the keys that were already scanned since the cutoff
-    /// advanced.
+    /// advanced, and returns the others.
     fn expire_entries(
         &mut self,
         index: usize,
@@ -91,7 +91,7 @@ impl Ttl {
         ids: &[u32],
         now: Timestamp,
         out: &mut dyn Output<RecordBatch>,
-    ) -> OperatorResult<()> {
+    ) -> OperatorResult<Vec<u32>> {
         let step = (self.ttl_ms / CUTOFF_STEPS_PER_TTL).max(1);
         let cutoff = now.saturating_sub(self.ttl_ms).div_euclid(step).saturating_mul(step);
         if self.cutoff.replace(cutoff) != Some(cutoff) {
@@ -105,15 +105,15 @@ impl Ttl {
                 unscanned.push(id);
             }
         }
-        if unscanned.is_empty() {
-            return Ok(());
+        if !unscanned.is_empty() {
+            state.expire_entries(index, &unscanned, cutoff, out)?;
         }
-        state.expire_entries(index, &unscanned, cutoff, out)
+        Ok(unscanned)
     }
 
     /// Drops the state of the expired keys among `ids`, which may contain duplicates. `index` is the position
-    /// of this TTL.
-    fn expire(&mut self, index: usize, state: &mut impl KeyedLogic, ids: &[u32], now: Timestamp) {
+    /// of this TTL. Returns the expired keys.
+    fn expire(&mut self, index: usize, state: &mut impl KeyedLogic, ids: &[u32], now: Timestamp) -> Vec<u32> {
         let mut expired = Vec::new();
         for &id in ids {
             if id != NO_GROUP && self.expiry(id) <= now {
@@ -128,6 +128,7 @@ impl Ttl {
         if !expired.is_empty() {
             state.expire(index, &expired);
         }
+        expired
     }
 }
 
@@ -212,31 +213,42 @@ impl Ttls {
         self.index_of(state).map_or(Timestamp::MAX, |index| self.ttls[index].expiry(id))
     }
 
-    /// The expiry time to store with a spilled key. A key with pending rows does not expire until they are
-    /// processed.
-    pub(super) fn spilled_expiry(&self, operator: &impl KeyedLogic, state: usize, id: u32) -> Timestamp {
-        let expiry = self.expiry(state, id);
-        if expiry < Timestamp::MAX && operator.has_pending_rows(id) { Timestamp::MAX } else { expiry }
+    /// For each key, the access time of each enabled TTL.
+    pub(super) fn access_times_of(&self, ids: &[u32]) -> Vec<Timestamp> {
+        let enabled: Vec<&Ttl> = self.ttls.iter().filter(|ttl| ttl.is_enabled()).collect();
+        if enabled.is_empty() {
+            return Vec::new();
+        }
+        ids.iter().flat_map(|id| enabled.iter().map(|ttl| ttl.access_time(*id))).collect()
     }
 
-    /// Sets the access times of reloaded keys from their expiry times. This is the inverse of
-    /// [`Ttls::expiry`].
-    pub(super) fn set_expiries(&mut self, state: usize, keys: impl Iterator<Item = (u32, Timestamp)>) {
-        let Some(index) = self.index_of(state) else { return };
-        let ttl = &mut self.ttls[index];
-        keys.for_each(|(id, expiry)| ttl.set_loaded_access_time(id, expiry.saturating_sub(ttl.ttl_ms)));
+    /// Sets the access times of loaded keys. This is the inverse of [`Ttls::access_times_of`].
+    pub(super) fn set_access_times(&mut self, ids: &[u32], times: &[Timestamp]) {
+        let count = self.enabled_ttls().count();
+        for (index, ttl) in self.ttls.iter_mut().filter(|ttl| ttl.is_enabled()).enumerate() {
+            for (id, times) in ids.iter().zip(times.chunks(count)) {
+                ttl.set_loaded_access_time(*id, times[index]);
+            }
+        }
     }
 
-    /// Drops the expired state of the keys of a batch, which must be in memory.
+    /// Makes a sweep due, because state with unknown access times was restored.
+    pub(super) fn request_sweep(&mut self) {
+        self.ttls.iter_mut().for_each(|ttl| ttl.next_sweep = ttl.next_sweep.min(ttl.opened_at));
+    }
+
+    /// Drops the expired state of the keys of a batch, which must be in memory. Returns the keys that may have
+    /// changed.
     pub(super) fn expire_keys_of(
         &mut self,
         state: &mut impl KeyedLogic,
         input: usize,
         batch: &RecordBatch,
         out: &mut dyn Output<RecordBatch>,
-    ) -> OperatorResult<()> {
+    ) -> OperatorResult<Vec<u32>> {
+        let mut changed = Vec::new();
         if !self.is_enabled() {
-            return Ok(());
+            return Ok(changed);
         }
 
         let keys = key_columns(batch, state.key_columns(input))?;
@@ -248,16 +260,16 @@ impl Ttls {
             if key_count_at_lookup.replace(state.table().len()) != Some(state.table().len()) {
                 state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
             }
-            ttl.expire(index, state, &ids, now);
+            changed.extend(ttl.expire(index, state, &ids, now));
         }
 
         for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| ttl.cutoff.is_some()) {
             if key_count_at_lookup.replace(state.table().len()) != Some(state.table().len()) {
                 state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
             }
-            ttl.expire_entries(index, state, &ids, now, out)?;
+            changed.extend(ttl.expire_entries(index, state, &ids, now, out)?);
         }
-        Ok(())
+        Ok(changed)
     }
 
     /// When the next sweep is due.
@@ -265,14 +277,16 @@ impl Ttls {
         self.ttls.iter().filter(|ttl| ttl.is_enabled()).map(|ttl| ttl.next_sweep).min()
     }
 
-    /// Drops the expired state in memory, for each TTL whose sweep is due.
-    pub(super) fn sweep(&mut self, state: &mut impl KeyedLogic, now: Timestamp) {
+    /// Drops the expired state in memory, for each TTL whose sweep is due. Returns the expired keys.
+    pub(super) fn sweep(&mut self, state: &mut impl KeyedLogic, now: Timestamp) -> Vec<u32> {
+        let mut expired = Vec::new();
         let is_due = |ttl: &Ttl| ttl.is_enabled() && ttl.next_sweep <= now;
         for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| is_due(ttl)) {
             ttl.next_sweep = now.saturating_add((ttl.ttl_ms / SWEEPS_PER_TTL).max(1));
             let ids = state.table().ids();
-            ttl.expire(index, state, &ids, now);
+            expired.extend(ttl.expire(index, state, &ids, now));
         }
+        expired
     }
 
     /// The memory of the access times, with the copy that a checkpoint makes of them.

@@ -37,6 +37,8 @@ pub struct GroupTable {
     store: Store,
     /// The ids of removed keys, which are reused first.
     free_ids: Vec<u32>,
+    /// By id: whether the key was removed. Missing elements stand for `false`.
+    is_removed: Vec<bool>,
     /// One past the highest id that was ever allocated.
     next_id: u32,
     /// Tombstones: the ids of removed keys that can still be decoded. `None` unless removals are tracked.
@@ -108,6 +110,7 @@ impl GroupTable {
             types: types.to_vec(),
             store,
             free_ids: Vec::new(),
+            is_removed: Vec::new(),
             next_id: 0,
             tombstones: None,
             null_tombstone: None,
@@ -124,11 +127,18 @@ impl GroupTable {
         self.next_id as usize - self.free_ids.len() - self.tombstones().len()
     }
 
-    fn tombstones(&self) -> &[u32] {
+    /// Whether a key in the table has this id.
+    #[inline]
+    pub(crate) fn contains(&self, id: u32) -> bool {
+        id < self.next_id && (id as usize >= self.is_removed.len() || !self.is_removed[id as usize])
+    }
+
+    /// The ids of the removed keys that [`GroupTable::key_columns`] can still decode.
+    pub(crate) fn tombstones(&self) -> &[u32] {
         self.tombstones.as_deref().unwrap_or_default()
     }
 
-    /// Sets whether removed keys leave tombstones for [`GroupTable::take_tombstones`]. Enabling this again
+    /// Sets whether removed keys leave [tombstones](GroupTable::tombstones). Enabling this again
     /// preserves existing tombstones, and disabling it frees them.
     pub(crate) fn track_tombstones(&mut self, is_enabled: bool) {
         // A table without columns leaves no tombstones, because its only key must always get the same id.
@@ -139,24 +149,10 @@ impl GroupTable {
         }
     }
 
-    /// The number of tombstones.
-    pub(crate) fn tombstone_count(&self) -> usize {
-        self.tombstones().len()
-    }
-
-    /// Returns the columns of the removed keys, and frees their tombstones.
-    ///
-    /// # Errors
-    /// When a stored key cannot be decoded.
-    pub(crate) fn take_tombstones(&mut self) -> OperatorResult<Option<Vec<ArrayRef>>> {
+    /// Frees the ids and the storage of the tombstones.
+    pub(crate) fn release_tombstones(&mut self) {
         let tombstones = self.tombstones.as_mut().map(std::mem::take).unwrap_or_default();
-        if tombstones.is_empty() {
-            return Ok(None);
-        }
-
-        let columns = self.key_columns(&tombstones)?;
         tombstones.into_iter().for_each(|id| self.release(id));
-        Ok(Some(columns))
     }
 
     /// Whether the table has no keys.
@@ -188,7 +184,7 @@ impl GroupTable {
                         .map_or(0, |originals| originals.memory_bytes(self.len(), extra_keys, ids))
             }
         };
-        store_bytes + self.free_ids.capacity() * size_of::<u32>()
+        store_bytes + self.free_ids.capacity() * size_of::<u32>() + self.is_removed.capacity()
     }
 
     /// The ids of all keys in the table, in ascending order.
@@ -197,11 +193,7 @@ impl GroupTable {
             return (0..self.next_id).collect();
         }
 
-        let mut is_live = vec![true; self.next_id as usize];
-        for id in self.free_ids.iter().chain(self.tombstones()) {
-            is_live[*id as usize] = false;
-        }
-        (0..self.next_id).filter(|id| is_live[*id as usize]).collect()
+        (0..self.next_id).filter(|id| self.contains(*id)).collect()
     }
 
     /// Fills `ids` with the key id of each of the `rows` rows, and allocates ids for new keys.
@@ -231,7 +223,11 @@ impl GroupTable {
     fn intern_each(&mut self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
         ids.clear();
         ids.resize(rows, 0);
-        let id_allocator = &mut IdAllocator { free_ids: &mut self.free_ids, next_id: &mut self.next_id };
+        let id_allocator = &mut IdAllocator {
+            free_ids: &mut self.free_ids,
+            is_removed: &mut self.is_removed,
+            next_id: &mut self.next_id,
+        };
         match &mut self.store {
             Store::Unit { present } => {
                 if rows > 0 && !*present {
@@ -374,6 +370,11 @@ impl GroupTable {
 
     /// Completes the removal of a key that has left the hash index: leaves a tombstone, or frees its id.
     fn remove_unindexed(&mut self, id: u32) {
+        if id as usize >= self.is_removed.len() {
+            self.is_removed.resize(self.next_id as usize, false);
+        }
+        self.is_removed[id as usize] = true;
+
         let mut is_null = false;
         match &mut self.store {
             Store::Unit { present } => *present = false,
@@ -465,6 +466,7 @@ impl GroupTable {
         }
 
         self.free_ids = Vec::new();
+        self.is_removed = Vec::new();
         self.next_id = ids.len() as u32;
         Ok(ids)
     }

@@ -72,15 +72,18 @@ impl<T: Copy + Default + Eq + Hash> KeyStorage for Vec<T> {
 /// Allocates ids, reusing freed ones first.
 pub(super) struct IdAllocator<'a> {
     pub(super) free_ids: &'a mut Vec<u32>,
+    pub(super) is_removed: &'a mut [bool],
     pub(super) next_id: &'a mut u32,
 }
 
 impl IdAllocator<'_> {
     pub(super) fn allocate(&mut self) -> u32 {
-        self.free_ids.pop().unwrap_or_else(|| {
-            *self.next_id += 1;
-            *self.next_id - 1
-        })
+        if let Some(id) = self.free_ids.pop() {
+            self.is_removed[id as usize] = false;
+            return id;
+        }
+        *self.next_id += 1;
+        *self.next_id - 1
     }
 }
 
@@ -234,7 +237,8 @@ mod tests {
     fn colliding_keys_get_distinct_ids() {
         let mut interner = KeyInterner::<Vec<CollidingKey>>::default();
         let mut ids = [0; 2 * PREFETCH_ROWS];
-        let id_allocator = &mut IdAllocator { free_ids: &mut Vec::new(), next_id: &mut 0 };
+        let id_allocator =
+            &mut IdAllocator { free_ids: &mut Vec::new(), is_removed: &mut [], next_id: &mut 0 };
         interner.intern(|row| Some(CollidingKey(row % 7)), |_, _, _| NO_GROUP, id_allocator, &mut ids);
         assert!(ids.iter().copied().eq((0..7).cycle().take(2 * PREFETCH_ROWS)));
         interner.unindex_all(&[0, 4]);

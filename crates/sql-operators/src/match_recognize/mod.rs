@@ -645,6 +645,10 @@ impl KeyedLogic for MatchRecognizeState {
         Ok(())
     }
 
+    fn unindexed_rows(&self) -> usize {
+        self.pending.total_row_count()
+    }
+
     fn is_settled(&self) -> bool {
         self.unsettled.0.is_empty() && self.unsettled.1.is_empty()
     }

@@ -123,7 +123,8 @@ impl TableChangelogOperator {
     fn retract_missing_rows(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let schema = Self::input(&self.columns);
         let width = self.columns.len();
-        let (epoch, all) = self.rows().map(|rows| (rows.tiers.state.epoch, rows.snapshot_rows()))?;
+        let epoch = self.rows()?.tiers.state.epoch;
+        let all = self.rows()?.snapshot_rows()?;
         all.read(&(0..width + 2).collect::<Vec<_>>(), &mut |rows| {
             let missing = filter_record_batch(
                 &rows,
@@ -175,6 +176,6 @@ impl Operator<RecordBatch, RecordBatch> for TableChangelogOperator {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        self.rows()?.snapshot(checkpoint)
+        self.rows()?.snapshot_with_summary(checkpoint)
     }
 }

@@ -22,6 +22,7 @@ mod rows;
 mod shard;
 mod snapshot;
 mod source;
+mod summary;
 mod writer;
 
 pub use streamkeeper_sql_expr::shape::Shape;

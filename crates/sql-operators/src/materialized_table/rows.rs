@@ -1,21 +1,25 @@
 //! The state of a materialized table: one row per key, with its multiplicity and the epoch in which it was
 //! written. An epoch is the period between two barriers.
 //!
-//! Invariant: restored rows belong to epoch 0, whatever the checkpoint stores, because each execution attempt
-//! numbers its own epochs.
+//! Invariant: restored rows belong to earlier epochs than all new ones. Imported rows get epoch 0. Adopted runs
+//! retain their epochs, so the numbering continues from the checkpoint's [summary](super::summary).
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::{take, take_record_batch};
 use arrow::datatypes::{Int32Type, Int64Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
+use super::summary::Summary;
 use crate::join::row_store::{CapturedChunk, NO_ROW, RowStore};
 use crate::join::{fingerprint, key_types, placeholder_key_table};
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
@@ -25,6 +29,9 @@ const ROWS_STATE: &str = "table-rows";
 
 /// The number of a period between two barriers, starting at 1.
 pub(super) type Epoch = i32;
+
+/// A restore from a later epoch rewrites the rows and starts the numbering again, long before it overflows.
+const MAX_CONTINUED_EPOCH: Epoch = 1 << 28;
 
 /// Appends the count column, which holds each row's multiplicity.
 pub(super) fn with_count_column(columns: &[Field]) -> Vec<Field> {
@@ -53,6 +60,7 @@ pub(super) struct TableRows {
     key: Vec<usize>,
     /// Whether an incoming count is added to the stored count instead of replacing it.
     accumulates_counts: bool,
+    key_groups: Range<u16>,
     table: GroupTable,
     store: RowStore,
     /// The row slot of each key.
@@ -105,6 +113,7 @@ impl KeyedOperator<TableRows> {
             schema,
             key,
             accumulates_counts,
+            key_groups: context.key_groups.clone(),
             table,
             store,
             slots,
@@ -114,18 +123,43 @@ impl KeyedOperator<TableRows> {
             last_batch_changes: None,
         });
 
+        let summary = Summary::read(context)?;
+        rows.rewrites_restored_runs = summary.epoch > MAX_CONTINUED_EPOCH;
         rows.open(context)?;
 
-        let mut total = (rows.tiers.state.table.len() as u64 + rows.tiers.spilled_rows_and_bytes().0) as i64;
-        if accumulates_counts {
-            total = 0;
-            rows.snapshot_rows().read(&[width], &mut |counts| {
-                total += counts.column(0).as_primitive::<Int64Type>().values().iter().sum::<i64>();
-                Ok(())
-            })?;
-        }
-        (rows.tiers.state.epoch, rows.tiers.state.total_count) = (1, total);
+        rows.tiers.state.epoch = if rows.rewrites_restored_runs { 1 } else { summary.epoch + 1 };
+        rows.tiers.state.total_count = match summary.total_count {
+            Some(total) => total,
+            None => rows.sum_counts(width)?,
+        };
         Ok(rows)
+    }
+
+    fn sum_counts(&self, count_column: usize) -> OperatorResult<i64> {
+        let mut total = 0;
+        self.snapshot_rows()?.read(&[count_column], &mut |counts| {
+            total += counts.column(0).as_primitive::<Int64Type>().values().iter().sum::<i64>();
+            Ok(())
+        })?;
+        Ok(total)
+    }
+
+    /// Captures the rows for a checkpoint, with the summary that a restore of runs needs.
+    pub(super) fn snapshot_with_summary(
+        &mut self,
+        checkpoint: CheckpointId,
+    ) -> OperatorResult<Option<SnapshotFn>> {
+        let write_rows = self.snapshot(checkpoint)?;
+        if !self.uses_runs {
+            return Ok(write_rows);
+        }
+
+        let TableRows { epoch, total_count, .. } = self.tiers.state;
+        let key_groups = self.tiers.state.key_groups.clone();
+        Ok(Some(Box::new(move |writer| {
+            Summary::write(writer, key_groups, epoch, total_count);
+            write_rows.map_or(Ok(()), |write| write(writer))
+        })))
     }
 
     /// Returns the stored row of each key, or NULLs if it has none.
@@ -138,17 +172,17 @@ impl KeyedOperator<TableRows> {
         rows.gather(&ids.into_iter().map(slot).collect::<Vec<_>>())
     }
 
-    /// Takes a cheap snapshot of all rows.
-    pub(super) fn snapshot_rows(&self) -> Snapshot {
-        Snapshot {
+    /// Takes a snapshot of all rows, without copying them.
+    pub(super) fn snapshot_rows(&self) -> OperatorResult<Snapshot> {
+        Ok(Snapshot {
             in_memory: self.tiers.state.store.capture(None),
-            on_disk: self.tiers.spilled_rows_reader(),
-        }
+            on_disk: self.tiers.spilled_rows_reader()?,
+        })
     }
 
     /// The size of the rows in memory and on disk.
     pub(super) fn total_bytes(&self) -> u64 {
-        self.tiers.state.bytes(0) as u64 + self.tiers.spilled_rows_and_bytes().1
+        self.tiers.state.bytes(0) as u64 + self.tiers.spilled_bytes()
     }
 }
 
@@ -230,10 +264,6 @@ impl KeyedLogic for TableRows {
 
     fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
         Some(self.store.capture(None))
-    }
-
-    fn captured_keys(&self, _state: usize, ids: &[u32]) -> Option<Vec<CapturedChunk>> {
-        Some(self.store.capture_slots(ids.iter().map(|id| self.slots[*id as usize])))
     }
 
     fn add(&mut self, _state: usize, mut rows: RecordBatch) -> OperatorResult<()> {

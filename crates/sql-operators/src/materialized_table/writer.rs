@@ -25,7 +25,7 @@ use crate::account::{Footprint, SqlOperator, TtlOptions};
 use crate::unmatched::UnmatchedRetractions;
 
 /// The name of the state that lists the writes to a plain table that a client may still retry. It is stored
-/// as one keyed frame, because an incremental checkpoint holds only keyed state.
+/// as one keyed frame, because the deltas of release 0.2.0 held only keyed state.
 const WRITES_STATE: &str = "table-writes";
 const WRITES_FINGERPRINT: &str = "write ids v1";
 
@@ -183,7 +183,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         let (rows, writes) = self.with_state(|state| {
             builds_on.into_iter().for_each(|latest| state.rows.builds_on(latest));
             state.end_epoch(checkpoint, has_ended, inputs)?;
-            Ok((state.rows.snapshot(checkpoint)?, state.writes.snapshot()))
+            Ok((state.rows.snapshot_with_summary(checkpoint)?, state.writes.snapshot()))
         })?;
         if self.committer.is_none() {
             return Ok(rows);

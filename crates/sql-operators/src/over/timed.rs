@@ -572,6 +572,10 @@ impl KeyedLogic for TimedOverState {
         Ok(())
     }
 
+    fn unindexed_rows(&self) -> usize {
+        self.pending.total_row_count()
+    }
+
     fn is_settled(&self) -> bool {
         self.loaded_rows.is_empty()
     }

@@ -9,12 +9,11 @@
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::batch::Rows;
-use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, captured_parts};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::to_arrow_schema;
@@ -24,8 +23,7 @@ use super::partitions::SortedPartitions;
 use crate::account::{Footprint, SqlOperator};
 use crate::external_sort::{ExternalSort, encode_keys, grouping_order};
 use crate::join::fingerprint;
-use crate::keyed::AppendedRows;
-use crate::keys::HashKeys;
+use crate::keyed::{AppendedRows, BufferedState};
 use crate::spec::{ExtendedFrame, SortKey};
 use crate::window_rows::not_open_error;
 
@@ -208,21 +206,10 @@ impl KeyedStore for BatchOver {
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        let rows = match self.appended.delta_rows(0) {
-            Some(delta) => delta,
-            None => self.sort()?.snapshot(),
-        };
+        let sort = self.sort.as_ref().ok_or_else(not_open_error)?;
         let OverSpec { input, partition, .. } = &self.spec;
-        Ok(vec![captured_parts(
-            ROWS_STATE,
-            fingerprint(input, partition),
-            HashKeys::new(partition.clone()),
-            rows,
-        )])
-    }
-
-    fn history(&mut self) -> Option<IncrementHistory> {
-        self.appended.finish_capture()
+        let state = BufferedState::by_key(ROWS_STATE, fingerprint(input, partition), partition);
+        self.appended.capture(sort.share(), sort.data_bytes(), || Ok(vec![(state, sort.snapshot())]))
     }
 }
 
@@ -230,14 +217,11 @@ impl SqlOperator for BatchOver {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.sort.as_ref().map(ExternalSort::share))
     }
-
-    fn restrict_deltas(&mut self) {
-        self.appended.disable();
-    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for BatchOver {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.appended.open(context);
         let order = [grouping_order(self.spec.partition.iter().copied()), self.order.clone()].concat();
         self.sort = Some(ExternalSort::new(MemoryShare::new(context.memory.clone()), order));
         KeyedShare::open(self, context)
@@ -249,7 +233,7 @@ impl Operator<RecordBatch, RecordBatch> for BatchOver {
         batch: RecordBatch,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        self.appended.push(0, &batch);
+        self.appended.push(0, &batch)?;
         self.sort()?.push(batch)
     }
 
@@ -270,13 +254,11 @@ impl Operator<RecordBatch, RecordBatch> for BatchOver {
         self.emit(out)
     }
 
-    fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.appended.builds_on(checkpoint);
+    fn builds_on(&mut self, _checkpoint: CheckpointId) {
+        self.appended.may_list_runs = true;
     }
 
-    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let sort = self.sort.as_ref().ok_or_else(not_open_error)?;
-        self.appended.begin_checkpoint(checkpoint, sort.share(), sort.data_bytes());
+    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         KeyedShare::snapshot(self)
     }
 }

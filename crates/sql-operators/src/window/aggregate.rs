@@ -27,7 +27,6 @@ pub struct WindowAggregate {
     /// Appends the windows to each row, for a HOP whose size is not a multiple of its slide.
     assigner: Option<WindowTableFunction>,
     windows: Option<Windows>,
-    has_restricted_deltas: bool,
 }
 
 /// Passes rows on to the aggregation, which emits only at watermarks.
@@ -58,14 +57,7 @@ fn split_off_table_function(spec: &WindowAggregateSpec) -> (WindowTableFunction,
 impl WindowAggregate {
     /// Creates a single-phase window aggregation.
     pub fn new(spec: WindowAggregateSpec) -> Self {
-        Self {
-            spec,
-            is_global_phase: false,
-            time_zone: None,
-            assigner: None,
-            windows: None,
-            has_restricted_deltas: false,
-        }
+        Self { spec, is_global_phase: false, time_zone: None, assigner: None, windows: None }
     }
 
     /// Creates the global phase, which merges the output of
@@ -91,15 +83,11 @@ impl SqlOperator for WindowAggregate {
     fn footprint(&self) -> Footprint<'_> {
         self.windows.as_ref().map_or(Footprint::Resident(0), |windows| windows.footprint())
     }
-
-    fn restrict_deltas(&mut self) {
-        self.has_restricted_deltas = true;
-    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for WindowAggregate {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        let mut windows: Windows = match &self.spec.window {
+        let windows: Windows = match &self.spec.window {
             WindowInput::TimeColumn { column, time_zone, kind: WindowKind::Session { gap_ms } } => {
                 let sessions =
                     SessionAggregateState::new(&self.spec, *column, time_zone.as_deref(), *gap_ms)?;
@@ -118,9 +106,6 @@ impl Operator<RecordBatch, RecordBatch> for WindowAggregate {
                 Box::new(SlicedAggregate::new(&self.spec)?.with_attached_clock(clock))
             }
         };
-        if self.has_restricted_deltas {
-            windows.restrict_deltas();
-        }
         self.windows.insert(windows).open(context)
     }
 

@@ -176,7 +176,7 @@ pub(crate) fn property_column(
 /// The groups of one slice or window.
 pub(crate) struct Pane {
     config: Arc<PaneConfig>,
-    /// The name under which the pane is stored, in the first columns of its state rows.
+    /// The id of the pane, which is in the first columns of its state rows.
     pub(super) name: PaneId,
     table: GroupTable,
     aggregates: Aggregates,
@@ -295,10 +295,6 @@ impl KeyedLogic for Pane {
 
     fn wide_sources(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
         self.aggregates.wide_sources(&self.prefix_columns(ids)?, &self.config.layout)
-    }
-
-    fn identity_columns(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        self.prefix_columns(ids)
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {

@@ -35,7 +35,6 @@ use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::Int64Type;
 use hashbrown::HashMap;
 use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::metrics::TaskMetrics;
@@ -46,7 +45,7 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::assign::{LocalClock, Slices};
-use super::pane::{GROUPS_INPUT, OUTPUT_ROWS, Pane, PaneConfig, ROWS_INPUT, STATE, holds_partial_aggregates};
+use super::pane::{GROUPS_INPUT, OUTPUT_ROWS, Pane, PaneConfig, ROWS_INPUT, holds_partial_aggregates};
 use super::sliding::{MIN_SLIDING_SLICES, SlidingWindow, is_cacheable};
 use crate::account::{Footprint, SqlOperator};
 use crate::integer_columns::widen;
@@ -167,10 +166,9 @@ impl SlicedAggregate {
             sliding.invalidate(id[1]);
         }
         // A pane emits nothing while it accumulates, so its output can be a throwaway vector.
-        let stored_name = self.stored_name(id, self.watermark);
         self.panes.update(
             id,
-            || Pane::new(&self.config, stored_name),
+            || Pane::new(&self.config, id),
             |pane| pane.on_batch(input, rows, &mut Vec::new()),
         )
     }
@@ -411,12 +409,7 @@ impl KeyedStore for SlicedAggregate {
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         self.make_room()?;
-        let in_memory = self.panes.capture_resident_rows()?;
-        Ok(in_memory.into_iter().chain(self.panes.capture_spilled_rows()?).collect())
-    }
-
-    fn history(&mut self) -> Option<IncrementHistory> {
-        self.panes.finish_capture(STATE, (0..self.config.state_columns().start).collect())
+        self.panes.capture()
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -428,10 +421,6 @@ impl SqlOperator for SlicedAggregate {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.panes.share())
     }
-
-    fn restrict_deltas(&mut self) {
-        self.panes.restrict_deltas();
-    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
@@ -439,14 +428,14 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
         self.metrics = Some(Arc::clone(&context.metrics));
         self.panes.set_context(context);
         KeyedShare::open(self, context)?;
-        self.rename_outdated_panes()
+        self.restore_runs(context)
     }
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Some(Arc::clone(&context.metrics));
         self.panes.set_context(context);
         KeyedShare::reassign(self, context)?;
-        self.rename_outdated_panes()
+        self.restore_runs(context)
     }
 
     fn on_batch(
@@ -487,12 +476,11 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
         Ok(watermark)
     }
 
-    fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.panes.builds_on(checkpoint);
+    fn builds_on(&mut self, _checkpoint: CheckpointId) {
+        self.panes.may_list_runs = true;
     }
 
-    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        self.panes.begin_checkpoint(checkpoint, self.steps().is_none() && !self.config.keys.is_empty())?;
+    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         KeyedShare::snapshot(self)
     }
 }

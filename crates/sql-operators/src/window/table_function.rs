@@ -24,7 +24,6 @@ use crate::window_rows::not_open_error;
 pub struct WindowTableFunction {
     spec: WindowTableFunctionSpec,
     windows: Option<Windows>,
-    has_restricted_deltas: bool,
 }
 
 enum Windows {
@@ -35,7 +34,7 @@ enum Windows {
 impl WindowTableFunction {
     /// Creates the operator for a window table function.
     pub fn new(spec: WindowTableFunctionSpec) -> Self {
-        Self { spec, windows: None, has_restricted_deltas: false }
+        Self { spec, windows: None }
     }
 
     fn sessions(&mut self) -> OperatorResult<Option<&mut KeyedOperator<SessionRows>>> {
@@ -104,10 +103,6 @@ impl SqlOperator for WindowTableFunction {
             _ => Footprint::Stateless,
         }
     }
-
-    fn restrict_deltas(&mut self) {
-        self.has_restricted_deltas = true;
-    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for WindowTableFunction {
@@ -154,9 +149,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowTableFunction {
     }
 
     fn builds_on(&mut self, checkpoint: CheckpointId) {
-        // Write no deltas if they are restricted, because earlier releases would ignore this operator's
-        // deltas.
-        if let (Some(Windows::Session(sessions)), false) = (&mut self.windows, self.has_restricted_deltas) {
+        if let Some(Windows::Session(sessions)) = &mut self.windows {
             sessions.builds_on(checkpoint);
         }
     }

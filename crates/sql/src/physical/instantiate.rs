@@ -20,6 +20,7 @@ use super::node::{
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::account::{AccountedOperator, Footprint};
 use crate::operators::join::hash::BUILD_STATE;
+use crate::operators::keyed::EditedKeys;
 use crate::operators::keys::HashKeys;
 use crate::plan::features::Feature;
 use crate::plan::spec::JoinSide;
@@ -129,9 +130,6 @@ impl PhysicalPlan {
             let mut operator = make(settings);
             if let Some(options) = state_options {
                 operator.set_ttl_options(options.ttl);
-                if !options.has_entry_deltas {
-                    operator.restrict_deltas();
-                }
             }
             Box::new(AccountedOperator::new(operator))
         });
@@ -218,7 +216,7 @@ fn share_join_state(join: &JoinLayout, vertex: VertexId, graph: &mut JobGraph) {
             graph.restore_in_all_subtasks(vertex, move |entry| keys.is_needed_by_all(entry));
         }
         JoinLayout::Hash(build) if build.is_broadcast => {
-            graph.restore_in_all_subtasks(vertex, |entry| entry.name == BUILD_STATE);
+            graph.restore_in_all_subtasks(vertex, |entry| EditedKeys::state_of(&entry.name) == BUILD_STATE);
         }
         JoinLayout::Hash(_) => {}
     }

@@ -111,8 +111,6 @@ impl From<StateSemantics> for State {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StateOptions {
     pub(crate) ttl: TtlOptions,
-    /// Whether an incremental checkpoint may hold only the changed entries of a key.
-    pub(crate) has_entry_deltas: bool,
 }
 
 /// How a join spreads its stored rows over its subtasks.

@@ -10,6 +10,7 @@ use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
 use streamkeeper_types::schema::{Field, TypeKind};
 
+use crate::run_support::changed_entry_sizes;
 use crate::window::{Random, call, field};
 
 fn input() -> Vec<Field> {
@@ -235,7 +236,7 @@ fn results_do_not_depend_on_batch_boundaries_or_restores() {
                 at += count;
                 rows.extend(op.take());
                 if random.below(3) == 0 {
-                    let state = op.snapshot().unwrap();
+                    let state = op.checkpoint(true).unwrap();
                     op = Harness::restore(make(), &state, 0, 1).unwrap();
                 }
             }
@@ -417,12 +418,11 @@ fn incremental_checkpoint_omits_unchanged_spilled_groups() {
 
     let mut op = open(&[]);
     push(&mut op, 0..20_000);
-    op.checkpoint(true).unwrap();
+    let earlier = op.checkpoint(true).unwrap();
 
     push(&mut op, 20_000..23_000);
     let state = op.checkpoint(true).unwrap();
-    let written: u64 = state.iter().filter(|part| part.layer > 0).flat_map(|part| part.rows.values()).sum();
-    assert!((3_000..3_300).contains(&written), "{written} rows");
+    assert_eq!(changed_entry_sizes(&state, &earlier).len(), 3_000);
 
     drop(op);
     let restored_output = push(&mut open(&state), 0..23_000);
@@ -469,7 +469,7 @@ fn spilled_groups_emit_the_same_changes_as_groups_in_memory() {
                 assert_eq!(actual, expected, "{keys:?}, changelog {changelog}, round {round}");
                 if round % 40 == 39 {
                     // Each operator restores the other's snapshot.
-                    let [in_memory, spilled] = operators.each_mut().map(|op| op.snapshot().unwrap());
+                    let [in_memory, spilled] = operators.each_mut().map(|op| op.checkpoint(true).unwrap());
                     operators = [open(&unlimited, &spilled), open(&tiny, &in_memory)];
                 }
             }

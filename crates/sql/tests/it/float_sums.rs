@@ -109,7 +109,7 @@ fn inexact_float_sum_state_is_restored_as_exact_and_survives_spills() {
         let expected = current.clone();
         for kind in ["+I", "-D"] {
             for outlier in OUTLIERS {
-                task = restore("exact-", &task.snapshot().unwrap());
+                task = restore("exact-", &task.checkpoint(true).unwrap());
                 apply(&mut task, "+I|2|1");
                 let mut update = apply(&mut task, &format!("{kind}|1|{outlier}"));
                 assert_eq!(update[0], current, "seed {seed}: the retraction repeats the emitted row");

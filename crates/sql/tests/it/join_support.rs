@@ -112,7 +112,7 @@ impl<F: Fn() -> O, O: Operator<RecordBatch, RecordBatch> + 'static> Cluster<F> {
     pub(crate) fn rescale(&mut self, parallelism: usize) -> Vec<String> {
         let mut segments = Vec::new();
         for subtask in &mut self.subtasks {
-            segments.extend(subtask.snapshot().unwrap());
+            segments.extend(subtask.checkpoint(true).unwrap());
         }
         let emitted = self.take();
         self.subtasks = (0..parallelism)

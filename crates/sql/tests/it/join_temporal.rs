@@ -114,7 +114,7 @@ fn deletion_does_not_affect_earlier_rows_that_are_still_buffered() {
     let open = || TemporalJoin::new(spec(JoinKind::Left, true));
     let mut join = Harness::open(open()).unwrap();
     changes(&mut join);
-    let state = join.snapshot().unwrap();
+    let state = join.checkpoint(true).unwrap();
     for mut join in [join, Harness::restore(open(), &state, 0, 1).unwrap()] {
         push_left(&mut join, &rows);
         join.watermark(50).unwrap();

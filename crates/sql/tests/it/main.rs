@@ -47,6 +47,7 @@ mod planner_boundaries;
 mod rank;
 mod reassign;
 mod restore_memory;
+mod run_support;
 mod script_support;
 mod session;
 mod settings;

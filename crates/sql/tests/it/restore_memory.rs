@@ -14,6 +14,7 @@ use streamkeeper_sql::operators::spec::{Bound, Frame};
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{at, lines, sorted};
+use crate::run_support::has_runs;
 use crate::{match_recognize, over};
 
 const KEY_COUNT: usize = 3_000;
@@ -38,16 +39,16 @@ where
     running.checkpoint(true).unwrap();
     round(&mut running, 1, 1);
     let states = [running.snapshot().unwrap(), running.checkpoint(true).unwrap()];
-    assert!(states[1].iter().any(|segment| segment.layer > 0));
+    assert!(has_runs(&states[1]));
 
     running.take_batches();
     round(&mut running, 2, 10);
     let expected = sorted(running.take());
     assert!(!expected.is_empty());
 
+    let bytes: usize =
+        states[0].iter().flat_map(|segment| &segment.frames).map(|(_, bytes)| bytes.len()).sum();
     for state in states {
-        let bytes: usize =
-            state.iter().flat_map(|segment| &segment.frames).map(|(_, bytes)| bytes.len()).sum();
         let memory = Arc::new(StateMemory::new(MEMORY_BUDGET, std::env::temp_dir()));
         let mut restored = Harness::restore_within(memory.clone(), make(), &state, 0, 1).unwrap();
         assert!(

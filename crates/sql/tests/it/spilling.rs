@@ -42,7 +42,7 @@ fn restart(
     memory: &Arc<StateMemory>,
     operator: impl Operator<RecordBatch, RecordBatch> + 'static,
 ) {
-    let state = task.snapshot().unwrap();
+    let state = task.checkpoint(true).unwrap();
     *task = Harness::restore_within(memory.clone(), operator, &state, 0, 1).unwrap();
 }
 

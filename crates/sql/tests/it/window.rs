@@ -182,7 +182,7 @@ fn rows_within_the_gap_extend_and_merge_sessions() {
     op.watermark(5998).unwrap();
     assert_eq!(op.take(), ["+I[2, 7, 1970-01-01T00:00:01, 1970-01-01T00:00:03]"]);
 
-    let state = op.snapshot().unwrap();
+    let state = op.checkpoint(true).unwrap();
     let calls = vec![call(&input, AggregateFunction::Sum, &[1], false)];
     let mut op = Harness::restore(WindowAggregate::new(spec(SESSION, &[0], calls)), &state, 0, 1).unwrap();
     op.watermark(5999).unwrap();
@@ -353,7 +353,7 @@ fn run_stage(
     }
     let mut state = Vec::new();
     for subtask in &mut subtasks {
-        state.extend(subtask.snapshot().unwrap());
+        state.extend(subtask.checkpoint(true).unwrap());
         rows.extend(subtask.take());
     }
     state
@@ -397,7 +397,7 @@ fn state_of_another_aggregation_is_rejected() {
     let count = vec![call(&input, AggregateFunction::Count, &[], false)];
     let mut op = Harness::open(WindowAggregate::new(spec(tumble(1000), &[0], count))).unwrap();
     op.push(0, batch(&input, false, &["1|1|1|1970-01-01T00:00:03|true"]).unwrap()).unwrap();
-    let state = op.snapshot().unwrap();
+    let state = op.checkpoint(true).unwrap();
     let sum = vec![call(&input, AggregateFunction::Sum, &[1], false)];
     let error = Harness::restore(WindowAggregate::new(spec(tumble(1000), &[0], sum)), &state, 0, 1);
     assert!(error.err().is_some_and(|e| e.to_string().contains("window-aggs")));

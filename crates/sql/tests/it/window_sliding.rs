@@ -133,7 +133,7 @@ fn incremental_hop_matches_recomputation_with_late_rows_retractions_and_restores
                 hop.take();
             }
             if random.below(15) == 0 {
-                hop = Harness::restore(make(), &hop.snapshot().unwrap(), 0, 1).unwrap();
+                hop = Harness::restore(make(), &hop.checkpoint(true).unwrap(), 0, 1).unwrap();
             }
             let mut expected = Vec::new();
             for _ in 0..=random.below(2) {

@@ -11,13 +11,14 @@ use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Schema, SchemaRef};
 use arrow::error::ArrowError;
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::checkpoint::manifest::{Manifest, StateEntry};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::state::{Frame, RestoredState, StateKind, StateSegment};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::encode::{RowEncoder, TextForm, columns_of};
-use streamkeeper_sql::operators::keyed::EditedKeys;
+use streamkeeper_sql::operators::keyed::{AppendedRows, EditedKeys, StoredRuns};
 
 use crate::Failure;
 use crate::output::print_verbatim;
@@ -37,8 +38,8 @@ pub(super) fn print_rows(
     let operators = states_with_rows(storage, manifest)?;
     let uid = select_operator(manifest, &operators, operator)?;
     let mut states = operators.get(uid).cloned().unwrap_or_default();
-    let names = states.iter().copied().collect::<Vec<_>>().join(", ");
-    let name = match (state, states.len()) {
+    let names = states.iter().cloned().collect::<Vec<_>>().join(", ");
+    let name = &match (state, states.len()) {
         (None, 1) => states.pop_first(),
         (None, _) => {
             return Err(Failure::usage(format!(
@@ -53,18 +54,30 @@ pub(super) fn print_rows(
     let fail = |e: &dyn std::fmt::Display| Failure::job(format!("state {name} of {uid}: {e}"));
     let belongs_to_operator =
         |candidate: &&StateEntry| candidate.kind == StateKind::Keyed && candidate.uid == uid;
-    let entries: Vec<&StateEntry> = manifest.states.iter().filter(belongs_to_operator).collect();
+    let (files, entries): (Vec<&StateEntry>, Vec<&StateEntry>) =
+        manifest.states.iter().filter(belongs_to_operator).partition(|entry| entry.is_file());
     // Each layer is one delta of an incremental checkpoint. A key's rows in a later delta replace its
     // earlier rows.
     let layers: BTreeSet<u64> = entries.iter().map(|entry| entry.layer).collect();
     let has_edits = entries.iter().any(|entry| EditedKeys::are_listed_in(&entry.name));
     let is_append_only = !has_edits && entries.iter().all(|entry| entry.keys.is_empty());
-    if (name == WINDOW_STATE || is_append_only) && layers.len() > 1 {
+    let has_log = files.iter().any(|entry| AppendedRows::is_log(&entry.name));
+    if has_log || ((name == WINDOW_STATE || is_append_only) && layers.len() > 1) {
         eprintln!(
             "note: this checkpoint is incremental, so the rows may include windows that ended \
-             recently, and rows that were emitted or retracted. A savepoint contains only the current rows"
+             recently, and rows that were emitted or retracted"
         );
     }
+
+    let parts = storage.parts(manifest, |entry| belongs_to_operator(&entry) && entry.is_file());
+    let parts = parts.collect::<Result<Vec<_>, _>>().map_err(Failure::usage)?;
+    let mut print_result = Ok(());
+    let read_result = read_runs(&parts, name, |rows| {
+        print_result = print_batch(&rows, &mut output, form);
+        if print_result.is_ok() { Ok(()) } else { Err(OperatorError::fatal("printing has failed")) }
+    });
+    print_result?;
+    read_result.map_err(|e| fail(&e))?;
 
     let mut edited = EditedKeys::default();
     if has_edits {
@@ -81,7 +94,7 @@ pub(super) fn print_rows(
     for layer in layers.iter().rev() {
         let mut layer_keys = Vec::new();
         for entry in entries.iter().filter(|entry| entry.layer == *layer) {
-            let is_selected = entry.name == name;
+            let is_selected = entry.name == *name;
             // Other states are read only for the keys that they supersede. Watermark and access-time states
             // have no keys.
             if !is_selected && (*layer == 0 || entry.keys.is_empty()) {
@@ -107,6 +120,26 @@ pub(super) fn print_rows(
             }
         }
         superseded.keys.extend(layer_keys);
+    }
+    Ok(())
+}
+
+/// Passes the rows that the shared files of an operator have of the state `name` to `each`.
+fn read_runs(
+    files: &[StateSegment],
+    name: &str,
+    mut each: impl FnMut(RecordBatch) -> OperatorResult<()>,
+) -> OperatorResult<()> {
+    let restored = RestoredState::share(files, 0, 1, |_| true)?;
+    if let Some(fingerprint) = AppendedRows::written_as(&restored, name) {
+        return AppendedRows::restore(&restored, name, fingerprint, |rows, _| each(rows));
+    }
+
+    for runs in StoredRuns::find(&restored)? {
+        runs.read(&StateMemory::of_process(), |frames| {
+            let fingerprint = frames.written_as(name, StateKind::Keyed).unwrap_or_default();
+            frames.rows(name, fingerprint)?.try_for_each(|rows| each(rows?))
+        })?;
     }
     Ok(())
 }
@@ -173,7 +206,7 @@ fn print_batch(
 }
 
 /// The names of each operator's states that have rows.
-type OperatorStates<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+type OperatorStates<'a> = BTreeMap<&'a str, BTreeSet<String>>;
 
 /// Lists each operator's states that hold rows. A state's first part determines its format.
 fn states_with_rows<'a>(
@@ -188,12 +221,17 @@ fn states_with_rows<'a>(
         }
         let name = EditedKeys::state_of(&first.name);
         if name != first.name {
-            operators.entry(&first.uid).or_default().insert(name);
+            let stored_with_it =
+                StoredRuns::states_in(&first.name, &first.fingerprint).into_iter().map(|(name, _)| name);
+            operators.entry(&first.uid).or_default().extend(stored_with_it.chain([name.to_owned()]));
+            continue;
+        }
+        if first.is_file() {
             continue;
         }
         for part in storage.parts(manifest, |entry| std::ptr::eq(entry, first)) {
             if has_rows(&part.map_err(Failure::usage)?) {
-                operators.entry(&first.uid).or_default().insert(&first.name);
+                operators.entry(&first.uid).or_default().insert(first.name.clone());
             }
         }
     }

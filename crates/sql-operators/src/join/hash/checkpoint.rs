@@ -5,27 +5,25 @@
 //! rows at a barrier, so the first subtask writes them and all restore them. Any subtask can join a probe
 //! row, so each subtask writes its probe rows under one of its key groups.
 //!
-//! A delta holds the [rows that were buffered](AppendedRows) since its base, and the
+//! The log has the [rows that were buffered](AppendedRows) since its base, and the
 //! [new matches](super::match_log). Joining buffered probe rows forces a full checkpoint.
 //!
 //! Invariant: the layout depends neither on the parallelism nor on what was spilled.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::key_group::KeySelector;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured_parts};
+use streamkeeper_dataflow::store::ChunkReader;
 
 use super::buffer::RowBuffer;
 use super::joiner::{JoinInput, Joiner};
 use super::match_log::{MATCHES_INPUT, MATCHES_STATE, RestoredMatches, log_new_matches};
 use super::{BuildRows, JoinState};
-use crate::keyed::AppendedRows;
+use crate::keyed::{AppendedRows, BufferedState, Placement};
 use crate::keys::HashKeys;
-use crate::parts::coalescing_reader;
+use crate::parts::{coalescing_reader, in_memory_reader};
 
 /// The name of the state with the build rows. In a broadcast join, every subtask restores all of it.
 pub const BUILD_STATE: &str = "hash-join-build";
@@ -60,22 +58,7 @@ impl StateOwner {
     }
 }
 
-/// Assigns all rows to one key group.
-struct FixedKeyGroup(u16);
-
-impl KeySelector<RecordBatch> for FixedKeyGroup {
-    fn hash(&self, batch: &RecordBatch, hashes: &mut Vec<u64>) -> OperatorResult<()> {
-        hashes.clear();
-        hashes.resize(batch.num_rows(), u64::from(self.0) << 32);
-        Ok(())
-    }
-}
-
-pub(super) fn snapshot(
-    joiner: &Joiner,
-    state: &mut JoinState,
-    checkpoint: CheckpointId,
-) -> OperatorResult<SnapshotFn> {
+pub(super) fn snapshot(joiner: &Joiner, state: &mut JoinState) -> OperatorResult<SnapshotFn> {
     let mut buffered_bytes = state.probe.data_bytes();
     match &mut state.build {
         BuildRows::Buffered(rows) => buffered_bytes += rows.data_bytes(),
@@ -84,37 +67,32 @@ pub(super) fn snapshot(
             log_new_matches(&joiner.build, table, &mut state.appended)?;
         }
     }
-    state.appended.begin_checkpoint(checkpoint, &state.share, buffered_bytes);
 
     let StateOwner { first_key_group, max_parallelism, .. } = state.owner;
-    let capture = |name, input: &JoinInput, rows: ChunkReader<RecordBatch>| -> CapturedState {
-        let rows = coalescing_reader(vec![rows]);
-        if joiner.spec.is_broadcast {
-            captured_parts(name, input.fingerprint.clone(), FixedKeyGroup(first_key_group), rows)
+    let with_state = |name, input: &JoinInput, rows: ChunkReader<RecordBatch>| {
+        let placement = if joiner.spec.is_broadcast {
+            Placement::KeyGroup(first_key_group)
         } else {
-            captured_parts(name, input.fingerprint.clone(), HashKeys::new(input.keys.clone()), rows)
-        }
+            Placement::ByKey(HashKeys::new(input.keys.clone()))
+        };
+        (
+            BufferedState { name, fingerprint: input.fingerprint.clone(), placement },
+            coalescing_reader(vec![rows]),
+        )
     };
 
-    let probe_rows = state.appended.delta_rows(joiner.probe.input).unwrap_or_else(|| state.probe.reader());
-    let mut states = vec![capture(PROBE_STATE, &joiner.probe, probe_rows)];
-    if state.owner.writes_build_rows(joiner) {
-        let rows = match (state.appended.delta_rows(joiner.build.input), &state.build) {
-            (Some(delta), _) => delta,
-            (None, BuildRows::Buffered(rows)) => rows.reader(),
-            (None, BuildRows::Indexed(table)) => table.reader(joiner)?,
+    let states = state.appended.capture(&state.share, buffered_bytes, || {
+        let build_rows = match &state.build {
+            _ if !state.owner.writes_build_rows(joiner) => in_memory_reader(Vec::new()),
+            BuildRows::Buffered(rows) => rows.reader(),
+            BuildRows::Indexed(table) => table.reader(joiner)?,
         };
-        states.push(capture(BUILD_STATE, &joiner.build, rows));
-    }
-    if let Some(matches) = state.appended.delta_rows(MATCHES_INPUT) {
-        states.push(capture(MATCHES_STATE, &joiner.build, matches));
-    }
-
-    let history = state.appended.finish_capture();
-    Ok(Box::new(move |writer| {
-        history.into_iter().for_each(|history| writer.builds_on(history));
-        states.into_iter().try_for_each(|write| write(writer, max_parallelism))
-    }))
+        let mut inputs = vec![with_state(PROBE_STATE, &joiner.probe, state.probe.reader())];
+        inputs.insert(joiner.build.input, with_state(BUILD_STATE, &joiner.build, build_rows));
+        inputs.insert(MATCHES_INPUT, with_state(MATCHES_STATE, &joiner.build, in_memory_reader(Vec::new())));
+        Ok(inputs)
+    })?;
+    Ok(Box::new(move |writer| states.into_iter().try_for_each(|write| write(writer, max_parallelism))))
 }
 
 pub(super) fn restore(
@@ -128,7 +106,7 @@ pub(super) fn restore(
     if joiner.spec.is_broadcast {
         // Request this subtask's share of the build state only to mark the state as used. A broadcast join
         // restores the shares of all subtasks.
-        drop(context.restored.keyed(BUILD_STATE, fingerprint)?);
+        AppendedRows::claim(&context.restored, BUILD_STATE, fingerprint)?;
         let segments = context.segments.iter().filter(|segment| segment.uid == context.uid);
         let all_shares = RestoredState::share(segments, 0, 1, |_| true)?;
         AppendedRows::restore(&all_shares, BUILD_STATE, fingerprint, |batch, _| build.push(batch))?;

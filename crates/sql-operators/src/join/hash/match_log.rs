@@ -1,7 +1,7 @@
 //! The match flags of build rows in incremental checkpoints.
 //!
-//! A delta cannot refer to a build row by position, because a rescale redistributes the rows. Instead, the
-//! delta holds a copy of each row that matched for the first time, and a restore flags one equal build row
+//! The log cannot refer to a build row by position, because a rescale redistributes the rows. Instead, the
+//! log holds a copy of each row that matched for the first time, and a restore flags one equal build row
 //! for each copy.
 //!
 //! Invariant: a copy is the row as it was restored or buffered, with its flag still unset.
@@ -21,7 +21,7 @@ use super::joiner::{JoinInput, new_batch};
 use super::table::BuildTable;
 use crate::keyed::AppendedRows;
 
-/// The name of the state that holds copies of the matched build rows. Only deltas have it.
+/// The name of the state that holds copies of the matched build rows. A full snapshot has none.
 pub(super) const MATCHES_STATE: &str = "hash-join-matches";
 
 /// The input index under which the copies of matched build rows are logged.
@@ -49,7 +49,7 @@ pub(super) fn log_new_matches(
         if !appended.is_logging() {
             break;
         }
-        appended.push(MATCHES_INPUT, &table.stored_rows(rows)?);
+        appended.push(MATCHES_INPUT, &table.stored_rows(rows)?)?;
     }
     Ok(())
 }
@@ -63,7 +63,7 @@ pub(super) struct RestoredMatches<'a> {
 }
 
 impl<'a> RestoredMatches<'a> {
-    /// Reads the logged copies of matched build rows from all deltas, and charges their hashes to `share`.
+    /// Reads the logged copies of matched build rows, and charges their hashes to `share`.
     pub(super) fn read(
         build: &'a JoinInput,
         restored: &RestoredState,

@@ -173,6 +173,8 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         let mut probe = RowBuffer::new(&share);
         checkpoint::restore(&self.joiner, context, &share, &mut build, &mut probe)?;
 
+        let mut appended = AppendedRows::default();
+        appended.open(context);
         self.state = Some(JoinState {
             share,
             owner: StateOwner::new(context),
@@ -180,7 +182,7 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
             published_keys: Vec::new(),
             build: BuildRows::Buffered(build),
             probe,
-            appended: AppendedRows::default(),
+            appended,
         });
         Ok(())
     }
@@ -197,13 +199,13 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
             (BuildRows::Indexed(table), false) => table.probe_once(joiner, &batch, out),
             (BuildRows::Buffered(_), false) => {
                 let stored = joiner.probe.to_stored(&batch)?;
-                state.appended.push(input, &stored);
+                state.appended.push(input, &stored)?;
                 state.probe.push(stored)
             }
             (BuildRows::Buffered(rows), true) => {
                 let stored = joiner.build.to_stored(&batch)?;
                 if state.owner.writes_build_rows(joiner) {
-                    state.appended.push(input, &stored);
+                    state.appended.push(input, &stored)?;
                 }
                 rows.push(stored)
             }
@@ -224,14 +226,14 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         Ok(MIN_WATERMARK)
     }
 
-    fn builds_on(&mut self, checkpoint: CheckpointId) {
+    fn builds_on(&mut self, _checkpoint: CheckpointId) {
         if let Some(state) = &mut self.state {
-            state.appended.builds_on(checkpoint);
+            state.appended.may_list_runs = true;
         }
     }
 
-    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        Ok(Some(checkpoint::snapshot(&self.joiner, require_open_state(&mut self.state)?, checkpoint)?))
+    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        Ok(Some(checkpoint::snapshot(&self.joiner, require_open_state(&mut self.state)?)?))
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {

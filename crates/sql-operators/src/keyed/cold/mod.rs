@@ -1,37 +1,35 @@
-//! Spills keyed state: when memory is full, idle keys are moved to local disk, and reloaded when their next
-//! row arrives.
-//!
-//! Each spill writes the colder half of the keys as a run that is sorted by *spill key*: the key group
-//! followed by 48 bits of the key's hash ([`place`](streamkeeper_dataflow::spill::place)). Reloading takes a
-//! key's rows out of their run.
+//! The disk tier of keyed state: [sorted runs](super::runs), for which the operator's table is a write-back
+//! cache. The same runs hold spilled keys and are listed by checkpoints.
 //!
 //! ```text
-//! event                       in memory    on disk
-//! rows for a, b, c, d, a, c   a b c d
-//! memory is full              a c          run 1: b d
-//! rows for b, e, a, b         a b c e      run 1: d                 b is reloaded, e is new
-//! memory is full              a b          run 1: d   run 2: c e
+//! event                 in memory (* = changed)   runs, of which the newest wins
+//! rows for a, b, c      a* b* c*
+//! memory is full        a* c*                     [b]
+//! checkpoint            a  c                      [b] [a c]
+//! row for b, delete c   a  b*                     [b] [a c]
+//! memory is full        b*                        [b] [a c] [no c]        a is dropped without a write
+//! restore                                         [b] [a c]               keys are loaded on demand
 //! ```
 //!
-//! Different keys can share a spill key, so a reload may return more keys than were requested.
-//!
-//! Invariant: while all keys fit in memory, the only overhead is counting bytes once per batch.
+//! Invariants: the runs have the current state of each key that is unchanged or not in memory. Deleted keys are
+//! deleted in the runs before those are read or written. While all keys are in memory, no batch reads the runs.
 //!
 //! Each module imports only from those that are listed before it:
 //!
-//! - [`row_format`]: the encoding of a spilled row; [`transfer`]: moving rows out of and into an operator
+//! - [`transfer`]: moving rows out of and into an operator; [`residency`]: whether all keys are in memory
 //! - [`state`]: [`ColdState`], to which the remaining modules add methods
-//! - [`write`](mod@write): writing a run; [`policy`]: when to spill, and which keys
-//! - [`reload`]: reloading keys; [`snapshot`]: reading spilled rows for checkpoints and scans
+//! - [`write`](mod@write): writing changed keys; [`policy`]: when to evict, and which keys
+//! - [`reload`]: loading keys; [`snapshot`]: checkpoints and scans
 
 mod policy;
 mod reload;
-mod row_format;
+mod residency;
 mod snapshot;
 mod state;
 mod transfer;
 mod write;
 
 pub(crate) use self::policy::warn_about_spilling;
+pub(super) use self::snapshot::SpilledKeys;
 pub(super) use self::state::ColdState;
 pub(super) use self::transfer::{keys_per_chunk, wide_keys};

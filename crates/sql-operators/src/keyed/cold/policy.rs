@@ -1,15 +1,21 @@
 //! The spill policy: charges the state to the memory budget, and decides when to spill and which keys.
+//!
+//! An eviction pass drops the colder half of the keys from memory, and then compacts the remaining rows. It
+//! takes one bounded step per batch, so a larger budget does not lengthen the stream's pauses.
 
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
 
-use super::state::{ColdState, MIN_COPY_FRACTION};
-use super::transfer::{rebuild, wide_keys};
+use super::state::{ColdState, Eviction, MIN_COPY_FRACTION};
+use super::transfer::{keys_per_chunk, rebuild, wide_keys};
+use super::write::timer_of;
+use crate::join::row_store::MAX_COMPACTED_BYTES;
 use crate::keyed::last_access::LastAccess;
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor};
 
@@ -19,14 +25,23 @@ const SPILL_RETRY_DELAY: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL
 /// If a spill freed little memory, the next attempt is delayed by this multiple of the time that it took.
 const SPILL_BACKOFF_FACTOR: u32 = 8;
 
-/// Approximate scratch memory per key for spilling half of the keys. It holds the ids and hashes of the
-/// spilled keys, or the access metadata of the remaining keys. A checkpoint may hold its copy of the state at
-/// the same time.
+/// Approximate scratch memory per key for writing the keys, apart from the copy of their rows.
 const SPILL_SCRATCH_BYTES_PER_KEY: usize = 16;
 
-/// Keys that are unchanged since the last checkpoint are spilled separately if they make up at least this
-/// fraction (1/n), so that the next checkpoint can skip their file.
-const UNCHANGED_KEYS_DIVISOR: usize = 8;
+/// The number of keys from which an eviction pass estimates the distribution of heat.
+const HEAT_SAMPLE_KEYS: usize = 1 << 12;
+
+/// A step of an eviction pass visits at least this many keys per new row, so that the pass outruns the input.
+const VISITED_KEYS_PER_ROW: usize = 8;
+
+/// An eviction pass scans the [unindexed rows](KeyedLogic::unindexed_rows) at most this often.
+const MAX_UNINDEXED_SCANS: usize = 2;
+
+/// State up to this size is rebuilt whenever that may free memory. Rebuilding more would be a long pause.
+const MAX_QUICK_REBUILD_BYTES: usize = 32 << 20;
+
+/// Deleted keys are written to the runs, which frees their ids, once there are this many.
+const MAX_TOMBSTONES: usize = 1 << 12;
 
 impl ColdState {
     /// Makes room for `new_rows` rows.
@@ -40,13 +55,23 @@ impl ColdState {
         access: &mut LastAccess,
         new_rows: usize,
     ) -> OperatorResult<()> {
+        if state.table().tombstones().len() >= MAX_TOMBSTONES {
+            self.write_deletions(state, access)?;
+        }
+        if access.changes.is_tracking() {
+            self.wait_for_room()?;
+        }
         self.spill_if_needed(state, states, access, new_rows)?;
         self.share.check_growth(state.bytes(new_rows).saturating_sub(state.bytes(0)))
     }
 
-    /// Fails if there is no memory for an allocation of `bytes`, such as a checkpoint's copy of the state.
-    pub(in crate::keyed) fn check_room(&self, bytes: usize) -> OperatorResult<()> {
-        self.share.check(bytes)
+    /// Fails if there is no memory for a copy of the rows of `key_count` keys.
+    pub(in crate::keyed) fn check_room_to_export(
+        &self,
+        state: &impl KeyedLogic,
+        key_count: usize,
+    ) -> OperatorResult<()> {
+        self.share.check(state.bytes(0) / 2 / state.table().len().max(1) * key_count)
     }
 
     fn is_backing_off(&self) -> bool {
@@ -68,23 +93,15 @@ impl ColdState {
         // Do not spill a small in-memory state: most of the usage may be the index of the spilled keys, which
         // more spilling would not reduce.
         let is_too_small_to_spill =
-            || !self.is_empty() && bytes_with_scratch(state, new_rows) <= self.share.part() / 4;
-        if !is_too_large || !state.is_settled() || is_too_small_to_spill() || self.is_backing_off() {
+            || !self.is_in_memory() && bytes_with_scratch(state, new_rows) <= self.share.part() / 4;
+        let is_needed = self.eviction.is_some() || (is_too_large && !is_too_small_to_spill());
+        if !is_needed || !state.is_settled() || self.is_backing_off() {
             return Ok(());
         }
 
-        // `bytes_before` excludes the index of the spilled keys, because merging runs grows that index
-        // regardless of how many keys were spilled.
-        let bytes_before = state.bytes(new_rows);
         let started = Instant::now();
-        let is_first_spill = self.is_empty() && state.wide_keys().is_empty();
-        let budget = WideKeyBudget { directory: memory.directory(), bytes: self.share.part() };
-        let has_spilled = match state.split(&budget) {
-            Ok(false) => self.spill_coldest_keys(state, states, access, new_rows),
-            result => result,
-        };
-
-        let has_freed_enough = match has_spilled {
+        let is_first_spill = self.is_in_memory() && state.wide_keys().is_empty();
+        let mut pass = match self.resume_eviction(state, access, new_rows) {
             // After a recoverable spill failure, warn and retry later, because the process may still have
             // enough memory.
             Err(error) if error.is_recoverable() => {
@@ -92,53 +109,115 @@ impl ColdState {
                 self.next_spill_at = Some(Instant::now() + SPILL_RETRY_DELAY);
                 return Ok(());
             }
-            Ok(true) => {
-                if is_first_spill {
-                    warn_about_spilling(self.share.memory());
-                }
-                state.compact()?;
-                let has_room = self.shrink(state, states, access, new_rows)?;
-                self.spilled.merge();
-                has_room || state.bytes(new_rows) <= bytes_before / 8 * 7
-            }
-            result => result?,
+            pass => pass?,
         };
+        let has_ended = self.advance_eviction(state, states, access, &mut pass, new_rows)?;
+        if is_first_spill && pass.has_evicted {
+            warn_about_spilling(self.share.memory());
+        }
+        if !has_ended {
+            self.eviction = Some(Eviction { elapsed: pass.elapsed + started.elapsed(), ..pass });
+            return Ok(());
+        }
+
+        // `bytes_before` excludes the index of the runs, which grows regardless of how many keys were evicted.
+        let has_freed_enough = pass.has_evicted
+            && (self.shrink(state, states, access, new_rows)?
+                || state.bytes(new_rows) <= pass.bytes_before / 8 * 7);
         if !has_freed_enough {
-            self.next_spill_at = Some(Instant::now() + SPILL_BACKOFF_FACTOR * started.elapsed());
+            self.next_spill_at =
+                Some(Instant::now() + SPILL_BACKOFF_FACTOR * (pass.elapsed + started.elapsed()));
         }
         Ok(())
     }
 
-    /// Spills the colder half of the keys that may leave memory. Returns whether any were spilled.
-    fn spill_coldest_keys(
+    /// Returns the eviction pass in progress, or begins one. It visits no keys if wide keys could be split.
+    fn resume_eviction(
+        &mut self,
+        state: &mut impl KeyedLogic,
+        access: &LastAccess,
+        new_rows: usize,
+    ) -> OperatorResult<Eviction> {
+        self.records.check_disk()?;
+        if let Some(pass) = self.eviction.take() {
+            return Ok(pass);
+        }
+
+        let bytes_before = state.bytes(new_rows);
+        let budget = WideKeyBudget { directory: self.share.memory().directory(), bytes: self.share.part() };
+        let has_split = state.split(&budget)?;
+        let can_evict = !has_split && self.layout.has_keys() && state.rows_kept() > 2 * new_rows;
+        let remaining_ids = 0..if can_evict { state.table().capacity() as u32 } else { 0 };
+
+        // An odd stride does not resonate with the batch size.
+        let stride = (remaining_ids.len() / HEAT_SAMPLE_KEYS) | 1;
+        let rates = access.heat.rates_for_half(&evictable_keys(state, remaining_ids.clone().step_by(stride)));
+        Ok(Eviction { rates, remaining_ids, bytes_before, has_evicted: has_split, elapsed: Duration::ZERO })
+    }
+
+    /// Takes one step of an eviction pass. Returns whether it was the last.
+    fn advance_eviction(
         &mut self,
         state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
         access: &mut LastAccess,
+        pass: &mut Eviction,
         new_rows: usize,
     ) -> OperatorResult<bool> {
-        if states[0].keys.is_empty() || state.rows_kept() <= 2 * new_rows {
-            return Ok(false);
+        // The bounds are in rows, and the step is in ids.
+        let ids_per_row = state.table().capacity() as f64 / state.rows_kept().max(1) as f64;
+        let min_rows = (VISITED_KEYS_PER_ROW * new_rows).max(state.unindexed_rows() / MAX_UNINDEXED_SCANS);
+        let step = (2 * keys_per_chunk(state)).max((min_rows as f64 * ids_per_row) as usize);
+
+        let visited = evictable_keys(state, pass.remaining_ids.by_ref().take(step));
+        let coldest = access.heat.take_coldest(&visited, &pass.rates);
+        if !coldest.is_empty() {
+            self.evict(state, states, access, &coldest)?;
+            pass.has_evicted = true;
+        }
+        if !pass.remaining_ids.is_empty() || !pass.has_evicted {
+            return Ok(pass.remaining_ids.is_empty());
         }
 
-        let mut ids = state.table().ids();
-        let wide = wide_keys(state);
-        ids.retain(|id| !state.is_bound(*id) && wide.binary_search(id).is_err());
-        let coldest = access.coldest(ids);
-        if coldest.is_empty() {
-            return Ok(false);
-        }
-
-        let row_count = state.rows_kept();
+        // Each call compacts a bounded part of a large state.
         let bytes = state.bytes(0);
-        for ids in partition_by_change(coldest, access) {
-            let row_bytes = self.write_run(state, states, access, &ids)?;
-            self.row_data_fraction =
-                (row_bytes * row_count as f64 / bytes.max(1) as f64).clamp(MIN_COPY_FRACTION, 1.0);
-            access.evict(state, &ids)?;
-        }
+        state.compact()?;
         state.table_mut().compact();
-        Ok(true)
+        Ok(bytes <= MAX_COMPACTED_BYTES || state.bytes(0) + MAX_COMPACTED_BYTES / 16 > bytes)
+    }
+
+    /// Removes keys from memory, after writing those that have changed.
+    fn evict(
+        &mut self,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        access: &mut LastAccess,
+        ids: &[u32],
+    ) -> OperatorResult<()> {
+        // A key can lose its pin without a change.
+        let is_outdated = |id: &u32| {
+            access.changes.is_changed(*id) || access.changes.stored_timer(*id) != timer_of(state, *id)
+        };
+        let outdated: Vec<u32> = ids.iter().copied().filter(is_outdated).collect();
+        let row_bytes = self.write_keys(state, states, access, &outdated)?;
+        if !outdated.is_empty() {
+            let fraction =
+                (row_bytes / outdated.len() * state.table().len()) as f64 / state.bytes(0).max(1) as f64;
+            self.row_data_fraction = fraction.clamp(MIN_COPY_FRACTION, 1.0);
+            self.records.flush();
+        }
+
+        for (key, &id) in self.encode_keys(state, ids)?.iter().zip(ids) {
+            if access.changes.is_stored(id) {
+                self.residency.on_evicted(key);
+                self.timers.rewind(key_group_of(key.position), access.changes.stored_timer(id));
+                self.large_keys.take(key);
+            }
+            access.changes.reset(id);
+        }
+        state.forget(ids);
+        state.table_mut().release_tombstones();
+        self.wait_for_room()
     }
 
     /// Charges the state's current size to the memory budget, without spilling.
@@ -146,7 +225,7 @@ impl ColdState {
         self.share.is_too_large(self.required_bytes(state, access, 0));
     }
 
-    /// Spills all keys as one run. No key may be [pinned in memory](KeyedLogic::is_bound). Use this for a
+    /// Spills all keys at once. No key may be [pinned in memory](KeyedLogic::is_bound). Use this for a
     /// state so small that spilling only half of it would not pay off. Does nothing if the state cannot spill
     /// now.
     pub(in crate::keyed) fn spill_all(
@@ -160,23 +239,19 @@ impl ColdState {
             || ids.is_empty()
             || states[0].keys.is_empty()
             || !state.wide_keys().is_empty()
+            // `make_room` reports an unusable disk.
+            || self.records.check_disk().is_err()
         {
             return Ok(());
         }
 
-        if self.is_empty() {
+        if self.is_in_memory() {
             warn_about_spilling(self.share.memory());
         }
-        match self.write_run(state, states, access, &ids) {
-            // Ignore the error: `make_room` will retry the spill and report the failure.
-            Err(error) if error.is_recoverable() => return Ok(()),
-            written => written?,
-        };
-
-        access.evict(state, &ids)?;
+        self.eviction = None;
+        self.evict(state, states, access, &ids)?;
         state.table_mut().compact();
         self.shrink(state, states, access, 0)?;
-        self.spilled.merge();
         Ok(())
     }
 
@@ -192,20 +267,20 @@ impl ColdState {
         // Also shrink a mostly empty key table, which would otherwise leave room for fewer keys after each
         // spill.
         let is_sparse = state.table().len() < state.table().capacity() / 3;
-        if !self.share.is_too_large(self.required_bytes(state, access, new_rows)) && !is_sparse {
-            return Ok(true);
+        let has_room = !self.share.is_too_large(self.required_bytes(state, access, new_rows));
+        let is_quick = state.bytes(0) <= MAX_QUICK_REBUILD_BYTES;
+        let should_rebuild = if is_quick { is_sparse || !has_room } else { is_sparse && !has_room };
+        if !should_rebuild {
+            return Ok(has_room);
         }
 
-        access.collect_tombstones(state.table_mut())?;
+        self.write_deletions(state, access)?;
         if state.wide_keys().is_empty() {
             rebuild(state, states, access)?;
         } else {
             // Renumber the keys in place, because a wide key cannot be rebuilt from its in-memory rows alone.
             let all_key_groups = KeptKeyGroups::new(0..self.max_parallelism, self.max_parallelism);
-            let keys = state.table_mut().retain(&all_key_groups)?;
-            state.table_mut().track_tombstones(access.turn > 0);
-            access.renumber(&keys);
-            state.renumber(&keys)?;
+            access.retain(state, &all_key_groups)?;
         }
         Ok(!self.share.is_too_large(self.required_bytes(state, access, new_rows)))
     }
@@ -213,11 +288,7 @@ impl ColdState {
     /// The bytes to charge to the budget, including the copy that a checkpoint makes of the in-memory rows.
     fn required_bytes(&self, state: &impl KeyedLogic, access: &LastAccess, new_rows: usize) -> usize {
         let copy = (state.bytes(0) as f64 * self.row_data_fraction) as usize;
-        bytes_with_scratch(state, new_rows)
-            + copy
-            + access.bytes()
-            + self.spilled.bytes()
-            + self.timers.memory_bytes()
+        bytes_with_scratch(state, new_rows) + copy + access.bytes() + self.memory_bytes()
     }
 }
 
@@ -237,13 +308,9 @@ fn bytes_with_scratch(state: &impl KeyedLogic, new_rows: usize) -> usize {
     state.bytes(new_rows) + state.table().capacity_with(new_rows) * SPILL_SCRATCH_BYTES_PER_KEY
 }
 
-/// Groups keys into runs: those that are unchanged since the last checkpoint, and the others.
-fn partition_by_change(mut ids: Vec<u32>, access: &LastAccess) -> impl Iterator<Item = Vec<u32>> + use<> {
-    let is_unchanged = |id: &u32| access.turn_of(*id) < access.turn;
-    let mut unchanged = Vec::new();
-    if ids.iter().filter(|id| is_unchanged(id)).count() >= ids.len() / UNCHANGED_KEYS_DIVISOR {
-        unchanged.extend(ids.extract_if(.., |id| is_unchanged(id)));
-    }
-    ids.shrink_to_fit();
-    [unchanged, ids].into_iter().filter(|ids| !ids.is_empty())
+/// The keys among `ids` that may leave memory.
+fn evictable_keys(state: &impl KeyedLogic, ids: impl Iterator<Item = u32>) -> Vec<u32> {
+    let wide = wide_keys(state);
+    let table = state.table();
+    ids.filter(|id| table.contains(*id) && !state.is_bound(*id) && wide.binary_search(id).is_err()).collect()
 }

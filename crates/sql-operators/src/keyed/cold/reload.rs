@@ -1,97 +1,60 @@
-//! Reloads spilled keys into memory when a row arrives for them, or when one of their timers is due.
+//! Loads stored keys into memory: when a row arrives for them, when their timer is due, and after a restore.
+
+use std::sync::Arc;
 
 use arrow::array::{ArrayRef, UInt32Array};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::take;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::spill::{RowBytes, SpilledRows, place};
+use streamkeeper_dataflow::spill::runs::{Key, KeyRange};
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::row_format::{ColdRow, ColdRowFormat};
-use super::state::ColdState;
-use super::transfer::add_with_metadata;
-use crate::keyed::last_access::{AccessMetadata, LastAccess};
+use super::residency::Residency;
+use super::state::{ColdState, KeyParts};
+use crate::keyed::last_access::LastAccess;
+use crate::keyed::runs::{DecodedKeys, EncodedKeys, NO_TIMER, PINNED, PORTION_BYTES, Records, StoredRuns};
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor};
-use crate::keys::{NO_GROUP, hash_columns};
+use crate::keys::NO_GROUP;
 
-/// Reloaded rows are passed to the operator once they reach this total size.
-const RELOAD_CHUNK_BYTES: usize = 4 << 20;
+/// The maximum number of keys that are loaded at a time for their timers.
+const MAX_DUE_KEYS: usize = 1 << 14;
 
-/// The keys of the rows in a batch whose state is not in memory.
-struct MissingKeys {
-    keys: Vec<ArrayRef>,
-    spill_keys: Vec<u64>,
-}
-
-/// Rows of one state that were reloaded from disk.
-#[derive(Default)]
-struct ReloadedRows {
-    rows: RowBytes,
-    metadata: Vec<AccessMetadata>,
-}
+/// The range of the stored bytes that one step of the [warm-up](super::residency) loads.
+const WARM_UP_STEP_BYTES: (usize, usize) = (1 << 10, 256 << 10);
 
 impl ColdState {
     /// Reloads the spilled state of the keys in a batch.
     pub(in crate::keyed) fn reload_keys(
         &mut self,
         state: &mut impl KeyedLogic,
-        states: &[KeyedStateDescriptor],
         access: &mut LastAccess,
         keys: &[ArrayRef],
         rows: usize,
     ) -> OperatorResult<()> {
-        if self.is_empty() {
+        if self.is_in_memory() {
             return Ok(());
         }
 
-        let missing = self.find_missing(state, keys, rows)?;
-        if missing.spill_keys.is_empty() {
-            return Ok(());
-        }
-
-        let mut sorted_spill_keys = missing.spill_keys.clone();
-        sorted_spill_keys.sort_unstable();
-        sorted_spill_keys.dedup();
-        let reloaded_spill_keys = self.reload_with(state, states, access, |spilled, each| {
-            spilled.take_latest(&sorted_spill_keys, each)
-        })?;
-        if reloaded_spill_keys.is_empty() {
-            return Ok(());
-        }
-
-        // After a hash collision, the reloaded rows can belong to other keys. Search the older runs for the
-        // keys that are still missing.
-        let mut ids = Vec::new();
-        state.table().lookup(&missing.keys, missing.spill_keys.len(), &mut ids)?;
-        let is_missing = BooleanBuffer::collect_bool(ids.len(), |row| ids[row] == NO_GROUP);
-        let mut collisions: Vec<u64> = is_missing.set_indices().map(|row| missing.spill_keys[row]).collect();
-        collisions.retain(|spill_key| reloaded_spill_keys.binary_search(spill_key).is_ok());
-        if collisions.is_empty() {
-            return Ok(());
-        }
-
-        collisions.sort_unstable();
-        collisions.dedup();
-        self.reload_with(state, states, access, |spilled, each| spilled.take(&collisions, each))
-    }
-
-    /// Selects the rows whose keys are not in memory.
-    fn find_missing(
-        &self,
-        state: &impl KeyedLogic,
-        keys: &[ArrayRef],
-        rows: usize,
-    ) -> OperatorResult<MissingKeys> {
         let mut ids = Vec::new();
         state.table().lookup(keys, rows, &mut ids)?;
         let is_missing = BooleanBuffer::collect_bool(rows, |row| ids[row] == NO_GROUP);
         let missing = UInt32Array::from(is_missing.set_indices().map(|row| row as u32).collect::<Vec<_>>());
-        let keys = keys.iter().map(|key| take(key, &missing, None)).collect::<Result<Vec<_>, _>>()?;
+        if missing.is_empty() {
+            return Ok(());
+        }
 
-        let mut spill_keys = Vec::new();
-        hash_columns(&keys, missing.len(), &mut spill_keys)?;
-        spill_keys.iter_mut().for_each(|hash| *hash = place(*hash, self.max_parallelism));
-        Ok(MissingKeys { keys, spill_keys })
+        self.write_deletions(state, access)?;
+        let keys = keys.iter().map(|key| take(key, &missing, None)).collect::<Result<Vec<_>, _>>()?;
+        let keys = EncodedKeys::new(&keys, missing.len(), self.max_parallelism)?;
+        let records = Records::get(&self.records.reader(), &keys)?;
+        self.load(state, access, &records, records.indices())
+    }
+
+    /// The number of keys to load at a time. It is lower if records are large, so that earlier rows are emitted
+    /// and freed first.
+    fn keys_per_load(&self) -> usize {
+        let record_bytes = self.records.stored_bytes() / self.timers.runs.entry_count().max(1);
+        (PORTION_BYTES / record_bytes.max(1) as usize).clamp(1, MAX_DUE_KEYS)
     }
 
     /// Reloads one chunk of the spilled keys that have a timer due by `now`. Returns `false` if there are
@@ -103,63 +66,113 @@ impl ColdState {
         access: &mut LastAccess,
         now: Timestamp,
     ) -> OperatorResult<bool> {
-        // Reload fewer keys at a time if rows are large, so that earlier rows are emitted and freed first.
-        let row_bytes = self.spilled.disk_bytes() / self.spilled.rows().max(1);
-        let spill_keys = self.timers.take_due(now, RELOAD_CHUNK_BYTES.div_ceil(row_bytes.max(1) as usize))?;
-        if spill_keys.is_empty() {
+        if self.is_in_memory() {
             return Ok(false);
         }
 
-        self.make_room(state, states, access, spill_keys.len())?;
-        self.reload_with(state, states, access, |spilled, each| spilled.take(&spill_keys, each))?;
+        self.write_deletions(state, access)?;
+        let due = self.timers.take_due(now.max(PINNED + 1), self.keys_per_load())?;
+        if due.is_empty() {
+            // Find out whether any key is left, for an operator that waits until its state has drained.
+            while state.table().is_empty() && self.residency.unscanned.is_some() {
+                self.warm_up(state, access)?;
+            }
+            return Ok(false);
+        }
+
+        self.make_room(state, states, access, due.len())?;
+        self.reload_keys(state, access, &due.decode(&self.layout)?, due.len())?;
         Ok(true)
     }
 
-    /// Adds the rows that `take` removes from disk to the operator's state, unless they have expired.
-    fn reload_with<T>(
+    /// Adds the runs of key groups that the operator has no state for. This reads nothing.
+    pub(in crate::keyed) fn adopt(&mut self, runs: &StoredRuns<'_>) -> OperatorResult<()> {
+        self.update_memory_shares();
+        self.records.restore(runs.records)?;
+        self.timers.runs.restore(runs.timers)?;
+        for key_group in runs.timers.iter().flat_map(|file| file.key_groups.clone()) {
+            self.timers.rewind(key_group, PINNED);
+        }
+        self.residency = Residency::unknown();
+        Ok(())
+    }
+
+    /// Reads the records of some adopted keys that must be in memory. Returns `None` after the last.
+    pub(in crate::keyed) fn next_pinned_records(&mut self) -> OperatorResult<Option<Records>> {
+        let keys = self.timers.take_due(PINNED, self.keys_per_load())?;
+        if keys.is_empty() {
+            return Ok(None);
+        }
+        Records::get(&self.records.reader(), &keys).map(Some)
+    }
+
+    /// Deletes a pinned key that is not in memory, with all its parts.
+    pub(in crate::keyed) fn delete_pinned(&mut self, key: Key<'_>) -> OperatorResult<()> {
+        self.timers.replace(key, PINNED, NO_TIMER, Timestamp::MAX);
+        self.timers.commit();
+        self.records.delete_range(KeyRange::prefix(key.position, key.suffix))
+    }
+
+    /// Whether the [warm-up](super::residency) should continue: the state may fit, and memory is free.
+    pub(in crate::keyed) fn can_warm_up(&self) -> bool {
+        let memory = self.share.memory();
+        self.residency.unscanned.is_some()
+            && self.stored_bytes() <= memory.limit() as u64 / 2
+            && memory.used() <= memory.limit() / 4 * 3
+    }
+
+    pub(in crate::keyed) fn is_downloading(&self) -> bool {
+        self.records.is_downloading()
+    }
+
+    /// Takes one step of the [warm-up](super::residency).
+    pub(in crate::keyed) fn warm_up(
         &mut self,
         state: &mut impl KeyedLogic,
-        states: &[KeyedStateDescriptor],
         access: &mut LastAccess,
-        take: impl FnOnce(&mut SpilledRows, &mut dyn FnMut(&[u8])) -> OperatorResult<T>,
-    ) -> OperatorResult<T> {
-        let format = &self.format;
-        let now = self.expired_until;
-        let mut buffers: Vec<ReloadedRows> = states.iter().map(|_| ReloadedRows::default()).collect();
-        let mut flush_result = Ok(());
-        let result = take(&mut self.spilled, &mut |row| {
-            let ColdRow { expires_at, state_index, data } = format.parse(row);
-            if expires_at <= now || flush_result.is_err() {
-                return;
-            }
-            let buffer = &mut buffers[state_index];
-            buffer.rows.push(data);
-            buffer.metadata.push(access.reloaded_metadata(expires_at));
-            if buffer.rows.bytes() >= RELOAD_CHUNK_BYTES {
-                flush_result =
-                    add_reloaded(state, states, access, format, state_index, std::mem::take(buffer));
-            }
-        })?;
-        flush_result?;
+    ) -> OperatorResult<()> {
+        let Some(mut range) = self.residency.unscanned.clone() else { return Ok(()) };
+        self.write_deletions(state, access)?;
 
-        for (state_index, buffer) in buffers.into_iter().enumerate() {
-            if !buffer.rows.is_empty() {
-                add_reloaded(state, states, access, format, state_index, buffer)?;
-            }
-        }
-        Ok(result)
+        let step_bytes = (self.memory() / 64).clamp(WARM_UP_STEP_BYTES.0, WARM_UP_STEP_BYTES.1);
+        let records = Records::scan(&self.records.reader(), &mut range, step_bytes)?;
+        let missing = records.keys.missing_from(state.table(), &self.layout)?;
+        self.load(state, access, &records, missing)?;
+        state.settle()?;
+
+        self.residency.unscanned = (!range.is_empty()).then_some(range);
+        self.charge(state, access);
+        Ok(())
     }
-}
 
-/// Decodes reloaded rows and adds them to the operator's state.
-fn add_reloaded(
-    state: &mut impl KeyedLogic,
-    states: &[KeyedStateDescriptor],
-    access: &mut LastAccess,
-    format: &ColdRowFormat,
-    state_index: usize,
-    reloaded: ReloadedRows,
-) -> OperatorResult<()> {
-    let rows = format.read(state_index, &reloaded.rows)?;
-    add_with_metadata(state, states, access, state_index, rows, &reloaded.metadata)
+    /// Adds the records at `indices` to the operator's state, as unchanged keys.
+    pub(in crate::keyed) fn load(
+        &mut self,
+        state: &mut impl KeyedLogic,
+        access: &mut LastAccess,
+        records: &Records,
+        indices: impl IntoIterator<Item = usize>,
+    ) -> OperatorResult<()> {
+        state.table_mut().track_tombstones(true);
+        records.decode(&Arc::clone(&self.layout), indices, |decoded| {
+            let DecodedKeys { keys, key_columns, rows, headers, access_times, pages } = decoded;
+            for (state_index, rows) in rows.into_iter().enumerate().filter(|(_, rows)| rows.num_rows() > 0) {
+                state.add(state_index, rows)?;
+            }
+
+            let mut ids = Vec::new();
+            state.table().lookup(&key_columns, keys.len(), &mut ids)?;
+            access.ttls.set_access_times(&ids, &access_times);
+            access.heat.set_reloaded(&ids);
+            for (index, id) in ids.into_iter().enumerate().filter(|(_, id)| *id != NO_GROUP) {
+                debug_assert!(!headers[index].has_chunks, "a wide key is always in memory");
+                access.changes.mark_stored(id, headers[index].timer);
+                self.residency.on_loaded(keys.get(index));
+            }
+            for (index, pages) in pages {
+                self.large_keys.insert(keys.get(index), KeyParts { pages, ..KeyParts::default() });
+            }
+            Ok(())
+        })
+    }
 }

@@ -1,116 +1,92 @@
-//! Snapshots of the spilled rows, which checkpoints and scans read without reloading any key.
+//! Snapshots of the runs: for a checkpoint, and for reading the spilled keys without reloading them.
 
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::spill::{RowBytes, Snapshot};
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader, SpillDecoder, captured_spilled};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::spill::runs::{KeyRange, RunReader};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader};
 
-use super::row_format::{ColdRow, ColdRowFormat, DECODE_CHUNK_BYTES};
 use super::state::ColdState;
-use crate::keyed::{CHUNK_ROWS, KeyedStateDescriptor};
+use crate::keyed::runs::{
+    DecodedKeys, PORTION_BYTES, Records, RunLayout, captured_runs, records_name, timers_name,
+};
+use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
+use crate::keys::GroupTable;
 
 impl ColdState {
-    /// Records that the latest checkpoint contains all changes up to this [turn](crate::keyed::incremental).
-    pub(in crate::keyed) fn mark_checkpointed(&mut self, turn: Option<u32>) {
-        self.spilled.saved(turn);
-    }
-
-    /// Captures the spilled rows for a checkpoint: all runs, or those with changes after the
-    /// [turn](crate::keyed::incremental) `since`.
-    pub(in crate::keyed) fn captured(
-        &self,
+    /// Writes the keys that have changed, and captures all runs under the name of `owner`.
+    pub(in crate::keyed) fn capture_runs(
+        &mut self,
+        state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
-        since: Option<u32>,
-    ) -> Option<CapturedState> {
-        let rows = self.spilled.snapshot(since);
-        if rows.is_empty() {
-            return None;
+        access: &mut LastAccess,
+        owner: &str,
+    ) -> OperatorResult<Vec<CapturedState>> {
+        let ids = access.changes.begin_checkpoint(state.table());
+        self.check_room_to_export(state, ids.len())?;
+        self.write_keys(state, states, access, &ids)?;
+        Ok(vec![
+            captured_runs(records_name(owner), &self.layout, &mut self.records),
+            captured_runs(timers_name(owner), &self.layout, &mut self.timers.runs),
+        ])
+    }
+
+    /// Makes a full snapshot wait until the restored runs are downloaded. It does not list them, so the
+    /// checkpoint storage may delete them afterwards.
+    pub(in crate::keyed) fn capture_download(&self) -> CapturedState {
+        let readers = [self.records.reader(), self.timers.runs.reader()];
+        Box::new(move |_, _| readers.iter().try_for_each(RunReader::download))
+    }
+
+    /// A snapshot of the keys that are not in memory, or `None` if there are none.
+    pub(in crate::keyed) fn spilled_keys(&self, table: &GroupTable) -> OperatorResult<Option<SpilledKeys>> {
+        if self.is_in_memory() {
+            return Ok(None);
         }
-        let names =
-            states.iter().map(|descriptor| (descriptor.name, descriptor.fingerprint.clone())).collect();
-        Some(captured_spilled(names, rows, self.capture()))
-    }
 
-    /// The expiry times of the rows that [`ColdState::captured`] returns.
-    pub(in crate::keyed) fn expiries(&self, since: Option<u32>) -> Expiries {
-        Expiries { rows: self.spilled.snapshot(since), capture: self.capture() }
-    }
-
-    fn capture(&self) -> SpillCapture {
-        SpillCapture { format: self.format.clone(), now: self.expired_until }
-    }
-
-    /// The number of rows that [`ColdState::captured`] returns for `since`.
-    pub(in crate::keyed) fn row_count_since(&self, since: u32) -> u64 {
-        self.spilled.rows_since(since)
-    }
-
-    /// Reads a snapshot of the spilled rows in chunks, without splitting a key. There must be only one state.
-    pub(in crate::keyed) fn rows(&self) -> ChunkReader<RecordBatch> {
-        self.rows_since(None)
-    }
-
-    /// As [`ColdState::rows`], but only from the files that were written after the
-    /// [turn](crate::keyed::incremental) `since`.
-    pub(in crate::keyed) fn rows_since(&self, since: Option<u32>) -> ChunkReader<RecordBatch> {
-        let rows = self.spilled.snapshot(since);
-        let format = self.format.clone();
-        Box::new(move |visit| {
-            let mut chunk = RowBytes::default();
-            let mut last_spill_key = None;
-            rows.read(|spill_key, row| {
-                if (chunk.len() >= CHUNK_ROWS || chunk.bytes() >= DECODE_CHUNK_BYTES)
-                    && last_spill_key != Some(spill_key)
-                {
-                    visit(format.read(0, &chunk)?)?;
-                    chunk.clear();
-                }
-                last_spill_key = Some(spill_key);
-                chunk.push(format.parse(row).data);
-                Ok(())
-            })?;
-            if chunk.is_empty() { Ok(()) } else { visit(format.read(0, &chunk)?) }
-        })
+        let mut superseded = table.clone();
+        let deleted = table.tombstones();
+        superseded.intern(&table.key_columns(deleted)?, deleted.len(), &mut Vec::new())?;
+        Ok(Some(SpilledKeys {
+            runs: self.records.reader(),
+            layout: Arc::clone(&self.layout),
+            superseded: Arc::new(superseded),
+        }))
     }
 }
 
-/// Decodes spilled rows for a checkpoint that is taken at `now`.
-struct SpillCapture {
-    format: Arc<ColdRowFormat>,
-    now: Timestamp,
+/// A snapshot of the spilled keys, which any thread can read.
+#[derive(Clone)]
+pub(in crate::keyed) struct SpilledKeys {
+    runs: RunReader,
+    layout: Arc<RunLayout>,
+    /// The keys that were in memory, or whose deletion was not written yet.
+    superseded: Arc<GroupTable>,
 }
 
-impl SpillDecoder for SpillCapture {
-    type Batch = RecordBatch;
-
-    fn state_of<'a>(&self, row: &'a [u8]) -> Option<(usize, &'a [u8])> {
-        let row = self.format.parse(row);
-        (row.expires_at > self.now).then_some((row.state_index, row.data))
-    }
-
-    fn decode(&self, state: usize, rows: &RowBytes) -> OperatorResult<RecordBatch> {
-        self.format.read(state, rows)
-    }
-}
-
-/// A snapshot of the expiry times of spilled rows, to be read on another thread.
-pub(in crate::keyed) struct Expiries {
-    rows: Snapshot,
-    capture: SpillCapture,
-}
-
-impl Expiries {
-    /// Calls `visit` with the spill key, state index and expiry time of each live row, in spill key order.
+impl SpilledKeys {
+    /// Passes the keys to `each` in portions, in the order of their key groups.
     pub(in crate::keyed) fn read(
-        self,
-        mut visit: impl FnMut(u64, usize, Timestamp) -> OperatorResult<()>,
+        &self,
+        mut each: impl FnMut(DecodedKeys) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.rows.read(|spill_key, row| {
-            let ColdRow { expires_at, state_index, .. } = self.capture.format.parse(row);
-            if expires_at > self.capture.now { visit(spill_key, state_index, expires_at) } else { Ok(()) }
+        let mut range = KeyRange::all();
+        while !range.is_empty() {
+            let records = Records::scan(&self.runs, &mut range, PORTION_BYTES / 2)?;
+            let spilled = records.keys.missing_from(&self.superseded, &self.layout)?;
+            records.decode(&self.layout, spilled, &mut each)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the rows of one state in chunks, without splitting a key.
+    pub(in crate::keyed) fn into_rows(self, state_index: usize) -> ChunkReader<RecordBatch> {
+        Box::new(move |visit| {
+            self.read(|mut decoded| {
+                let rows = decoded.rows.swap_remove(state_index);
+                if rows.num_rows() > 0 { visit(rows) } else { Ok(()) }
+            })
         })
     }
 }

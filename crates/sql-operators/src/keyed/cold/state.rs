@@ -1,18 +1,20 @@
-//! The disk tier of keyed state: the spilled rows and timers, and the operator's share of the memory budget.
+//! The disk tier of keyed state: the stored records and timers, and the operator's share of the memory budget.
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use arrow::row::{RowConverter, SortField};
+use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::spill::SpilledRows;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::spill::runs::{Key, RunStore};
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::row_format::ColdRowFormat;
-use crate::keyed::KeyedStateDescriptor;
-use crate::keyed::spilled_timers::SpilledTimers;
+use super::residency::Residency;
+use crate::keyed::heat::EvictionRates;
+use crate::keyed::runs::{RunLayout, StoredChunks, StoredPages, StoredTimers};
 
 /// Lower bound on the estimated size of a checkpoint's copy, as a fraction of the in-memory state. The
 /// remainder is indexes.
@@ -21,52 +23,112 @@ pub(super) const MIN_COPY_FRACTION: f64 = 0.5;
 /// The disk tier of an operator's keyed state, and the policy that decides when to spill.
 pub(in crate::keyed) struct ColdState {
     pub(super) share: MemoryShare,
-    pub(super) spilled: SpilledRows,
-    pub(super) timers: SpilledTimers,
-    pub(super) format: Arc<ColdRowFormat>,
+    pub(super) records: RunStore,
+    pub(super) timers: StoredTimers,
+    pub(super) layout: Arc<RunLayout>,
+    pub(super) residency: Residency,
+    pub(super) large_keys: LargeKeys,
     pub(super) max_parallelism: u16,
     /// The fraction of the state's memory that is row data, measured at the last spill.
     pub(super) row_data_fraction: f64,
+    pub(super) eviction: Option<Eviction>,
     /// Spilling backs off until this time, after an attempt failed or freed little memory.
     pub(super) next_spill_at: Option<Instant>,
-    /// Rows whose TTL ended by this time have expired. Only a TTL sweep advances this time, and the
-    /// checkpoint after a sweep is full.
+    /// The key id from which changed keys are next written ahead of a checkpoint.
+    pub(super) next_early_write: u32,
+    /// Records whose TTL ended by this time have expired. Only a TTL sweep advances this time.
     pub(super) expired_until: Timestamp,
 }
 
-impl ColdState {
-    /// Returns `None` if a column type has no row encoding, so that the states cannot be spilled.
-    pub(in crate::keyed) fn new(
-        share: MemoryShare,
-        max_parallelism: u16,
-        states: &[KeyedStateDescriptor],
-        has_ttl: bool,
-    ) -> Option<Self> {
-        let converter = |descriptor: &KeyedStateDescriptor| {
-            let fields = descriptor.schema.fields().iter();
-            let fields = fields.map(|field| SortField::new(field.data_type().clone())).collect();
-            Some((descriptor.schema.clone(), RowConverter::new(fields).ok()?))
-        };
-        let states = states.iter().map(converter).collect::<Option<_>>()?;
+/// A pass over the keys in memory that evicts the colder half. Each batch advances it by a slice.
+pub(super) struct Eviction {
+    pub(super) rates: EvictionRates,
+    pub(super) remaining_ids: std::ops::Range<u32>,
+    /// The size of the state when the pass began.
+    pub(super) bytes_before: usize,
+    pub(super) has_evicted: bool,
+    pub(super) elapsed: std::time::Duration,
+}
 
-        Some(Self {
-            spilled: SpilledRows::new(share.memory().directory(), has_ttl),
-            timers: SpilledTimers::new(share.memory().directory()),
-            share,
-            format: Arc::new(ColdRowFormat { states, has_ttl }),
-            max_parallelism,
-            row_data_fraction: MIN_COPY_FRACTION,
-            next_spill_at: None,
-            expired_until: Timestamp::MIN,
-        })
+/// The entries that the runs have of a key, apart from its record.
+#[derive(Default)]
+pub(super) struct KeyParts {
+    pub(super) pages: StoredPages,
+    pub(super) chunks: StoredChunks,
+}
+
+impl KeyParts {
+    fn memory_bytes(&self) -> usize {
+        2 * size_of::<Self>() + self.pages.memory_bytes() + self.chunks.memory_bytes()
+    }
+}
+
+/// The keys in memory that have stored parts, with their key groups.
+#[derive(Default)]
+pub(super) struct LargeKeys {
+    by_key: HashMap<Box<[u8]>, (u16, KeyParts)>,
+    bytes: usize,
+}
+
+impl LargeKeys {
+    pub(super) fn take(&mut self, key: Key<'_>) -> Option<KeyParts> {
+        if self.by_key.is_empty() {
+            return None;
+        }
+        let (_, parts) = self.by_key.remove(key.suffix)?;
+        self.bytes -= parts.memory_bytes();
+        Some(parts)
     }
 
-    pub(in crate::keyed) fn is_empty(&self) -> bool {
-        self.spilled.is_empty()
+    pub(super) fn insert(&mut self, key: Key<'_>, parts: KeyParts) {
+        if !parts.pages.is_empty() || !parts.chunks.is_empty() {
+            self.bytes += parts.memory_bytes();
+            self.by_key.insert(key.suffix.into(), (key_group_of(key.position), parts));
+        }
+    }
+
+    fn retain(&mut self, kept: &KeptKeyGroups) {
+        self.by_key.retain(|_, (key_group, _)| kept.groups().contains(key_group));
+        self.bytes = self.by_key.values().map(|(_, parts)| parts.memory_bytes()).sum();
+    }
+}
+
+impl ColdState {
+    pub(in crate::keyed) fn new(context: &OperatorContext, share: MemoryShare, layout: RunLayout) -> Self {
+        let new_store = || RunStore::new(Arc::clone(&context.memory), context.restored.uploader());
+        Self {
+            share,
+            records: new_store(),
+            timers: StoredTimers::new(new_store()),
+            layout: Arc::new(layout),
+            residency: Residency::default(),
+            large_keys: LargeKeys::default(),
+            max_parallelism: context.max_parallelism,
+            row_data_fraction: MIN_COPY_FRACTION,
+            eviction: None,
+            next_spill_at: None,
+            next_early_write: 0,
+            expired_until: Timestamp::MIN,
+        }
+    }
+
+    /// Passes on the context of a subtask that is reassigned.
+    pub(in crate::keyed) fn reassign(&mut self, context: &OperatorContext) {
+        self.records.set_uploader(context.restored.uploader());
+        self.timers.runs.set_uploader(context.restored.uploader());
+    }
+
+    /// Whether all keys are in memory.
+    pub(in crate::keyed) fn is_in_memory(&self) -> bool {
+        self.residency.is_complete() || self.records.is_empty()
     }
 
     pub(in crate::keyed) fn share(&self) -> &MemoryShare {
         &self.share
+    }
+
+    pub(in crate::keyed) fn layout(&self) -> &Arc<RunLayout> {
+        &self.layout
     }
 
     /// The limit of the state memory budget, in bytes.
@@ -74,19 +136,37 @@ impl ColdState {
         self.share.memory().limit()
     }
 
-    /// Drops the spilled keys outside the `kept` key groups.
+    /// The memory of the indexes, filters and write buffers.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.records.memory_bytes() + self.timers.runs.memory_bytes() + self.large_keys.bytes
+    }
+
+    /// Sizes the stores' buffers and filters by the operator's current share of the budget.
+    pub(super) fn update_memory_shares(&mut self) {
+        self.records.set_memory_share(self.share.part());
+        self.timers.runs.set_memory_share(self.share.part() / 4);
+    }
+
+    /// Drops the stored keys outside the `kept` key groups.
     pub(in crate::keyed) fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
-        self.spilled.retain(kept.groups())
+        if !self.residency.is_complete() {
+            self.residency = Residency::unknown();
+        }
+        self.eviction = None;
+        self.large_keys.retain(kept);
+        self.timers.retain(kept.groups())?;
+        self.records.retain(kept.groups())
     }
 
-    /// Drops the rows whose TTL has ended by `now`. This also applies to rows that are spilled later.
+    /// Hides the records whose TTL has ended by `now`. Merges drop them.
     pub(in crate::keyed) fn expire(&mut self, now: Timestamp) {
-        self.expired_until = now;
-        self.spilled.expire(now);
+        self.expired_until = self.expired_until.max(now);
+        self.records.expire(now);
+        self.timers.runs.expire(now);
     }
 
-    /// Returns the number of spilled rows, and the size of their files in bytes.
-    pub(in crate::keyed) fn size(&self) -> (u64, u64) {
-        (self.spilled.rows(), self.spilled.disk_bytes())
+    /// The size of the runs, which includes keys that are also in memory.
+    pub(in crate::keyed) fn stored_bytes(&self) -> u64 {
+        self.records.stored_bytes()
     }
 }

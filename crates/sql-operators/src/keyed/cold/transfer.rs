@@ -1,13 +1,14 @@
 //! Moves rows out of and into an operator's in-memory state, in chunks and with their access metadata.
 
-use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::renumbering::Renumbering;
 
-use super::row_format::DECODE_CHUNK_BYTES;
-use crate::keyed::last_access::{AccessMetadata, LastAccess};
+use crate::keyed::last_access::LastAccess;
 use crate::keyed::{CHUNK_ROWS, KeyedLogic, KeyedStateDescriptor, rows_of};
-use crate::keys::key_columns;
+use crate::keys::NO_GROUP;
+
+/// Rows are exported in chunks that take about this much memory in the operator.
+const CHUNK_BYTES: usize = 4 << 20;
 
 /// [`KeyedLogic::wide_keys`], sorted and deduplicated.
 pub(in crate::keyed) fn wide_keys(state: &impl KeyedLogic) -> Vec<u32> {
@@ -21,52 +22,50 @@ pub(in crate::keyed) fn wide_keys(state: &impl KeyedLogic) -> Vec<u32> {
 pub(in crate::keyed) fn keys_per_chunk(state: &impl KeyedLogic) -> usize {
     let keys = state.table().len();
     let by_rows = CHUNK_ROWS * keys / state.rows_kept().max(1);
-    let by_bytes = DECODE_CHUNK_BYTES * keys / state.bytes(0).max(1);
+    let by_bytes = CHUNK_BYTES * keys / state.bytes(0).max(1);
     by_rows.min(by_bytes).clamp(1, CHUNK_ROWS)
 }
 
-/// Adds rows to a state, and restores the access metadata of their keys, which is given per row.
-pub(super) fn add_with_metadata(
-    state: &mut impl KeyedLogic,
-    states: &[KeyedStateDescriptor],
-    access: &mut LastAccess,
-    state_index: usize,
-    rows: RecordBatch,
-    metadata: &[AccessMetadata],
-) -> OperatorResult<()> {
-    let keys = key_columns(&rows, &states[state_index].keys)?;
-    let count = rows.num_rows();
-    state.add(state_index, rows)?;
-
-    let mut ids = Vec::new();
-    state.table().lookup(&keys, count, &mut ids)?;
-    access.restore_metadata(state_index, &ids, metadata);
-    Ok(())
-}
-
-/// Exports and reimports the operator's in-memory state, to free the unused capacity of its tables.
+/// Exports and reimports the operator's in-memory state, to free the unused capacity of its tables. The table
+/// must have no tombstones.
 pub(super) fn rebuild(
     state: &mut impl KeyedLogic,
     states: &[KeyedStateDescriptor],
     access: &mut LastAccess,
 ) -> OperatorResult<()> {
-    let ids = state.table().ids();
+    let old_ids = state.table().ids();
     let mut exported = Vec::new();
     // Export in chunks, because a string column is limited to 2 GiB.
-    for ids in ids.chunks(keys_per_chunk(state)) {
+    for ids in old_ids.chunks(keys_per_chunk(state)) {
+        let mut rows = Vec::new();
         for (state_index, descriptor) in states.iter().enumerate() {
-            let (rows, owners) = rows_of(state, state_index, descriptor, ids)?;
-            let metadata: Vec<_> =
-                owners.iter().map(|owner| access.metadata_of(state_index, ids[*owner as usize])).collect();
-            exported.push((state_index, rows, metadata));
+            rows.push(rows_of(state, state_index, descriptor, ids)?.0);
         }
+        exported.push((ids, state.table().key_columns(ids)?, rows, access.ttls.access_times_of(ids)));
     }
 
     state.clear()?;
-    state.table_mut().track_tombstones(access.turn > 0);
-    for (state_index, rows, metadata) in exported {
-        add_with_metadata(state, states, access, state_index, rows, &metadata)?;
+    let changes = std::mem::take(&mut access.changes);
+    let heat = std::mem::take(&mut access.heat);
+    state.table_mut().track_tombstones(changes.is_tracking());
+    for (old_ids, keys, rows, access_times) in exported {
+        rows.into_iter().enumerate().try_for_each(|(state_index, rows)| state.add(state_index, rows))?;
+        let mut ids = Vec::new();
+        state.table().lookup(&keys, old_ids.len(), &mut ids)?;
+
+        // A key without rows is not imported. Its tombstone deletes the record that it may still have.
+        let empty: Vec<usize> = (0..ids.len()).filter(|index| ids[*index] == NO_GROUP).collect();
+        if !empty.is_empty() {
+            state.table_mut().intern(&keys, old_ids.len(), &mut ids)?;
+            empty.into_iter().for_each(|index| state.table_mut().remove(ids[index]));
+        }
+
+        access.ttls.set_access_times(&ids, &access_times);
+        for (&old_id, id) in old_ids.iter().zip(ids) {
+            access.changes.copy_from(&changes, old_id, id);
+            access.heat.update(&[id], |_| heat.of(old_id));
+        }
     }
-    access.renumber(&Renumbering::new(std::iter::repeat_n(true, state.table().capacity())));
+    access.ttls.renumber(&Renumbering::new(std::iter::repeat_n(true, state.table().capacity())));
     state.settle()
 }

@@ -1,6 +1,6 @@
 //! The stored form of the spilled entries of [wide keys](streamkeeper_dataflow::spill::wide), and its reader.
 //!
-//! Such a key may not fit in memory, so it has no [image](super) to compare with. Its spilled entries in one
+//! Such a key may not fit in memory, so it cannot be edited. Its spilled entries in one
 //! store are a *series*, which is divided into *chunks*. The store reports which chunks are new or have
 //! shrunk, and a checkpoint writes those separately from the key's in-memory rows:
 //!
@@ -21,7 +21,6 @@ use arrow::compute::filter_record_batch;
 use arrow::datatypes::UInt64Type;
 use foldhash::HashMap;
 use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::spill::wide::{ChunkId, ChunkPiece};
 use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 
@@ -38,32 +37,6 @@ const CHUNK_ID_BYTES: usize = 12;
 const PIECE_HEADER_BYTES: usize = 8 + CHUNK_ID_BYTES + 4;
 
 type StoredChunkId = [u8; CHUNK_ID_BYTES];
-
-pub(super) fn encode_chunk_id(chunk: ChunkId) -> StoredChunkId {
-    let mut bytes = [0; CHUNK_ID_BYTES];
-    bytes[..4].copy_from_slice(&chunk.generation.to_le_bytes());
-    bytes[4..].copy_from_slice(&chunk.first_hash.to_le_bytes());
-    bytes
-}
-
-/// Encodes a frame. `row_count` returns the number of rows that a piece was decoded to.
-pub(super) fn encode_frame(
-    pieces: &[ChunkPiece],
-    row_count: impl Fn(&ChunkPiece) -> usize,
-    rows: &RecordBatch,
-) -> OperatorResult<Vec<u8>> {
-    debug_assert_eq!(pieces.iter().map(&row_count).sum::<usize>(), rows.num_rows());
-    let mut frame = (pieces.len() as u32).to_le_bytes().to_vec();
-    for piece in pieces {
-        frame.extend(piece.series.to_le_bytes());
-        frame.extend(encode_chunk_id(piece.chunk));
-        frame.extend((row_count(piece) as u32).to_le_bytes());
-    }
-
-    let mut encoded = Vec::new();
-    rows.encode(&mut encoded)?;
-    Ok([frame, encoded].concat())
-}
 
 /// Determines which stored chunks are current. Layer 0 is the base checkpoint, and the later layers are its
 /// deltas.

@@ -1,4 +1,4 @@
-//! Edits: deltas that hold only the changed entries of a large key.
+//! Reads the edits of release 0.2.0: deltas that hold only the changed entries of a large key.
 //!
 //! A delta normally holds all state of each changed key, which is wasteful for a key with many entries, such
 //! as a `COUNT(DISTINCT)` group or the many side of a join. Such a key is written as an *edit* of its previous
@@ -12,42 +12,27 @@
 //! 4            b d e f g            copy 1..2, copy 3..6, insert g
 //! ```
 //!
-//! Operators do not report their changes. The checkpoint's writer finds them, by comparing the exported rows
-//! with an *image*: the hashes of the version in the base checkpoint. So no change can be missed, and every
-//! [`KeyedLogic`](super::KeyedLogic) supports edits. The price is that a changed key is still exported and
-//! hashed.
-//!
 //! - [`sequences`]: views a key's rows and collections as sequences of entries
-//! - [`pages`]: hashes a sequence, and compares two versions; [`script`]: the encoding of the result
-//! - [`images`]: the images of recent checkpoints, which [`export`] updates
-//! - [`write`]: writes edits; [`read`]: applies them
-//! - [`chunks`]: the stored form of spilled entries, which have no image; [`series`]: writes them
+//! - [`script`]: the encoding of an edit; [`chunks`]: the stored form of spilled entries; [`read`]: applies both
 //!
 //! Invariants: applying an edit yields exactly the rows that the operator exported, in their order. An edit
 //! refers to the key's rows in the latest earlier delta that names the key, or else in the base.
 
 mod chunks;
-mod export;
-mod images;
-mod pages;
 mod read;
 mod script;
 mod sequences;
-mod series;
-mod write;
 
 use streamkeeper_dataflow::OperatorError;
 
-pub(super) use self::images::KeyImages;
 pub use self::read::EditedKeys;
-pub(super) use self::write::{EditFormat, StateExport};
 
 /// The name of the state that holds the edits of all other states. A row has the columns that identify the
 /// key, the name of the edited state, the [`script`], and a list of inserted values for each column of each
 /// [sequence](sequences).
 pub const EDITS_STATE: &str = "key-edits";
 
-/// Rows are written to and read from the checkpoint storage in portions of about this size.
+/// Rows are read from the checkpoint storage in portions of about this size.
 const BATCH_BYTES: usize = 4 << 20;
 
 /// The prefix of the fingerprint of [`EDITS_STATE`]. Each state's name and key columns follow, as in
@@ -59,15 +44,6 @@ const FINGERPRINT_PREFIX: &str = "edits of ";
 struct EditedState {
     name: String,
     identity: Vec<usize>,
-}
-
-/// Describes all states of an operator, so that edits can be applied without the operator that wrote them.
-fn fingerprint(states: &[EditedState]) -> String {
-    let describe = |state: &EditedState| {
-        let columns: Vec<String> = state.identity.iter().map(usize::to_string).collect();
-        format!("{}={}", state.name, columns.join(","))
-    };
-    format!("{FINGERPRINT_PREFIX}{}", states.iter().map(describe).collect::<Vec<_>>().join(" "))
 }
 
 fn parse_fingerprint(fingerprint: &str) -> Option<Vec<EditedState>> {

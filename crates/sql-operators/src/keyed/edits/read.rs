@@ -49,9 +49,10 @@ impl EditedKeys {
     }
 
     /// The name of the operator state that a stored state belongs to. The names differ only for spilled
-    /// chunks.
+    /// chunks and for runs.
     pub fn state_of(stored: &str) -> &str {
-        stored.strip_suffix(CHUNKS_SUFFIX).unwrap_or(stored)
+        let name = stored.split_once('#').map_or(stored, |(name, _)| name);
+        name.strip_suffix(CHUNKS_SUFFIX).unwrap_or(name)
     }
 
     /// Collects the edited keys from a checkpoint's base and deltas.

@@ -28,43 +28,6 @@ pub(super) struct EditScript {
 }
 
 impl EditScript {
-    /// Appends a step, or extends the last one if the new step continues it.
-    pub(super) fn push(&mut self, step: Step) {
-        match (self.steps.last_mut(), step) {
-            (Some(Step::Insert { len }), Step::Insert { len: added_len }) => *len += added_len,
-            (
-                Some(Step::Copy { start, len, shift }),
-                Step::Copy { start: next_start, len: added_len, shift: next_shift },
-            ) if *start + *len == next_start && *shift == next_shift => *len += added_len,
-            _ => self.steps.push(step),
-        }
-    }
-
-    /// The positions of the inserted entries in the new version.
-    pub(super) fn inserted_positions(&self) -> Vec<u32> {
-        let mut positions = Vec::new();
-        let mut position = 0;
-        for step in &self.steps {
-            match *step {
-                Step::Copy { len, .. } => position += len,
-                Step::Insert { len } => {
-                    positions.extend(position..position + len);
-                    position += len;
-                }
-            }
-        }
-        positions
-    }
-
-    pub(super) fn encode(&self, bytes: &mut Vec<u8>) {
-        let steps = self.steps.iter().flat_map(|step| match *step {
-            Step::Copy { start, len, shift } => [start, len, shift as u32],
-            Step::Insert { len } => [INSERT, len, 0],
-        });
-        let words = [self.previous_len, self.steps.len() as u32].into_iter().chain(steps);
-        bytes.extend(words.flat_map(u32::to_le_bytes));
-    }
-
     /// Reads one script from the start of `bytes`, and advances `bytes` past it.
     pub(super) fn decode(bytes: &mut &[u8]) -> OperatorResult<Self> {
         let previous_len = read_word(bytes)?;

@@ -5,7 +5,6 @@
 //!
 //! Invariant: [`assemble`] is the inverse of [`split`].
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int32Array, ListArray, RecordBatch};
@@ -33,24 +32,6 @@ fn collection_columns(schema: &Schema) -> impl Iterator<Item = (usize, &FieldRef
 pub(super) fn number_column(schema: &Schema) -> Option<usize> {
     let (column, field) = schema.column_with_name(EXTRA_COLUMN)?;
     (*field.data_type() == ArrowType::Int32).then_some(column)
-}
-
-/// Counts the entries in ranges of a batch.
-pub(super) struct EntryCounter<'a> {
-    offsets: Vec<&'a [i32]>,
-}
-
-impl<'a> EntryCounter<'a> {
-    pub(super) fn new(rows: &'a RecordBatch) -> Self {
-        let lists =
-            collection_columns(rows.schema_ref()).map(|(column, _)| rows.column(column).as_list::<i32>());
-        Self { offsets: lists.map(ListArray::value_offsets).collect() }
-    }
-
-    pub(super) fn count(&self, rows: &Range<usize>) -> usize {
-        let values = self.offsets.iter().map(|offsets| (offsets[rows.end] - offsets[rows.start]) as usize);
-        rows.len() + values.sum::<usize>()
-    }
 }
 
 /// Splits rows into their sequences, without copying values.

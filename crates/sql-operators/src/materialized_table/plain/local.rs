@@ -56,7 +56,7 @@ impl LocalTable {
     /// # Errors
     /// When spilled rows cannot be read, or `each` fails.
     pub fn export(&self, each: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>) -> OperatorResult<()> {
-        let rows = self.shard.with_state(|state| Ok(state.rows.snapshot_rows()))?;
+        let rows = self.shard.with_state(|state| state.rows.snapshot_rows())?;
         rows.read(&Vec::from_iter(0..=self.shape().columns.len()), each)
     }
 

@@ -194,7 +194,7 @@ impl ShardWriteSession {
     fn delete_all(&self, state: &mut ShardState) -> OperatorResult<()> {
         let width = self.shard.shape.columns.len();
         let has_key = !self.shard.shape.key.is_empty();
-        let all = state.rows.snapshot_rows();
+        let all = state.rows.snapshot_rows()?;
         all.read(&Vec::from_iter(0..=width), &mut |rows| {
             let deltas = count_column(&rows).iter().map(|count| if has_key { 0 } else { -count });
             let deltas: ArrayRef = Arc::new(Int64Array::from_iter_values(deltas));

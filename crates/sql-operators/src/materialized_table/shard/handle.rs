@@ -104,7 +104,7 @@ impl queryable::Shard for ShardHandle {
                     let follower =
                         matches!(request.question, ShardQuery::Follow).then(|| state.history.add_follower());
                     let rows = Some((
-                        state.rows.snapshot_rows(),
+                        state.rows.snapshot_rows()?,
                         state.history.replaced(selected.epoch).cloned().collect(),
                     ));
                     ResponseBody::Scan(Scan {

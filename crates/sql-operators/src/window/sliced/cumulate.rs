@@ -1,22 +1,14 @@
-//! Fires CUMULATE windows, and chooses the stored names of their panes so that a step needs no full
-//! checkpoint.
+//! Fires CUMULATE windows. Each step merges slices into the running pane of their window, and advances that
+//! pane's id.
 //!
-//! Each step merges slices into the running pane of their window, and advances that pane's id. The delta of
-//! an incremental checkpoint can neither delete nor rename a pane, so rows are stored under *relative* names,
-//! which a restore resolves by the watermark. For a window that starts at 0 and has steps of 5:
+//! The deltas of release 0.2.0 could neither delete nor rename a pane, so that release stored rows under
+//! *relative* names, which a restore resolves by the watermark. For a window that starts at 0 and has steps of 5:
 //!
 //! ```text
 //! stored name                id at watermark 4   id at watermark 9
 //! [RELATIVE_SLICE, 5, 10]    [SLICE, 5, 0]       none: the step that ends at 10 has merged it
 //! [RELATIVE_RUNNING, 0, 0]   [RUNNING, 0, 5]     [RUNNING, 0, 10]
 //! ```
-//!
-//! After a rescale, a running pane can be ahead of the subtask's watermark. It is then stored under its id,
-//! as all panes are while deltas are restricted to the format of earlier releases. Advancing such a pane
-//! makes the next checkpoint a full one.
-//!
-//! Invariant: at the subtask's watermark, a relative name resolves to the id of its pane, or to none if the
-//! pane was dropped.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
@@ -24,7 +16,7 @@ use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::{Assigner, RUNNING_PANE, SLICE_PANE, SlicedAggregate, merge};
-use crate::keyed::{PaneId, TieredState};
+use crate::keyed::PaneId;
 use crate::window::assign::{LocalClock, Slices};
 use crate::window::pane::Pane;
 
@@ -90,53 +82,6 @@ impl SlicedAggregate {
         }
     }
 
-    /// The stored name of a pane that is created at `watermark`.
-    pub(super) fn stored_name(&self, id: PaneId, watermark: Timestamp) -> PaneId {
-        // The local phase, which has no metrics, does not use relative names: it emits its panes under their
-        // ids.
-        let has_relative_names = self.metrics.is_some() && !self.panes.has_restricted_deltas();
-        match (self.steps(), id) {
-            (Some(steps), [SLICE_PANE, start, _]) if has_relative_names => {
-                [RELATIVE_SLICE, start, steps.next_end(start, watermark)]
-            }
-            (Some(_), [RUNNING_PANE, start, _]) if has_relative_names => [RELATIVE_RUNNING, start, 0],
-            _ => id,
-        }
-    }
-
-    /// Like [`Self::stored_name`], for a pane that may be ahead of the watermark.
-    pub(super) fn restored_name(&self, id: PaneId, watermark: Timestamp) -> PaneId {
-        let name = self.stored_name(id, watermark);
-        let is_valid = name == id
-            || self.steps().is_some_and(|steps| steps.resolve_pane_id(name, watermark) == Some(id));
-        if is_valid { name } else { id }
-    }
-
-    /// Changes the name under which a pane is stored. Spilled rows contain the name, so they are rewritten.
-    fn rename(&mut self, mut pane: TieredState<Pane>, name: PaneId) -> OperatorResult<TieredState<Pane>> {
-        if pane.state.name == name {
-            return Ok(pane);
-        }
-
-        self.panes.force_full_checkpoint();
-        if pane.is_in_memory() {
-            pane.state.name = name;
-            return Ok(pane);
-        }
-        let mut renamed = self.panes.new_pane(Pane::new(&self.config, name))?;
-        merge(&mut renamed, &pane)?;
-        Ok(renamed)
-    }
-
-    /// Corrects the stored names after a rescale or a reset of event time, which may have set back the watermark.
-    pub(super) fn rename_outdated_panes(&mut self) -> OperatorResult<()> {
-        for (id, pane) in std::mem::take(&mut self.panes.by_id) {
-            let pane = self.rename(pane, self.restored_name(id, self.watermark))?;
-            self.panes.by_id.insert(id, pane);
-        }
-        Ok(())
-    }
-
     /// The bounds of the next window that has rows.
     fn next_window(&self, steps: CumulateSteps) -> Option<(i64, i64)> {
         let from_slices = self.first_pane(SLICE_PANE).map(|[_, first, _]| {
@@ -160,16 +105,15 @@ impl SlicedAggregate {
             && clock.fires_at(end) <= watermark
         {
             let id = [RUNNING_PANE, start, end];
-            let name = self.stored_name(id, watermark);
             let mut running = match self.panes.by_id.remove(&[RUNNING_PANE, start, end - slices.step_ms]) {
-                Some(running) => self.rename(running, name)?,
-                None => self.panes.new_pane(Pane::new(&self.config, name))?,
+                Some(running) => running,
+                None => self.panes.new_pane(Pane::new(&self.config, id))?,
             };
+            running.state.name = id;
             while let Some(slice_id) =
                 self.first_pane(SLICE_PANE).filter(|[_, slice_start, _]| *slice_start < end)
                 && let Some(slice) = self.panes.by_id.remove(&slice_id)
             {
-                debug_assert!([slice_id, [RELATIVE_SLICE, slice_id[1], end]].contains(&slice.state.name));
                 merge(&mut running, &slice)?;
             }
 
@@ -179,8 +123,7 @@ impl SlicedAggregate {
             if end < start + slices.size_ms
                 && let Some(restored) = self.panes.by_id.insert(id, running)
             {
-                self.panes.force_full_checkpoint();
-                self.panes.update(id, || Pane::new(&self.config, name), |pane| merge(pane, &restored))?;
+                self.panes.update(id, || Pane::new(&self.config, id), |pane| merge(pane, &restored))?;
             }
         }
         Ok(())

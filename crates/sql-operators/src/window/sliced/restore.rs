@@ -1,4 +1,4 @@
-//! Restores the panes of a window aggregation from a checkpoint and its deltas.
+//! Restores the panes of a window aggregation from their runs, or from a full snapshot and 0.2.0's deltas.
 //!
 //! A delta does not list the panes that were dropped. The watermark of a row's key group determines whether
 //! its pane is still open, and for CUMULATE also [which pane](super::cumulate) that is.
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::key_group::{KeySelector, key_group};
+use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::store::watermarks;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
@@ -18,7 +19,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::cumulate::{RELATIVE_RUNNING, RELATIVE_SLICE};
 use super::{SLICE_PANE, SlicedAggregate, WINDOW_PANE, split_by_pane};
-use crate::keyed::{EditedKeys, PaneId};
+use crate::keyed::{EditedKeys, PaneId, Panes, StoredRuns};
 use crate::keys::{HashKeys, key_columns};
 use crate::window::pane::{Pane, STATE};
 
@@ -51,7 +52,28 @@ impl RestoredWatermarks {
 }
 
 impl SlicedAggregate {
-    /// Adds the groups of a checkpoint whose windows are still open.
+    /// Adds the panes that a checkpoint has as runs. They are converted if the aggregate functions have changed.
+    pub(super) fn restore_runs(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        for runs in StoredRuns::find(&context.restored)? {
+            let id = Panes::<Pane>::id_of(&runs)?;
+            self.panes.update(
+                id,
+                || Pane::new(&self.config, id),
+                |pane| {
+                    if pane.can_adopt(&runs) {
+                        return pane.adopt_runs(&runs);
+                    }
+                    runs.read(&context.memory, |frames| {
+                        self.config.layout.read(frames, STATE)?.try_for_each(|rows| pane.add(0, rows?))
+                    })
+                },
+            )?;
+            self.panes.make_room()?;
+        }
+        Ok(())
+    }
+
+    /// Adds the groups in the frames of a checkpoint whose windows are still open.
     pub(super) fn restore_panes(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let config = self.config.clone();
         let progress = RestoredWatermarks::read(restored)?;
@@ -80,9 +102,7 @@ impl SlicedAggregate {
 
     fn restore_groups(&mut self, rows: RecordBatch, progress: &RestoredWatermarks) -> OperatorResult<()> {
         for (id, rows) in self.split_by_open_pane(rows, progress)? {
-            // Name the pane by the lowest restored watermark, at which the subtask resumes.
-            let name = self.restored_name(id, progress.watermarks[0]);
-            self.panes.update(id, || Pane::new(&self.config, name), |pane| pane.add(0, rows))?;
+            self.panes.update(id, || Pane::new(&self.config, id), |pane| pane.add(0, rows))?;
         }
         self.panes.make_room()
     }

@@ -299,10 +299,7 @@ impl<'a> Lowering<'a> {
 
     /// The state options of an operator that computes or consumes `plan`.
     fn state_options(&self, plan: &Plan) -> StateOptions {
-        StateOptions {
-            ttl: self.config.ttl_options(plan),
-            has_entry_deltas: self.config.features.has(Feature::EntryDeltas),
-        }
+        StateOptions { ttl: self.config.ttl_options(plan) }
     }
 
     /// Reports that the plan can lose rows because its version lacks a feature. `cause` is a sentence that names

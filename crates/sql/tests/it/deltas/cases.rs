@@ -73,8 +73,6 @@ pub(super) struct Case {
     pub(super) keys: Vec<usize>,
     /// Whether the watermark lags, so that rows wait for it.
     pub(super) lags: bool,
-    /// Whether plan version 2 has incremental checkpoints for the operator.
-    pub(super) has_released_deltas: bool,
     /// Whether windows or CUMULATE steps are [`SHORT_WINDOW_MS`] long, so that some windows fire between any
     /// two checkpoints.
     pub(super) fires_often: bool,
@@ -99,7 +97,6 @@ impl Case {
             is_changelog: false,
             keys: vec![KEY],
             lags: false,
-            has_released_deltas: true,
             fires_often: false,
             is_sorted: false,
             has_tick: false,
@@ -108,15 +105,7 @@ impl Case {
     }
 
     fn keyed_by(self, keys: &[usize]) -> Self {
-        Self {
-            keys: keys.to_vec(),
-            has_released_deltas: self.has_released_deltas && !keys.is_empty(),
-            ..self
-        }
-    }
-
-    fn without_released_deltas(self) -> Self {
-        Self { has_released_deltas: false, ..self }
+        Self { keys: keys.to_vec(), ..self }
     }
 
     fn with_tick(self) -> Self {
@@ -124,7 +113,7 @@ impl Case {
     }
 
     fn firing_often(self) -> Self {
-        Self { fires_often: true, ..self.without_released_deltas() }
+        Self { fires_often: true, ..self }
     }
 }
 
@@ -256,14 +245,12 @@ fn windows() -> Vec<Case> {
         window_case("TUMBLE", &[KEY], tumble),
         window_case("TUMBLE without keys", &[], tumble),
         window_case("HOP", &[KEY], hop),
-        window_case("CUMULATE", &[KEY], cumulate).without_released_deltas(),
+        window_case("CUMULATE", &[KEY], cumulate),
         window_case("SESSION", &[KEY], session),
-        Case::new("TUMBLE in processing time", move |it| in_processing_time(tumble, it))
-            .with_tick()
-            .without_released_deltas(),
+        Case::new("TUMBLE in processing time", move |it| in_processing_time(tumble, it)).with_tick(),
         Case::new("window with allowed lateness", firing).keyed_by(&[KEY, WINDOW.0, WINDOW.1]),
-        Case::new("SESSION table function", session_rows).without_released_deltas(),
-        Case::new("window Top-N", top_n).without_released_deltas(),
+        Case::new("SESSION table function", session_rows),
+        Case::new("window Top-N", top_n),
         Case { lags: true, ..Case::new("window Top-N that fires", top_n).firing_often() },
         window_case("CUMULATE that fires", &[KEY], short_steps).firing_often(),
         window_case("CUMULATE without keys", &[], short_steps).firing_often(),
@@ -365,7 +352,7 @@ fn joins() -> Vec<Case> {
         two_inputs(Case::new("interval join", move |it| interval(selective_join(&[KEY]), it))),
         two_inputs(Case::new("outer interval join", move |it| interval(selective_full_join(), it))),
         two_inputs(Case { lags: true, ..Case::new("temporal join", temporal) }),
-        two_inputs(Case::new("window join", window).without_released_deltas()),
+        two_inputs(Case::new("window join", window)),
         two_inputs(Case { lags: true, ..Case::new("window join that fires", window).firing_often() }),
         hash_join("hash join that builds", selective_join(&[KEY]), Inputs::Two),
         hash_join("hash join that probes", selective_join(&[KEY]), Inputs::BuildThenProbe),
@@ -489,7 +476,7 @@ fn ordered_cases() -> Vec<Case> {
         Case::new("MATCH_RECOGNIZE", patterns),
         retracting(Case::new("sink materializer", materializer)),
         Case { matches_by_key: true, ..retracting(Case::new("exact retractions", retractions)) },
-        Case::new("OVER in batch mode", whole).without_released_deltas(),
+        Case::new("OVER in batch mode", whole),
         sort("ORDER BY", by(VALUE)),
         sort("ORDER BY with LIMIT", SortSpec { offset: 3, fetch: Some(50), ..by(VALUE) }),
         sort("ORDER BY with retractions", SortSpec { changelog: true, ..by(ID) }),

@@ -1,11 +1,10 @@
 //! Incremental checkpoints of operators that hold many entries under few keys: their size is proportional to
-//! the changes, and a chain of deltas restores the state of an uninterrupted run.
+//! the changes, and their runs restore the state of an uninterrupted run.
 
 mod cases;
 mod input;
 mod released;
 
-use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +18,18 @@ use streamkeeper_dataflow::state::StateSegment;
 use streamkeeper_dataflow::time::{MAX_WATERMARK, ManualClock};
 use streamkeeper_sql::operators::account::AccountedOperator;
 use streamkeeper_sql::operators::harness::{self, Harness};
-use streamkeeper_sql::operators::keyed::EDITS_STATE;
 use streamkeeper_sql::operators::keys::HashKeys;
 
 use self::cases::{Case, Inputs, Retention, SHORT_WINDOW_MS, cases, flagging_hash_joins, rekeyable_joins};
 use self::input::{FIRST_ALWAYS_NEVER, Generator, KEY};
 use crate::join_support::{Random, sorted};
+use crate::run_support::{changed_entry_sizes, has_runs, live_entries};
 
 /// The subtasks of an operator.
 struct Job<'a> {
     case: &'a Case,
     retention: Retention,
-    has_restricted_deltas: bool,
+    takes_full_snapshots: bool,
     clock: Arc<ManualClock>,
     tasks: Vec<Harness>,
     has_build_ended: bool,
@@ -39,12 +38,12 @@ struct Job<'a> {
 }
 
 impl<'a> Job<'a> {
-    fn new(case: &'a Case, retention: Retention, has_restricted_deltas: bool) -> Self {
+    fn new(case: &'a Case, retention: Retention, takes_full_snapshots: bool) -> Self {
         let clock = Arc::new(ManualClock::new(0));
         let mut job = Self {
             case,
             retention,
-            has_restricted_deltas,
+            takes_full_snapshots,
             clock,
             tasks: Vec::new(),
             has_build_ended: false,
@@ -58,11 +57,7 @@ impl<'a> Job<'a> {
         let memory = Arc::new(StateMemory::new(memory, std::env::temp_dir()));
         self.tasks.clear();
         for subtask in 0..parallelism {
-            let mut operator = (self.case.make)(self.retention);
-            if self.has_restricted_deltas {
-                operator.restrict_deltas();
-            }
-            let operator = AccountedOperator::new(operator);
+            let operator = AccountedOperator::new((self.case.make)(self.retention));
             let clock = self.clock.clone();
             let task =
                 Harness::restore_with_clock(clock, memory.clone(), operator, state, subtask, parallelism);
@@ -140,7 +135,10 @@ impl<'a> Job<'a> {
     }
 
     fn checkpoint(&mut self, completes: bool) -> Vec<StateSegment> {
-        self.tasks.iter_mut().flat_map(|task| task.checkpoint(completes).unwrap()).collect()
+        let capture = |task: &mut Harness| {
+            if self.takes_full_snapshots { task.snapshot() } else { task.checkpoint(completes) }
+        };
+        self.tasks.iter_mut().flat_map(|task| capture(task).unwrap()).collect()
     }
 }
 
@@ -189,8 +187,8 @@ fn checkpoint_sizes(case: &Case, memory: usize) -> Option<CheckpointSizes> {
     }
 
     job.output();
+    let full = state_size_bytes(&job.tasks[0].snapshot().unwrap());
     let mut state = job.checkpoint(true);
-    let full = state_size_bytes(&state);
     let is_spilled = memory < usize::MAX;
     if is_spilled && !has_wide_keys(&state) {
         return None;
@@ -198,16 +196,13 @@ fn checkpoint_sizes(case: &Case, memory: usize) -> Option<CheckpointSizes> {
 
     let mut deltas = Vec::new();
     let mut has_output = false;
-    for checkpoint in 2..7 {
+    for _ in 0..5 {
         // With spilled state, the second input gets no rows: a row that matches a wide join key would reload
         // and rewrite all rows of that key.
         job.step(&input.batches([4, usize::from(!is_spilled)], 50), input.now);
         has_output |= !job.output().is_empty();
         let next = job.checkpoint(true);
-        let mut entries = next.iter().flat_map(|segment| &segment.read_from).flat_map(|parts| &parts.entries);
-        let is_delta = entries.any(|entry| !entry.is_written_for(checkpoint));
-        let inherited = if is_delta { state_size_bytes(&state) } else { 0 };
-        deltas.push(state_size_bytes(&next) - inherited);
+        deltas.push(state_size_bytes(&next) + changed_entry_sizes(&next, &state).iter().sum::<usize>());
         state = next;
     }
     assert!(has_output || !case.fires_often, "no window has fired");
@@ -216,12 +211,14 @@ fn checkpoint_sizes(case: &Case, memory: usize) -> Option<CheckpointSizes> {
 }
 
 fn has_wide_keys(state: &[StateSegment]) -> bool {
-    state.iter().any(|segment| segment.name == "wide-keys")
+    const HAS_CHUNKS: u8 = 4;
+    let records: Vec<_> =
+        state.iter().filter(|segment| segment.name.ends_with("#records")).cloned().collect();
+    live_entries(&records, 0).values().flatten().any(|value| value[0] & HAS_CHUNKS != 0)
 }
 
 #[test]
 fn incremental_checkpoint_stays_small_after_few_changes_to_large_keys() {
-    // Most of this limit is the fixed cost of one frame per key and state.
     const MAX_DELTA_BYTES: usize = 20_000;
     const MIN_STATE_BYTES: usize = 4 * MAX_DELTA_BYTES;
 
@@ -283,9 +280,10 @@ fn run_with_restarts(case: &Case, seed: u64) -> Vec<Vec<StateSegment>> {
         let [actual, expected] = [job.output_rows(), reference.output_rows()];
         assert!(actual == expected, "{}, seed {seed}, step {step}:\n{actual:?}\n{expected:?}", case.name);
 
+        job.takes_full_snapshots = random.below(6) == 0;
         match random.below(12) {
             0 => input.pause_a_key(),
-            1 => drop(job.checkpoint(false)),
+            1 => job.tasks.iter_mut().for_each(|task| task.abort_checkpoint().unwrap()),
             2 | 3 => {
                 let state = job.checkpoint(true);
                 let parallelism = if case.keys.is_empty() { 1 } else { 1 + random.below(3) as usize };
@@ -300,21 +298,20 @@ fn run_with_restarts(case: &Case, seed: u64) -> Vec<Vec<StateSegment>> {
 }
 
 #[test]
-fn chains_of_deltas_restore_the_state_of_an_uninterrupted_run() {
+fn runs_and_full_snapshots_restore_the_state_of_an_uninterrupted_run() {
     let seeds = streamkeeper_test_rounds::seeds(1, 30);
-    let mut with_edits = 0;
+    let mut with_runs = 0;
     for_each_case(|number, case| {
         for seed in seeds.clone() {
             let restored = run_with_restarts(case, 1_000 * seed + number);
-            with_edits += u64::from(restored.iter().flatten().any(|segment| segment.name == EDITS_STATE));
+            with_runs += u64::from(restored.iter().any(|state| has_runs(state)));
         }
     });
-    assert!(with_edits >= 20 * (seeds.end - seeds.start), "{with_edits} runs restored edits");
+    assert!(with_runs >= 20 * (seeds.end - seeds.start), "{with_runs} jobs restored runs");
 }
 
-/// Takes enough checkpoints of a job for their deltas to be merged, and then restores the last checkpoint.
-/// Returns whether that checkpoint has a merged delta.
-fn run_with_merged_deltas(case: &Case, seed: u64) -> bool {
+/// Takes enough checkpoints of a job for its runs to be merged, and then restores the last checkpoint.
+fn run_with_merged_runs(case: &Case, seed: u64) {
     const RESTART_STEP: u64 = 80;
     let mut random = Random(seed);
     let retention = Retention { span_ms: 400, ttl: Duration::ZERO };
@@ -323,8 +320,6 @@ fn run_with_merged_deltas(case: &Case, seed: u64) -> bool {
     let mut reference = Job::new(case, retention, false);
     job.restart(&[], 1, [usize::MAX, 16 << 10][random.below(2) as usize]);
 
-    let mut layers = BTreeSet::new();
-    let mut is_merged = false;
     for step in 0..=RESTART_STEP + 3 {
         let rows = if step == 0 || step > RESTART_STEP { 400 } else { 1 + random.below(4) as usize };
         let right_rows = usize::from(step > RESTART_STEP || random.below(8) == 0);
@@ -348,27 +343,20 @@ fn run_with_merged_deltas(case: &Case, seed: u64) -> bool {
         }
 
         let state = job.checkpoint(random.below(12) > 0);
-        let earlier = std::mem::replace(&mut layers, state.iter().map(|segment| segment.layer).collect());
-        is_merged = layers.len() > 1 && (is_merged || layers.len() < earlier.len());
         if step == RESTART_STEP {
             job.restart(&state, if case.keys.is_empty() { 1 } else { 2 }, usize::MAX);
         }
     }
-    is_merged
 }
 
 #[test]
-fn merged_deltas_restore_the_state_of_an_uninterrupted_run() {
-    let mut merged = Vec::new();
+fn merged_runs_restore_the_state_of_an_uninterrupted_run() {
     for_each_case(|number, case| {
         // Each seed covers a third of the operators.
         for seed in streamkeeper_test_rounds::seeds(1, 30).filter(|seed| (seed + number) % 3 == 0) {
-            merged.push(run_with_merged_deltas(case, 1_000 * seed + number));
+            run_with_merged_runs(case, 1_000 * seed + number);
         }
     });
-    let merged_count = merged.iter().filter(|is_merged| **is_merged).count();
-    println!("{merged_count} of {} runs restored a merged delta", merged.len());
-    assert!(3 * merged_count >= merged.len());
 }
 
 /// Checks restores from unaligned checkpoints, in which subtasks can be at different watermarks. A rescale
@@ -378,8 +366,7 @@ fn run_with_skewed_watermarks(case: &Case, seed: u64) {
     let mut random = Random(seed);
     let retention = Retention { span_ms: 400, ttl: Duration::ZERO };
     let mut input = Generator::new(case, retention, 12, seed);
-    let mut jobs =
-        [false, true].map(|has_restricted_deltas| Job::new(case, retention, has_restricted_deltas));
+    let mut jobs = [false, true].map(|takes_full_snapshots| Job::new(case, retention, takes_full_snapshots));
     jobs.iter_mut().for_each(|job| job.restart(&[], 3, usize::MAX));
 
     for step in 0..=50 {
@@ -445,7 +432,7 @@ fn run_with_rare_matches(case: &Case, seed: u64) {
 
         let state = job.checkpoint(random.below(4) > 0);
         if step % 5 == 0 {
-            has_restored_matches |= state.iter().any(|segment| segment.name == "hash-join-matches");
+            has_restored_matches |= state.iter().any(|segment| segment.name == "hash-join-matches#log");
             job.restart(&state, 1 + random.below(3) as usize, usize::MAX);
         }
     }
@@ -477,7 +464,7 @@ fn join_deltas_are_restored_after_the_join_keys_change() {
             original.step(&input.batches(rows, 0), input.now);
             state = original.checkpoint(true);
         }
-        assert!(state.iter().any(|segment| segment.layer > 0));
+        assert!(has_runs(&state));
         original.output();
 
         let mut restored = Job::new(new, retention, false);
@@ -493,13 +480,8 @@ fn join_deltas_are_restored_after_the_join_keys_change() {
 }
 
 #[test]
-fn older_plan_versions_write_only_deltas_that_earlier_releases_can_read() {
+fn full_snapshots_have_only_frames_that_earlier_releases_can_read() {
     for_each_case(|_, case| {
-        // These plan versions have no hash joins.
-        if case.name.starts_with("hash ") {
-            return;
-        }
-
         let retention = Retention { span_ms: 400, ttl: Duration::ZERO };
         let mut input = Generator::new(case, retention, 2, 0);
         let mut job = Job::new(case, retention, true);
@@ -509,13 +491,33 @@ fn older_plan_versions_write_only_deltas_that_earlier_releases_can_read() {
             state = job.checkpoint(true);
         }
 
-        assert!(state.iter().all(|segment| segment.name != EDITS_STATE), "{}", case.name);
+        assert!(!has_runs(&state), "{}", case.name);
         for (_, frame) in state.iter().filter(|it| it.name == "window-aggs").flat_map(|it| &it.frames) {
             let rows = RecordBatch::decode(frame).unwrap();
             let pane_kinds = rows.column_by_name("$kind").map(|kinds| kinds.as_primitive::<Int64Type>());
             assert!(pane_kinds.into_iter().flatten().all(|kind| kind <= Some(2)), "{}", case.name);
         }
-        let has_deltas = state.iter().any(|segment| segment.layer > 0);
-        assert_eq!(has_deltas, case.has_released_deltas, "{}", case.name);
     });
+}
+
+#[test]
+fn runs_retain_nothing_of_ended_windows() {
+    let names =
+        ["SESSION", "SESSION table function", "window with allowed lateness", "interval join", "CUMULATE"];
+    let retention = Retention { span_ms: 400, ttl: Duration::ZERO };
+    for case in cases().iter().filter(|case| names.contains(&case.name.as_str())) {
+        let mut input = Generator::new(case, retention, 2, 0);
+        let mut job = Job::new(case, retention, false);
+        for memory in [1, 1, usize::MAX, 1] {
+            for rows in [300, 20] {
+                job.step(&input.batches([rows, 1], 0), input.now);
+                assert!(has_runs(&job.checkpoint(true)), "{}", case.name);
+            }
+            let state = job.checkpoint(true);
+            job.restart(&state, 2, memory);
+        }
+
+        job.finish();
+        assert_eq!(live_entries(&job.checkpoint(true), 0).len(), 0, "{}", case.name);
+    }
 }

@@ -10,6 +10,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::{Case, Input, check};
 use crate::join_support::Random;
+use crate::run_support::new_files;
 use crate::window::{call, field};
 
 fn fields() -> Vec<Field> {
@@ -86,7 +87,7 @@ fn select_distinct_state_survives_reassignment() {
 }
 
 #[test]
-fn first_checkpoint_after_a_restore_is_incremental_unless_rescaled() {
+fn first_checkpoint_after_a_restore_or_a_rescale_writes_only_the_changes() {
     let counts = vec![call(&fields(), AggregateFunction::Count, &[], false)];
     let make = || GroupAggregate::new(spec(&[0], counts.clone(), false));
     let push = |task: &mut Harness, keys: Range<i32>| {
@@ -94,23 +95,19 @@ fn first_checkpoint_after_a_restore_is_incremental_unless_rescaled() {
         let rows: Vec<&str> = rows.iter().map(String::as_str).collect();
         task.push(0, batch(&fields(), false, &rows).unwrap()).unwrap();
     };
-    // Counts the rows in the full snapshot and in the deltas.
-    let rows = |segments: &[StateSegment]| {
-        let (deltas, full): (Vec<_>, Vec<_>) = segments.iter().partition(|segment| segment.layer > 0);
-        [full, deltas].map(|parts| parts.iter().flat_map(|part| part.rows.values()).sum::<u64>())
+    let written_rows = |state: &[StateSegment], earlier: &[StateSegment]| {
+        new_files(state, earlier).iter().map(|file| file.rows).sum::<u64>()
     };
 
     let mut first = Harness::open(make()).unwrap();
     push(&mut first, 0..100);
     let stored = first.checkpoint(true).unwrap();
-    assert_eq!(rows(&stored), [100, 0]);
+    assert_eq!(written_rows(&stored, &[]), 100);
 
     let mut unscaled = Harness::restore(make(), &stored, 0, 1).unwrap();
     push(&mut unscaled, 98..103);
-    assert_eq!(rows(&unscaled.checkpoint(true).unwrap()), [100, 5]);
+    assert_eq!(written_rows(&unscaled.checkpoint(true).unwrap(), &stored), 5);
 
-    // After scaling out, the checkpoint also holds other subtasks' keys, so a full snapshot is written.
     let mut scaled_out = Harness::restore(make(), &stored, 0, 2).unwrap();
-    let [full, deltas] = rows(&scaled_out.checkpoint(true).unwrap());
-    assert!((20..80).contains(&full) && deltas == 0, "{full} and {deltas}");
+    assert_eq!(written_rows(&scaled_out.checkpoint(true).unwrap(), &stored), 0);
 }

@@ -228,12 +228,12 @@ where
             let previous = old.get_mut(subtask + shift).and_then(Option::take);
             let mut task = match previous {
                 Some(mut task) => {
-                    task.reassign(&segments, subtask, parallelism).unwrap();
+                    let state = if random.below(3) == 0 { &segments } else { &incremental };
+                    task.reassign(state, subtask, parallelism).unwrap();
                     reassigned += 1;
                     task
                 }
-                // Restore a new subtask from the incremental checkpoint. Its next checkpoint is then a delta,
-                // if it has the key groups of a previous subtask.
+                // Restore a new subtask from the incremental checkpoint.
                 None => open(&incremental, subtask, parallelism),
             };
 

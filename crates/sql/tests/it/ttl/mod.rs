@@ -143,7 +143,7 @@ where
         operator.watermark(10).unwrap();
         operator.take();
         operator.processing_time(10 * TTL_MS).unwrap();
-        let mut operator = open_at(20 * TTL_MS, make(ttl), &operator.snapshot().unwrap());
+        let mut operator = open_at(20 * TTL_MS, make(ttl), &operator.checkpoint(true).unwrap());
         operator.processing_time(20 * TTL_MS).unwrap();
         operator.watermark(100).unwrap();
         operator.take()

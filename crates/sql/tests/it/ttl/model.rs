@@ -30,6 +30,7 @@ use super::{TTL, TTL_MS, count_aggregate, join, temporal_join, timed_over};
 use crate::join_support::{Random, at, lines, sorted};
 use crate::over::{self, columns};
 use crate::rank;
+use crate::run_support::{has_runs, live_entries};
 
 const SEEDS: u64 = 2;
 const STEPS: i64 = 90;
@@ -162,7 +163,7 @@ impl<O: Operator<RecordBatch, RecordBatch> + 'static, F: Fn(Duration) -> O> Job<
             1..=2 => {
                 let state = self.checkpoint(true);
                 self.restart(&state, parallelism, false);
-                return state.iter().any(|segment| segment.layer > 0);
+                return has_runs(&state);
             }
             3..=12 => drop(self.checkpoint(random.below(4) > 0)),
             _ => {}
@@ -235,6 +236,8 @@ fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(case: Case, make: impl
             job.fire_timers();
             state = job.checkpoint(true);
         }
+        assert_eq!(live_entries(&state, clock.now_ms()).len(), 0, "seed {seed}");
+        state = job.tasks[0].snapshot().unwrap();
         state.retain(|segment| segment.name != "watermark");
         assert_eq!(state.iter().map(|segment| segment.frames.len()).sum::<usize>(), 0, "seed {seed}");
     }

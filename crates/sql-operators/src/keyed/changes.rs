@@ -1,0 +1,147 @@
+//! Tracks how each key in memory relates to its record in the [runs](super::cold).
+//!
+//! Invariant: an id without an entry belongs to a key that is changed and has no record. State that was never
+//! written therefore needs no tracking.
+
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::time::Timestamp;
+
+use crate::keys::GroupTable;
+
+/// The runs have the key's current state.
+const UNCHANGED: u8 = 1;
+/// The key was written ahead of the next checkpoint.
+const WRITTEN_EARLY: u8 = 2;
+const WRITTEN: u8 = UNCHANGED | WRITTEN_EARLY;
+/// The runs have a record of the key, so its removal needs a tombstone.
+const STORED: u8 = 4;
+
+#[derive(Default)]
+pub(super) struct KeyChanges {
+    /// The flags of each key id.
+    flags: Vec<u8>,
+    /// The timer in each key's record. The vector stays empty for an operator without timers.
+    stored_timers: Vec<Timestamp>,
+    /// The number of ids that are [written](Self::is_written).
+    written_count: usize,
+}
+
+impl KeyChanges {
+    fn flags_of(&self, id: u32) -> u8 {
+        if (id as usize) < self.flags.len() { self.flags[id as usize] } else { 0 }
+    }
+
+    fn set(&mut self, id: u32, flags: u8, timer: Timestamp) {
+        self.written_count += usize::from(flags & WRITTEN != 0);
+        self.written_count -= usize::from(self.is_written(id));
+        set_sparse(&mut self.flags, id, flags, 0);
+        set_sparse(&mut self.stored_timers, id, timer, Timestamp::MAX);
+    }
+
+    /// Whether any key may have been written or loaded.
+    pub(super) fn is_tracking(&self) -> bool {
+        !self.flags.is_empty()
+    }
+
+    pub(super) fn is_changed(&self, id: u32) -> bool {
+        self.flags_of(id) & UNCHANGED == 0
+    }
+
+    pub(super) fn is_stored(&self, id: u32) -> bool {
+        self.flags_of(id) & STORED != 0
+    }
+
+    /// Whether a key is unchanged, or was already written ahead of the next checkpoint.
+    pub(super) fn is_written(&self, id: u32) -> bool {
+        self.flags_of(id) & WRITTEN != 0
+    }
+
+    pub(super) fn written_count(&self) -> usize {
+        self.written_count
+    }
+
+    pub(super) fn stored_timer(&self, id: u32) -> Timestamp {
+        if (id as usize) < self.stored_timers.len() {
+            self.stored_timers[id as usize]
+        } else {
+            Timestamp::MAX
+        }
+    }
+
+    pub(super) fn mark_changed(&mut self, ids: &[u32]) {
+        if !self.is_tracking() {
+            return;
+        }
+        let mut newly_changed = 0;
+        for id in ids {
+            if let Some(flags) = self.flags.get_mut(*id as usize) {
+                newly_changed += usize::from(*flags & WRITTEN == UNCHANGED);
+                *flags &= !UNCHANGED;
+            }
+        }
+        self.written_count -= newly_changed;
+    }
+
+    /// Records that the runs have a key's current state, with this timer.
+    pub(super) fn mark_stored(&mut self, id: u32, timer: Timestamp) {
+        self.set(id, UNCHANGED | STORED, timer);
+    }
+
+    /// Records that a key has neither rows nor a record.
+    pub(super) fn mark_empty(&mut self, id: u32) {
+        self.set(id, UNCHANGED, Timestamp::MAX);
+    }
+
+    pub(super) fn mark_written_early(&mut self, ids: &[u32]) {
+        for &id in ids {
+            self.set(id, self.flags_of(id) | WRITTEN_EARLY, self.stored_timer(id));
+        }
+    }
+
+    /// Prepares an id for another key.
+    pub(super) fn reset(&mut self, id: u32) {
+        self.set(id, 0, Timestamp::MAX);
+    }
+
+    /// Copies the entry of a key from before its table was rebuilt.
+    pub(super) fn copy_from(&mut self, old: &Self, old_id: u32, id: u32) {
+        self.set(id, old.flags_of(old_id), old.stored_timer(old_id));
+    }
+
+    /// Returns the changed keys, and allows each key to be written early again.
+    pub(super) fn begin_checkpoint(&mut self, table: &GroupTable) -> Vec<u32> {
+        let mut ids = Vec::new();
+        self.written_count = 0;
+        for (id, flags) in (0..).zip(&mut self.flags) {
+            *flags &= !WRITTEN_EARLY;
+            if *flags & UNCHANGED == 0 {
+                ids.push(id);
+            } else {
+                self.written_count += 1;
+            }
+        }
+        ids.extend(self.flags.len() as u32..table.capacity() as u32);
+        ids.retain(|id| table.contains(*id));
+        ids
+    }
+
+    pub(super) fn renumber(&mut self, keys: &Renumbering) {
+        keys.apply(&mut self.flags);
+        keys.apply(&mut self.stored_timers);
+        self.written_count = self.flags.iter().filter(|flags| **flags & WRITTEN != 0).count();
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.flags.capacity() + self.stored_timers.capacity() * size_of::<Timestamp>()
+    }
+}
+
+/// Sets an element of a vector whose missing elements stand for `default`.
+fn set_sparse<T: Copy + PartialEq>(values: &mut Vec<T>, id: u32, value: T, default: T) {
+    if let Some(element) = values.get_mut(id as usize) {
+        *element = value;
+    } else if value != default {
+        values.resize(id as usize, default);
+        values.push(value);
+    }
+}
