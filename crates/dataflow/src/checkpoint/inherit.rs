@@ -226,7 +226,7 @@ impl StateCompatibility {
             graph.vertices.iter().flat_map(|vertex| &vertex.operators).collect();
         let mut states: BTreeMap<&String, BTreeSet<&str>> = BTreeMap::new();
         for state in manifest.states.iter().filter(|state| state.uid != IN_FLIGHT_UID) {
-            states.entry(&state.uid).or_default().insert(&state.name);
+            states.entry(&state.uid).or_default().insert(state.state_name());
         }
         // Sort the operators by their position in the query.
         let position_of = |uid: &String| manifest.operators.iter().position(|operator| operator == uid);

@@ -92,7 +92,7 @@ pub(crate) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
 
     let mut states: BTreeMap<(String, String), StateSummary> = BTreeMap::new();
     for entry in &manifest.states {
-        let state = states.entry((entry.uid.clone(), entry.name.clone())).or_default();
+        let state = states.entry((entry.uid.clone(), entry.state_name().to_owned())).or_default();
         state.kind = format!("{:?}", entry.kind).to_lowercase();
         state.fingerprint.clone_from(&entry.fingerprint);
         state.parts.push((entry.key_groups, entry.rows, entry.length));

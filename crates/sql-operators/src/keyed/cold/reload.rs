@@ -110,7 +110,8 @@ impl ColdState {
     pub(in crate::keyed) fn delete_pinned(&mut self, key: Key<'_>) -> OperatorResult<()> {
         self.timers.replace(key, PINNED, NO_TIMER, Timestamp::MAX);
         self.timers.commit();
-        self.records.delete_range(KeyRange::prefix(key.position, key.suffix))
+        self.records.delete_range(KeyRange::prefix(key.position, key.suffix))?;
+self.flush_now()
     }
 
     /// Whether the [warm-up](super::residency) should continue: the state may fit, and memory is free.

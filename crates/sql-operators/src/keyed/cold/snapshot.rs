@@ -26,6 +26,7 @@ impl ColdState {
         let ids = access.changes.begin_checkpoint(state.table());
         self.check_room_to_export(state, ids.len())?;
         self.write_keys(state, states, access, &ids)?;
+        self.unflushed_bytes = 0;
         Ok(vec![
             captured_runs(records_name(owner), &self.layout, &mut self.records),
             captured_runs(timers_name(owner), &self.layout, &mut self.timers.runs),

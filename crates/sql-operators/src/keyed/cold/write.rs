@@ -26,6 +26,9 @@ const MAX_UNWRITTEN_CHUNKS: usize = 8;
 /// The search for a chunk of changed keys gives up after this many chunks of ids.
 const MAX_SEARCHED_CHUNKS: usize = 4;
 
+/// Unflushed writes take at most this fraction (1/n) of the operator's memory, apart from those of a checkpoint.
+const UNFLUSHED_MEMORY_DIVISOR: usize = 8;
+
 /// The approximate memory of an exported key, apart from its rows.
 const EXPORTED_KEY_BYTES: usize = 56;
 
@@ -162,9 +165,17 @@ impl ColdState {
     }
 
     /// Applies backpressure while the disk or the checkpoint storage cannot keep up.
-    pub(in crate::keyed) fn wait_for_room(&self) -> OperatorResult<()> {
+    pub(in crate::keyed) fn wait_for_room(&mut self) -> OperatorResult<()> {
+if self.unflushed_bytes > self.share.part() / UNFLUSHED_MEMORY_DIVISOR { self.flush_now()?; }
         self.records.wait_for_room(interrupt::check)?;
         self.timers.runs.wait_for_room(interrupt::check)
+    }
+
+    /// Completes the flushes on this thread. With a large budget, background threads have done nearly all.
+    pub(super) fn flush_now(&mut self) -> OperatorResult<()> {
+        self.unflushed_bytes = 0;
+        self.records.snapshot().files()?;
+        self.timers.runs.snapshot().files().map(drop)
     }
 
     /// Writes the deleted keys, and the keys `ids`. Returns the columnar size of their rows, in bytes.
@@ -262,8 +273,9 @@ impl ColdState {
         self.timers.commit();
         self.encode_large(&exported, large, &mut batch)?;
 
-        if !small.is_empty() {
-            let bytes = batch.bytes() + exported.row_bytes + small.len() * EXPORTED_KEY_BYTES;
+let bytes = batch.bytes() + exported.row_bytes + small.len() * EXPORTED_KEY_BYTES;
+self.unflushed_bytes += bytes;
+if !small.is_empty() {
             self.records
                 .write_deferred(bytes, move || exported.encode_small(&small, &mut batch).map(|()| batch));
         } else if !batch.is_empty() {
