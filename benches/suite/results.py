@@ -6,10 +6,23 @@ import dataclasses
 import json
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypedDict
 
 # The resolution of CPU times, and so the smallest denominator of a ratio.
 MIN_CPU_S = 0.001
 SAME, DIFFERENT, UNDEFINED = "same", "different", "undefined"
+
+
+class StateCosts(TypedDict):
+    """What large_state.py measures, apart from CPU, checkpoint and rescale times."""
+
+    stored_mb: float
+    pause_cpu_s: float
+    startup_s: float
+    restore_s: float
+    restore_cpu_s: float
+    rescale_cpu_s: float
+    rescale_uploaded_mb: float
 
 
 @dataclass(frozen=True)
@@ -28,7 +41,7 @@ class Usage:
     # The query was stopped at the time limit, so `cpu_s` is a lower bound.
     timed_out: bool = False
     error: str = ""
-    # Backpressure only: the median duration of a checkpoint, and the durations of a rescale and a drain.
+    # Backpressure and large state only: the duration of a checkpoint, and the durations of a rescale and a drain.
     checkpoint_s: float = 0.0
     rescale_s: float = 0.0
     drain_s: float = 0.0
@@ -37,6 +50,7 @@ class Usage:
     # Freshness only: the median time from the source to the sink, of all changes and of the deletes.
     latency_s: float = 0.0
     delete_latency_s: float = 0.0
+    state: StateCosts | None = None
 
     def minus(self, baseline: Usage) -> Usage:
         if self.error or baseline.error:

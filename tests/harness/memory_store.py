@@ -51,7 +51,9 @@ def error(status: int, code: str) -> Response:
 
 
 def etag(content: bytes) -> str:
-    return f'"{hashlib.sha1(content).hexdigest()}"'
+    """Hashes only the ends of a large object, so that a range request stays cheap."""
+    sample = content if len(content) <= 1 << 16 else content[: 1 << 15] + content[-(1 << 15) :]
+    return f'"{hashlib.sha1(sample).hexdigest()}"'
 
 
 @dataclass
@@ -125,8 +127,8 @@ class Bucket:
 
 
 @contextlib.contextmanager
-def serve(respond: Callable[[Request], Response]) -> Iterator[list[str]]:
-    """Serves one request at a time. Yields the command line options that select this server."""
+def serve(respond: Callable[[Request], Response], delay: Callable[[Request], None] = lambda _: None) -> Iterator[list[str]]:
+    """Serves one request at a time, after its concurrent `delay`. Yields the command line options that select this server."""
     lock = threading.Lock()
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -143,8 +145,10 @@ def serve(respond: Callable[[Request], Response]) -> Iterator[list[str]]:
                 return
             url = urllib.parse.urlsplit(self.path)
             key = urllib.parse.unquote(url.path)[1:].partition("/")[2]
+            request = Request(self.command, key, dict(urllib.parse.parse_qsl(url.query, True)), self.headers, body)
+            delay(request)
             with lock:
-                response = respond(Request(self.command, key, dict(urllib.parse.parse_qsl(url.query, True)), self.headers, body))
+                response = respond(request)
 
             if not response.status:
                 self.close_connection = True

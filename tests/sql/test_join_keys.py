@@ -14,7 +14,6 @@ import subprocess
 
 import pytest
 
-from harness.checkpoints import Files, latest
 from harness.checks import until
 
 Row = collections.namedtuple("Row", "id i s second")
@@ -71,11 +70,10 @@ def results(directory):
     return {row: count for row, count in counts.items() if count}
 
 
-def stored_rows(directory):
-    with contextlib.suppress(StopIteration, FileNotFoundError):
-        manifest, _ = latest(Files(f"{directory}/checkpoints"))
-        return sum(state["rows"] for state in manifest["states"] if state["name"] in ("left", "right"))
-    return 0
+def stored_rows(binary, directory):
+    """The number of rows that the join has in the latest checkpoint, or fewer if that has just been replaced."""
+    inspect = [binary, "savepoint", "inspect", f"{directory}/checkpoints", "--json", "--rows", "Join", "--state"]
+    return sum(subprocess.run([*inspect, state], capture_output=True, check=False).stdout.count(b"\n") for state in ("left", "right"))
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -94,11 +92,11 @@ def test_a_checkpoint_with_other_keys_is_restored(binary, directory, parameters,
     add_file(directory, "a", a[::2])
     add_file(directory, "b", b[::2])
     with job(release or binary, directory, query + (equality if release else f"COALESCE({equality}, FALSE)"), "-p", "2"):
-        until("a checkpoint with all rows", lambda: stored_rows(directory) >= 120)
+        until("a checkpoint with all rows", lambda: stored_rows(binary, directory) >= 120)
     add_file(directory, "a", a[1::2])
     add_file(directory, "b", b[1::2])
     with job(binary, directory, query + equality, "-p", "3", "--from-checkpoint", f"{directory}/checkpoints") as process:
-        until("a checkpoint with the new rows", lambda: stored_rows(directory) > 220 or process.poll() is not None)
+        until("a checkpoint with the new rows", lambda: stored_rows(binary, directory) > 220 or process.poll() is not None)
         assert process.poll() is None
         if case in ("interval", "window"):
             # Rows without partners advance the watermark.

@@ -100,14 +100,14 @@ def rows(directory):
     return found
 
 
-def count_layers(stored):
-    """Those of the latest checkpoint."""
+def count_runs(stored):
+    """The number of sorted files that the latest checkpoint lists."""
     try:
         manifest, _ = latest(stored)
     except (StopIteration, FileNotFoundError):
         # There is none yet, or a later one has just taken its place.
         return 0
-    return len({state["layer"] for state in manifest["states"]}) - 1
+    return sum(state["name"].endswith("#records") for state in manifest["states"])
 
 
 def check_damage(args, stored):
@@ -142,19 +142,19 @@ def test_spilled_state_survives_kills(request, parameters, directory, storage):
     expected = rows(calm)
     print(f"undisturbed: {expected.total()} rows", flush=True)
     # The rows last longer than the kills.
-    layers, pace = 0, args.rows // max(30, 4 * args.kills)
+    runs, pace = 0, args.rows // max(30, 4 * args.kills)
     for kill in range(1, args.kills + 1):
         is_last = kill == args.kills
         child = start(args, data, wild, stored, "1m", 1 if is_last else rng.choice([1, 2, 3]), pace)
         time.sleep(rng.uniform(1.5, 3.5))
-        # The last kill comes to a checkpoint in layers, however slow the machine is.
-        while is_last and child.poll() is None and not count_layers(stored):
+        # The last kill comes to a checkpoint with runs, however slow the machine is.
+        while is_last and child.poll() is None and not count_runs(stored):
             time.sleep(0.05)
         if child.poll() is not None:
             fail(f"the job ended before kill {kill} ({child.returncode}): {log_of(wild)[-2000:]}")
         child.kill()
         child.wait()
-        layers = max(layers, count_layers(stored))
+        runs = max(runs, count_runs(stored))
     check_damage(args, stored)
     if start(args, data, wild, stored, "1m", 2).wait() != 0:
         fail(log_of(wild)[-2000:])
@@ -165,5 +165,5 @@ def test_spilled_state_survives_kills(request, parameters, directory, storage):
         fail(f"{missing.total()} rows missing, {extra.total()} too many, such as {some}")
     if "state exceeds the memory limit" not in log_of(wild):
         fail("no state went to disk")
-    if not layers:
-        fail("no checkpoint was written in layers")
+    if not runs:
+        fail("no checkpoint has listed runs")

@@ -69,8 +69,8 @@ pub(super) fn print_rows(
         );
     }
 
-let is_selected = |entry: &StateEntry| belongs_to_operator(&entry) && entry.is_file();
-let parts = storage.open_where(manifest.checkpoint, is_selected).map_err(Failure::usage)?.segments;
+    let is_selected = |entry: &StateEntry| belongs_to_operator(&entry) && entry.is_file();
+    let parts = storage.open_where(manifest.checkpoint, is_selected).map_err(Failure::usage)?.segments;
     let mut print_result = Ok(());
     let read_result = read_runs(&parts, name, |rows| {
         print_result = print_batch(&rows, &mut output, form);

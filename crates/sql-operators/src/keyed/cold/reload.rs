@@ -111,7 +111,7 @@ impl ColdState {
         self.timers.replace(key, PINNED, NO_TIMER, Timestamp::MAX);
         self.timers.commit();
         self.records.delete_range(KeyRange::prefix(key.position, key.suffix))?;
-self.flush_now()
+        self.flush_now()
     }
 
     /// Whether the [warm-up](super::residency) should continue: the state may fit, and memory is free.

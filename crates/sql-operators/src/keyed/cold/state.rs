@@ -109,7 +109,8 @@ impl ColdState {
             row_data_fraction: MIN_COPY_FRACTION,
             eviction: None,
             next_spill_at: None,
-            unflushed_bytes: 0, next_early_write: 0,
+            unflushed_bytes: 0,
+            next_early_write: 0,
             expired_until: Timestamp::MIN,
         }
     }

@@ -166,7 +166,9 @@ impl ColdState {
 
     /// Applies backpressure while the disk or the checkpoint storage cannot keep up.
     pub(in crate::keyed) fn wait_for_room(&mut self) -> OperatorResult<()> {
-if self.unflushed_bytes > self.share.part() / UNFLUSHED_MEMORY_DIVISOR { self.flush_now()?; }
+        if self.unflushed_bytes > self.share.part() / UNFLUSHED_MEMORY_DIVISOR {
+            self.flush_now()?;
+        }
         self.records.wait_for_room(interrupt::check)?;
         self.timers.runs.wait_for_room(interrupt::check)
     }
@@ -273,9 +275,9 @@ if self.unflushed_bytes > self.share.part() / UNFLUSHED_MEMORY_DIVISOR { self.fl
         self.timers.commit();
         self.encode_large(&exported, large, &mut batch)?;
 
-let bytes = batch.bytes() + exported.row_bytes + small.len() * EXPORTED_KEY_BYTES;
-self.unflushed_bytes += bytes;
-if !small.is_empty() {
+        let bytes = batch.bytes() + exported.row_bytes + small.len() * EXPORTED_KEY_BYTES;
+        self.unflushed_bytes += bytes;
+        if !small.is_empty() {
             self.records
                 .write_deferred(bytes, move || exported.encode_small(&small, &mut batch).map(|()| batch));
         } else if !batch.is_empty() {
