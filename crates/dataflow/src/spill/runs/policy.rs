@@ -22,8 +22,9 @@ const MAX_IDLE_RUNS: usize = 16;
 /// All runs are merged once this fraction (1/n) of their bytes is garbage.
 const GARBAGE_DIVISOR: usize = 3;
 
-/// The standard error of the estimated garbage is at most 4% of the store.
-const GARBAGE_SAMPLES: u64 = 160;
+/// With the maximum number of samples, the standard error of the estimated garbage is 4% of the store.
+const MAX_GARBAGE_SAMPLES: u64 = 160;
+const MIN_GARBAGE_SAMPLES: u64 = 16;
 
 /// Selects adjacent runs to merge, given their sizes from the oldest.
 pub(super) fn select_similar_runs(sizes: &[u64]) -> Option<Range<usize>> {
@@ -53,7 +54,8 @@ pub(super) fn select_similar_runs(sizes: &[u64]) -> Option<Range<usize>> {
 /// It samples bytes, because counts would mislead: one tombstone can delete most of the state, and a run of
 /// inserts supersedes nothing.
 pub(super) fn has_too_much_garbage(runs: &[Run], now: Timestamp, seed: u64) -> OperatorResult<bool> {
-    let stride = (total_bytes(runs) / GARBAGE_SAMPLES).max(8);
+    let entry_count: u64 = runs.iter().map(|run| run.entry_count).sum();
+    let stride = (total_bytes(runs) / (entry_count + MIN_GARBAGE_SAMPLES).min(MAX_GARBAGE_SAMPLES)).max(8);
     let offset_of = |stratum: u64| stratum * stride + hash_i64((seed << 16 ^ stratum) as i64) % stride;
     let mut offsets = (0..).map(offset_of).peekable();
 

@@ -138,8 +138,10 @@ impl RunSnapshot {
             runs.push(flushed.inspect_err(|error| store.lock().failure = Some(error.clone()))?);
         }
 
-        // The current runs have less garbage, but are equivalent only if nothing has changed since the barrier.
+        store.lock().tree.request_sampling_if_changed();
         store.merge_if_small();
+
+        // The current runs have less garbage, but are equivalent only if nothing has changed since the barrier.
         let state = store.lock();
         if let Some(error) = &state.failure {
             return Err(error.clone());

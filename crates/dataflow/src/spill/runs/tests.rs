@@ -59,8 +59,8 @@ fn checkpoint(store: &mut RunStore) -> Vec<ListedFile> {
 }
 
 fn settle(store: &mut RunStore) {
-    store.flush();
-    while store.step(Activity::Flush) || store.step(Activity::Merge) {}
+    checkpoint(store);
+    while store.step(Activity::Merge) {}
 }
 
 fn size_of_files(files: &[ListedFile]) -> u64 {

@@ -10,6 +10,7 @@ use super::buffer::SealedBuffer;
 use super::key::KeyRange;
 use super::merge::MergeOutput;
 use super::policy::select_similar_runs;
+use super::resources::SMALL_FILE_BYTES;
 use super::run::{Run, total_bytes};
 use crate::base::time::Timestamp;
 
@@ -19,6 +20,12 @@ const MAX_RUNS: usize = 48;
 /// During a merge of garbage, new runs may grow by this fraction (1/n) of its input at once, and by as much
 /// again as it advances. In total that is the third which it frees.
 const WRITE_ALLOWANCE_DIVISOR: u64 = 6;
+
+/// Between checkpoints, garbage is estimated once flushes have changed this fraction of the store.
+const SAMPLING_CHANGE_FRACTION: f64 = 1.0 / 16.0;
+
+/// Each flush counts as at least this change, because one tombstone can delete a huge value.
+const MIN_FLUSH_CHANGE_FRACTION: f64 = 1.0 / 1024.0;
 
 /// A merge of adjacent runs. Its output accumulates in the oldest one, so it can stop after any step.
 pub(super) struct Merge {
@@ -50,8 +57,10 @@ pub(super) struct Tree {
     pub(super) content_version: u64,
     /// Increases whenever the merges are cancelled, which invalidates a step in progress.
     pub(super) merge_epoch: u64,
-    /// Whether garbage may have arisen since it was last estimated.
+    /// Whether the garbage should be estimated again.
     pub(super) may_have_new_garbage: bool,
+    /// The fraction of the store that flushes have changed without setting `may_have_new_garbage`.
+    unsampled_change: f64,
 }
 
 impl Tree {
@@ -64,6 +73,7 @@ impl Tree {
             content_version: 0,
             merge_epoch: 0,
             may_have_new_garbage: false,
+            unsampled_change: 0.0,
         }
     }
 
@@ -92,9 +102,24 @@ impl Tree {
         self.sealed.pop_front();
         if !run.is_empty() {
             self.runs.push(run.clone());
-            self.may_have_new_garbage = true;
+            self.count_change(run);
         }
         true
+    }
+
+    fn count_change(&mut self, flushed: &Run) {
+        let entry_count: u64 = self.runs.iter().map(|run| run.entry_count).sum();
+        let superseded_bytes = flushed.entry_count * (self.run_bytes() / entry_count.max(1));
+        let store_bytes = self.run_bytes().max(SMALL_FILE_BYTES as u64);
+        let change = flushed.bytes.max(superseded_bytes) as f64 / store_bytes as f64;
+        self.unsampled_change += change.max(MIN_FLUSH_CHANGE_FRACTION);
+        if self.unsampled_change >= SAMPLING_CHANGE_FRACTION {
+            self.request_sampling_if_changed();
+        }
+    }
+
+    pub(super) fn request_sampling_if_changed(&mut self) {
+        self.may_have_new_garbage |= std::mem::take(&mut self.unsampled_change) > 0.0;
     }
 
     pub(super) fn is_merging_oldest_run(&self) -> bool {
