@@ -32,12 +32,10 @@
 //! - User requests take priority over periodic checkpoints.
 //! - The success or failure of a savepoint has no bearing on the checkpoints from which the job restarts.
 
-mod events;
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub use self::events::{Effect, Event};
+pub use super::coordinator_events::{Effect, Event};
 use crate::base::ids::CheckpointId;
 pub use crate::base::ids::Subtask;
 use crate::base::time::Timestamp;

@@ -20,6 +20,7 @@ mod chunked_upload;
 pub(crate) mod cleaner;
 mod concurrent;
 pub mod coordinator;
+mod coordinator_events;
 mod deletion;
 #[doc(hidden)]
 pub mod event_time;

@@ -1,4 +1,5 @@
-//! Incremental checkpoints, which refer to the files of earlier checkpoints instead of rewriting them.
+//! Incremental checkpoints that consist of deltas. Release 0.2.0 wrote them, and custom operators still can. The
+//! built-in operators list shared files instead.
 //!
 //! A subtask's keyed state is written in full once, and then as deltas (layers). Each delta holds the
 //! complete state of the keys that changed since the previous one, and tombstones for deleted keys. A restore
@@ -11,10 +12,6 @@
 //! 3 (aborted)  delete b            delta: tombstone b         -
 //! 4            c=2                 delta: tombstone b, c=2    1, 2, 4, which yields a=2, c=2
 //! ```
-//!
-//! When there are [`MAX_DELTAS`], the next delta builds on an earlier checkpoint of the chain, the *anchor*. It
-//! merges all deltas after the anchor, just as if their checkpoints had been aborted. The anchor starts as the
-//! full checkpoint, and advances so that a merged delta stays small.
 //!
 //! Invariant: a checkpoint refers only to files of the latest completed one, which are retained until the next
 //! one completes. Changes captured for a checkpoint that did not complete are captured again. After a restart,
@@ -30,17 +27,6 @@ use crate::base::sync::lock;
 
 /// Maximum number of deltas in a checkpoint. A restore has to read each of them.
 const MAX_DELTAS: usize = 64;
-
-/// A full checkpoint is written if fewer deltas than this can be merged.
-const MIN_MERGED_DELTAS: usize = MAX_DELTAS / 4;
-
-/// Deltas are not merged if their total size exceeds this fraction (1/n) of the full checkpoint. A new full
-/// checkpoint then costs only a small multiple of the deltas' size.
-const MERGED_BYTES_DIVISOR: u64 = 4;
-
-/// A delta that directly follows the [anchor](DeltaPlan::anchor) becomes the new anchor if it reaches this
-/// fraction (1/n) of the full checkpoint's size. Later merges then do not rewrite that delta.
-const ANCHOR_BYTES_DIVISOR: u64 = 32;
 
 /// State smaller than this is always written in full, because an additional delta file would cost as much as
 /// rewriting the state.
@@ -120,43 +106,9 @@ struct WrittenEntries(Arc<Mutex<BTreeMap<CheckpointId, Vec<StateEntry>>>>);
 #[derive(Debug, Default)]
 pub struct IncrementTracker {
     written: WrittenEntries,
-    started: BTreeMap<CheckpointId, StartedCheckpoint>,
+    /// The last turn that each started checkpoint includes.
+    started: BTreeMap<CheckpointId, u32>,
     turn: u32,
-    /// The [`DeltaScope::done`] of the most recently started checkpoint.
-    done: u32,
-}
-
-/// A checkpoint that a delta can build on.
-#[doc(hidden)]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DeltaBase {
-    /// The checkpoint's id.
-    pub checkpoint: CheckpointId,
-    /// The last [turn](IncrementTracker::turn()) (snapshot counter value) whose changes the checkpoint
-    /// includes.
-    pub last_turn: u32,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct StartedCheckpoint {
-    own_base: DeltaBase,
-    anchor: DeltaBase,
-}
-
-/// Describes the changes that a started checkpoint must contain, and the bases that later checkpoints may
-/// use.
-#[doc(hidden)]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DeltaPlan {
-    /// The range of changes that the checkpoint must contain.
-    pub scope: DeltaScope,
-    /// The checkpoint that a delta builds on: `latest` or `anchor`.
-    pub base: CheckpointId,
-    /// The latest completed checkpoint. If a delta cannot build on that checkpoint, `last_turn` is
-    /// [`DeltaScope::done`].
-    pub latest: DeltaBase,
-    /// The earliest checkpoint that a later delta may build on.
-    pub anchor: CheckpointId,
 }
 
 /// The range of changes that a checkpoint must contain.
@@ -180,56 +132,27 @@ impl IncrementTracker {
     /// Starts a snapshot, and advances the [turn](Self::turn()). `builds_on` is the latest completed
     /// checkpoint, or 0 if there is none. A delta always uses that checkpoint as its base.
     pub fn begin(&mut self, checkpoint: CheckpointId, builds_on: CheckpointId) -> DeltaScope {
-        self.plan(checkpoint, builds_on, |_| false).scope
-    }
-
-    /// Like [`IncrementTracker::begin`], for a store that can merge deltas. `can_build_on` returns whether the
-    /// store can afford to track its changes since an anchor. Otherwise the anchor advances.
-    #[doc(hidden)]
-    pub fn plan(
-        &mut self,
-        checkpoint: CheckpointId,
-        latest: CheckpointId,
-        can_build_on: impl FnOnce(DeltaBase) -> bool,
-    ) -> DeltaPlan {
-        let own = DeltaBase { checkpoint, last_turn: self.turn };
         let mut written = lock(&self.written.0);
-        let (latest, anchor, base) = match self.started.get(&latest) {
-            Some(started) => {
-                let chain = ChainSizes::from_entries(written.get(&latest).map_or(&[][..], Vec::as_slice));
-                let keeps_anchor = started.anchor.last_turn >= self.done
-                    && written.contains_key(&started.anchor.checkpoint)
-                    && chain.is_cheap_to_merge_after(started.anchor.checkpoint)
-                    && can_build_on(started.anchor);
-                let anchor = if keeps_anchor { started.anchor } else { started.own_base };
-                (started.own_base, anchor, chain.cheapest_base(started.own_base, anchor))
-            }
-            // Take a full checkpoint, because the tracker does not know `latest`. All changes so far count as
-            // `done`, so no later checkpoint can build on an earlier one.
-            None => (DeltaBase { checkpoint: latest, ..own }, own, None),
+        let base_turn = self.started.get(&builds_on).copied();
+        let is_delta = written.get(&builds_on).is_some_and(|entries| is_delta_cheaper(entries));
+        // With an unknown base, all changes so far count as done, so no later checkpoint can build on an earlier one.
+        let scope = DeltaScope {
+            since: if is_delta { base_turn } else { None },
+            done: base_turn.unwrap_or(self.turn),
         };
 
-        let oldest = if anchor == own { checkpoint } else { latest.checkpoint };
+        let oldest = if base_turn.is_some() { builds_on } else { checkpoint };
         self.started.retain(|earlier, _| *earlier >= oldest);
-        written.retain(|earlier, _| *earlier >= oldest || *earlier == anchor.checkpoint);
-
-        let next_anchor = if base.is_some() { anchor } else { own };
-        self.started.insert(checkpoint, StartedCheckpoint { own_base: own, anchor: next_anchor });
+        written.retain(|earlier, _| *earlier >= oldest);
+        self.started.insert(checkpoint, self.turn);
         self.turn += 1;
-        self.done = anchor.last_turn;
-        DeltaPlan {
-            scope: DeltaScope { since: base.map(|base| base.last_turn), done: self.done },
-            base: base.unwrap_or(latest).checkpoint,
-            latest,
-            anchor: anchor.checkpoint,
-        }
+        scope
     }
 
     /// Registers the restored checkpoint as a base for later deltas.
     pub fn restored(&mut self, from: CheckpointParts) {
-        let own = DeltaBase { checkpoint: from.checkpoint, last_turn: self.turn };
         lock(&self.written.0).insert(from.checkpoint, from.entries);
-        self.started.insert(from.checkpoint, StartedCheckpoint { own_base: own, anchor: own });
+        self.started.insert(from.checkpoint, self.turn);
         self.turn += 1;
     }
 
@@ -251,45 +174,14 @@ impl IncrementTracker {
     }
 }
 
-/// The sizes of a full checkpoint and of the deltas on top of it.
-#[derive(Default)]
-struct ChainSizes {
-    full_bytes: u64,
-    delta_bytes: BTreeMap<CheckpointId, u64>,
-}
-
-impl ChainSizes {
-    fn from_entries(entries: &[StateEntry]) -> Self {
-        let mut sizes = Self::default();
-        for entry in entries {
-            match entry.layer {
-                0 => sizes.full_bytes += entry.length,
-                layer => *sizes.delta_bytes.entry(layer).or_default() += entry.length,
-            }
-        }
-        sizes
+/// Whether a further delta on top of `entries` is cheaper than a full checkpoint.
+fn is_delta_cheaper(entries: &[StateEntry]) -> bool {
+    let mut layer_bytes: BTreeMap<CheckpointId, u64> = BTreeMap::new();
+    for entry in entries {
+        *layer_bytes.entry(entry.layer).or_default() += entry.length;
     }
-
-    fn deltas_after(&self, anchor: CheckpointId) -> impl Iterator<Item = u64> {
-        self.delta_bytes.range(anchor + 1..).map(|(_, bytes)| *bytes)
-    }
-
-    fn is_cheap_to_merge_after(&self, anchor: CheckpointId) -> bool {
-        let is_single = self.deltas_after(anchor).count() == 1;
-        let divisor = if is_single { ANCHOR_BYTES_DIVISOR } else { MERGED_BYTES_DIVISOR };
-        self.deltas_after(anchor).sum::<u64>() <= self.full_bytes / divisor
-    }
-
-    /// The base for the next checkpoint, or `None` if a full one is cheaper than a delta.
-    fn cheapest_base(&self, latest: DeltaBase, anchor: DeltaBase) -> Option<DeltaBase> {
-        if self.full_bytes < MIN_INCREMENTAL_BYTES.max(self.delta_bytes.values().sum()) {
-            None
-        } else if self.delta_bytes.len() < MAX_DELTAS {
-            Some(latest)
-        } else {
-            (self.deltas_after(anchor.checkpoint).count() >= MIN_MERGED_DELTAS).then_some(anchor)
-        }
-    }
+    let full_bytes = layer_bytes.remove(&0).unwrap_or(0);
+    layer_bytes.len() < MAX_DELTAS && full_bytes >= MIN_INCREMENTAL_BYTES.max(layer_bytes.values().sum())
 }
 
 /// The earlier checkpoints on which a store's incremental checkpoint builds.
@@ -455,73 +347,6 @@ mod tests {
             }
         }
         assert_eq!(simulate(100, 100, 0).1, 1, "small changes need no full checkpoint");
-    }
-
-    /// The totals of the checkpoints that a simulated store has written.
-    #[derive(Default)]
-    struct MergeTotals {
-        full_checkpoints: u64,
-        largest_delta: u64,
-    }
-
-    /// Takes checkpoints of a store that changes `turn_bytes` between snapshots (in each turn). One
-    /// checkpoint in `failure_period` fails. At one checkpoint in `drop_period`, the store drops its anchor.
-    /// Asserts that each chain of deltas covers every turn once.
-    fn run_merges(turn_bytes: u64, failure_period: u64, drop_period: u64) -> MergeTotals {
-        let is_drawn = |checkpoint: u64, period| {
-            crate::data::key_group::hash_i64((checkpoint * period) as i64).is_multiple_of(period)
-        };
-        let mut increments = IncrementTracker::default();
-        let mut totals = MergeTotals::default();
-        let mut latest = (0, Vec::new());
-        let mut done = 0;
-        for checkpoint in 1..=1_500 {
-            let turn = u64::from(increments.turn());
-            let plan = increments.plan(checkpoint, latest.0, |_| !is_drawn(checkpoint, drop_period));
-            assert!(plan.scope.since.is_none_or(|since| since >= done && since >= plan.scope.done));
-            done = done.max(plan.scope.done);
-
-            // The simulated entry records which turns it covers: `offset` is the first, and `rows` is their
-            // count.
-            let first = plan.scope.since.map_or(0, |since| u64::from(since) + 1);
-            let turns = turn + 1 - first;
-            let bytes = if first == 0 { 32 << 20 } else { turns * turn_bytes };
-            let own = StateEntry { offset: first, rows: Some(turns), ..entry(bytes) };
-            let history = increments.history(checkpoint, plan.scope.since.and(Some(plan.base)), Vec::new());
-            let entries = history.complete(vec![own]);
-
-            assert!(entries.len() <= MAX_DELTAS + 1);
-            assert!(latest.1.starts_with(&entries[..entries.len() - 1]), "the inherited files exist");
-            let next = |next: u64, entry: &StateEntry| (entry.offset == next).then_some(next + entry.rows?);
-            assert_eq!(entries.iter().try_fold(0, next), Some(turn + 1));
-
-            if first == 0 {
-                totals.full_checkpoints += 1;
-            } else {
-                totals.largest_delta = totals.largest_delta.max(bytes);
-            }
-            if checkpoint == 1 || !is_drawn(checkpoint, failure_period) {
-                latest = (checkpoint, entries);
-            }
-        }
-        totals
-    }
-
-    #[test]
-    fn small_deltas_are_merged_instead_of_rewriting_the_state() {
-        const INFINITE_PERIOD: u64 = 1 << 40;
-        for failure_period in [2, 10, INFINITE_PERIOD] {
-            for turn_bytes in [1, 2_000, 10_000] {
-                let totals = run_merges(turn_bytes, failure_period, INFINITE_PERIOD);
-                assert_eq!(totals.full_checkpoints, 1, "{turn_bytes} bytes per turn");
-                assert!(totals.largest_delta < 3 << 20, "{} bytes", totals.largest_delta);
-            }
-            for (turn_bytes, drop_period) in
-                [(100, 5), (100, 100), (100_000, INFINITE_PERIOD), (1 << 20, INFINITE_PERIOD)]
-            {
-                assert!(run_merges(turn_bytes, failure_period, drop_period).largest_delta < 16 << 20);
-            }
-        }
     }
 
     #[test]

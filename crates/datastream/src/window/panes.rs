@@ -28,13 +28,13 @@ pub(crate) type PaneSnapshot<K, C> = (Timestamp, Vec<(K, C)>);
 
 /// The name under which a checkpoint lists the files of the pane that begins at `start`.
 pub(crate) fn pane_state_name(start: Timestamp) -> String {
-    format!("{CONTENTS_STATE}@{start}")
+    format!("{CONTENTS_STATE}#{start}")
 }
 
 /// The state name and the start of each restored pane that no operator has read yet.
 pub(crate) fn pane_states(restored: &RestoredState) -> Vec<(String, Timestamp)> {
     let parse = |name: &str| {
-        Some((name.to_owned(), name.strip_prefix(CONTENTS_STATE)?.strip_prefix('@')?.parse().ok()?))
+        Some((name.to_owned(), name.strip_prefix(CONTENTS_STATE)?.strip_prefix('#')?.parse().ok()?))
     };
     restored.unclaimed().into_iter().filter_map(|(name, ..)| parse(name)).collect()
 }
