@@ -10,10 +10,7 @@ use serde_json::{Value, json};
 use streamkeeper_coordination::membership::{JobManagers, TaskManagers};
 use streamkeeper_dataflow::plan::LATEST_VERSION;
 
-use crate::rpc::version::supports_shared_files;
-
-/// The key in a JobManager's details that says whether it permits shared files. Release 0.2.0 lacks it.
-const SHARED_FILES: &str = "shared_files";
+use crate::rpc::version::SHARED_FILES;
 
 /// The details that a JobManager publishes in its latch node.
 pub(super) fn job_manager_details(permits_shared_files: bool) -> Value {
@@ -30,8 +27,9 @@ impl SharedFilesGate {
     }
 
     pub(super) fn update(&self, job_managers: &JobManagers, task_managers: &TaskManagers) {
-        let is_open = job_managers.details().all(|details| details[SHARED_FILES] == true)
-            && task_managers.iter().all(|(_, member)| supports_shared_files(&member.details));
+        let task_managers = task_managers.iter().map(|(_, member)| &member.details);
+        let is_open =
+            job_managers.details().chain(task_managers).all(|details| details[SHARED_FILES] == true);
         if self.0.swap(is_open, Ordering::Relaxed) && !is_open {
             tracing::warn!(
                 "checkpoints are written in full from now on: a process runs release 0.2.0, or a JobManager sets \

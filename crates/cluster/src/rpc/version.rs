@@ -22,13 +22,9 @@ pub(crate) const MIN_PROTOCOL: u32 = 8;
 /// The first protocol version whose messages can span several frames.
 pub(crate) const MULTI_FRAME_PROTOCOL: u32 = 11;
 
-/// The first protocol version whose processes write and restore checkpoints with shared files.
-const SHARED_FILES_PROTOCOL: u64 = 11;
-
-/// Whether a TaskManager with these details in its znode supports shared files.
-pub(crate) fn supports_shared_files(details: &Value) -> bool {
-    advertised_protocol(details).is_some_and(|protocol| protocol >= SHARED_FILES_PROTOCOL)
-}
+/// The key in the details of a process's znode that says whether it permits checkpoints with shared files. Release
+/// 0.2.0 lacks it.
+pub(crate) const SHARED_FILES: &str = "shared_files";
 
 /// The protocol version that a process advertises. Releases before protocol version 9 advertise none.
 fn advertised_protocol(description: &Value) -> Option<u64> {

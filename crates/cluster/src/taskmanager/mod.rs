@@ -166,6 +166,7 @@ impl TaskManager {
             details: serde_json::json!({
                 "version": env!("CARGO_PKG_VERSION"),
                 "protocol": crate::PROTOCOL,
+                crate::rpc::version::SHARED_FILES: true,
                 crate::PLAN_VERSION: streamkeeper_dataflow::plan::LATEST_VERSION,
                 "warning": options.warning,
                 ZONE_KEY: host.zone,

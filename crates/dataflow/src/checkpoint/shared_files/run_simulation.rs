@@ -39,7 +39,7 @@ impl Value {
 
 type Entries = Vec<(OwnedKey, Value)>;
 
-fn push_entry(entry: Entry<'_>, entries: &mut Entries) -> crate::OperatorResult<()> {
+fn push_entry(entry: Entry<'_>, entries: &mut Entries) -> crate::base::error::OperatorResult<()> {
     let tag = entry.value.first_chunk().copied().unwrap_or_default();
     let value = Value { tag, length: entry.value.len(), expires_at: entry.expires_at };
     assert!(value.bytes() == entry.value);
