@@ -30,7 +30,7 @@ CREATE TABLE ticks (n BIGINT, text AS CAST(n AS STRING) || REPEAT('.', 8000))
   WITH ('connector' = 'datagen', 'rows-per-second' = '10000', 'fields.n.kind' = 'sequence', 'fields.n.start' = '0', 'fields.n.end' = '400000');
 CREATE TABLE seen (n BIGINT, text STRING) WITH ('connector' = 'blackhole');
 INSERT INTO seen SELECT n, MAX(text) FROM ticks GROUP BY n;"""
-# The join can spill its 8 kB per key. `LISTAGG` cannot spill its only group.
+# The join can spill its 8 kB per key. The Top-N cannot spill its only partition.
 LIMITED = """SET 'pipeline.name' = 'limited';
 SET 'execution.checkpointing.interval' = '200 ms';
 SET '{key}' = '{limit}';
@@ -40,7 +40,7 @@ CREATE TEMPORARY TABLE pairs (k BIGINT) WITH ('connector' = 'filesystem', 'path'
 CREATE TEMPORARY TABLE texts (n INT) WITH ('connector' = 'blackhole');
 EXECUTE STATEMENT SET BEGIN
 INSERT INTO pairs SELECT a.k FROM events a JOIN events b ON a.k = -b.k WHERE a.k > 0 AND b.k < 0 AND a.pad <> b.pad;
-INSERT INTO texts SELECT CHAR_LENGTH(LISTAGG(pad)) FROM events;
+INSERT INTO texts SELECT 1 FROM (SELECT ROW_NUMBER() OVER (ORDER BY pad) AS n FROM events) WHERE n <= 1000000;
 END;"""
 
 
