@@ -25,7 +25,7 @@ MUTATIONS = [
     ("tasks of another plan are taken for those of this", "executor/reassign.rs", "filter(|(_, from)| from.operators == to.operators)", "filter(|_| true)"),
     ("one task becomes two", "executor/reassign.rs", "(taken[s], chosen[n]) = (true, Some(s));", "chosen[n] = Some(s);"),
     ("large state is cut within a key group", "snapshot/parts.rs", "bytes >= PART_BYTES && part.frames.last().is_some_and(|(last, _)| *last != key_group)", "bytes >= PART_BYTES"),
-    ("all of a checkpoint is read", "checkpoint/storage.rs", "manifest.states.iter().filter(|entry| wanted(entry)) {", "manifest.states.iter().filter(|entry| wanted(entry) || !entry.object.is_empty()) {"),
+    ("all of a checkpoint is read", "checkpoint/storage/read.rs", "wanted(entry)).collect();\n        let mut objects", "wanted(entry) || true).collect();\n        let mut objects"),
     ("a job deletes what it began with and did not claim", "checkpoint/deletion.rs", "with_claimed && origin.claimed", "with_claimed"),
     ("who is ahead waits for nobody", "processing/gate.rs", "if is_ahead || channel.is_blocked_by_barrier", "if channel.is_blocked_by_barrier"),
     ("a checkpoint waits for who is ahead", "processing/gate.rs", "if !self.reads_in_watermark_order || self.is_aligning() {", "if !self.reads_in_watermark_order {"),
@@ -39,6 +39,13 @@ MUTATIONS = [
     ("a checkpoint builds on lost files again", "job/master/checkpoints.rs", "        self.needs_full_checkpoint = true;\n", ""),
     ("superseded state stays", "snapshot/increment.rs", "> 2 * live_bytes(", "> 200 * live_bytes("),
     ("a job runs before it has restored", "job/master/deploy.rs", "self.restoring.insert((v, s));", ""),
+    ("an unlisted upload is not reserved", "checkpoint/shared_files/registry.rs", "reserved.insert(object.clone());", ""),
+    ("files of killed processes are not swept", "checkpoint/cleaner.rs", "self.first_known..latest,", "latest..latest,"),
+    ("a checkpoint depends on the restored savepoint", "checkpoint/shared_files/registry.rs", "Some(extent) if !extent.is_external() =>", "Some(extent) =>"),
+    ("every merge drops tombstones", "spill/runs/maintenance.rs", "has_older_runs: merge.levels.start > 0,", "has_older_runs: false,"),
+    ("a checkpoint lists writes after its barrier", "spill/runs/reader.rs", "state.tree.content_version == content_version;", "state.tree.content_version >= content_version;"),
+    ("a merge is installed before its upload", "spill/runs/tree.rs", "slice.file.shared.is_upload_pending()", "slice.bytes == 0"),
+    ("garbage stays in the runs", "spill/runs/policy.rs", "const GARBAGE_DIVISOR: usize = 3;", "const GARBAGE_DIVISOR: usize = 1;"),
 ]
 
 main("crates/dataflow/src", MUTATIONS, ["-p", "streamkeeper-dataflow", "--lib", "--test", "it"], timeout_s=150)

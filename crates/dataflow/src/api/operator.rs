@@ -172,7 +172,7 @@ impl OperatorContext {
     /// Returns a copy without the restored state, for an operator that stores its context.
     pub fn without_state(&self) -> Self {
         Self {
-            restored: RestoredState::empty(self.is_fresh_start()),
+            restored: RestoredState::empty(self.is_fresh_start()).with_uploader(self.restored.uploader()),
             segments: Arc::default(),
             ..self.clone()
         }
@@ -197,6 +197,7 @@ impl OperatorContext {
         })?;
         restored.is_fresh_start = self.is_fresh_start();
         restored.undo_logs.clone_from(&self.restored.undo_logs);
+        restored.uploader = self.restored.uploader();
         restored.event_time_reset = self.restored.event_time_reset;
         Ok(Self { uid: uid.to_owned(), name: name.to_owned(), restored, ..self.clone() })
     }
@@ -325,7 +326,8 @@ pub trait Operator<I, O> {
 
     /// Allows the next [`Operator::snapshot`] to be incremental, relative to this completed checkpoint (see
     /// [`IncrementTracker`](crate::checkpoint::increment::IncrementTracker)). 0 means that there is no base
-    /// yet, but the next snapshot may become one. Not called if the snapshot must be self-contained.
+    /// yet, but the next snapshot may become one. A savepoint has the base 0. Not called while incremental
+    /// checkpoints are disabled, or the cluster has processes of release 0.2.0.
     fn builds_on(&mut self, checkpoint: CheckpointId) {
         let _ = checkpoint;
     }

@@ -54,11 +54,13 @@ use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
 use crate::base::notice::{Notice, Notices};
 use crate::base::time::Clock;
+use crate::checkpoint::shared_files::SharedFiles;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::graph::{JobGraph, Vertex};
 use crate::monitoring::metrics::TaskMetrics;
 use crate::monitoring::stall::BlockedTasks;
 use crate::snapshot::entry::StateEntry;
+use crate::spill::memory::StateMemory;
 use crate::task::mailbox::Mail;
 use crate::task::{TaskEvent, TaskSetup};
 use crate::transport::network::Network;
@@ -233,12 +235,15 @@ fn job_log_label(job: [u8; 16]) -> Option<String> {
 
 struct ExecutorLoop {
     setup: ExecutorSetup,
+    /// The job's memory budget and disk quota in this process.
+    memory: Arc<StateMemory>,
     notices: Notices,
     events: mpsc::Sender<Event>,
     tasks: HashMap<Subtask, HostedTask>,
     /// The paused tasks of the previous plan.
     parked_tasks: Vec<HostedTask>,
     snapshots: Snapshots,
+    shared_files: Arc<SharedFiles>,
     highest_checkpoint: CheckpointId,
     /// When [`Report::Restoring`] was last sent.
     restore_reported_at: Option<Instant>,
@@ -257,7 +262,9 @@ impl ExecutorLoop {
         // Ignore a failed send: the executor has exited, so there is no master to notify.
         let send = Box::new(move |notice| drop(notice_events.send(Event::Notice(notice))));
         Self {
+            memory: StateMemory::of_process().for_job(setup.graph.state_limits()),
             notices: Notices::new(job_log_label(setup.job), Some(send)),
+            shared_files: SharedFiles::new(&setup.storage, &setup.worker.id),
             setup,
             events,
             tasks: HashMap::new(),
@@ -292,6 +299,7 @@ impl ExecutorLoop {
         for checkpoint in self.snapshots.join() {
             self.setup.storage.delete_state(checkpoint, &self.setup.worker.id);
         }
+        self.shared_files.close(&self.setup.storage);
     }
 
     /// The next deadline at which the event loop must wake without an event.
@@ -502,6 +510,7 @@ impl ExecutorLoop {
                 task,
                 checkpoint,
                 timings,
+                base,
                 savepoint,
                 state,
                 rescale_pause,
@@ -531,7 +540,7 @@ impl ExecutorLoop {
                     });
                 }
 
-                self.snapshots.add(checkpoint, task, state, savepoint);
+                self.snapshots.add(checkpoint, task, state, base, savepoint);
                 let lacks_snapshot = |hosted: &HostedTask| {
                     !matches!(hosted.state, TaskState::Exited(_))
                         && !self.snapshots.has_snapshot(checkpoint, hosted.id)
