@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use streamkeeper_dataflow::checkpoint::storage::SHARED_FILE_SUFFIX;
+use streamkeeper_dataflow::checkpoint::storage::shared_file_name;
 
 use super::claims::{LineageClaim, LineageLocation};
 use super::files::CheckpointListing;
@@ -76,10 +76,11 @@ fn classify_checkpoint(
     };
 
     let relative_path = |name: &str| format!("chk-{}/{name}", listing.checkpoint);
+    let is_protected = |name: &str| claim.is_some_and(|claim| claim.files.contains(&relative_path(name)));
     let unreferenced = listing
         .files
         .iter()
-        .filter(|file| !claim.is_some_and(|claim| claim.files.contains(&relative_path(&file.name))));
+        .filter(|file| !is_protected(&file.name) && !shared_file_name(&file.name).is_some_and(is_protected));
     let unreferenced: Vec<_> = unreferenced.collect();
     if unreferenced.is_empty() && !listing.files.is_empty() {
         return None;
@@ -119,7 +120,7 @@ fn classify_claimed(
     match claim.in_progress_after {
         Some(latest) if listing.checkpoint > latest => {
             // A store uploads its files ahead of the next checkpoint, however long that takes.
-            if listing.files.iter().any(|file| file.name.ends_with(SHARED_FILE_SUFFIX)) {
+            if listing.files.iter().any(|file| shared_file_name(&file.name).is_some()) {
                 return None;
             }
             let newest = listing.files.iter().map(|file| file.modified_ms).chain([listing.modified_ms]).max();

@@ -12,7 +12,7 @@ use object_store::path::Path;
 use streamkeeper_files::disk::delete_objects;
 use streamkeeper_files::explain;
 
-use super::storage::{CheckpointStorage, OWNER_FILE};
+use super::storage::{CheckpointStorage, OWNER_FILE, shared_file_name};
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::base::sync::lock;
@@ -142,9 +142,13 @@ impl CheckpointStorage {
             // deleted with that checkpoint.
             let is_released = inherited.contains(&path) && !listing.manifests.contains(&directory);
             let is_abandoned = closed.contains(&directory) && !others.contains(&directory);
-            if (expired.contains(&directory) || is_released || is_abandoned)
-                && !still_referenced.contains(&path)
-            {
+            let target = path
+                .filename()
+                .and_then(shared_file_name)
+                .map(|name| self.path(&self.object_name(directory, name)));
+            let is_protected = still_referenced.contains(&path)
+                || target.is_some_and(|target| still_referenced.contains(&target));
+            if (expired.contains(&directory) || is_released || is_abandoned) && !is_protected {
                 unreferenced.push(path);
             }
         }

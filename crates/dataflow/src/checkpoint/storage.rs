@@ -32,8 +32,7 @@ use crate::snapshot::entry::StateEntry;
 pub(crate) const MANIFEST_FILE: &str = "_metadata";
 
 /// The end of the name of an object that holds one shared file.
-#[doc(hidden)]
-pub const SHARED_FILE_SUFFIX: &str = ".run";
+const SHARED_FILE_SUFFIX: &str = ".run";
 
 /// The file, in the directory of a lineage, that names the cluster job that owns the lineage.
 #[doc(hidden)]
@@ -418,6 +417,14 @@ fn state_name(writer: &str) -> String {
 /// A unique name for an object that holds one shared file.
 pub(super) fn new_shared_file_name(writer: &str) -> String {
     format!("{}.{:016x}{SHARED_FILE_SUFFIX}", state_name(writer), random())
+}
+
+/// The name of the shared file that `file_name` is, or becomes when its upload finishes. Until then it is `NAME#N` on a
+/// file system, and `.NAME.ID.staged` or similar in HDFS.
+#[doc(hidden)]
+pub fn shared_file_name(file_name: &str) -> Option<&str> {
+    let end = file_name.rfind(SHARED_FILE_SUFFIX)? + SHARED_FILE_SUFFIX.len();
+    Some(file_name[..end].trim_start_matches('.'))
 }
 
 /// Whether a savepoint's file is the state object or a shared file of `writer`.

@@ -421,3 +421,18 @@ fn ended_job_deletes_the_uploads_that_no_checkpoint_has_listed() {
     assert_eq!(worker.storage.checkpoint_ids().unwrap(), [1].into());
     worker.storage.read(1).unwrap();
 }
+
+#[test]
+fn unfinished_upload_survives_a_sweep_only_while_it_is_reserved() {
+    let directory = tempfile::tempdir().unwrap();
+    let worker = worker_with_files(CheckpointStorage::directory(directory.path(), "l").unwrap(), &[]);
+    complete(&worker, 1, 0);
+    let staged = directory.path().join("l/chk-1/.state-w0.1.run.2.staged");
+    std::fs::write(&staged, "").unwrap();
+
+    for (checkpoint, states) in [(2, vec![reservation("chk-1/state-w0.1.run".into())]), (3, Vec::new())] {
+        worker.storage.write_manifest(&manifest_of(checkpoint, states)).unwrap();
+        worker.storage.sweep(&[checkpoint - 1], &[checkpoint], 0..checkpoint, true);
+        assert_eq!(staged.exists(), checkpoint == 2);
+    }
+}
