@@ -60,11 +60,14 @@ impl DivergenceMode {
              earlier writes"
         ))
     }
-}
 
-pub(crate) fn warn_of_unread_column(table: impl Display, column: &str) {
-    notice::warn(format_args!(
-        "table {table} has a new column `{column}`, which the job does not read. To copy it, add it to the \
-         script and to the sink, and resume the job"
-    ));
+    /// Warns of a new column, except in a mirror, whose controller adds it to the script.
+    pub(crate) fn warn_of_unread_column(self, table: impl Display, column: &str) {
+        if self != Self::Suspend {
+            notice::warn(format_args!(
+                "table {table} has a new column `{column}`, which the job does not read. To copy it, add it to \
+                 the script and to the sink, and resume the job"
+            ));
+        }
+    }
 }

@@ -22,7 +22,7 @@ use streamkeeper_formats::declared::{OptionSpec, flag, text};
 
 use crate::api::connector::OptionMap;
 use crate::api::sharing;
-pub(crate) use divergence::{DIVERGENCE_MODE, DivergenceMode, RESNAPSHOT, warn_of_unread_column};
+pub(crate) use divergence::{DIVERGENCE_MODE, DivergenceMode, RESNAPSHOT};
 pub(crate) use follow::{ChangeLogReader, ChangeSender, ReaderSignals};
 pub(crate) use rows::{CdcProjection, ChangeBatchBuilder, metadata_type};
 pub(crate) use source::{shared_source, table_source};

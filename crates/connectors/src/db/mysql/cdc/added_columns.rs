@@ -15,7 +15,7 @@ use super::progress::{SnapshotProgress, Tables, quoted};
 use super::server::Server;
 use super::statements::Statement;
 use super::tokenizer::{TokenCursor, tokenize};
-use crate::db::cdc::{RESNAPSHOT, warn_of_unread_column};
+use crate::db::cdc::RESNAPSHOT;
 
 impl Settings {
     /// Checks the columns that were added to the job's projection since its checkpoint.
@@ -96,7 +96,7 @@ impl BinlogCaptureSpec {
 
                 if !self.projection.columns.iter().any(|field| is_same_column_name(&field.name, &column.name))
                 {
-                    warn_of_unread_column(&table.name, &column.name);
+                    self.divergence.warn_of_unread_column(&table.name, &column.name);
                 } else if was_awaited && !is_null && table.read != SnapshotProgress::Nothing {
                     self.divergence.report_missed_values(&table.name, &column.name)?;
                 }

@@ -10,7 +10,6 @@ use streamkeeper_dataflow::OperatorResult;
 use super::Settings;
 use super::catalog::{Catalog, TableDefinition};
 use super::progress::Table;
-use crate::db::cdc::warn_of_unread_column;
 use crate::db::postgres::client::{Connection, quoted};
 
 impl Settings {
@@ -53,7 +52,7 @@ impl Settings {
                 }
                 if before.column(&column.name).is_none() && projected_names().all(|name| *name != column.name)
                 {
-                    warn_of_unread_column(catalog.root(leaf), &column.name);
+                    self.spec.divergence.warn_of_unread_column(catalog.root(leaf), &column.name);
                 }
             }
         }
