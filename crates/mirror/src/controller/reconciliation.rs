@@ -41,7 +41,7 @@ impl<'a> Reconciliation<'a> {
         let is_edited = self.previous.is_none_or(|previous| previous.rules != state.rules);
         if self.definition.rules.behavior == SchemaChangeBehavior::Exception {
             state.record_schemas(tables);
-            if !is_edited {
+            if !is_edited && self.job.rereads != Rereads::All {
                 self.check_unchanged(&state)?;
             }
         }
@@ -173,6 +173,17 @@ impl<'a> Reconciliation<'a> {
     ) -> Result<TargetState> {
         let previous = self.previous_state(target);
         let written = previous.map_or(&[][..], |previous| &previous.columns);
+        let owner = stored.iter().flatten().find_map(StoredColumn::owner);
+        if previous.is_none()
+            && owner.is_some_and(|owner| owner != target.owner)
+            && self.job.rereads != Rereads::All
+        {
+            return Err(Error::invalid(
+                "a mirror with another name or source has created it, and each would delete the other's rows. Choose \
+                 another target, or take it over with --resnapshot",
+            ));
+        }
+
         let has_lost_values = match &stored {
             None => self.system.create(target).map(|()| true)?,
             Some(stored) => self.alter(target, stored, written, problems)?,
@@ -189,11 +200,10 @@ impl<'a> Reconciliation<'a> {
                     || !previous.has_rows_of(target, self.definition)
                     || (self.is_suspended(target) && previous.may_reread(self.now_ms))
             }
-            // An interrupted attempt to add the table may have left rows. Those of the user's own table remain.
-            None => {
-                self.previous.is_some()
-                    && stored.iter().flatten().all(|column| column.created_type().is_some())
-            }
+            // An earlier run, or an interrupted attempt to add the table, may leave rows that were deleted since.
+            // The first snapshots of a pipeline replace nothing, so that they can resume after a failure.
+            None if stored.is_none() => self.previous.is_some(),
+            None => owner.is_some(),
         };
 
         let mut next = previous.cloned().unwrap_or_default();

@@ -33,7 +33,7 @@ impl Warehouse {
     }
 
     fn declare(&self, target: &Target<'_>, column: &Column) -> (StoredColumn, Values) {
-        let comment = column_comment(&self.storage_type(target, column));
+        let comment = column_comment(target, &self.storage_type(target, column));
         (
             StoredColumn { name: column.name.clone(), comment, is_key: target.key.contains(&column.name) },
             Values::new(),

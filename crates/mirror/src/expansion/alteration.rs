@@ -3,17 +3,18 @@
 //! Each column that a pipeline creates has a comment with its type, written in the same step. The table
 //! itself thus shows which steps are done, wherever a crash has interrupted them.
 //!
-//! Invariant: a column that the pipeline has neither created nor written is never altered.
+//! Invariant: a column that no pipeline has created or written is never altered.
 
 use super::target::Target;
 use crate::error::{Error, Result};
 use crate::schema::{Column, find_column};
 
 const COMMENT_PREFIX: &str = "Mirrored as ";
+const OWNER_SEPARATOR: &str = " by ";
 
 /// The comment of a column that the pipeline has created with this type.
-pub(crate) fn column_comment(storage_type: &str) -> String {
-    format!("{COMMENT_PREFIX}{storage_type}")
+pub(crate) fn column_comment(target: &Target<'_>, storage_type: &str) -> String {
+    format!("{COMMENT_PREFIX}{storage_type}{OWNER_SEPARATOR}{}", target.owner)
 }
 
 /// A column of a table in the target system.
@@ -25,8 +26,16 @@ pub(crate) struct StoredColumn {
 }
 
 impl StoredColumn {
+    fn type_and_owner(&self) -> Option<(&str, &str)> {
+        self.comment.strip_prefix(COMMENT_PREFIX)?.rsplit_once(OWNER_SEPARATOR)
+    }
+
     pub(crate) fn created_type(&self) -> Option<&str> {
-        self.comment.strip_prefix(COMMENT_PREFIX)
+        Some(self.type_and_owner()?.0)
+    }
+
+    pub(crate) fn owner(&self) -> Option<&str> {
+        Some(self.type_and_owner()?.1)
     }
 }
 

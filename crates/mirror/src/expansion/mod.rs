@@ -16,14 +16,20 @@ mod tests;
 mod transform;
 pub(crate) mod validation;
 
+use serde::Serialize;
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, Result};
 
 /// Quotes a name for Flink SQL or MySQL.
 pub(crate) fn identifier(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
+}
+
+fn digest(value: &impl Serialize) -> String {
+    format!("{:016x}", xxh3_64(serde_json::json!(value).to_string().as_bytes()))
 }
 
 /// Plans a script in a new session, and returns the result of its last statement.

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
 
+use super::digest;
 use super::target::Target;
 use crate::definition::{Definition, Engine};
 use crate::schema::{Column, SourceTable};
@@ -19,10 +19,6 @@ const INITIAL_REREAD_DELAY_MS: u64 = 250;
 const MAX_REREAD_DELAY_MS: u64 = 300_000;
 /// The backoff starts over if a target has lasted this much longer than its delay.
 const STABLE_PERIOD_MS: u64 = 30_000;
-
-fn digest(value: &impl Serialize) -> String {
-    format!("{:016x}", xxh3_64(serde_json::json!(value).to_string().as_bytes()))
-}
 
 /// The stored state of a pipeline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

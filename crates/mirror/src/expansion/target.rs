@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use super::digest;
 use super::transform::Shard;
 use crate::definition::{Definition, Engine, Options, SchemaChangeBehavior, SinkKind};
 use crate::error::{Error, Result};
@@ -16,6 +17,8 @@ const MAX_POSTGRES_NAME_BYTES: usize = 63;
 #[derive(Debug, Clone)]
 pub(crate) struct Target<'a> {
     pub(crate) id: TableId,
+    /// A digest of the pipeline's name and source, which marks the columns that it creates.
+    pub(crate) owner: String,
     /// The columns that the job writes.
     pub(crate) columns: Vec<Column>,
     pub(crate) key: Vec<String>,
@@ -60,8 +63,10 @@ impl<'a> Target<'a> {
         }
         let mut properties = definition.sink.table_properties.clone();
         properties.extend(first.properties.clone());
+        let source = ["hostname", "port", "database-name"].map(|option| definition.source.option(option));
         let target = Self {
             id,
+            owner: digest(&(&definition.name, source)),
             columns,
             key: first.key.clone(),
             partition_keys: first.partition_keys.clone(),

@@ -53,7 +53,7 @@ impl Database {
     }
 
     fn comment(&self, target: &Target<'_>, column: &Column) -> String {
-        quote(&column_comment(&self.storage_type(target, column)))
+        quote(&column_comment(target, &self.storage_type(target, column)))
     }
 
     fn declaration(&self, target: &Target<'_>, column: &Column) -> String {

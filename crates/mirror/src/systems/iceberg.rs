@@ -47,7 +47,10 @@ impl Iceberg {
     fn declaration(&self, target: &Target<'_>, column: &Column) -> CatalogColumn {
         let data_type =
             DataType { kind: column.column_type.to_sql(), nullable: !target.key.contains(&column.name) };
-        (Field::new(&column.name, data_type), Some(column_comment(&self.storage_type(target, column))))
+        (
+            Field::new(&column.name, data_type),
+            Some(column_comment(target, &self.storage_type(target, column))),
+        )
     }
 
     fn apply(&self, target: &Target<'_>, change: ColumnChange<'_>) -> Result<()> {
