@@ -308,6 +308,7 @@ def test_urls_copy_all_types_and_unusual_names(create, mirror, origin, destinati
     snapshot_row, = source.rows("t") if origin == destination else until("the snapshot", lambda: target.rows("t"), 120)
     source.run(f"INSERT INTO t VALUES (2, {row})")
     mirror.await_rows(target, "t", [snapshot_row, snapshot_row | {"id": 2}])
+    assert "another name or source" in mirror.run("mirror", source.url, target.url, "--tables", "t", "--name", "second", code=2)
     assert "w0rd" not in sql + mirror.log.read_text() + next(mirror.directory.glob("*.mirror/pipeline.json")).read_text()
 
 
@@ -331,6 +332,7 @@ def test_leader_follows_the_source(create, mirror, cluster):
 
     source.run(f"ALTER TABLE t DROP v, ADD w int DEFAULT 7; CREATE TABLE keyless (n int); {table('added')}")
     mirror.await_copy(source, target, "t", "added")
+    assert json.loads(mirror.run("run", "pipeline.yaml", "-d", "--json", "--job-id", job, *address))["already"]
     until("both tables stream", lambda: [each["phase"] for each in (cluster.job(job) or {}).get("tables", [])] == ["streaming"] * 2, 120)
     until("the problem is shown", lambda: "cannot mirror public.keyless" in mirror.run("info", job, *address), 120)
     assert "public.added | streaming" in mirror.run("info", job, *address)
@@ -364,6 +366,37 @@ def test_cluster_job_is_edited_repaired_and_resumed(create, mirror, cluster):
     mirror.define(source, target, transform=[{"source-table": f"{source.schema}.t", "projection": "id, n * 10 AS n", "filter": "id > 1"}])
     mirror.run("upgrade", job, "-f", "pipeline.yaml", *address)
     mirror.await_rows(target, "t", [{"id": 2, "n": 20}])
+
+
+@nightly
+def test_job_with_a_large_spec_is_upgraded_and_rerun(create, mirror, cluster):
+    source, target = create("postgres"), create("postgres")
+    source.run("".join(table(f"t{n}") for n in range(300)))
+    address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+    mirror.run("mirror", source.url, target.url, "-d", "--set", "execution.checkpointing.interval=5 s", *address)
+    mirror.await_copy(source, target, "t299")
+    source.run("ALTER TABLE t7 ADD w int DEFAULT 7")
+    mirror.await_copy(source, target, "t7")
+
+    job = cluster.ask("/jobs", timeout=60)["jobs"][0]["id"]
+    mirror.run("cancel", job, *address)
+    source.run("ALTER TABLE t8 DROP v; DELETE FROM t9 WHERE id = 1")
+    mirror.run("rerun", job, *address)
+    mirror.await_copy(source, target, "t8", "t9")
+
+
+@nightly
+def test_ddl_and_kills_during_snapshots(create, mirror):
+    source, target = create("postgres"), create("postgres")
+    source.run("CREATE TABLE t (id int PRIMARY KEY, c0 int); INSERT INTO t SELECT n, n FROM generate_series(1, 60000) n")
+    mirror.define(source, target)
+    for step in range(1, 4):
+        mirror.kill()
+        mirror.start()
+        until("the target is altered", lambda step=step: mirror.is_alive() and target.run(f"SELECT count(c{step - 1}) FROM t", check=False), 120)
+        time.sleep(step * 0.3)
+        source.run(f"ALTER TABLE t RENAME c{step - 1} TO c{step}; ALTER TABLE t ADD d{step} int DEFAULT {step}; DELETE FROM t WHERE id % 50 = {step}")
+    mirror.await_copy(source, target, "t")
 
 
 # The cases that docs/reference/pipeline-files.md lists as differences: our rows, or a part of our error.

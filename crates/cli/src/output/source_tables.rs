@@ -5,7 +5,7 @@ use streamkeeper_mirror::short_name;
 use super::numbers::count;
 use super::results::grid;
 
-/// One row of [`format`].
+/// One row of [`format()`].
 pub(crate) fn row(table: &str, phase: &str, rows: u64, lag_ms: u64) -> Vec<String> {
     vec![
         short_name(table).to_owned(),
@@ -16,5 +16,6 @@ pub(crate) fn row(table: &str, phase: &str, rows: u64, lag_ms: u64) -> Vec<Strin
 }
 
 pub(crate) fn format(rows: &[Vec<String>]) -> String {
-    grid::table(&["table", "phase", "rows", "lag"].map(str::to_owned), rows)
+    let table = grid::table(&["table", "phase", "rows", "lag"].map(str::to_owned), rows);
+    table.trim_end_matches(&grid::row_count_footer(rows.len() as u64)).to_owned()
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
@@ -31,6 +31,10 @@ use crate::time::now_ms;
 /// A job that has failed this recently is resumed if its source's schema has changed, which may be the cause.
 const RESUME_PERIOD_MS: u64 = 300_000;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// How long a user's request waits for an upgrade that is in progress.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The current problems of each pipeline job.
 pub(super) type PipelineProblems = Arc<Mutex<BTreeMap<JobId, Vec<String>>>>;
@@ -193,6 +197,12 @@ impl JobManagerHandle {
         if last.is_some_and(|last| last.id == id.to_string()) || self.job(id)?.is_some() {
             return Ok(true);
         }
+
+        let started_at = Instant::now();
+        while self.is_upgrading(job)? && started_at.elapsed() < UPGRADE_TIMEOUT {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+
         let spec = self.spec_of(job)?.filter(is_pipeline);
         let (Some(spec), Some(mut controller)) = (spec, self.planner().pipeline_controller()) else {
             let reason = "it was not started from a pipeline, or its script was not retained".to_owned();
@@ -220,11 +230,14 @@ impl JobManagerHandle {
         controller.revise(&current, cause).map_err(|reason| invalid(spec, reason))
     }
 
+    fn is_upgrading(&self, job: JobId) -> Result<bool> {
+        let live = self.read_job_documents(job)?.filter(|documents| documents.result.is_none());
+        Ok(live.as_ref().and_then(last_upgrade).is_some_and(|last| !last.has_ended()))
+    }
+
     /// Fails if another upgrade has replaced `spec`, or is about to.
     fn check_is_current(&self, job: JobId, spec: &JobSpec) -> Result<()> {
-        let live = self.read_job_documents(job)?.filter(|documents| documents.result.is_none());
-        let is_switching = live.as_ref().and_then(last_upgrade).is_some_and(|last| !last.has_ended());
-        if is_switching || self.spec_of(job)?.as_ref() != Some(spec) {
+        if self.is_upgrading(job)? || self.spec_of(job)?.as_ref() != Some(spec) {
             return Err(invalid(
                 spec,
                 "another upgrade is in progress: retry once that has ended".to_owned(),

@@ -1,6 +1,6 @@
 //! Submits a pipeline to a cluster, or replaces the pipeline of a job. The leader then follows its source.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use streamkeeper_cluster::JobId;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_mirror::{JobObservation, Rereads, printable_script};
@@ -26,8 +26,33 @@ pub(crate) fn submit_pipeline(
     is_detached: bool,
 ) -> Result<(), Failure> {
     let client = Client::new(target, &config)?;
+    let (id, response) = expand_and_submit(pipeline, &client, config, job_id)?;
+    if target.json {
+        print(&format!("{response}\n"))?;
+    } else {
+        print(&format!("Job has been submitted with JobID {id}: {}\n", one_line(&pipeline.definition.name)))?;
+    }
+    if is_detached { Ok(()) } else { wait_for_job(&client, &id, target.json) }
+}
+
+/// Returns the job's id and the response.
+fn expand_and_submit(
+    pipeline: &Pipeline,
+    client: &Client,
+    config: Config,
+    job_id: Option<String>,
+) -> Result<(String, Value), Failure> {
     // This request needs the same role as the submission, so a user without it creates no targets.
     client.get("/v1/streamkeeper/catalog")?;
+
+    // The job's SQL depends on when it was expanded, so a repeated submission is recognized by its id and name.
+    if let Some(id) = &job_id
+        && client
+            .get(&format!("/v1/streamkeeper/jobs/{id}"))
+            .is_ok_and(|job| job["name"] == pipeline.definition.name)
+    {
+        return Ok((id.clone(), json!({ "jobid": id, "already": true })));
+    }
 
     let mut observation = JobObservation::default();
     // A savepoint does not record which rules have produced the targets' rows.
@@ -35,21 +60,14 @@ pub(crate) fn submit_pipeline(
         observation.rereads = Rereads::All;
     }
     let mut session = Session::new(config);
-    session.inherit_settings(&settings::fetch(&client)?);
+    session.inherit_settings(&settings::fetch(client)?);
 
     let revision =
         pipeline.controller().start(None, &observation).map_err(|error| pipeline.failure(&error))?;
     let submission = plan_submissions(&revision.statements.join(";\n"), None, &mut session)?.pop();
     let mut spec = submission.ok_or_else(|| Failure::usage("the pipeline defines no job"))?.spec;
     set_revision(&mut spec, &pipeline.definition, revision);
-
-    let (id, response) = submit(&client, job_id, &spec)?;
-    if target.json {
-        print(&format!("{response}\n"))?;
-    } else {
-        print(&format!("Job has been submitted with JobID {id}: {}\n", one_line(&spec.name)))?;
-    }
-    if is_detached { Ok(()) } else { wait_for_job(&client, &id, target.json) }
+    submit(client, job_id, &spec)
 }
 
 /// Replaces a job's pipeline. Only the targets whose rows change are read again.

@@ -70,7 +70,12 @@ pub(super) fn run(
             }
             // A schema change can fail the job before the controller has seen it.
             (None, Err(error)) => match mirror.step(&revision.state, &JobObservation::default())? {
-                Some(next) => next,
+                Some(next) => {
+                    tracing::warn!(
+                        "the job restarts with the source's new schema, after it failed in {error}"
+                    );
+                    next
+                }
                 None => return Err(Failure::job(format!("mirror {name} failed in {error}"))),
             },
         };
