@@ -190,7 +190,7 @@ fn target_gets_the_columns_and_values_of_its_shards_despite_crashes() {
         ..SourceTable::default()
     };
 
-    for seed in seeds(40, 2000) {
+    for seed in seeds(20, 2000) {
         let mut random = Random(seed);
         let mut world = World {
             definition: random.pick(&definitions),

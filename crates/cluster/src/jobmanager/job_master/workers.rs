@@ -175,8 +175,11 @@ impl Workers for JobWorkers {
         let mut status =
             documents::with_suspended(documents::status_after_placement(&old_status, now), false);
         let is_in_place = std::mem::take(&mut self.is_planned_pause) || !self.paused_hosts.is_empty();
-        if is_in_place {
-            // An in-place move or rescale does not count as a restart.
+        let follows_schema = self.unwritten_spec.as_ref().is_some_and(|(spec, upgrade)| {
+            spec.details.get(crate::pipeline::PIPELINE).is_some() && !upgrade.has_ended()
+        });
+        if is_in_place || follows_schema {
+            // Neither an in-place move or rescale, nor a pipeline's next version counts as a restart.
             status.restarts = old_status.restarts;
         }
 
