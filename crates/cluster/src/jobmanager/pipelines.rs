@@ -14,6 +14,7 @@ use serde_json::Value;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
 use streamkeeper_dataflow::table_status::TableStatus;
 
+use super::backfill::BackfillScope;
 use super::documents::desired::{UpgradeRequest, UpgradeState, last_upgrade};
 use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
@@ -267,7 +268,7 @@ impl JobManagerHandle {
         set_detail(&mut spec, PLAN_DECISIONS, Value::Null);
         let request =
             UpgradeRequest { id: id.to_string(), spec, parallelism: 0, savepoint_directory: PathBuf::new() };
-        let planned = self.plan_upgrade(job, request, true)?;
+        let planned = self.plan_upgrade(job, request, BackfillScope::None)?;
         if self.begin_upgrade(job, &planned)? {
             return Ok(true);
         }

@@ -13,7 +13,7 @@ use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::{ownership, savepoints, scripts};
 use crate::error::Error;
-use crate::jobmanager::backfill::BackfillStatus;
+use crate::jobmanager::backfill::{BackfillScope, BackfillStatus};
 use crate::jobmanager::view::JobView;
 use crate::jobmanager::{UpgradeRequest, UpgradeStatus};
 use crate::spec_details::event_time_reset;
@@ -39,7 +39,7 @@ struct UpgradeJobRequest {
     #[serde(default)]
     from_now: bool,
     #[serde(default)]
-    reread: Vec<String>,
+    reread: Option<Vec<String>>,
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/upgrade`.
@@ -50,7 +50,7 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
             .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
     let id = request_id("id", id)?;
     let spec = match spec {
-        None if !reread.is_empty() => scripts::read_spec(api, &job.id)?.map(without_recovery_settings),
+        None if reread.is_some() => scripts::read_spec(api, &job.id)?.map(without_recovery_settings),
         spec => spec,
     };
     let spec = spec.ok_or_else(|| {
@@ -60,9 +60,13 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     if parallelism == Some(0) {
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));
     }
-    if from_now && !reread.is_empty() {
-        return Err(RestError::bad_request("reread: it needs a backfill, which from_now rules out"));
-    }
+    let scope = match reread {
+        Some(_) if from_now => return Err(RestError::bad_request("reread: it needs a backfill, which from_now rules out")),
+        Some(names) if names.is_empty() => BackfillScope::All,
+        Some(names) => BackfillScope::Named(names),
+        None if from_now => BackfillScope::None,
+        None => BackfillScope::Changed,
+    };
     if job.state == JobState::Finished {
         return Err(RestError::new(StatusCode::CONFLICT, format!("job {} has ended: {}", job.id, job.state)));
     }
@@ -79,7 +83,7 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         let body = json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": [], "sinks": sinks });
         return Ok(Reply::Json(StatusCode::ACCEPTED, body));
     }
-    let planned = api.handle.plan_rereading_upgrade(request.job()?, upgrade, from_now, &reread)?;
+    let planned = api.handle.plan_upgrade(request.job()?, upgrade, scope)?;
     let upgrade = planned.request.clone();
 
     let state = match api.handle.fit_planned(request.job()?, &planned) {

@@ -33,6 +33,8 @@ impl OptimizedGenerations {
         let mut generations = Generations::of(&config.plan_record);
         Generations::default().store(&mut config.plan_record);
         let mut readers = Readers::take_from(&mut config.plan_record);
+        config.pinned_columns.clone_from(&generations.pinned_columns);
+        config.undo_targets.clone_from(&generations.undo_targets);
 
         let mut bound = Vec::new();
         let mut jobs = Vec::new();

@@ -4,7 +4,6 @@
 //! been accepted.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -18,7 +17,7 @@ use super::client::Client;
 use super::jobs::{array_field, str_field};
 use super::pipeline::upgrade_pipeline;
 use super::submit::plan_submissions;
-use super::waiting::WaitReporter;
+use super::waiting::{UpgradeWatch, WaitReporter};
 use super::{ClusterTarget, backfill, catalog, configuration, job_files, savepoint};
 use crate::Failure;
 use crate::commands::recovery_args::EventTimeArgs;
@@ -27,9 +26,6 @@ use crate::output::progress::WaitIndicator;
 use crate::output::screen::print_message;
 use crate::pipeline::{Pipeline, is_pipeline_file};
 use crate::script::{read_script, script_session};
-
-/// After this long, the status of another upgrade means that this one was superseded.
-const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a resumed job may restart before its first checkpoint, until the command reports a failure.
 const MAX_RESUME_RESTARTS: u64 = 3;
@@ -69,9 +65,9 @@ pub(crate) struct UpgradeArgs {
     /// Apply the change only to future rows, instead of backfilling or refusing it.
     #[arg(long)]
     from_now: bool,
-    /// Backfill this sink even if its query is unchanged. May be repeated.
-    #[arg(long, value_name = "SINK", conflicts_with_all = ["from_now", "cancel"])]
-    reread: Vec<String>,
+    /// Backfill this sink even if its query is unchanged; without a name, all keyed sinks. May be repeated.
+    #[arg(long, value_name = "SINK", num_args = 0..=1, conflicts_with_all = ["from_now", "cancel"])]
+    reread: Option<Vec<String>>,
     /// Cancel the job's backfill. The job keeps its current version.
     #[arg(long, conflicts_with_all = ["file", "execute", "dry_run", "from_now", "parallelism"])]
     cancel: bool,
@@ -100,7 +96,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
             || args.from_now
             || args.parallelism.is_some()
             || args.savepoint_dir.is_some()
-            || !args.reread.is_empty()
+            || args.reread.is_some()
         {
             return Err(Failure::usage(
                 "a pipeline file takes none of --dry-run, --from-now, --reread, -p and --savepoint-dir: use \
@@ -140,7 +136,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let id = JobId::random().to_string();
     let mut body =
         json!({ "id": id, "spec": spec, "parallelism": args.parallelism, "savepoint_directory": directory });
-    if !args.reread.is_empty() {
+    if args.reread.is_some() {
         body["reread"] = json!(args.reread);
     }
     if args.from_now {
@@ -298,7 +294,7 @@ pub(super) fn wait_for_outcome(
     id: &str,
 ) -> Result<Value, Failure> {
     let indicator = WaitIndicator::start("Upgrading", target.json);
-    let started_at = Instant::now();
+    let mut watch = UpgradeWatch::new(job, id);
     let mut reporter = WaitReporter::new(client, job, "upgrade");
 
     loop {
@@ -310,17 +306,7 @@ pub(super) fn wait_for_outcome(
         }
 
         let upgrade_status = client.get(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?;
-        let text = |key: &str| upgrade_status.get(key).and_then(Value::as_str).unwrap_or_default();
-        if text("id") != id {
-            // The status is of another upgrade. Either the response is slightly stale, or another client has
-            // requested a newer upgrade.
-            if started_at.elapsed() > VISIBILITY_TIMEOUT {
-                return Err(Failure::job(format!(
-                    "another upgrade of job {job} was requested in the meantime: upgrade {}",
-                    text("id")
-                )));
-            }
-        } else if text("state") != "IN_PROGRESS" {
+        if watch.is_own(&upgrade_status)? && upgrade_status["state"] != "IN_PROGRESS" {
             return Ok(upgrade_status);
         }
 

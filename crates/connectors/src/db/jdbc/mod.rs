@@ -28,6 +28,7 @@ mod pool;
 mod postgres;
 mod postgres_arrays;
 mod postgres_lookup;
+mod postgres_swap;
 mod postgres_writer;
 mod scan_partitions;
 mod sink;
