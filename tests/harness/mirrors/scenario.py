@@ -127,7 +127,9 @@ class Scenario:
             statements.append(f"CREATE TABLE {table.name} ({columns}, amount BIGINT, PRIMARY KEY ({', '.join(table.key)}) NOT ENFORCED) WITH ({options})")
 
         amounts = " UNION ALL ".join(f"SELECT amount FROM {table.name}" for table in self.workload.ledgers)
-        statements.append(f"CREATE MATERIALIZED TABLE total AS SELECT SUM(amount) AS total, COUNT(*) AS row_count FROM ({amounts})")
+        # The constant key allows point lookups, which are much cheaper than scans.
+        statements.append("CREATE MATERIALIZED TABLE total AS SELECT MOD(amount, 1) AS zero, SUM(amount) AS total, COUNT(*) AS row_count "
+                          f"FROM ({amounts}) GROUP BY MOD(amount, 1)")
         (self.cluster.context.directory / "total.sql").write_text(";\n".join(statements))
         output_of(self.cluster.run("run", "-d", "-f", "total.sql", "-p", str(self.rng.randint(1, 2))))
 
@@ -136,7 +138,7 @@ class Scenario:
         try:
             if not self.total_reader or self.total_reader.closed:
                 self.total_reader = psycopg.connect(host="127.0.0.1", port=self.cluster.ports["sql"], user="postgres", autocommit=True)
-            rows = self.total_reader.execute("SELECT total, row_count FROM total").fetchall()
+            rows = self.total_reader.execute("SELECT total, row_count FROM total WHERE zero = 0").fetchall()
         except psycopg.OperationalError:
             return None
 

@@ -15,7 +15,7 @@ use super::reader_progress::ReaderProgress;
 use super::server::{Server, literal};
 use super::setup::{check_variables, prepare_outputs};
 use super::{MySqlStartupMode, Settings};
-use crate::db::cdc::{ChangeSender, RESNAPSHOT};
+use crate::db::cdc::{ChangeSender, DivergenceMode, RESNAPSHOT};
 use crate::db::mysql::client::{Address, Connection};
 use crate::db::{DatabaseError, TargetServerType};
 
@@ -99,13 +99,14 @@ impl<'a> Session<'a> {
             (0..outputs.len()).map(|output| emitted.of_output(output)).collect();
         if !sender.is_first_attempt
             && *startup_mode == MySqlStartupMode::Initial
-            && let Some(output) = progress.iter().position(|output| !output.has_started())
+            && outputs[0].spec.divergence != DivergenceMode::Suspend
+            && !progress.iter().any(Progress::has_started)
         {
             notice::warn(format_args!(
                 "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
-                 sink that already published rows keeps those that were deleted in the meantime, \
+                 sink that already published rows may keep those that were deleted in the meantime, \
                  unless the job was started with --resnapshot",
-                outputs[output].names
+                outputs[0].names
             ));
         }
         prepare_outputs(outputs, &mut progress, &mut server)?;
