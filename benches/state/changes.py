@@ -52,8 +52,8 @@ def tell(checkpoint: Path, keys: int) -> None:
     manifest = json.loads(metadata.read_text().splitlines()[0])
     seconds = metadata.stat().st_mtime - manifest["timestamp_ms"] / 1000
     written = sum(path.stat().st_size for path in checkpoint.iterdir())
-    # Layers have keys again, so that their sum is more than the state.
-    base = [part for part in manifest["states"] if part["kind"] == "keyed" and not part.get("layer")]
+    # A key can be in several files, so their sum is more than the state.
+    base = [part for part in manifest["states"] if part["kind"] == "keyed"]
     state = keys * sum(part["length"] for part in base) / sum(part["rows"] for part in base)
     print(f"{manifest['checkpoint']:>10}{state / 1e6:>10.0f}{written / 1e6:>12.1f}{100 * written / state:>8.2f}{seconds:>8.2f}", flush=True)
 

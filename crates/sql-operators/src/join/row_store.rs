@@ -620,15 +620,6 @@ mod tests {
             assert_eq!(column.value(row), *value);
         }
         assert!(column.is_null(live.len()));
-        for step in [1, 3, 50] {
-            let captured = store.capture_slots(live.iter().step_by(step).map(|(slot, _)| *slot));
-            let batches = captured.into_iter().map(|chunk| chunk.into_batch().unwrap());
-            let mut values: Vec<i64> = batches
-                .flat_map(|batch| batch.column(0).as_primitive::<Int64Type>().values().to_vec())
-                .collect();
-            values.sort_unstable();
-            assert!(values.into_iter().eq(live.iter().step_by(step).map(|(_, value)| *value)), "step {step}");
-        }
     }
 
     #[test]

@@ -26,6 +26,8 @@ impl<S: KeyedLogic> TieredState<S> {
     /// Writes the changed keys, and captures the runs under the name of `owner`. State without a disk tier is
     /// captured in full.
     pub(super) fn capture_runs(&mut self, owner: &str) -> OperatorResult<Vec<CapturedState>> {
+        // An idle pane or materialized table has no timer that would advance its warm-up.
+        self.warm_up()?;
         match &mut self.cold {
             Some(cold) => cold.capture_runs(&mut self.state, &self.states, &mut self.access, owner),
             None => self.capture_full(false),

@@ -129,7 +129,6 @@ impl<S: KeyedLogic> Panes<S> {
 
         let mut captured_states = Vec::new();
         for ([kind, first, second], pane) in &mut self.by_id {
-            pane.warm_up()?;
             captured_states
                 .extend(pane.capture_runs(&format!("{}#{kind}#{first}#{second}", pane.states[0].name))?);
         }

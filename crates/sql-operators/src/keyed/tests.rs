@@ -1,6 +1,16 @@
-use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_types::schema::{Field, TypeKind};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
 
+use arrow::array::{Int64Array, RecordBatch, StringArray};
+use streamkeeper_dataflow::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::shared_file::Uploader;
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::spill::runs::{KeyRange, OwnedKey, RunStore, WriteBatch};
+use streamkeeper_dataflow::state::{RestoredState, StateSegment, StateWriter};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+
+use super::KeyedLogic;
 use crate::group_aggregate::GroupAggregate;
 use crate::harness::{Harness, batch};
 use crate::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
@@ -55,4 +65,153 @@ fn key_is_reloaded_when_a_colliding_key_was_spilled_later() {
     }
     let run = |limit| count_by_key(StateMemory::new(limit, std::env::temp_dir()), TypeKind::Double, &keys);
     assert_eq!(run(1), run(usize::MAX));
+}
+
+/// The length of the texts with which a few thousand keys fill many chunks.
+const LONG_TEXT_BYTES: usize = 8 << 10;
+
+/// Aggregates a text by key, with `MAX` or with `COUNT(DISTINCT)`.
+fn text_aggregation(function: AggregateFunction) -> GroupAggregate {
+    let input = vec![Field::new("k", TypeKind::BigInt.into()), Field::new("v", DataType::string())];
+    let call = AggregateCall {
+        function,
+        args: vec![1],
+        arg_types: vec![DataType::string()],
+        distinct: function == AggregateFunction::Count,
+        data_type: function.return_type(&[DataType::string()], false).unwrap(),
+        ..crate::spec::count_call()
+    };
+    GroupAggregate::new(GroupAggregateSpec {
+        output: vec![input[0].clone(), Field::new("n", call.data_type.clone())],
+        input,
+        keys: vec![0],
+        input_changelog: false,
+        emit_update_before: false,
+        output_changelog: true,
+        aggregates: vec![call],
+    })
+}
+
+fn text_rows(keys: Vec<i64>, texts: Vec<String>) -> RecordBatch {
+    RecordBatch::try_from_iter([
+        ("k", Arc::new(Int64Array::from(keys)) as _),
+        ("v", Arc::new(StringArray::from(texts)) as _),
+    ])
+    .unwrap()
+}
+
+fn open_maximum(budget: usize, state: &[StateSegment]) -> GroupAggregate {
+    let mut context = OperatorContext::detached("operator", 0, 1);
+    context.memory = Arc::new(StateMemory::new(budget, std::env::temp_dir()));
+    context.restored = RestoredState::share(state, 0, 1, |_| true).unwrap();
+    let mut operator = text_aggregation(AggregateFunction::Max);
+    operator.open(&context).unwrap();
+    operator
+}
+
+/// Adds a long text to each key, and returns the number of keys that had none.
+fn push_long_texts(operator: &mut GroupAggregate, keys: Range<i64>) -> usize {
+    let texts = keys.clone().map(|_| "x".repeat(LONG_TEXT_BYTES)).collect();
+    let mut output: Vec<RecordBatch> = Vec::new();
+    operator.on_batch(0, text_rows(keys.collect(), texts), &mut output).unwrap();
+    output.iter().map(RecordBatch::num_rows).sum()
+}
+
+fn checkpoint(operator: &mut GroupAggregate) -> Vec<StateSegment> {
+    let mut writer = StateWriter::new("operator");
+    operator.builds_on(0);
+    operator.snapshot(1).unwrap().unwrap()(&mut writer).unwrap();
+    writer.into_segments()
+}
+
+/// The store of a checkpoint's records, and its entries.
+fn stored_entries(records: &StateSegment) -> (RunStore, Vec<(OwnedKey, Vec<u8>)>) {
+    let mut runs = RunStore::new(StateMemory::of_process(), Uploader::default());
+    runs.restore(records.files()).unwrap();
+    let mut entries = Vec::new();
+    let mut range = KeyRange::all();
+    while !range.is_empty() {
+        let scanned = runs.scan(&mut range, 1 << 20, |entry| {
+            entries.push((entry.key.into(), entry.value.to_vec()));
+            Ok(())
+        });
+        scanned.unwrap();
+    }
+    (runs, entries)
+}
+
+#[test]
+fn each_batch_evicts_a_bounded_part_of_a_large_state() {
+    let mut operator = open_maximum(128 << 20, &[]);
+    let mut evicted = Vec::new();
+    for first in (0..14_000).step_by(50) {
+        let before = operator.tiers.state.table().len();
+        push_long_texts(&mut operator, first..first + 50);
+        evicted.push(before + 50 - operator.tiers.state.table().len());
+    }
+
+    assert!(evicted.iter().sum::<usize>() * LONG_TEXT_BYTES > 24 << 20, "{evicted:?}");
+    assert!(evicted.iter().all(|keys| keys * LONG_TEXT_BYTES <= 8 << 20), "{evicted:?}");
+    assert_eq!(push_long_texts(&mut operator, 0..2_000), 0);
+}
+
+#[test]
+fn barrier_finds_few_changed_keys_and_the_restore_loads_them_in_steps() {
+    let mut operator = open_maximum(usize::MAX, &[]);
+    checkpoint(&mut operator);
+    for first in (0..6_000).step_by(100) {
+        push_long_texts(&mut operator, first..first + 100);
+    }
+    let changed = (0..6_000).filter(|id| operator.tiers.access.changes.is_changed(*id));
+    assert!(changed.count() * LONG_TEXT_BYTES <= 32 << 20);
+
+    let mut restored = open_maximum(usize::MAX, &checkpoint(&mut operator));
+    assert!(restored.tiers.state.table().is_empty());
+    assert_eq!(push_long_texts(&mut restored, 5_990..6_010), 10);
+    while let Some(due) = restored.next_processing_time() {
+        restored.on_processing_time(due, &mut Vec::new()).unwrap();
+    }
+    assert!(restored.tiers.is_in_memory());
+    assert_eq!(restored.tiers.state.table().len(), 6_010);
+}
+
+#[test]
+fn record_whose_pages_have_expired_is_not_restored() {
+    let make = || text_aggregation(AggregateFunction::Count).with_ttl(Duration::from_secs(1));
+    let rows = |count: usize| text_rows(vec![7; count], (0..count).map(|value| value.to_string()).collect());
+    let mut operator = Harness::open(make()).unwrap();
+    operator.push(0, rows(1_000)).unwrap();
+    let records = operator.checkpoint(true).unwrap().remove(0);
+
+    // Drop one page, as a merge would.
+    let (mut runs, entries) = stored_entries(&records);
+    let mut deletion = WriteBatch::default();
+    deletion.delete(entries[1].0.as_key());
+    runs.write(deletion);
+    let mut writer = StateWriter::new("operator");
+    for file in runs.snapshot().files().unwrap() {
+        writer.file(&records.name, &records.fingerprint, file);
+    }
+
+    let mut restored = Harness::restore(make(), &writer.into_segments(), 0, 1).unwrap();
+    restored.push(0, rows(1)).unwrap();
+    assert_eq!(restored.take(), ["+I[7, 1]"]);
+}
+
+#[test]
+fn record_format_is_stable_because_checkpoints_store_it() {
+    let mut operator =
+        Harness::open(text_aggregation(AggregateFunction::Max).with_ttl(Duration::from_secs(1))).unwrap();
+    operator.set_time(5);
+    operator.push(0, text_rows(vec![7], vec!["ab".into()])).unwrap();
+    let records = operator.checkpoint(true).unwrap().remove(0);
+
+    let (key, value) = stored_entries(&records).1.remove(0);
+    assert_eq!(
+        (records.name.as_str(), &key.suffix[..], &value[..]),
+        ("accState#records", &b"\0\x0e"[..], &b"\0\x0a\x01\0\x02\x02ab"[..])
+    );
+    let state = r#""accState","groups by [Int64]: Max(STRING)",[0]"#;
+    let columns = r#"[["$key0",true,"i64"],["$rows",true,"i64"],["$state0",true,"text"]]"#;
+    assert_eq!(records.fingerprint, format!("SQL records 1 [[[{state},{columns}]],[[0,1000]]]"));
 }

@@ -167,11 +167,7 @@ impl Index {
         if self.len == self.buckets.len() * MAX_LOAD_PER_BUCKET {
             self.rebuild(self.len + 1, Some);
         }
-        self.insert_without_growing(hash, id);
-    }
 
-    #[inline]
-    fn insert_without_growing(&mut self, hash: u32, id: u32) {
         let mut at = self.home_bucket(hash);
         while self.buckets[at].is_full() {
             at = self.wrap_bucket_index(at + 1);
@@ -230,8 +226,26 @@ impl Index {
     #[cold]
     fn rebuild(&mut self, entries: usize, new_id: impl Fn(u32) -> Option<u32>) {
         let old = std::mem::replace(self, Self::with_capacity(entries));
-        for (hash, id) in old.buckets.iter().flat_map(Bucket::entries) {
-            new_id(id).into_iter().for_each(|id| self.insert_without_growing(hash, id));
+        // The stream pauses meanwhile, and counting the entries is faster than searching each bucket for a gap.
+        let mut lengths = vec![0u8; self.buckets.len()];
+        for Bucket { hashes, ids } in &old.buckets {
+            for (&hash, &id) in hashes.iter().zip(ids) {
+                if id == NO_GROUP {
+                    break;
+                }
+                let Some(id) = new_id(id) else { continue };
+                let mut at = self.home_bucket(hash);
+                while usize::from(lengths[at]) == BUCKET_SLOTS {
+                    at = self.wrap_bucket_index(at + 1);
+                }
+
+                let bucket = &mut self.buckets[at];
+                let length = &mut lengths[at];
+                bucket.hashes[usize::from(*length)] = hash;
+                bucket.ids[usize::from(*length)] = id;
+                *length += 1;
+                self.len += 1;
+            }
         }
     }
 }

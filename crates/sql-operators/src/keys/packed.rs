@@ -276,8 +276,8 @@ mod tests {
                 assert_eq!(table.key_columns(&ids).unwrap(), keys, "seed {seed}");
 
                 if random.below(3) == 0 {
-                    let tombstones =
-                        table.take_tombstones().unwrap().map_or(Vec::new(), |keys| render_rows(&keys));
+                    let tombstones = render_rows(&table.key_columns(table.tombstones()).unwrap());
+                    table.release_tombstones();
                     assert_eq!(tombstones, std::mem::take(&mut removed), "seed {seed}");
                 }
                 if removed.is_empty() && random.below(3) == 0 {

@@ -36,39 +36,31 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
         .and_then(|rest| rest.split(':').next())
         .expect("id should be present");
 
-    let rows = || {
+    let mut path = String::new();
+    let mut rows = String::new();
+    cluster.wait_until(|| {
         let savepoint_output = cluster.run_client(&["savepoint", job, "kept"]);
         let savepoint_output = String::from_utf8_lossy(&savepoint_output.stdout).into_owned();
-        let path = savepoint_output.split("Path: ").nth(1)?.trim();
-        let shown = cluster.run_command(&["savepoint", "inspect", path, "--json"]);
-        let shown: Value = serde_json::from_slice(&shown.stdout).ok()?;
-        let states = shown["states"].as_array()?.iter();
-        let keyed = states.filter(|state| state["kind"] == "keyed").map(|state| state["rows"].as_u64());
-        let text = cluster.run_command(&["savepoint", "inspect", path]);
-        let text = String::from_utf8_lossy(&text.stdout).into_owned();
-        Some((keyed.sum::<Option<u64>>()?, text))
-    };
-
-    let mut shown = String::new();
-    cluster.wait_until(|| match rows() {
-        Some((9, text)) => {
-            shown = text;
-            true
-        }
-        other => {
-            assert!(other.is_none_or(|(rows, _)| rows < 9), "the state should have at most one row per key");
-            false
-        }
+        let Some(saved) = savepoint_output.split("Path: ").nth(1) else { return false };
+        path = saved.trim().to_owned();
+        let exported =
+            cluster.run_command(&["savepoint", "inspect", path.as_str(), "--rows", "GroupAggregate"]);
+        rows = String::from_utf8_lossy(&exported.stdout).into_owned();
+        rows.lines().count() > 9
     });
-    assert!(shown.contains("  9 rows, "), "{shown}");
+    let path = path.as_str();
+
+    // The count of rows in runs includes superseded ones.
+    let summary = cluster.run_command(&["savepoint", "inspect", path, "--json"]);
+    let summary: Value = serde_json::from_slice(&summary.stdout).expect("output should be JSON");
+    let states = summary["states"].as_array().expect("output should list the states").iter();
+    let keyed = states.filter(|state| state["kind"] == "keyed");
+    let row_count: u64 = keyed.filter_map(|state| state["rows"].as_u64()).sum();
+    let shown = cluster.run_command(&["savepoint", "inspect", path]);
+    let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
+    assert!(row_count >= 9 && shown.contains(&format!("  {row_count} rows, ")), "{shown}");
     assert_eq!(shown.matches(" accState |").count(), 1, "the parts of both subtasks are summed: {shown}");
 
-    let savepoint_output = cluster.run_client(&["savepoint", job, "kept"]);
-    let savepoint_output = String::from_utf8_lossy(&savepoint_output.stdout).into_owned();
-    let path =
-        savepoint_output.split("Path: ").nth(1).expect("output should contain the savepoint path").trim();
-    let rows = cluster.run_command(&["savepoint", "inspect", path, "--rows", "GroupAggregate"]);
-    let rows = String::from_utf8_lossy(&rows.stdout).into_owned();
     let mut keys: Vec<&str> = rows.lines().filter_map(|line| line.split(',').next()).collect();
     keys.sort_unstable();
     assert_eq!(keys, ["\"$key0\"", "1", "2", "3", "4", "5", "6", "7", "8", "9"], "{rows}");

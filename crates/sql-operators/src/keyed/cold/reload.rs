@@ -19,6 +19,9 @@ use crate::keys::NO_GROUP;
 /// The maximum number of keys that are loaded at a time for their timers.
 const MAX_DUE_KEYS: usize = 1 << 14;
 
+/// The estimate of a key's size assumes that at least one in this many keys has a timer.
+const MAX_KEYS_PER_TIMER: u64 = 16;
+
 /// The range of the stored bytes that one step of the [warm-up](super::residency) loads.
 const WARM_UP_STEP_BYTES: (usize, usize) = (1 << 10, 256 << 10);
 
@@ -53,8 +56,10 @@ impl ColdState {
     /// The number of keys to load at a time. It is lower if records are large, so that earlier rows are emitted
     /// and freed first.
     fn keys_per_load(&self) -> usize {
-        let record_bytes = self.records.stored_bytes() / self.timers.runs.entry_count().max(1);
-        (PORTION_BYTES / record_bytes.max(1) as usize).clamp(1, MAX_DUE_KEYS)
+        // The count of entries includes pages, and that of timers omits the keys without one.
+        let key_count = self.records.entry_count().min(MAX_KEYS_PER_TIMER * self.timers.runs.entry_count());
+        let key_bytes = self.records.stored_bytes() / key_count.max(1);
+        (PORTION_BYTES / key_bytes.max(1) as usize).clamp(1, MAX_DUE_KEYS)
     }
 
     /// Reloads one chunk of the spilled keys that have a timer due by `now`. Returns `false` if there are

@@ -140,13 +140,14 @@ impl StoredPages {
         }
     }
 
-    /// Reads the pages of a page list, and appends them to `body`.
+    /// Reads the pages of a page list, and appends them to `body`. Returns `None` if they have expired: a merge
+    /// can drop them before their expired record, which a restore sees until its first sweep.
     pub(super) fn read(
         runs: &RunReader,
         key: Key<'_>,
         mut list: &[u8],
         body: &mut Vec<u8>,
-    ) -> OperatorResult<Self> {
+    ) -> OperatorResult<Option<Self>> {
         let prefix = [key.suffix, &[PAGE_TAG]].concat();
         let mut pages = ByteStrings::default();
         let mut index_by_number = HashMap::default();
@@ -164,11 +165,15 @@ impl StoredPages {
         while !list.is_empty() {
             let first = read_unsigned(&mut list)?;
             for number in first..first.saturating_add(read_unsigned(&mut list)?) {
-                let page = pages.get(*index_by_number.get(&number).ok_or(Corrupt)?);
+                let page = match index_by_number.get(&number) {
+                    Some(index) => pages.get(*index),
+                    None if stored.expires_at < Timestamp::MAX => return Ok(None),
+                    None => return Err(Corrupt.into()),
+                };
                 stored.numbers.insert(hash_page(page), number);
                 body.extend_from_slice(page);
             }
         }
-        Ok(stored)
+        Ok(Some(stored))
     }
 }

@@ -284,7 +284,11 @@ impl Records {
             let header = Header::read(&mut value, layout.ttls.len(), &mut access_times)?;
             if header.has_pages {
                 let mut body = Vec::new();
-                pages.push((headers.len(), StoredPages::read(&self.runs, key, value, &mut body)?));
+                let Some(stored) = StoredPages::read(&self.runs, key, value, &mut body)? else {
+                    access_times.truncate(headers.len() * layout.ttls.len());
+                    continue;
+                };
+                pages.push((headers.len(), stored));
                 bodies.read(key, &body)?;
             } else {
                 bodies.read(key, value)?;
