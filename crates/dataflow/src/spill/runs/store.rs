@@ -291,6 +291,22 @@ impl RunStore {
         Ok(())
     }
 
+    /// Moves the small restored files to the disk now, if they are too large for the store's memory share.
+    ///
+    /// # Errors
+    /// When a file is corrupt. While the disk is unusable, the files stay in memory.
+    pub fn spill_restored_files(&self) -> OperatorResult<()> {
+        let runs = self.shared.lock().tree.runs.clone();
+        for file in files_of(&runs).filter(|file| !file.is_remote() && file.needs_disk_copy()) {
+            if let Err(error) = file.copy_to_disk()
+                && !self.shared.resources.has_disk_failed_with(&error)
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
     /// Drops the entries outside these key groups, without rewriting a file.
     ///
     /// # Errors

@@ -90,11 +90,14 @@ impl ColdState {
         Ok(true)
     }
 
-    /// Adds the runs of key groups that the operator has no state for. This reads nothing.
+    /// Adds the runs of key groups that the operator has no state for. This loads no key.
     pub(in crate::keyed) fn adopt(&mut self, runs: &StoredRuns<'_>) -> OperatorResult<()> {
         self.update_memory_shares();
         self.records.restore(runs.records)?;
         self.timers.runs.restore(runs.timers)?;
+        self.records.spill_restored_files()?;
+        self.timers.runs.spill_restored_files()?;
+
         for key_group in runs.timers.iter().flat_map(|file| file.key_groups.clone()) {
             self.timers.rewind(key_group, PINNED);
         }
