@@ -43,11 +43,14 @@ def server(module_directory):
 
 
 @pytest.mark.parametrize(("source", "other", "seeds"), [
-    pytest.param("postgres15", "mariadb", ("0", "0..90"), id="from_postgres15"),
-    pytest.param("mariadb", "postgres15", ("90", "90..180"), id="from_mariadb"),
+    pytest.param("postgres15", "mariadb", ("13", "0..90"), id="from_postgres15"),
+    pytest.param("mariadb", "postgres15", ("104", "90..180"), id="from_mariadb"),
     pytest.param("postgres18", "mariadb", "180..240", id="from_postgres18", marks=[pytest.mark.nightly, pytest.mark.needs("postgres18")]),
     pytest.param("mysql", "postgres15", "240..270", id="from_mysql_offsets", marks=[pytest.mark.nightly, pytest.mark.needs("mysql")]),
     pytest.param("mysql-gtid", "postgres15", "270..300", id="from_mysql_gtids", marks=[pytest.mark.nightly, pytest.mark.needs("mysql")]),
 ])
-def test_targets_equal_their_source(parameters, directory, server, source, other, seeds):
+def test_targets_equal_their_source(parameters, directory, monkeypatch, server, source, other, seeds):
+    # For `verify`: the cluster does not reveal a job's passwords.
+    monkeypatch.setenv("STREAMKEEPER_SOURCE_PASSWORD", "secret")
+    monkeypatch.setenv("STREAMKEEPER_TARGET_PASSWORD", "secret")
     Round(parameters(seeds=seeds, **PARAMETERS), directory, server(source), server(other)).check()
