@@ -22,8 +22,8 @@ use crate::base::shared_file::Uploader;
 use crate::base::sync::lock;
 use crate::spill::failure::RETRY_INTERVAL;
 
-/// How often a merge checks whether its output is uploaded.
-const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often a merge checks whether its output is uploaded, and a delayed download whether it may start.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How often garbage is estimated while some files are remote, where each sample costs a request.
 const REMOTE_SAMPLING_INTERVAL: Duration = Duration::from_secs(60);
@@ -58,6 +58,8 @@ pub(super) struct State {
     pub(super) uploader: Uploader,
     /// The first background error that must fail the task.
     pub(super) failure: Option<OperatorError>,
+    /// Downloads wait until this time, or until a lookup has completed.
+    pub(super) download_delayed_until: Option<Instant>,
     is_active: [bool; 3],
     /// After a transient error, an activity pauses until this time.
     retry_at: [Option<Instant>; 3],
@@ -74,6 +76,7 @@ impl State {
     #[cfg(test)]
     pub(super) fn end_delays(&mut self) {
         self.retry_at = [None; 3];
+        self.download_delayed_until = None;
         self.next_remote_sampling_at = Instant::now();
     }
 
@@ -93,6 +96,7 @@ impl SharedStore {
             tree: Tree::new(),
             uploader,
             failure: None,
+            download_delayed_until: None,
             is_active: [false; 3],
             retry_at: [None; 3],
             next_remote_sampling_at: Instant::now() + REMOTE_SAMPLING_INTERVAL,
@@ -261,6 +265,12 @@ impl SharedStore {
 
     /// Downloads one file. The newest files come first, because they hold the keys that were last active.
     fn download_newest(&self) -> OperatorResult<()> {
+        let delayed_until = self.lock().download_delayed_until;
+        if delayed_until.is_some_and(|until| Instant::now() < until) {
+            std::thread::sleep(POLL_INTERVAL);
+            return Ok(());
+        }
+
         let file = files_of(&self.lock().tree.runs).rfind(|file| file.needs_disk_copy()).cloned();
         file.map_or(Ok(()), |file| file.copy_to_disk())
     }
@@ -278,7 +288,7 @@ impl SharedStore {
         }
         let Some(ready) = tree.merges.iter().position(|merge| !merge.is_uploading()) else {
             drop(state);
-            std::thread::sleep(UPLOAD_POLL_INTERVAL);
+            std::thread::sleep(POLL_INTERVAL);
             return Ok(());
         };
 

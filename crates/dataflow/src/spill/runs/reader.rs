@@ -66,7 +66,9 @@ impl RunReader {
         }
         lookup::get(&self.all_runs()?, keys, &mut |index, entry| {
             if entry.is_live_at(self.expired_until) { each(index, entry) } else { Ok(()) }
-        })
+        })?;
+        self.store.lock().download_delayed_until = None;
+        Ok(())
     }
 
     /// Passes all entries at sorted, distinct positions to `each`, in key order. Unlike [`RunReader::get`], it
