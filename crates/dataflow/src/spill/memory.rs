@@ -164,6 +164,15 @@ impl StateMemory {
         self.tightest(|ledger| ledger.limit)
     }
 
+    /// Advice on how to raise [the budget](Self::limit).
+    #[doc(hidden)]
+    pub fn remedy_for_spilling(&self) -> String {
+        if self.limit() < self.process.limit {
+            return format!("raise {MEMORY_LIMIT_KEY}");
+        }
+        "raise taskmanager.memory.managed.size, or set state.backend.type to hashmap".to_owned()
+    }
+
     /// The spill directory.
     pub fn directory(&self) -> &Path {
         &self.directory

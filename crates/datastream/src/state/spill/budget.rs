@@ -255,8 +255,8 @@ impl MemoryBudget {
         let directory = memory.directory().display();
         notice::warn(format_args!(
             "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, which \
-             slows access to them. If more memory is available, raise taskmanager.memory.managed.size, or \
-             set state.backend.type to hashmap"
+             slows access to them. If more memory is available, {}",
+            memory.remedy_for_spilling()
         ));
     }
 }

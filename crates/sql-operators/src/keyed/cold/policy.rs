@@ -298,8 +298,8 @@ pub(crate) fn warn_about_spilling(memory: &StateMemory) {
     let directory = memory.directory().display();
     notice::warn(format_args!(
         "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, and \
-         are slower to access. If more memory is available, raise taskmanager.memory.managed.size, \
-         or set state.backend.type to hashmap"
+         are slower to access. If more memory is available, {}",
+        memory.remedy_for_spilling()
     ));
 }
 
