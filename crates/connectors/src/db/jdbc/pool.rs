@@ -16,7 +16,7 @@ use streamkeeper_db_client::AbortHandle;
 use streamkeeper_types::schema::Field;
 
 use super::database::JdbcTable;
-use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
+use super::dialect::{Change, Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
 use crate::db::DatabaseError;
 
 /// The size of a pool, unless a sink's parallelism is higher.
@@ -226,8 +226,13 @@ impl Session for PooledSession {
         Ok(())
     }
 
-    fn can_reinsert(&mut self, table: &JdbcWriteTarget) -> Result<bool, DatabaseError> {
-        self.connection.run(|session| session.can_reinsert(table))
+    fn swap(
+        &mut self,
+        table: &JdbcWriteTarget,
+        upserts: &[Change<'_>],
+        pause: Duration,
+    ) -> Result<(), DatabaseError> {
+        self.connection.run(|session| session.swap(table, upserts, pause))
     }
 
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
