@@ -268,6 +268,42 @@ def test_schema_change_behavior(create, mirror, behavior, expected):
     mirror.await_rows(target, "t", expected)
 
 
+@nightly
+def test_rows_move_between_rules_and_partitions(create, mirror):
+    source, target = create("postgres"), create("iceberg")
+    source.run("""CREATE TABLE t (id int PRIMARY KEY, n int, v text, g int GENERATED ALWAYS AS (n + 1) STORED) PARTITION BY RANGE (id);
+        CREATE TABLE low PARTITION OF t FOR VALUES FROM (0) TO (10); INSERT INTO t SELECT n, n, 'a' FROM generate_series(1, 4) n""")
+    rules = [{"source-table": "public.t", "projection": f"id, v, '{size}' AS size", "filter": condition, "partition-keys": "size"}
+             for size, condition in [("large", "n > 2"), ("small", "n > 0")]]
+    mirror.define(source, target, transform=rules)
+    mirror.start()
+
+    for statements in [
+        "SELECT",
+        "UPDATE t SET n = 4 - n",
+        "CREATE TABLE high PARTITION OF t DEFAULT; INSERT INTO t VALUES (20, 1, 'b'); UPDATE t SET id = 11, v = 'c' WHERE id = 1",
+        "DROP TABLE low",
+    ]:
+        source.run(statements)
+        mirror.await_rows(target, "t", source.run("SELECT id, v, CASE WHEN n > 2 THEN 'large' ELSE 'small' END AS size FROM t WHERE n > 0"))
+
+
+@nightly
+def test_table_with_a_new_key_pauses_until_its_target_is_dropped(create, mirror):
+    source, target = create("postgres"), create("postgres")
+    source.run(table("t") + table("other"))
+    mirror.define(source, target)
+    mirror.start()
+    mirror.await_copy(source, target, "t")
+
+    source.run("ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id, n); INSERT INTO t VALUES (1, 5, 'c')")
+    mirror.await_message("Drop the target")
+    source.run("UPDATE other SET n = 9")
+    mirror.await_copy(source, target, "other")
+    target.run("DROP TABLE t")
+    mirror.await_copy(source, target, "t")
+
+
 POSTGRES_VALUES = {
     "boolean": "t", "real": "1.2345678", "numeric": "1.000000000000000000000001", "numeric(50, 2)": "1.5", "numeric(9, 2)": "1.5", "char(4)": "ab",
     "uuid": "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11", "jsonb": '{"a": [1]}', "time": "01:02:03.456789", "time(0)": "01:02:03", "interval": "1 mon 2 s",
@@ -355,7 +391,7 @@ def test_cluster_job_is_edited_repaired_and_resumed(create, mirror, cluster):
     mirror.await_copy(source, target, "t")
 
     target.run("UPDATE t SET id = -id")
-    cluster.ask(f"/v1/streamkeeper/jobs/{job}/reread", "POST", {"tables": ["sink public.t"]}, timeout=120)
+    mirror.run("verify", job, "--repair", *address)
     mirror.await_copy(source, target, "t")
 
     cluster.kill("jm0")
