@@ -4,11 +4,23 @@ use clap::Command;
 
 /// The headings and their subcommands, in the order shown. Each visible subcommand is in exactly one group.
 pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
-    ("Run SQL", &["sql", "example", "compare"]),
+    ("Run SQL", &["sql", "mirror", "example", "compare"]),
     ("Run a cluster", &["standalone", "jobmanager", "taskmanager"]),
     (
         "Manage jobs",
-        &["run", "list", "info", "cancel", "stop", "savepoint", "checkpoint", "rerun", "rescale", "upgrade"],
+        &[
+            "run",
+            "list",
+            "info",
+            "cancel",
+            "stop",
+            "savepoint",
+            "checkpoint",
+            "rerun",
+            "rescale",
+            "upgrade",
+            "verify",
+        ],
     ),
     ("Manage a cluster", &["config", "user", "drain", "undrain", "gc"]),
     ("Diagnose", &["doctor", "events", "logs", "alerts"]),

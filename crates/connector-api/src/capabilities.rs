@@ -11,6 +11,7 @@ use streamkeeper_types::pushdown::Pushdown;
 use crate::backfill::Rereading;
 use crate::connector::{Connector, OptionMap};
 use crate::contents::ContentsSupport;
+use crate::sharing::Sharing;
 use crate::statistics::TableStatistics;
 use crate::table::{ScanRequest, ScanTable, TableDescriptor};
 
@@ -52,6 +53,10 @@ pub struct Capabilities {
     pub stores_rows: bool,
     /// Implements `TRUNCATE TABLE`, and the sink of a resnapshot. Default: both are rejected.
     pub contents: Option<ContentsSupport>,
+    /// How the sink replaces a changelog, by appending retractions. Unlike `contents`, this is used only for a
+    /// requested snapshot, never for a backfill or `TRUNCATE TABLE`.
+    #[doc(hidden)]
+    pub changelog_contents: Option<ContentsSupport>,
     /// The options that identify the sink's target in the external system. A resnapshot rejects several sinks
     /// with one target. Default: none, so all tables of the connector count as one target.
     pub target_options: &'static [&'static str],
@@ -64,6 +69,15 @@ pub struct Capabilities {
     /// How a backfill reads the table again. Default: it cannot.
     #[doc(hidden)]
     pub rereading: Option<Rereading>,
+    /// How several tables share one reader. Default: they do not.
+    #[doc(hidden)]
+    pub sharing: Option<Sharing>,
+    /// Queries the current end of the server's change log.
+    #[doc(hidden)]
+    pub log_position: Option<fn(&OptionMap) -> OperatorResult<u64>>,
+    /// Sets the options with which a sink's whole table is scanned once.
+    #[doc(hidden)]
+    pub read_back: fn(&mut OptionMap),
 
     /// The option and value with which the source reads its table once, instead of following its changes.
     #[doc(hidden)]
@@ -115,10 +129,14 @@ impl Capabilities {
             ignores_insert_order: false,
             stores_rows: true,
             contents: None,
+            changelog_contents: None,
             target_options: &[],
             operational_options: &[],
             url_option: None,
             rereading: None,
+            sharing: None,
+            log_position: None,
+            read_back: |_| (),
             snapshot_option: None,
             reset_position: |_, _| Ok(()),
             reads_files: false,

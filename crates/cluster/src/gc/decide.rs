@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use streamkeeper_dataflow::checkpoint::storage::shared_file_name;
+
 use super::claims::{LineageClaim, LineageLocation};
 use super::files::CheckpointListing;
 
@@ -74,10 +76,11 @@ fn classify_checkpoint(
     };
 
     let relative_path = |name: &str| format!("chk-{}/{name}", listing.checkpoint);
+    let is_protected = |name: &str| claim.is_some_and(|claim| claim.files.contains(&relative_path(name)));
     let unreferenced = listing
         .files
         .iter()
-        .filter(|file| !claim.is_some_and(|claim| claim.files.contains(&relative_path(&file.name))));
+        .filter(|file| !is_protected(&file.name) && !shared_file_name(&file.name).is_some_and(is_protected));
     let unreferenced: Vec<_> = unreferenced.collect();
     if unreferenced.is_empty() && !listing.files.is_empty() {
         return None;
@@ -116,6 +119,10 @@ fn classify_claimed(
     let what = if listing.has_manifest() { "complete, but unreferenced" } else { "incomplete" };
     match claim.in_progress_after {
         Some(latest) if listing.checkpoint > latest => {
+            // A store uploads its files ahead of the next checkpoint, however long that takes.
+            if listing.files.iter().any(|file| shared_file_name(&file.name).is_some()) {
+                return None;
+            }
             let newest = listing.files.iter().map(|file| file.modified_ms).chain([listing.modified_ms]).max();
             let age = now_ms.saturating_sub(newest.unwrap_or(i64::MAX));
             (age > MAX_IN_PROGRESS_AGE_MS)
@@ -176,6 +183,7 @@ mod tests {
             listing("a", 5, COMPLETE_FILES, 0),
             listing("a", 6, &["state-t"], MAX_IN_PROGRESS_AGE_MS),
             listing("a", 7, &["state-t"], MAX_IN_PROGRESS_AGE_MS + 1),
+            listing("a", 8, &["state-t.1.run"], MAX_IN_PROGRESS_AGE_MS + 1),
             listing("a", 8, &[], MAX_IN_PROGRESS_AGE_MS + 1),
         ];
         let orphan = |checkpoint| (checkpoint, GcVerdict::Orphan);

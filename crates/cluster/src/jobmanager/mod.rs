@@ -32,6 +32,7 @@
 
 pub(crate) mod backfill;
 mod catalog;
+mod checkpoint_format;
 mod connections;
 mod default_interval;
 mod dispatcher;
@@ -52,6 +53,7 @@ mod main_thread;
 mod masters;
 mod overview;
 mod periodic_task;
+pub(crate) mod pipelines;
 mod plain_tables;
 mod rerun;
 mod services;
@@ -208,6 +210,20 @@ impl JobManager {
         placement: PlacementOptions,
         planner: Arc<dyn Planner>,
     ) -> Result<Self> {
+        Self::start_with_format(options, placement, true, planner)
+    }
+
+    /// Like [`Self::start_with`]. Without `permits_shared_files`, the cluster's checkpoints keep the format of 0.2.0.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    #[doc(hidden)]
+    pub fn start_with_format(
+        options: JobManagerOptions,
+        placement: PlacementOptions,
+        permits_shared_files: bool,
+        planner: Arc<dyn Planner>,
+    ) -> Result<Self> {
         let planner = IsolatedPlanner::planner(planner);
         let id = format!("{}-{}", options.name, incarnation());
         let journal = Journal::start(&id, options.journal.as_ref())?;
@@ -234,7 +250,8 @@ impl JobManager {
             rpc_address: rpc_address.clone(),
             rest_address: options.rest_address.clone(),
         };
-        let zookeeper_watches = watches::follow(&cluster, candidate, events.clone())?;
+        let details = checkpoint_format::job_manager_details(permits_shared_files);
+        let zookeeper_watches = watches::follow(&cluster, candidate, details, events.clone())?;
         let catalog = CatalogCache::start(&cluster, planner.clone(), journal.clone())?;
         let start_message = format!(
             "streamkeeper {}, RPC on {rpc_address}, REST API on {}",
@@ -291,6 +308,13 @@ impl JobManager {
             "cannot drop a replication slot yet",
             INTENT_CHECK_INTERVAL,
             move |handle| crate::lock::lock(&releaser).check(handle),
+        )?);
+        let pipelines = Mutex::new(pipelines::PipelineSupervisor::default());
+        periodic_tasks.push(PeriodicTask::start(
+            &handle,
+            "cannot supervise a pipeline",
+            INTENT_CHECK_INTERVAL,
+            move |handle| crate::lock::lock(&pipelines).check(handle),
         )?);
         let supervisor = Mutex::new(TableSupervisor::default());
         periodic_tasks.push(PeriodicTask::start(

@@ -11,7 +11,7 @@ use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
-use super::{ownership, savepoints};
+use super::{ownership, savepoints, scripts};
 use crate::error::Error;
 use crate::jobmanager::backfill::{BackfillScope, BackfillStatus};
 use crate::jobmanager::view::JobView;
@@ -28,7 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 struct UpgradeJobRequest {
     #[serde(default)]
     id: Option<String>,
-    spec: JobSpec,
+    /// May be omitted with `reread`, which then applies to the current version.
+    spec: Option<JobSpec>,
     #[serde(default)]
     parallelism: Option<u32>,
     #[serde(default)]
@@ -38,25 +39,33 @@ struct UpgradeJobRequest {
     #[serde(default)]
     from_now: bool,
     #[serde(default)]
-    backfill: bool,
+    reread: Option<Vec<String>>,
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/upgrade`.
 pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(request)?;
-    let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run, from_now, backfill } =
+    let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run, from_now, reread } =
         serde_json::from_slice(&request.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
     let id = request_id("id", id)?;
+    let spec = match spec {
+        None if reread.is_some() => scripts::read_spec(api, &job.id)?.map(without_recovery_settings),
+        spec => spec,
+    };
+    let spec = spec.ok_or_else(|| {
+        RestError::bad_request("invalid request body for a job upgrade: missing field `spec`")
+    })?;
     let spec = ownership::assign(spec, request);
     if parallelism == Some(0) {
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));
     }
-    let scope = match (from_now, backfill) {
-        (true, true) => return Err(RestError::bad_request("from_now and backfill exclude each other")),
-        (true, false) => BackfillScope::None,
-        (false, false) => BackfillScope::Changed,
-        (false, true) => BackfillScope::All,
+    let scope = match reread {
+        Some(_) if from_now => return Err(RestError::bad_request("reread: it needs a backfill, which from_now rules out")),
+        Some(names) if names.is_empty() => BackfillScope::All,
+        Some(names) => BackfillScope::Named(names),
+        None if from_now => BackfillScope::None,
+        None => BackfillScope::Changed,
     };
     if job.state == JobState::Finished {
         return Err(RestError::new(StatusCode::CONFLICT, format!("job {} has ended: {}", job.id, job.state)));
@@ -115,6 +124,12 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     }
     await_visibility(api, request, &id)?;
     Ok(Reply::Json(StatusCode::ACCEPTED, body))
+}
+
+/// Removes the settings that applied only to the start of a version.
+fn without_recovery_settings(mut spec: JobSpec) -> JobSpec {
+    spec.configuration.retain(|key, _| !key.starts_with("execution.state-recovery."));
+    spec
 }
 
 /// Resumes an ended job under the upgrade's id, and adds the outcome to the response `body`.

@@ -16,18 +16,21 @@ use streamkeeper_kafka::msk::{Query, RoleOptions};
 use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::ConnectorError;
 
-use super::columns::{self, Columns};
+use super::columns::{self, Columns, RecordPart};
 use super::contents::TopicContents;
 use super::dead_letters::DeadLetterTopic;
 use super::metadata;
 use super::reader::KafkaSource;
+use super::retractions;
 use super::rows::KafkaProjection;
 use super::sink::{KafkaSink, Partitioner};
 use super::splits::{OffsetSpec, Topics};
 use crate::api::backfill::Rereading;
 use crate::api::bad_rows::RowScreen;
 use crate::api::capabilities::Capabilities;
-use crate::api::connector::{Connector, SinkConnector, changes_by_format, takes_changes_by_format};
+use crate::api::connector::{
+    Connector, OptionMap, SinkConnector, changes_by_format, takes_changes_by_format,
+};
 use crate::api::contents::ContentsSupport;
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::sigv4::Signer;
@@ -60,12 +63,18 @@ pub(crate) const CAPABILITIES: Capabilities = {
         },
         find_gap: |table, options, _| find_deleted_records(table, options, false),
     });
+    capabilities.read_back = |options| {
+        read_to_end(options);
+        options.insert("scan.startup.mode".to_owned(), "earliest-offset".to_owned());
+    };
     capabilities.replays_changes = true;
     capabilities.redelivers_changes = true;
     capabilities.is_remote = false;
     capabilities.needs_every_change = false;
     capabilities.target_options = &["properties.bootstrap.servers", "topic"];
     capabilities.resnapshot_remedy = "Write to a new topic, and let its consumers start with empty state";
+    capabilities.changelog_contents =
+        Some(ContentsSupport { replacing_sink: retracting_sink, ..UPSERT_CONTENTS });
     capabilities
 };
 
@@ -88,6 +97,7 @@ pub(crate) const UPSERT_CAPABILITIES: Capabilities = {
     capabilities.replays_changes = true;
     capabilities.is_remote = false;
     capabilities.contents = Some(UPSERT_CONTENTS);
+    capabilities.read_back = read_to_end;
     capabilities.target_options = CAPABILITIES.target_options;
     capabilities.operational_options = CAPABILITIES.operational_options;
     capabilities.rereading = Some(Rereading {
@@ -107,6 +117,13 @@ const UPSERT_CONTENTS: ContentsSupport = ContentsSupport {
         Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
     },
 };
+
+/// Bounds a source by the records that are committed now. It stores no offsets for a consumer group.
+fn read_to_end(options: &mut OptionMap) {
+    options.remove("properties.group.id");
+    options.insert("properties.isolation.level".to_owned(), "read_committed".to_owned());
+    options.insert("scan.bounded.mode".to_owned(), "latest-offset".to_owned());
+}
 
 const DEAD_LETTER_TOPIC_OPTION: &str = "scan.dead-letter.topic";
 
@@ -195,12 +212,17 @@ fn client_settings(table: &TableDescriptor, options: &Options<'_>) -> Result<Set
              certificates contain their names"
         ));
     }
-    Ok(settings
+    Ok(with_process_hooks(settings))
+}
+
+/// Lets a client be cancelled with its task, and sign requests with the process's credentials.
+pub(super) fn with_process_hooks(settings: Settings) -> Settings {
+    settings
         .with_cancellation(|| interrupt::check().is_err())
         .with_presigner(|host, region, service, query| presign(None, host, region, service, query))
         .with_role_presigner(|role, host, region, service, query| {
             presign(Some(role), host, region, service, query)
-        }))
+        })
 }
 
 /// Signs an Amazon MSK request with the process's AWS credentials, or with the credentials of an assumed
@@ -416,6 +438,29 @@ fn table_sink(
     let (sink, description) =
         build_sink(table, request, options, Columns::from_options(table, options)?, false)?;
     Ok((Arc::new(sink), description))
+}
+
+/// Creates a sink that retracts the topic's rows before it writes a new snapshot.
+fn retracting_sink(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
+    let columns = Columns::from_options(table, options)?;
+    let has_primary_key =
+        |key: &RecordPart| table.primary_key.iter().all(|column| key.columns.contains(column));
+    let is_keyed = !table.primary_key.is_empty() && columns.key.as_ref().is_some_and(has_primary_key);
+    if !is_keyed || !retractions::FORMATS.contains(&columns.value.format.name()) {
+        return Err(ConnectorError::invalid(format!(
+            "cannot replace the contents of `{}`: that needs {}, and the primary key in 'key.fields'. Write to a \
+             new topic, and let its consumers start with empty state",
+            table.name,
+            retractions::FORMATS.join(" or ")
+        )));
+    }
+
+    let (sink, description) = build_sink(table, request, options, columns, false)?;
+    Ok((Arc::new(KafkaSink { is_resnapshot: true, ..sink }), description))
 }
 
 /// Warns that an option, if it is set, has no effect. `context` completes the message.

@@ -40,6 +40,18 @@ pub trait Output<O> {
         let _ = watermark;
         Ok(())
     }
+
+    /// Emits a batch past the next `skipped` operators of the chain.
+    ///
+    /// # Errors
+    /// As for [`Output::emit`], and when the chain is too short.
+    #[doc(hidden)]
+    fn emit_past(&mut self, skipped: usize, batch: O) -> OperatorResult<()> {
+        if skipped > 0 {
+            return Err(OperatorError::fatal("an operator emits past the end of its chain"));
+        }
+        self.emit(batch)
+    }
 }
 
 /// Collects an operator's output, for tests.
@@ -149,7 +161,12 @@ impl OperatorContext {
     /// The handle through which the operator reports rows that it cannot process.
     #[doc(hidden)]
     pub fn bad_rows(&self) -> BadRows {
-        self.side_outputs.errors.handle(&self.uid)
+        self.bad_rows_of(&self.uid)
+    }
+
+    /// The handle of any operator of this task.
+    pub(crate) fn bad_rows_of(&self, uid: &str) -> BadRows {
+        self.side_outputs.errors.handle(uid)
     }
 
     /// Makes a detached context collect its bad rows, for [`BadRows::take_collected`].
@@ -161,7 +178,7 @@ impl OperatorContext {
     /// Returns a copy without the restored state, for an operator that stores its context.
     pub fn without_state(&self) -> Self {
         Self {
-            restored: RestoredState::empty(self.is_fresh_start()),
+            restored: RestoredState::empty(self.is_fresh_start()).with_uploader(self.restored.uploader()),
             segments: Arc::default(),
             ..self.clone()
         }
@@ -186,6 +203,7 @@ impl OperatorContext {
         })?;
         restored.is_fresh_start = self.is_fresh_start();
         restored.undo_logs.clone_from(&self.restored.undo_logs);
+        restored.uploader = self.restored.uploader();
         restored.event_time_reset = self.restored.event_time_reset;
         Ok(Self { uid: uid.to_owned(), name: name.to_owned(), restored, ..self.clone() })
     }
@@ -283,7 +301,8 @@ pub trait Operator<I, O> {
         Ok(())
     }
 
-    /// Called at each barrier before `snapshot`, for operators that buffer output across batches.
+    /// Called at each barrier before `snapshot`, for operators that buffer output across batches. In a SQL
+    /// job that reads a database, it can also be called between two transactions.
     ///
     /// # Errors
     /// When a result cannot be computed.
@@ -313,7 +332,8 @@ pub trait Operator<I, O> {
 
     /// Allows the next [`Operator::snapshot`] to be incremental, relative to this completed checkpoint (see
     /// [`IncrementTracker`](crate::checkpoint::increment::IncrementTracker)). 0 means that there is no base
-    /// yet, but the next snapshot may become one. Not called if the snapshot must be self-contained.
+    /// yet, but the next snapshot may become one. A savepoint has the base 0. Not called while incremental
+    /// checkpoints are disabled, or the cluster has processes of release 0.2.0.
     fn builds_on(&mut self, checkpoint: CheckpointId) {
         let _ = checkpoint;
     }

@@ -196,6 +196,7 @@ impl ExecutorLoop {
                 max_parallelism: graph.max_parallelism,
                 lineage: self.setup.lineage.clone(),
                 clock: self.setup.clock.clone(),
+                memory: self.memory.clone(),
                 metrics: self.setup.metrics[id.vertex][id.subtask].clone(),
                 mailbox: mailbox.clone(),
                 events: self.task_events(),
@@ -204,11 +205,13 @@ impl ExecutorLoop {
                 inputs: ends.inputs.into_values().collect(),
                 reads_in_order: graph.has_ordered_gate(id.vertex) && !replays_watermarks,
                 first_input: graph.vertices[id.vertex].first_input,
+                aligns_transactions: vertex.aligns_transactions,
                 tracks_activity: graph.stays,
                 pacing: PacingSetup::new(&graph, id.vertex, manifest.as_ref()),
                 errors,
                 restored: segments.clone(),
                 undo_logs: undo_logs.clone(),
+                uploader: self.shared_files.uploader(),
                 config: deployment.config.clone(),
                 event_time_reset: manifest.as_ref().and_then(EventTimeReset::of),
                 restored_finished: manifest
@@ -282,6 +285,7 @@ impl ExecutorLoop {
                 entry.kind != StateKind::Keyed || (first..=last).any(is_missing)
             })
         })?;
+        self.shared_files.register_restored(&self.setup.storage, &restored);
 
         let mut segments = Arc::unwrap_or_clone(restored.segments);
         for stored in segments.iter_mut().filter_map(|segment| segment.stored.as_mut()) {

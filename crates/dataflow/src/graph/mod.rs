@@ -9,6 +9,7 @@ pub(crate) mod fence;
 pub(crate) mod input_order;
 pub(crate) mod pacing;
 mod scaling;
+pub(crate) mod shared_source;
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -31,6 +32,7 @@ use crate::processing::pacing::queue::QueuedRows;
 use crate::processing::pacing::replay::InputDecoder;
 use crate::snapshot::entry::{StateEntry, StateSemantics};
 use crate::snapshot::plan::{LAST_UNRECORDED_VERSION, PlanInfo};
+use crate::spill::limits::StateLimits;
 use crate::task;
 use crate::task::inputs::{AnyInput, ConvertingReceiver, SamplingReceiver};
 use crate::task::{BodyFactory, TaskFactory};
@@ -186,6 +188,8 @@ pub struct Vertex {
     pub reads_in_order: bool,
     /// The input that is read to its end before the others. See [`JobGraph::read_inputs_first`].
     pub(crate) first_input: Option<usize>,
+    /// Whether the vertex emits or forwards transaction boundaries. See [`JobGraph::align_transactions`].
+    pub(crate) aligns_transactions: bool,
     pub(crate) body: BodyFactory,
     pub(crate) enumerator: Option<EnumeratorFactory>,
     pub(crate) kafka_successor: Option<KafkaSuccessorFactory>,
@@ -211,6 +215,8 @@ pub struct Vertex {
     /// The plan of which operators get their input in slices ([`JobGraph::pacing`]). Set only on the first
     /// vertex.
     pacing: Option<Arc<PacingPlan>>,
+    /// The job's [`JobGraph::state_limits`]. Set only on the first vertex.
+    state_limits: StateLimits,
     /// Resources that must live as long as the graph. See [`JobGraph::keep_alive`].
     resources: Vec<Arc<dyn Send + Sync>>,
 }
@@ -229,6 +235,7 @@ impl Vertex {
             scaling: Scaling::default(),
             reads_in_order: false,
             first_input: None,
+            aligns_transactions: false,
             body: Arc::new(|_, _| Err(OperatorError::fatal("a vertex has no body"))),
             enumerator: None,
             kafka_successor: None,
@@ -243,6 +250,7 @@ impl Vertex {
             plan_version: 1,
             plan_info: None,
             pacing: None,
+            state_limits: StateLimits::default(),
             resources: Vec::new(),
             can_idle: false,
         }
@@ -490,6 +498,19 @@ impl JobGraph {
     pub fn set_pacing(&mut self, plan: PacingPlan) {
         if let Some(vertex) = self.vertices.first_mut() {
             vertex.pacing = Some(Arc::new(plan));
+        }
+    }
+
+    /// The limits on the job's state in each process.
+    pub(crate) fn state_limits(&self) -> StateLimits {
+        self.vertices.first().map(|vertex| vertex.state_limits).unwrap_or_default()
+    }
+
+    /// Limits the state of a graph that has vertices.
+    #[doc(hidden)]
+    pub fn set_state_limits(&mut self, limits: StateLimits) {
+        if let Some(vertex) = self.vertices.first_mut() {
+            vertex.state_limits = limits;
         }
     }
 

@@ -66,7 +66,28 @@ pub struct StateEntry {
     pub keys: Vec<usize>,
 }
 
+/// The [`StateEntry::layer`] that marks a shared file. `StateEntry` is a released exhaustive struct, so it cannot
+/// get a field for that.
+pub(crate) const FILE_LAYER: CheckpointId = CheckpointId::MAX;
+
 impl StateEntry {
+    /// The name of the state as users know it. A `#` in the stored name starts the name of a part, such as a pane.
+    #[doc(hidden)]
+    pub fn state_name(&self) -> &str {
+        self.name.split_once('#').map_or(&self.name, |(name, _)| name)
+    }
+
+    /// Whether the entry is a shared file instead of frames. `keys` then holds the file's attributes.
+    #[doc(hidden)]
+    pub fn is_file(&self) -> bool {
+        self.layer == FILE_LAYER
+    }
+
+    /// Whether the job master restores the entry. The tasks read all others on their workers.
+    pub(crate) fn is_read_by_master(&self) -> bool {
+        self.name.starts_with('$') && !self.is_file()
+    }
+
     /// Whether `checkpoint` wrote this entry, rather than inheriting it from an earlier checkpoint.
     pub fn is_written_for(&self, checkpoint: CheckpointId) -> bool {
         let id_and_file = self.object.strip_prefix("chk-").and_then(|rest| rest.split_once('/'));

@@ -1,4 +1,7 @@
-//! Spills keyed state to local disk, and reloads a key's rows when the key is accessed again.
+//! The memory budget for state, and the files that hold state beyond it.
+//!
+//! Keyed state lives in the durable `runs`. This module's own store, [`SpilledRows`], holds scratch data that
+//! no checkpoint shares, such as the rows of a sort.
 //!
 //! A row is a byte string with a sort position ([place]): its key group, followed by the hash of its key.
 //! Rows are written in sorted [`run`]s, so many keys can be looked up in one pass, and a checkpoint can read
@@ -21,6 +24,8 @@
 //!
 //! - [`memory`]: the memory budget, and which operator must spill; [`machine`]: system memory limits;
 //!   `cgroup`: container limits
+//! - `ledger`: fair shares of a budget; `limits`: the limits of one job
+//! - `runs`: the store of keyed state whose files are also its checkpoint
 //! - [`wide`]: keys whose state is too large to spill and reload as a whole
 //! - `run`, `filter`, `live_run`, `merge`: run files, Bloom filters, removal bitmaps, and merging
 //! - `directory`: the few open files that all runs share; `failure`: a full or unusable directory;
@@ -31,6 +36,9 @@ mod cgroup;
 pub(crate) mod directory;
 mod failure;
 mod filter;
+mod ledger;
+#[doc(hidden)]
+pub mod limits;
 mod live_run;
 pub mod machine;
 pub mod memory;
@@ -39,6 +47,8 @@ mod merge;
 pub mod reservation;
 mod row_bytes;
 mod run;
+#[doc(hidden)]
+pub mod runs;
 pub mod wide;
 
 use std::cmp::Reverse;

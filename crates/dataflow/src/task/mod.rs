@@ -16,6 +16,9 @@ pub(crate) mod pacing_setup;
 mod shared;
 mod source;
 mod splits;
+pub(crate) mod table_events;
+pub(crate) mod table_router;
+pub(crate) mod table_scan;
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -35,6 +38,7 @@ use crate::api::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
 pub use crate::base::ids::TaskId;
+use crate::base::shared_file::Uploader;
 use crate::base::time::{Clock, Timestamp};
 use crate::data::key_group::range_of;
 use crate::data::live_config::ConfigSnapshot;
@@ -73,6 +77,8 @@ pub(crate) enum TaskEvent {
         task: TaskId,
         checkpoint: CheckpointId,
         timings: BarrierTimings,
+        /// The base of a checkpoint that may list shared files.
+        base: Option<CheckpointId>,
         /// The directory of a savepoint.
         savepoint: Option<String>,
         state: Vec<(String, SnapshotFn)>,
@@ -105,6 +111,7 @@ pub(crate) struct TaskSetup {
     pub(crate) max_parallelism: u16,
     pub(crate) lineage: String,
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) memory: Arc<StateMemory>,
     pub(crate) metrics: Arc<TaskMetrics>,
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) events: TaskEvents,
@@ -118,6 +125,8 @@ pub(crate) struct TaskSetup {
     pub(crate) reads_in_order: bool,
     /// The input that is read to its end before the others.
     pub(crate) first_input: Option<usize>,
+    /// Whether the task emits or forwards transaction boundaries.
+    pub(crate) aligns_transactions: bool,
     /// Whether the task reports changes and backlog, so that its job can skip checkpoints while it is idle.
     pub(crate) tracks_activity: bool,
     pub(crate) pacing: PacingSetup,
@@ -127,6 +136,7 @@ pub(crate) struct TaskSetup {
     /// State of the restored checkpoint; empty on a fresh start.
     pub(crate) restored: Arc<Vec<StateSegment>>,
     pub(crate) undo_logs: Arc<dyn UndoLogStore>,
+    pub(crate) uploader: Uploader,
     /// Whether the restored checkpoint was taken after this task had finished.
     pub(crate) restored_finished: bool,
     pub(crate) event_time_reset: Option<EventTimeReset>,
@@ -217,11 +227,12 @@ impl TaskSetup {
             lineage: self.lineage.clone(),
             config: self.config.clone(),
             clock: self.clock.clone(),
-            memory: StateMemory::of_process(),
+            memory: self.memory.clone(),
             metrics: self.metrics.clone(),
             waker: self.mailbox.control.signal().clone(),
             restored: RestoredState::empty(self.is_fresh_start || self.fresh_operators.contains(uid))
-                .with_event_time_reset(self.event_time_reset),
+                .with_event_time_reset(self.event_time_reset)
+                .with_uploader(self.uploader.clone()),
             segments: self.restored.clone(),
             side_outputs: side_outputs.clone(),
         }

@@ -11,6 +11,7 @@ use streamkeeper_cluster::config::is_own;
 use streamkeeper_cluster::console::SqlConsole;
 use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile, SCRIPT_DIRECTORY};
 use streamkeeper_cluster::journal::JobJournal;
+use streamkeeper_cluster::pipeline::PipelineController;
 use streamkeeper_cluster::tables::plain::{self, WriteSummary};
 use streamkeeper_cluster::tables::{TableMarker, generation};
 use streamkeeper_cluster::{
@@ -44,6 +45,7 @@ use streamkeeper_sql::session::{
 use super::Doctor;
 use super::job_files::{LocalCopies, collect};
 use super::job_spec::DIRECTORY_KEY;
+use super::pipelines::MirrorController;
 use super::scripts::ScriptPlanner;
 use crate::config_subscriber;
 use crate::live_config::LiveConfig;
@@ -320,9 +322,11 @@ impl Planner for SqlPlanner {
 
     fn replication_slots(&self, spec: &JobSpec) -> Result<Vec<ReplicationSlot>, PlanError> {
         let (_session, job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
-        let mut slots = Vec::new();
+        let mut slots: Vec<ReplicationSlot> = Vec::new();
         for table in job.sources() {
-            if let Some(SourceSlot { name, place, is_exclusive }) = source_slot(&table.options) {
+            if let Some(SourceSlot { name, place, is_exclusive }) = source_slot(&table.options)
+                && !slots.iter().any(|slot| slot.name == name && slot.place == place)
+            {
                 slots.push(ReplicationSlot { name, place, is_exclusive, options: table.options.clone() });
             }
         }
@@ -366,6 +370,10 @@ impl Planner for SqlPlanner {
         let verb = write.verb();
         let rows = write.run(host)?;
         Ok(WriteSummary { rows, message: write_summary(verb, rows) })
+    }
+
+    fn pipeline_controller(&self) -> Option<Box<dyn PipelineController>> {
+        Some(Box::<MirrorController>::default())
     }
 
     fn console(&self) -> Option<Arc<dyn SqlConsole>> {

@@ -4,15 +4,18 @@
 //! |---|---|
 //! | [`tables`], [`table_keys`] | what a plan reads, and whether that is bounded |
 //! | [`delivery`], [`mirrors`] | how a sink applies changes, and whether a resnapshot replaces its contents |
+//! | [`readers`] | which tables share the reader of a database, and its replication slot |
 //! | [`needs`], [`demand`] | how much of a node's changelog its consumers need |
 //! | [`event_time`], [`watermark_column`] | how watermarks are used |
 //! | [`pushdown`], [`rank_limit`] | the rows and fields that a producer may skip |
 //! | [`copied_columns`] | the source columns that a projection copies |
+//! | [`copies`] | the columns of a copy that a second reader would reproduce |
 //! | [`over`] | how a stream evaluates an OVER window |
 //! | [`star_ttl`], [`copy_ttl`] | the state that must not expire |
 //! | [`usage`] | all properties that a node derives from its consumers |
 
 pub(crate) mod copied_columns;
+pub(crate) mod copies;
 pub(crate) mod copy_ttl;
 pub(crate) mod delivery;
 pub(crate) mod demand;
@@ -22,6 +25,7 @@ pub(crate) mod needs;
 pub(crate) mod over;
 pub(crate) mod pushdown;
 pub(crate) mod rank_limit;
+pub(crate) mod readers;
 pub(crate) mod star_ttl;
 pub(crate) mod table_keys;
 pub(crate) mod tables;

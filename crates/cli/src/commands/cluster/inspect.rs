@@ -92,7 +92,7 @@ pub(crate) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
 
     let mut states: BTreeMap<(String, String), StateSummary> = BTreeMap::new();
     for entry in &manifest.states {
-        let state = states.entry((entry.uid.clone(), entry.name.clone())).or_default();
+        let state = states.entry((entry.uid.clone(), entry.state_name().to_owned())).or_default();
         state.kind = format!("{:?}", entry.kind).to_lowercase();
         state.fingerprint.clone_from(&entry.fingerprint);
         state.parts.push((entry.key_groups, entry.rows, entry.length));
@@ -168,8 +168,7 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
     text.push_str(&table(&columns, &lines));
     if manifest.states.iter().any(|entry| entry.layer > 0) {
         text.push_str(
-            "This checkpoint is incremental: a row that changed since an earlier checkpoint is \
-             counted once per delta. A savepoint has each row once\n",
+            "The row counts are estimates: incremental state also holds superseded and deleted rows\n",
         );
     }
 

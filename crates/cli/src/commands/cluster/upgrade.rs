@@ -15,6 +15,7 @@ use streamkeeper_sql::session::ExternalChanges;
 
 use super::client::Client;
 use super::jobs::{array_field, str_field};
+use super::pipeline::upgrade_pipeline;
 use super::submit::plan_submissions;
 use super::waiting::{UpgradeWatch, WaitReporter};
 use super::{ClusterTarget, backfill, catalog, configuration, job_files, savepoint};
@@ -23,6 +24,7 @@ use crate::commands::recovery_args::EventTimeArgs;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
 use crate::output::screen::print_message;
+use crate::pipeline::{Pipeline, is_pipeline_file};
 use crate::script::{read_script, script_session};
 
 /// How often a resumed job may restart before its first checkpoint, until the command reports a failure.
@@ -63,9 +65,9 @@ pub(crate) struct UpgradeArgs {
     /// Apply the change only to future rows, instead of backfilling or refusing it.
     #[arg(long)]
     from_now: bool,
-    /// Backfill all keyed sinks, even if their queries are unchanged.
-    #[arg(long, conflicts_with_all = ["from_now", "cancel"])]
-    backfill: bool,
+    /// Backfill this sink even if its query is unchanged; without a name, all keyed sinks. May be repeated.
+    #[arg(long, value_name = "SINK", num_args = 0..=1, conflicts_with_all = ["from_now", "cancel"])]
+    reread: Option<Vec<String>>,
     /// Cancel the job's backfill. The job keeps its current version.
     #[arg(long, conflicts_with_all = ["file", "execute", "dry_run", "from_now", "parallelism"])]
     cancel: bool,
@@ -88,6 +90,20 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let job = client.resolve_job_id(&args.job)?;
     if args.cancel {
         return backfill::cancel(&client, &args.target, &job);
+    }
+    if let Some(path) = args.file.as_deref().filter(|path| is_pipeline_file(path)) {
+        if args.dry_run
+            || args.from_now
+            || args.parallelism.is_some()
+            || args.savepoint_dir.is_some()
+            || args.reread.is_some()
+        {
+            return Err(Failure::usage(
+                "a pipeline file takes none of --dry-run, --from-now, --reread, -p and --savepoint-dir: use \
+                 `mirror --print-sql`, `verify --repair`, `rescale` or `savepoint`",
+            ));
+        }
+        return upgrade_pipeline(&Pipeline::read(path)?, &client, &args.target, &job, args.detached);
     }
     if args.allow_non_restored_state {
         config.set("execution.state-recovery.ignore-unclaimed-state", "true").map_err(Failure::usage)?;
@@ -120,11 +136,11 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let id = JobId::random().to_string();
     let mut body =
         json!({ "id": id, "spec": spec, "parallelism": args.parallelism, "savepoint_directory": directory });
+    if args.reread.is_some() {
+        body["reread"] = json!(args.reread);
+    }
     if args.from_now {
         body["from_now"] = Value::Bool(true);
-    }
-    if args.backfill {
-        body["backfill"] = Value::Bool(true);
     }
     if !args.dry_run && !session.table_jobs().is_empty() {
         let mut preview = body.clone();
@@ -185,7 +201,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     print_outcome(&args.target, &job, &outcome)
 }
 
-fn print_outcome(target: &ClusterTarget, job: &str, outcome: &Value) -> Result<(), Failure> {
+pub(super) fn print_outcome(target: &ClusterTarget, job: &str, outcome: &Value) -> Result<(), Failure> {
     let reason = str_field(outcome, "reason");
     let savepoint = outcome["savepoint"].as_str();
     match str_field(outcome, "state") {
@@ -230,7 +246,11 @@ pub(super) fn print_resumed(target: &ClusterTarget, response: &Value) -> Result<
 }
 
 /// Waits until a resumed job has shown that its new version works.
-fn wait_for_first_checkpoint(client: &Client, target: &ClusterTarget, job: &str) -> Result<(), Failure> {
+pub(super) fn wait_for_first_checkpoint(
+    client: &Client,
+    target: &ClusterTarget,
+    job: &str,
+) -> Result<(), Failure> {
     let indicator = WaitIndicator::start("Upgrading", target.json);
     let mut reporter = WaitReporter::new(client, job, "upgrade");
     loop {

@@ -22,11 +22,13 @@ use crate::tables::TableMarker;
 const UDF_PARAMETERS_KEY: &str = "pipeline.global-job-parameters";
 
 /// Which keyed sinks an upgrade backfills.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 pub(crate) enum BackfillScope {
     /// None: changes apply from now on.
     None,
     Changed,
+    /// The changed sinks, and these. A name may omit its catalog and database.
+    Named(Vec<String>),
     All,
 }
 
@@ -72,6 +74,7 @@ impl Analysis<'_> {
         let sinks = results(&plan.graph);
         let mut changes = compare_sinks(results(self.old_graph), sinks);
         self.invalidate_unequal_sinks(spec, sinks, &mut changes)?;
+        self.invalidate_requested_sinks(sinks, &mut changes)?;
 
         // Moving a sink to a new generation can change the state that it shared with the others.
         let mut next = spec.clone();
@@ -149,8 +152,35 @@ impl Analysis<'_> {
             } else if sink.calls_udf && has_other_udfs {
                 change.invalidate(sink, "the files or parameters of the job's UDFs have changed");
             } else if self.scope == BackfillScope::All && !sink.is_append_only {
-                change.invalidate(sink, "a backfill was requested");
+                change.invalidate(sink, "a reread was requested");
             }
+        }
+        Ok(())
+    }
+
+    fn invalidate_requested_sinks(
+        &self,
+        sinks: &[SinkResult],
+        changes: &mut [SinkChange],
+    ) -> Result<(), String> {
+        let BackfillScope::Named(names) = &self.scope else { return Ok(()) };
+        for name in names {
+            let suffix = format!(".{name}");
+            let mut named = sinks
+                .iter()
+                .zip(&mut *changes)
+                .filter(|(sink, _)| sink.name == *name || sink.name.ends_with(&suffix));
+            let (Some((sink, change)), None) = (named.next(), named.next()) else {
+                return Err(format!(
+                    "cannot reread `{name}`: it must name exactly one of the sinks that --dry-run lists"
+                ));
+            };
+            if sink.is_append_only {
+                return Err(format!(
+                    "cannot reread `{name}`: the sink is append-only, so its rows cannot be replaced"
+                ));
+            }
+            change.invalidate(sink, "a reread was requested");
         }
         Ok(())
     }
@@ -323,12 +353,13 @@ impl Analysis<'_> {
             return false;
         }
 
+        let heirs = inheriting_operators(self.old_graph, graph);
+        let heir = |uid: &String| heirs.get(uid).unwrap_or(uid).clone();
         let mut has_invalidated = false;
         for change in changes.iter_mut().filter(|change| change.action == SinkAction::Keep) {
             let new = results(graph).iter().find(|sink| sink.name == change.sink);
             if let Some((old, new)) = self.predecessor(change).zip(new)
-                && inheriting_operators(self.old_graph, &old.stateful_operators, graph)
-                    != new.stateful_operators
+                && BTreeSet::from_iter(old.stateful_operators.iter().map(heir)) != new.stateful_operators
             {
                 if old.scanned_columns != new.scanned_columns && pinned_sinks.insert(old.name.clone()) {
                     has_invalidated = true;

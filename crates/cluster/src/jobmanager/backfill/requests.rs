@@ -377,7 +377,7 @@ impl JobManagerHandle {
         let replaced_sinks = results(&plan.graph).iter().filter(|sink| {
             planned.sinks.iter().any(|change| change.sink == sink.name && change.deletes_other_rows)
         });
-        Ok(BackfillRecord {
+        let mut record = BackfillRecord {
             job,
             shadow: JobId::random(),
             successor: request.id.parse().unwrap_or_else(|_| JobId::random()),
@@ -398,9 +398,15 @@ impl JobManagerHandle {
             addresses: old_sinks.chain(replaced_sinks).map(|sink| sink.address.clone()).collect(),
             old_slots: self.retired_slots(planned)?,
             new_slots,
+            merged_slots: Vec::new(),
             savepoint: None,
             request,
-        })
+        };
+        if !record.new_slots.is_empty() {
+            record.merged_slots =
+                replaced_slots(record.new_slots.clone(), &self.slots_of(&record.finish_request().spec)?);
+        }
+        Ok(record)
     }
 
     /// Abandons the job's backfill. Returns `false` if it has none that has yet to take over.

@@ -258,7 +258,12 @@ impl JobManagerHandle {
         outcome: &Outcome,
     ) -> Result<()> {
         match outcome {
-            Outcome::Completed | Outcome::Interrupted(_) => {
+            Outcome::Completed => {
+                self.schedule_releases(&record.old_slots, &ReleaseCondition::Unused)?;
+                self.schedule_releases(&record.merged_slots, &ReleaseCondition::Unused)?;
+            }
+            // The job drops the merged slots itself, once it no longer needs them.
+            Outcome::Interrupted(_) => {
                 self.schedule_releases(&record.old_slots, &ReleaseCondition::Unused)?
             }
             Outcome::Abandoned(_) | Outcome::RolledBack(_) => {
@@ -277,11 +282,7 @@ impl JobManagerHandle {
             && !pointer.retained.is_empty()
         {
             let storage = CheckpointStorage::unchecked(Path::new(&pointer.directory), &pointer.lineage);
-            storage.map_err(|error| invalid(record, &error))?.delete_but_for(
-                &pointer.retained,
-                std::iter::empty(),
-                false,
-            );
+            storage.map_err(|error| invalid(record, &error))?.delete_after_end(&pointer.retained, &[], false);
         }
 
         if matches!(outcome, Outcome::RolledBack(_)) && record.repair_attempt < MAX_REPAIR_ATTEMPTS {

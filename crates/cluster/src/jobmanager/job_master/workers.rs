@@ -117,7 +117,7 @@ impl JobWorkers {
             }
             Err(StoreError::Deposed) => Err(LeadershipLost),
             Err(StoreError::Refused(error)) => {
-                self.context.notify_dispatcher(Event::DocumentWriteFailed(self.job, error.to_string()));
+                self.context.notify_dispatcher(Event::FailJob(self.job, error.to_string()));
                 Ok(false)
             }
         }
@@ -175,8 +175,11 @@ impl Workers for JobWorkers {
         let mut status =
             documents::with_suspended(documents::status_after_placement(&old_status, now), false);
         let is_in_place = std::mem::take(&mut self.is_planned_pause) || !self.paused_hosts.is_empty();
-        if is_in_place {
-            // An in-place move or rescale does not count as a restart.
+        let follows_schema = self.unwritten_spec.as_ref().is_some_and(|(spec, upgrade)| {
+            spec.details.get(crate::pipeline::PIPELINE).is_some() && !upgrade.has_ended()
+        });
+        if is_in_place || follows_schema {
+            // Neither an in-place move or rescale, nor a pipeline's next version counts as a restart.
             status.restarts = old_status.restarts;
         }
 
@@ -254,6 +257,10 @@ impl Workers for JobWorkers {
             );
         }
         Ok(state)
+    }
+
+    fn supports_shared_files(&self) -> bool {
+        self.context.shared_files.is_open()
     }
 
     fn job_id(&self) -> Option<String> {

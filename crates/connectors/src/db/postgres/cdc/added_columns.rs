@@ -10,7 +10,6 @@ use streamkeeper_dataflow::OperatorResult;
 use super::Settings;
 use super::catalog::{Catalog, TableDefinition};
 use super::progress::Table;
-use crate::db::cdc::warn_of_unread_column;
 use crate::db::postgres::client::{Connection, quoted};
 
 impl Settings {
@@ -25,7 +24,7 @@ impl Settings {
         catalog: &Catalog,
     ) -> OperatorResult<()> {
         let projected_names = || self.spec.projection.columns.iter().map(|column| &column.name);
-        let has_emitted = table.is_read || table.last.is_some();
+        let has_emitted = table.has_emitted();
         let history = Arc::make_mut(&mut table.columns);
         let leaves: Vec<_> =
             catalog.leaves().filter(|leaf| catalog.streamed_oid(leaf) == current.oid).collect();
@@ -53,7 +52,7 @@ impl Settings {
                 }
                 if before.column(&column.name).is_none() && projected_names().all(|name| *name != column.name)
                 {
-                    warn_of_unread_column(catalog.root(leaf), &column.name);
+                    self.spec.divergence.warn_of_unread_column(catalog.root(leaf), &column.name);
                 }
             }
         }

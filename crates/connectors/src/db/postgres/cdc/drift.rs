@@ -20,15 +20,13 @@ impl Settings {
         &self,
         connection: &mut Connection,
         progress: &mut Progress,
-        catalog: Catalog,
+        catalog: &Arc<Catalog>,
     ) -> OperatorResult<()> {
         let stored = Arc::clone(&progress.catalog);
-        self.check_publication(&stored, &catalog)?;
+        self.check_publication(&stored, catalog)?;
 
-        // Work on a copy, because a transient error must leave the progress unchanged.
-        let mut tables = progress.tables.clone();
-        for table in &mut tables {
-            let Some(current) = self.locate_table(table, &stored, &catalog)? else { continue };
+        for table in &mut progress.tables {
+            let Some(current) = self.locate_table(table, &stored, catalog)? else { continue };
             if current.has_deferrable_key(&self.spec.key) {
                 table.deferrable_since.get_or_insert(progress.within.unwrap_or_default());
             }
@@ -40,16 +38,22 @@ impl Settings {
             }
 
             if let Some(before) = stored.table(table.oid) {
-                self.check_table(before, current, &catalog)?;
+                self.check_table(before, current, catalog)?;
+                // The server does not let a table become unlogged while a publication names it.
+                if before.file != current.file
+                    && table.has_emitted()
+                    && !(before.is_listed() && current.is_listed())
+                {
+                    self.inspect_rewrite(connection, table, current)?;
+                }
                 if current.is_partitioned {
-                    self.check_partitions(connection, current, &stored, &catalog)?;
+                    self.check_partitions(connection, current, &stored, catalog)?;
                 }
             }
-            self.track_columns(connection, table, current, &stored, &catalog)?;
+            self.track_columns(connection, table, current, &stored, catalog)?;
         }
 
-        progress.tables = tables;
-        progress.catalog = Arc::new(catalog);
+        progress.catalog = Arc::clone(catalog);
         Ok(())
     }
 
@@ -160,6 +164,14 @@ impl Settings {
             self.report_divergence(format!("table {table} is now unlogged"))?;
         }
 
+        // A suspension lets a pipeline adapt its target, so it also follows DDL that leaves the rows
+        // unchanged.
+        if self.suspends()
+            && (before.keys != table.keys || (before.has_full_identity && !table.has_full_identity))
+        {
+            self.report_divergence(format!("the key or the replica identity of table {table} was changed"))?;
+        }
+
         let is_rewritten = before.file != table.file;
         for name in self.spec.projection.columns.iter().map(|column| &column.name) {
             let Some(old) = before.column(name) else { continue };
@@ -168,6 +180,8 @@ impl Settings {
                     "column `{name}` of table {table} was dropped or renamed: remove it from the script. {RESNAPSHOT}"
                 )));
             };
+            let has_new_type = old.type_oid != new.type_oid
+                || (old.type_modifier.is_some() && old.type_modifier != new.type_modifier);
             if old.number != new.number {
                 self.report_divergence(format!(
                     "column `{name}` of table {table} was replaced by another one"
@@ -176,6 +190,8 @@ impl Settings {
                 self.report_divergence(format!(
                     "column `{name}` of table {table} was altered and rewritten, and the WAL lacks the converted values"
                 ))?;
+            } else if self.suspends() && has_new_type {
+                self.report_divergence(format!("the type of column `{name}` of table {table} was changed"))?;
             } else if !old.labels.is_subset(&new.labels) {
                 self.report_divergence(format!(
                     "an enum label of column `{name}` of table {table} was renamed"
