@@ -8,11 +8,15 @@ import threading
 from pathlib import Path
 
 import pytest
-from test_backfill import COPY, FILTERED, NEGATED, TOTALS, cluster, shop  # noqa: F401
+
+from harness.shop import COPY, FILTERED, NEGATED, TOTALS, open_shop, running_cluster
 
 pytestmark = pytest.mark.needs("postgres")
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/verifying-a-mirror.md"
+
+cluster = pytest.fixture(running_cluster, name="cluster", scope="module")
+shop = pytest.fixture(open_shop, name="shop")
 
 
 def verify(shop, *options, code=0):
