@@ -404,6 +404,28 @@ def test_cluster_job_is_edited_repaired_and_resumed(create, mirror, cluster):
     mirror.await_rows(target, "t", [{"id": 2, "n": 20}])
 
 
+@pytest.mark.parametrize("destination", [
+    "mysql",
+    pytest.param("debezium-json", marks=[nightly, pytest.mark.needs("kafka")]),
+    pytest.param("canal-json", marks=[nightly, pytest.mark.needs("kafka")]),
+])
+def test_verify_takes_passwords_from_its_environment(create, mirror, cluster, monkeypatch, destination):
+    source, target = create("mysql"), create(destination)
+    source.run(table("t"))
+    mirror.define(source, target)
+    address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+    job = json.loads(mirror.run("run", "pipeline.yaml", "-d", "--json", *address))["jobid"]
+    mirror.await_copy(source, target, "t")
+
+    source.run("UPDATE t SET n = 9; DELETE FROM t WHERE id = 1; SET sql_log_bin = 0; INSERT INTO t VALUES (3, 3, 'c')")
+    report = json.loads(mirror.run("verify", job, "--repair", "--json", *address))
+    assert report["equal"] and len(report["repaired"]) == 1
+    mirror.await_copy(source, target, "t")
+
+    monkeypatch.delitem(ENVIRONMENT, "MYSQL_PWD")
+    assert "STREAMKEEPER_SOURCE_PASSWORD" in mirror.run("verify", job, *address, code=1)
+
+
 @nightly
 def test_job_with_a_large_spec_is_upgraded_and_rerun(create, mirror, cluster):
     source, target = create("postgres"), create("postgres")

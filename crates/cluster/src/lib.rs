@@ -81,7 +81,7 @@ pub use rpc::reencode_frame;
 #[doc(hidden)]
 pub use rpc::version::{PROTOCOL, describe_release};
 pub use rpc::{Heartbeat, TaskProgress};
-pub use sealed::{has_plain_passwords, is_sealed, open_catalog, opened, shown_script};
+pub use sealed::{has_plain_passwords, is_sealed, open_catalog, opened, shown_script, with_supplied_secrets};
 pub use taskmanager::{TaskManager, TaskManagerOptions};
 
 #[deprecated(note = "renamed to `JobPlan`")]

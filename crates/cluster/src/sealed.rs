@@ -161,6 +161,12 @@ pub fn opened(statement: &str) -> String {
     map_secrets(statement, &|value| decrypt(key(), value))
 }
 
+/// Completes a script from [`shown_script`]. A secret that this process cannot decrypt comes from `supply`.
+#[doc(hidden)]
+pub fn with_supplied_secrets(script: &str, supply: &dyn Fn() -> String) -> String {
+    map_secrets(&opened(script), &|value| (value == HIDDEN || is_sealed(value)).then(supply))
+}
+
 /// Whether a value is still encrypted.
 pub fn is_sealed(value: &str) -> bool {
     value.starts_with(CIPHERTEXT_PREFIX)

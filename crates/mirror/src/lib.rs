@@ -18,6 +18,6 @@ mod systems;
 mod types;
 
 pub use controller::{Controller, JobObservation, Rereads, Revision, printable_script, short_name};
-pub use definition::{Definition, UrlPipeline};
+pub use definition::{Definition, SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE, UrlPipeline};
 pub use error::{Error, ErrorKind};
 pub use expansion::state::State;

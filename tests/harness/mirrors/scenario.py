@@ -3,6 +3,7 @@
 import contextlib
 import json
 import random
+import subprocess
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -172,6 +173,9 @@ class Scenario:
 
         return self.cluster.wait("a running pipeline", find)
 
+    def job_script(self) -> str:
+        return self.cluster.get(f"/v1/streamkeeper/jobs/{self.running_job()}/sql")["script"]
+
     def difference(self, table: Table) -> str | None:
         rows = [row for shard in self.workload.tables if shard.target == table.target for row in self.source.rows(shard.name)]
         expected = comparable(rows, table)
@@ -206,7 +210,13 @@ class Scenario:
 
     def expect_differences(self, expected: set[tuple[str, ...]]) -> None:
         """Runs `verify`. A difference is its kind, followed by its key."""
-        result = self.cluster.run("verify", self.running_job())
+        def attempt() -> subprocess.CompletedProcess[str] | None:
+            # The targets can be equal before the pipeline has followed the last DDL statement.
+            script = self.job_script()
+            result = self.cluster.run("verify", self.running_job())
+            return None if result.returncode == 1 and self.job_script() != script else result
+
+        result = self.cluster.wait("a verification without an upgrade", attempt, grace_s=self.cluster.timeout_s)
         if result.returncode not in (0, DIFFERENCES_EXIT_CODE):
             raise HistoryError("`verify` failed", error_of(result))
 

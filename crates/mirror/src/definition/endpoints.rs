@@ -9,8 +9,10 @@ use super::yaml::Section;
 use super::{Engine, Environment, Located, Options, Sink, SinkKind, Source};
 use crate::error::{Error, Result};
 
-pub(super) const SOURCE_PASSWORD_VARIABLE: &str = "STREAMKEEPER_SOURCE_PASSWORD";
-pub(super) const TARGET_PASSWORD_VARIABLE: &str = "STREAMKEEPER_TARGET_PASSWORD";
+/// The environment variable with the source's password.
+pub const SOURCE_PASSWORD_VARIABLE: &str = "STREAMKEEPER_SOURCE_PASSWORD";
+/// The environment variable with the target's password.
+pub const TARGET_PASSWORD_VARIABLE: &str = "STREAMKEEPER_TARGET_PASSWORD";
 
 const BOOLEANS: [(&str, bool); 2] = [("true", true), ("false", false)];
 const URL_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');

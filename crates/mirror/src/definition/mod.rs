@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::endpoints::{SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE};
 use self::pattern::TablePattern;
 pub use self::urls::UrlPipeline;
 use crate::schema::TableId;

@@ -10,10 +10,11 @@ use streamkeeper_dataflow::config::state_memory;
 use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_sql::config::{self, Config};
 use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Dialect, Insert, Statement};
+use streamkeeper_sql::parser::{Insert, Statement};
 use streamkeeper_sql::session::{ExternalChanges, JobCopies, PlannedJob, Session, TableCopy};
 
 use super::mirror_job::MirrorJob;
+use super::passwords::Passwords;
 use super::positions::{Deadline, Positions};
 use super::recorder::{Recorder, Side, Stage};
 use super::report::{TableReport, short_name};
@@ -21,7 +22,6 @@ use super::source_reader::SourceReader;
 use crate::Failure;
 use crate::local_job::start_job;
 use crate::output::progress::WaitIndicator;
-use crate::script::Script;
 
 /// The prefixes of the job's settings that can affect a copy's values.
 const INHERITED_KEYS: [&str; 6] = [
@@ -73,7 +73,11 @@ pub(super) struct Comparison {
 
 impl Comparison {
     /// Binds the job's current script, without running any of its INSERTs.
-    pub(super) fn open(job: &MirrorJob<'_>, mut config: Config) -> Result<(Self, JobCopies), Failure> {
+    pub(super) fn open(
+        job: &MirrorJob<'_>,
+        mut config: Config,
+        passwords: &Passwords,
+    ) -> Result<(Self, JobCopies), Failure> {
         let parent = state_memory(&config, None).directory().to_owned();
         let created = std::fs::create_dir_all(&parent).and_then(|()| tempfile::tempdir_in(&parent));
         let directory = created.map_err(|error| {
@@ -93,9 +97,9 @@ impl Comparison {
 
         // Errors omit the script's text, which has passwords.
         let invalid = |error: SqlError| Failure::job(format!("cannot plan the job's SQL: {}", error.message));
-        let script = Script::parse((job.script()?, None), Dialect::default(), None)?;
+        let script = job.script()?;
         let mut inserts = Vec::new();
-        for statement in &script.statements {
+        for statement in &passwords.parse_script(&script)?.statements {
             match &statement.node {
                 Statement::Set(Some((key, _))) if !is_inherited(key) => {}
                 Statement::BeginStatementSet | Statement::EndStatementSet => {}
@@ -106,7 +110,7 @@ impl Comparison {
         }
 
         let copies = session.bind_copies(&inserts).map_err(invalid)?;
-        Ok((Self { session, script: script.text, directory }, copies))
+        Ok((Self { session, script, directory }, copies))
     }
 
     pub(super) fn run(

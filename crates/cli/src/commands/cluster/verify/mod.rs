@@ -2,10 +2,12 @@
 //!
 //! - `comparison`: the protocol between the `mirror_job` and a local `source_reader`, by log `positions`
 //! - `recorder`: enters both sides into the `ledger`, which finds the differing keys; `report`: prints them
+//! - `passwords`: completes the job's script
 
 mod comparison;
 mod ledger;
 mod mirror_job;
+mod passwords;
 mod positions;
 mod recorder;
 mod report;
@@ -21,6 +23,7 @@ use streamkeeper_sql::session::{JobCopies, TableCopy};
 
 use self::comparison::{Comparison, Limits};
 use self::mirror_job::MirrorJob;
+use self::passwords::Passwords;
 use self::report::{Report, SkippedTable, short_name};
 use super::client::Client;
 use super::{ClusterTarget, configuration};
@@ -102,7 +105,10 @@ fn compare(
     names: &[String],
 ) -> Result<(Report, Vec<TableCopy>), Failure> {
     let indicator = WaitIndicator::start("Verifying", args.target.json);
-    let (mut comparison, mut sinks) = Comparison::open(job, config.clone())?;
+    let passwords = Passwords::default();
+    let with_remedy = |failure: Failure| passwords.with_remedy(failure);
+    let (mut comparison, mut sinks) =
+        Comparison::open(job, config.clone(), &passwords).map_err(with_remedy)?;
     select(&mut sinks, names)?;
 
     let skipped = sinks.skipped.into_iter().map(|(table, reason)| SkippedTable { table, reason }).collect();
@@ -118,7 +124,7 @@ fn compare(
         max_keys: args.max_keys,
         timeout: args.timeout,
     };
-    report.tables = comparison.run(job, &sinks.copies, limits, &indicator)?;
+    report.tables = comparison.run(job, &sinks.copies, limits, &indicator).map_err(with_remedy)?;
 
     let outcomes = sinks.copies.into_iter().zip(&report.tables);
     let differing = Vec::from_iter(outcomes.filter(|(_, table)| table.differences > 0).map(|(copy, _)| copy));
