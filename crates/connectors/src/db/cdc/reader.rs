@@ -123,7 +123,8 @@ impl<L: ChangeLogReader> Reader<L> {
             let name = &self.spec.tables[table].name;
             let option = SNAPSHOT_ID.name;
             notice::warn(format_args!(
-                "table `{name}` is suspended: {cause}. To read it again, resume the job with a new '{option}'"
+                "table `{name}` is suspended: {cause}. A mirror reads it again by itself; any other job must \
+                 resume with a new '{option}'"
             ));
         }
     }
