@@ -241,7 +241,8 @@ INSERT INTO best SELECT CAST(n AS STRING), MAX(n) FROM scores GROUP BY CAST(n AS
     def preview():
         browser.click("Upgrade")
         browser.wait("the job's script", lambda: "best" in browser.js("document.getElementById('script')?.value ?? ''"))
-        browser.write(SCRIPT_FIELD, script.replace("MAX(n)", "1 + MAX(n)"))
+        browser.js("Object.assign(document.getElementById('script'), { value: arguments[0] }).dispatchEvent(new Event('input'))",
+                   script.replace("MAX(n)", "1 + MAX(n)"))
         browser.click("Preview upgrade")
         browser.see("Backfilled", r"reads again: \S*scores", "including those of other writers")
 
