@@ -58,7 +58,6 @@ features! {
     OrderedChangeFiles since 3: "reading the files of a CDC table in order at any parallelism",
     OmittedAddedColumns since 3: "sink state that survives a column added to an Iceberg table",
     EntryTtl since 3: "state TTL for individual rows and DISTINCT values, which bounds busy keys",
-    EntryDeltas since 3: "incremental checkpoints that write only the changed entries of a large key",
     ExactFloatSums since 3: "floating-point sums and variances that stay exact under retractions",
     UnalignedCheckpoints since 3: "unaligned checkpoints, which do not wait for slow operators",
     UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",
