@@ -7,6 +7,7 @@
 //! A *round* reads one chunk per connection, and emits them together. It takes them from different outputs, or
 //! else from adjacent ranges of one table. An output reads its tables one after another.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,13 +55,19 @@ impl Session<'_> {
         }
         self.catch_up()?;
 
-        let mut waiting = 0..self.outputs.len();
+        let new_cursor = |output: usize| Cursor { output, table: 0, scan: None, attempts: 0 };
+        let mut waiting: VecDeque<Cursor> = (0..self.outputs.len()).map(new_cursor).collect();
         let mut cursors: Vec<Cursor> = Vec::new();
         loop {
-            let has_unread = |output: &usize| self.changes.outputs[*output].tables.next_unread().is_some();
-            cursors.retain(|cursor| has_unread(&cursor.output));
-            let admitted = waiting.by_ref().filter(has_unread).take(workers.len().max(1) - cursors.len());
-            cursors.extend(admitted.map(|output| Cursor { output, table: 0, scan: None, attempts: 0 }));
+            // Outputs take turns between tables and attempts, so that a busy keyless table delays no other.
+            waiting.extend(cursors.extract_if(.., |cursor| cursor.scan.is_none()));
+            while cursors.len() < workers.len().max(1)
+                && let Some(cursor) = waiting.pop_front()
+            {
+                if self.changes.outputs[cursor.output].tables.next_unread().is_some() {
+                    cursors.push(cursor);
+                }
+            }
             if cursors.is_empty() {
                 return self.send();
             }
