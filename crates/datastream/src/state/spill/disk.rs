@@ -84,12 +84,14 @@ pub(crate) struct SpillStore {
     pub(super) timers: [TimerIndex; 2],
     /// `None` while every address is cached, so that no key needs a lookup.
     partial: Option<PartialCache>,
+    /// Whether the runs were written since the last check for backpressure and background errors.
+    has_new_writes: bool,
 }
 
 impl SpillStore {
     pub(crate) fn new(context: &StoreContext) -> Self {
         let timers = [(), ()].map(|()| TimerIndex::new(context.new_runs()));
-        Self { context: context.clone(), states: Vec::new(), timers, partial: None }
+        Self { context: context.clone(), states: Vec::new(), timers, partial: None, has_new_writes: false }
     }
 
     /// Whether some keys may be only in the runs.
@@ -119,6 +121,10 @@ impl SpillStore {
 
     /// Bounds the bookkeeping for `key_count` keys in memory, and applies backpressure. Call it before a batch.
     pub(crate) fn maintain(&mut self, resident: &mut dyn Spillable, key_count: usize) -> OperatorResult<()> {
+        if std::mem::take(&mut self.has_new_writes) || self.has_spilled_keys() {
+            self.all_runs().try_for_each(|runs| runs.wait_for_room(interrupt::check))?;
+        }
+
         let change_count = resident.changes().hashes().map_or(0, <[u64]>::len);
         let Some(cache) = &self.partial else {
             if change_count >= key_count.max(1) {
@@ -133,7 +139,7 @@ impl SpillStore {
         if change_count.max(cache.addresses.len()) > 2 * key_count + MAX_EXCESS_ADDRESSES {
             self.compact(resident, &|_| true)?;
         }
-        self.all_runs().try_for_each(|runs| runs.wait_for_room(interrupt::check))
+        Ok(())
     }
 
     /// Writes all changes, and uncaches the addresses that have no keys or fail `keep`. These must have no entries.
@@ -177,6 +183,7 @@ impl SpillStore {
         let mut batch = SpillBatch::new(max_parallelism, &is_written);
         resident.write(&mut batch)?;
         let SpillBatch { mut states, timers, .. } = batch;
+        self.has_new_writes = true;
 
         let replaced: Arc<[u64]> = changed.iter().flatten().copied().collect();
         for (index, timers) in self.timers.iter_mut().zip(timers) {
