@@ -66,7 +66,7 @@ pub fn portable_text(statement: &Statement, written: &str) -> String {
 }
 
 fn parse_statements(text: &str, tokens: Vec<TokenWithSpan>) -> Result<Vec<Spanned<Statement>>> {
-    let line_index = LineIndex::new(text);
+    let mut line_index = LineIndex::new(text);
     let mut statements = Vec::new();
     for range in split(&tokens) {
         let tokens = &tokens[range];
@@ -197,20 +197,30 @@ fn end_of_set(tokens: &[TokenWithSpan], from: usize) -> Option<usize> {
 struct LineIndex<'a> {
     text: &'a str,
     line_starts: Vec<usize>,
+    /// The latest location and its offset, so that a line with many statements is scanned once.
+    latest: Option<(Location, usize)>,
 }
 
 impl<'a> LineIndex<'a> {
     fn new(text: &'a str) -> Self {
         let line_starts = std::iter::once(0).chain(text.match_indices('\n').map(|(i, _)| i + 1)).collect();
-        Self { text, line_starts }
+        Self { text, line_starts, latest: None }
     }
 
-    fn offset(&self, at: Location) -> usize {
+    fn offset(&mut self, at: Location) -> usize {
         let Some(line) = self.line_starts.get(at.line.saturating_sub(1) as usize) else {
             return self.text.len();
         };
-        let rest = &self.text[*line..];
-        let column = rest.char_indices().nth(at.column.saturating_sub(1) as usize);
-        column.map_or(self.text.len(), |(i, _)| line + i)
+        let (column, start) = match self.latest {
+            Some((latest, offset)) if latest.line == at.line && latest.column <= at.column => {
+                (latest.column.max(1), offset)
+            }
+            _ => (1, *line),
+        };
+
+        let found = self.text[start..].char_indices().nth(at.column.saturating_sub(column) as usize);
+        let offset = found.map_or(self.text.len(), |(i, _)| start + i);
+        self.latest = Some((at, offset));
+        offset
     }
 }
