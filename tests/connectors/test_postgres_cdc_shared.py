@@ -190,6 +190,21 @@ def test_tables_are_added_and_removed_without_reading_the_others(shop):
     assert shop.rows("SELECT slot_name FROM pg_replication_slots") == [("shop",)]
 
 
+def test_added_table_loses_no_delete_in_a_crash_before_its_first_checkpoint(shop):
+    shop.create("kept", "added")
+    shop.copy({"kept": {}})
+    shop.await_copies("kept")
+    shop.await_checkpoint()
+
+    tables = {"kept": {}, "added": {}}
+    shop.copy(tables, "SET 'execution.checkpointing.interval' = '1 h';")
+    shop.await_copies("added")
+    shop.job.kill()
+    shop.execute("DELETE FROM added WHERE id = 1")
+    shop.copy(tables)
+    shop.await_copies("added")
+
+
 def test_ddl_suspends_only_its_table_until_that_is_read_again(shop):
     statements = {
         "truncated": "TRUNCATE truncated",

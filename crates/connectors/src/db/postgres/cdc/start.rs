@@ -1,7 +1,7 @@
 //! Starts the members that have no progress: publishes their tables, and chooses their start positions.
 //!
-//! Invariant: each transaction before a member's start position is visible to its snapshot, and the stream
-//! has all changes of each later one.
+//! Invariant: each change that the stream does not deliver after a member's start position is visible to its
+//! snapshot.
 
 use streamkeeper_dataflow::OperatorResult;
 
@@ -96,29 +96,30 @@ impl Attempt<'_> {
         use SlotPosition::{Created, Reused, Running};
 
         let database = self.database();
-        let is_reread = new.iter().any(|member| self.members[*member].is_reread);
-        let mut snapshot_end = 0;
-        let start = match (database.start, slot) {
-            // Replay what an earlier attempt may have emitted. The backlog may lack changes of unpublished
-            // tables.
-            (Initial, Reused(confirmed)) if !is_reread => {
-                snapshot_end = database.write_marker(connection)?;
-                confirmed
-            }
-            // The earlier WAL may lack an added table, or have the very DDL for which a table is read again.
+        let (Created(earliest) | Reused(earliest) | Running(earliest)) = slot;
+        let has_reread = new.iter().any(|member| self.members[*member].is_reread);
+        let backlog_end = match (database.start, slot) {
+            (Initial, Reused(_)) if !has_reread => database.write_marker(connection)?,
             (Initial, Reused(_) | Running(_)) => {
                 let tables = new.iter().flat_map(|member| &members[*member].catalog.tables);
                 self.current_start_position(connection, &Vec::from_iter(tables.map(|table| table.oid)))?
             }
             // The split of an earlier release has no position.
             (Latest, Reused(_)) if members[new[0]].next == 0 => database.write_marker(connection)?,
-            (_, Created(position) | Reused(position) | Running(position)) => position,
+            _ => earliest,
         };
 
         for &member in new {
             let progress = &mut members[member];
-            progress.next = progress.next.max(start);
-            progress.snapshot_end = snapshot_end;
+            if database.start == Initial && !self.members[member].is_reread {
+                // Replay the backlog, whose deletes may concern rows that a failed attempt has emitted. It
+                // lacks the changes from before the table was published, which the snapshot includes.
+                progress.next = earliest;
+                progress.snapshot_end = backlog_end;
+            } else {
+                // The backlog may have the very DDL for which a table is read again.
+                progress.next = progress.next.max(backlog_end);
+            }
         }
         Ok(())
     }
