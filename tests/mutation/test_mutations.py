@@ -13,6 +13,7 @@ SCRIPTS = {
     "datastream": "crates/datastream/tests/mutations.py",
     "keeper": "crates/keeper/tests/foreign/mutations.py",
     "keyed-state": "tests/mutation/keyed_state.py",
+    "postgres-cdc": "tests/mutation/postgres_cdc.py",
     "zookeeper-relay": "tests/mutation/zookeeper_relay.py",
 }
 each_script = pytest.mark.parametrize("script", SCRIPTS.values(), ids=list(SCRIPTS))
