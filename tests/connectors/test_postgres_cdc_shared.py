@@ -191,17 +191,19 @@ def test_tables_are_added_and_removed_without_reading_the_others(shop):
 
 
 def test_added_table_loses_no_delete_in_a_crash_before_its_first_checkpoint(shop):
+    # Without an undo log, as for a changelog in Kafka, only the source can remove the row.
+    keys = "SET 'table.exec.sink.upsert-write-ahead' = 'NONE';"
     shop.create("kept", "added")
-    shop.copy({"kept": {}})
+    shop.copy({"kept": {}}, keys)
     shop.await_copies("kept")
     shop.await_checkpoint()
 
     tables = {"kept": {}, "added": {}}
-    shop.copy(tables, "SET 'execution.checkpointing.interval' = '1 h';")
+    shop.copy(tables, keys + "SET 'execution.checkpointing.interval' = '1 h';")
     shop.await_copies("added")
     shop.job.kill()
     shop.execute("DELETE FROM added WHERE id = 1")
-    shop.copy(tables)
+    shop.copy(tables, keys)
     shop.await_copies("added")
 
 
