@@ -6,6 +6,7 @@ use super::key::{Entry, Key, KeyRange};
 use super::pool::fetch_all;
 use super::run::{Run, Slice, prefetch_trailers, total_bytes};
 use crate::base::error::OperatorResult;
+use crate::base::sync::lock;
 
 /// The blocks that one run contributes to a page.
 struct PagePart<'a> {
@@ -65,8 +66,11 @@ pub(super) fn read_page(
     let mut parts = Vec::new();
     for slice in runs.iter().rev().filter_map(|run| first_slice(run, &page)) {
         let range = slice.range.intersection(&page);
-        let blocks = slice.file.trailer()?.index.blocks_in(&range);
-        if !blocks.is_empty() {
+        let trailer = slice.file.trailer()?;
+        let blocks = trailer.index.blocks_in(&range);
+        let is_filtered_out = range.start.position == range.last_position()
+            && lock(&trailer.filter).matching_indexes(&[range.start.position]).is_empty();
+        if !blocks.is_empty() && !is_filtered_out {
             parts.push(PagePart { slice, range, blocks });
         }
     }
