@@ -27,7 +27,7 @@ MUTATIONS = [
     ("large state is cut within a key group", "snapshot/parts.rs", "bytes >= PART_BYTES && part.frames.last().is_some_and(|(last, _)| *last != key_group)", "bytes >= PART_BYTES"),
     ("all of a checkpoint is read", "checkpoint/storage/read.rs", "wanted(entry)).collect();\n        let mut objects", "wanted(entry) || true).collect();\n        let mut objects"),
     ("a job deletes what it began with and did not claim", "checkpoint/deletion.rs", "with_claimed && origin.claimed", "with_claimed"),
-    ("who is ahead waits for nobody", "processing/gate.rs", "if is_ahead || channel.is_blocked_by_barrier", "if channel.is_blocked_by_barrier"),
+    ("who is ahead waits for nobody", "processing/gate.rs", "if is_ahead || channel.is_blocked()", "if channel.is_blocked()"),
     ("a checkpoint waits for who is ahead", "processing/gate.rs", "if !self.reads_in_watermark_order || self.is_aligning() {", "if !self.reads_in_watermark_order {"),
     ("the watermark of the first split is told before the others are there", "task/source.rs", "        if until.is_some() {\n            self.advance_watermark()?;", "        {\n            self.advance_watermark()?;"),
     ("a task that hangs holds its job up", "executor/mod.rs", "if has_timed_out\n", "if false\n"),
