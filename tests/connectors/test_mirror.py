@@ -457,6 +457,26 @@ def test_ddl_and_kills_during_snapshots(create, mirror):
     mirror.await_copy(source, target, "t")
 
 
+@nightly
+@pytest.mark.parametrize("place", ["local", "cluster"])
+@pytest.mark.parametrize("destination", ["postgres", "iceberg"])
+def test_ddl_while_tables_are_read_again(request, create, mirror, place, destination):
+    source, target = create("postgres"), create(destination)
+    source.run(table("t") + table("dropped"))
+    mirror.define(source, target)
+    if place == "local":
+        mirror.start()
+    else:
+        mirror.run("run", "pipeline.yaml", "-d", "-m", f"127.0.0.1:{request.getfixturevalue('cluster').rest['jm0']}")
+    mirror.await_copy(source, target, "t", "dropped")
+
+    # The lock holds the new snapshots back until the second migration commits.
+    source.run("""ALTER TABLE t DROP v; ALTER TABLE dropped ADD w int DEFAULT 7; COMMIT;
+        BEGIN; LOCK t, dropped; SELECT pg_sleep(10); ALTER TABLE t RENAME n TO m; DROP TABLE dropped; DELETE FROM t WHERE id = 1; COMMIT""")
+    mirror.await_copy(source, target, "t")
+    assert len(target.rows("dropped")) == 2
+
+
 # The cases that docs/reference/pipeline-files.md lists as differences: our rows, or a part of our error.
 DIFFERENCES = {
     "route without database": "is not a table pattern",

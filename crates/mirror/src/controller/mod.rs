@@ -55,6 +55,8 @@ pub struct JobObservation {
     pub is_running: bool,
     /// The names of the CDC tables that the reader has suspended.
     pub suspended_tables: BTreeSet<String>,
+    /// The names of the CDC tables whose snapshot is incomplete.
+    pub snapshot_tables: BTreeSet<String>,
     /// The user's request.
     pub rereads: Rereads,
 }
@@ -62,9 +64,16 @@ pub struct JobObservation {
 impl JobObservation {
     /// The observation of a running job whose CDC tables have this status.
     pub fn of_running(tables: &[TableStatus]) -> Self {
-        let suspended = tables.iter().filter(|status| status.phase == TablePhase::Suspended);
-        let suspended_tables = suspended.map(|status| short_name(&status.table).to_owned()).collect();
-        Self { is_running: true, suspended_tables, rereads: Rereads::None }
+        let names_in = |phase: TablePhase| -> BTreeSet<String> {
+            let matching = tables.iter().filter(|status| status.phase == phase);
+            matching.map(|status| short_name(&status.table).to_owned()).collect()
+        };
+        Self {
+            is_running: true,
+            suspended_tables: names_in(TablePhase::Suspended),
+            snapshot_tables: names_in(TablePhase::Snapshot),
+            rereads: Rereads::None,
+        }
     }
 }
 

@@ -154,9 +154,14 @@ impl<'a> Reconciliation<'a> {
     }
 
     fn would_fail_writes(&self, target: &Target<'_>) -> bool {
-        let Some(TargetState { columns, query: Some(_), .. }) = self.previous_state(target) else {
+        let Some(TargetState { columns, query: Some(_), reread_ms, .. }) = self.previous_state(target) else {
             return false;
         };
+        // A table that is being read again is never suspended: the job restarts until its SQL fits.
+        if reread_ms.is_some() && target.table_names().any(|name| self.job.snapshot_tables.contains(&name)) {
+            return false;
+        }
+
         let is_broken = |old: &Column| match find_column(&target.columns, &old.name) {
             Some(new) => !new.column_type.holds(&old.column_type),
             None => true,
