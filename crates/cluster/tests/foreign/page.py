@@ -246,6 +246,7 @@ INSERT INTO best SELECT CAST(n AS STRING), MAX(n) FROM scores GROUP BY CAST(n AS
         browser.click("Preview upgrade")
         browser.see("Backfilled", r"reads again: \S*scores", "including those of other writers")
 
+    browser.device(1280, 900, False)
     browser.js("location.hash = '#/jobs/' + arguments[0]", job)
     preview()
     browser.click("Upgrade job")

@@ -123,6 +123,11 @@ impl Client {
         Ok(Self { rest, discovery, address, address_is_confirmed, interrupted: Arc::default() })
     }
 
+    /// Fails unless the user has the role `operate`, before a command starts to work on other systems.
+    pub(super) fn check_operate_role(&self) -> Result<(), Failure> {
+        self.get("/v1/streamkeeper/catalog").map(drop)
+    }
+
     pub(super) fn get(&self, path: &str) -> Result<Value, Failure> {
         self.parse_response(&self.send(Idempotence::Idempotent, Method::GET, path, None)?)
     }

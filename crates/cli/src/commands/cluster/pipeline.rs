@@ -42,8 +42,7 @@ fn expand_and_submit(
     config: Config,
     job_id: Option<String>,
 ) -> Result<(String, Value), Failure> {
-    // This request needs the same role as the submission, so a user without it creates no targets.
-    client.get("/v1/streamkeeper/catalog")?;
+    client.check_operate_role()?;
 
     // The job's SQL depends on when it was expanded, so a repeated submission is recognized by its id and name.
     if let Some(id) = &job_id

@@ -68,6 +68,7 @@ pub(crate) struct VerifyArgs {
 pub(crate) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let config = configuration(&args.target.set)?;
     let client = Client::new(&args.target, &config)?;
+    client.check_operate_role()?;
     let job = MirrorJob::new(&client, &args.target, client.resolve_job_id(&args.job)?);
     let (mut report, differing) = compare(args, &job, &config, &args.tables)?;
 
