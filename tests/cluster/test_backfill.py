@@ -135,6 +135,21 @@ def test_job_that_moves_to_the_latest_plan_version_keeps_its_slots(shop):
     assert shop.ask("SELECT slot_name FROM pg_replication_slots WHERE active ORDER BY 1") == [f"{shop.schema}_customers", f"{shop.schema}_orders"]
 
 
+@pytest.mark.nightly
+def test_table_cannot_join_a_reader_whose_tables_are_all_suspended(shop):
+    bonuses = "SELECT id, bonus FROM customers"
+    shop.tables = shop.tables.replace("'postgres-cdc'", "'postgres-cdc', 'scan.divergence.mode' = 'suspend'")
+    shop.run(a=COPY)
+    shop.follows(a=COPY)
+    shop.ask("TRUNCATE orders; INSERT INTO orders SELECT generate_series(1, 20), 1, 1")
+    until("the suspension", lambda: "is suspended" in str(shop.cluster.job(shop.job)))
+
+    assert "--reread" in shop.upgrade(a=COPY, b=bonuses, code=1).stderr
+    shop.upgrade("--reread", a=COPY, b=bonuses)
+    shop.follows(a=COPY, b=bonuses)
+    shop.wait_for_slots(1)
+
+
 def test_commands_of_the_guide(shop):
     guide = GUIDE.read_text().split("## State compatibility")[0]
     preview, upgrade, detached, cancel, from_now = re.findall(r"(?m)^streamkeeper (.*)", guide)

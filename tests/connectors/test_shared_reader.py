@@ -13,6 +13,7 @@ import pytest
 from harness.checks import until
 from harness.job import KEYS, Job
 from harness.runner import with_clause
+from processes import Cluster
 
 pytestmark = pytest.mark.needs("postgres")
 
@@ -47,11 +48,13 @@ class Database:
     def sink(self, name):
         self.create(name, "v INT", {"connector": "jdbc", "url": self.postgres.url, "table-name": f"{self.schema}.{name}"})
 
+    def script(self, queries, parallelism):
+        inserts = "".join(f"INSERT INTO {sink} {query};" for sink, query in queries.items())
+        return f"SET 'parallelism.default' = '{parallelism}'; {self.tables} EXECUTE STATEMENT SET BEGIN {inserts} END"
+
     def start(self, queries, parallelism=2):
         self.job.kill()
-        inserts = "".join(f"INSERT INTO {sink} {query};" for sink, query in queries.items())
-        script = f"SET 'parallelism.default' = '{parallelism}'; {self.tables} EXECUTE STATEMENT SET BEGIN {inserts} END"
-        self.job = Job(self.binary, KEYS.format(directory=self.directory) + script, self.directory)
+        self.job = Job(self.binary, KEYS.format(directory=self.directory) + self.script(queries, parallelism), self.directory)
         self.job.start()
 
     def rows(self, query):
@@ -85,7 +88,8 @@ def db(binary, postgres, directory):
     database.connection.close()
 
 
-def test_sinks_get_no_row_of_a_torn_transaction(db, parameters):
+@pytest.mark.parametrize("is_local", [True, pytest.param(False, marks=pytest.mark.nightly)], ids=["local", "two-task-managers"])
+def test_sinks_get_no_row_of_a_torn_transaction(db, parameters, request, is_local):
     settings = parameters(rounds=(2, 20))
     chance = random.Random(settings.seed)
     db.source("debits", "SELECT generate_series(0, 9), 0")
@@ -96,9 +100,18 @@ def test_sinks_get_no_row_of_a_torn_transaction(db, parameters):
     }
     for sink in queries:
         db.sink(sink)
-    db.start(queries)
-    db.converge(queries)
-    db.checkpoint()
+    if is_local:
+        db.start(queries)
+        db.converge(queries)
+        db.checkpoint()
+    else:
+        cluster = Cluster(db.binary, f"keeper:{db.binary}", f"{db.directory}/cluster", job_managers=1, task_managers=2, slots=1,
+                          keys=["execution.checkpointing.interval=700 ms"])
+        request.addfinalizer(cluster.stop_all)
+        cluster.start_all()
+        cluster.leading()
+        cluster.submit(db.script(queries, 2))
+        db.converge(queries)
 
     db.execute("CREATE TABLE torn (LIKE joined)")
     db.execute(f"CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO {db.schema}.torn SELECT NEW.*; RETURN NEW; END'")
@@ -118,7 +131,8 @@ def test_sinks_get_no_row_of_a_torn_transaction(db, parameters):
         db.converge(queries)
         book(f"DELETE FROM {{table}} WHERE id > {first + 8400}")
         time.sleep(chance.uniform(0, 0.4))
-        db.start(queries, chance.randint(1, 3))
+        if is_local:
+            db.start(queries, chance.randint(1, 3))
 
     db.converge(queries)
     assert not db.rows("TABLE torn")
@@ -161,6 +175,42 @@ def test_many_copies_share_tasks_and_are_added_removed_and_reread_alone(db, para
     assert letters == [{"source_table": "t8"}]
     assert db.slots() == ["t0"]
     assert db.threads().total() < 30 + count // 20
+
+
+def test_sink_keeps_its_rows_while_its_reread_cannot_complete(db):
+    for name in "ab":
+        db.source(name, "VALUES (1, 1), (2, 2)", options={"scan.divergence.mode": "suspend"})
+        db.sink(f"{name}_copy")
+    queries = {"a_copy": "SELECT * FROM a", "b_copy": "SELECT * FROM b"}
+    db.start(queries)
+    db.converge(queries)
+    db.checkpoint()
+
+    db.job.kill()
+    db.execute("DELETE FROM b WHERE id = 2; ALTER TABLE b RENAME TO hidden")
+    db.tables += "SET 'execution.state-recovery.ignore-unclaimed-state' = 'true';"
+    queries["b_copy"] += " /*+ OPTIONS('scan.snapshot.id' = 'second') */"
+    db.start(queries)
+    db.wait("the reread fails", lambda: "cannot complete the snapshot" in Path(db.job.log).read_text())
+    assert db.rows("TABLE b_copy") == {(1, 1), (2, 2)}
+
+    db.execute("ALTER TABLE hidden RENAME TO b")
+    db.converge(queries)
+
+
+@pytest.mark.nightly
+def test_transaction_that_exceeds_the_buffer_is_reported(db):
+    db.tables += "SET 'taskmanager.memory.managed.size' = '16 mb';"
+    db.source("a", "VALUES (0, 1)")
+    db.source("b", "SELECT generate_series(1, 1000), 1")
+    db.sink("pairs")
+    queries = {"pairs": "SELECT a.id * 1000 + b.id, a.v FROM a JOIN b ON a.v = b.v"}
+    db.start(queries, parallelism=4)
+    db.converge(queries)
+
+    db.execute("INSERT INTO a SELECT generate_series(1, 300), 1")
+    db.wait("the warning", lambda: "intermediate rows" in Path(db.job.log).read_text())
+    db.wait("all rows", lambda: db.rows("SELECT count(*) FROM pairs") == {(301_000,)})
 
 
 def test_shards_of_a_union_share_tasks(db):

@@ -14,6 +14,7 @@ SCRIPTS = {
     "keeper": "crates/keeper/tests/foreign/mutations.py",
     "keyed-state": "tests/mutation/keyed_state.py",
     "postgres-cdc": "tests/mutation/postgres_cdc.py",
+    "transactions": "tests/mutation/transactions.py",
     "zookeeper-relay": "tests/mutation/zookeeper_relay.py",
 }
 each_script = pytest.mark.parametrize("script", SCRIPTS.values(), ids=list(SCRIPTS))

@@ -8,9 +8,9 @@
 
 use arrow::array::{BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::{OperatorResult, notice};
 
 use super::account::{Footprint, SqlOperator};
 use super::change_buffer::{is_retraction, split_kinds};
@@ -66,11 +66,12 @@ pub struct TransactionBuffer {
     batches: Vec<RecordBatch>,
     bytes: usize,
     max_bytes: usize,
+    has_warned: bool,
 }
 
 impl TransactionBuffer {
     pub fn new(key: Vec<usize>, netting: Netting) -> Self {
-        Self { key, netting, batches: Vec::new(), bytes: 0, max_bytes: MAX_BUFFERED_BYTES }
+        Self { key, netting, batches: Vec::new(), bytes: 0, max_bytes: MAX_BUFFERED_BYTES, has_warned: false }
     }
 }
 
@@ -95,7 +96,19 @@ impl Operator<RecordBatch, RecordBatch> for TransactionBuffer {
     ) -> OperatorResult<()> {
         self.bytes += batch.num_bytes();
         self.batches.push(batch);
-        if self.bytes > self.max_bytes { self.flush(out) } else { Ok(()) }
+        if self.bytes <= self.max_bytes {
+            return Ok(());
+        }
+
+        if !std::mem::replace(&mut self.has_warned, true) {
+            notice::warn(format_args!(
+                "a transaction or snapshot has more than {} KiB of changes for one subtask of a sink, which gets \
+                 them in parts, and may briefly show intermediate rows. See \
+                 docs/connectors/shared-readers.md#transactions",
+                self.max_bytes >> 10
+            ));
+        }
+        self.flush(out)
     }
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {

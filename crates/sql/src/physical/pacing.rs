@@ -46,7 +46,12 @@ fn scans_any(plan: &Plan, predicate: fn(&Table) -> bool) -> bool {
 /// state, which the job's checkpoints must reflect.
 fn aligns_transactions(table: &Table) -> bool {
     let delay = table.options.get(MAX_CHECKPOINT_DELAY);
+    // A suspended table is read again at a restore, and its snapshot must precede the first barrier. A replay of
+    // in-flight rows needs a barrier before that.
+    let may_suspend =
+        table.options.get("scan.divergence.mode").is_some_and(|mode| mode.eq_ignore_ascii_case("suspend"));
     table.is_materialized()
+        || may_suspend
         || delay.is_some_and(|delay| parse_duration(delay).is_ok_and(|delay| !delay.is_zero()))
 }
 

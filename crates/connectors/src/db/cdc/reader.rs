@@ -135,8 +135,17 @@ impl<L: ChangeLogReader> Reader<L> {
         if let Some(ended) = self.thread.take() {
             self.stored.update(&ended.stage)?;
             for (index, cause) in ended.signals.suspensions().iter() {
-                self.stored.suspend(ended.stage.tables[*index], cause);
-                self.warn_if_suspended(ended.stage.tables[*index]);
+                let table = ended.stage.tables[*index];
+                // The next barrier would replace the sink's contents with a part of the snapshot.
+                if self.awaited_tables.contains(&table) && L::has_unread(&ended.stage.progress, *index) {
+                    let name = &self.spec.tables[table].name;
+                    return Err(OperatorError::recoverable(format!(
+                        "cannot complete the snapshot of `{name}`, so its sinks keep their rows: {cause}. If this \
+                         persists, correct the table or remove it from the job"
+                    )));
+                }
+                self.stored.suspend(table, cause);
+                self.warn_if_suspended(table);
             }
         }
 
@@ -250,11 +259,6 @@ impl<L: ChangeLogReader> Reader<L> {
     /// Drops the slot of a backfill, after a checkpoint in which its tables have the job's slot.
     fn release_former_slot(&mut self) {
         let Some(options) = self.former_slot.take() else { return };
-        let mut tables = self.stage().into_iter().flat_map(|stage| &stage.tables);
-        if tables.all(|table| self.spec.tables[*table].is_joining) {
-            return;
-        }
-
         let release = move || L::drop_slot(&options).unwrap_or_else(|reason| tracing::warn!("{reason}"));
         if let Err(error) = spawn(L::NAME, release) {
             tracing::warn!("cannot drop the replication slot of a backfill: {error}");
@@ -305,10 +309,11 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
-        // A paused task cannot defer a barrier.
-        if !self.awaited_tables.is_empty() && self.context.is_fresh_start() {
+        // A task cannot defer a barrier while it is paused, or while restored in-flight rows are replayed.
+        if !self.awaited_tables.is_empty() {
             return Err(OperatorError::recoverable(
-                "the source was paused during a resnapshot, which must start again",
+                "the source was paused during a resnapshot, which must start again. If the job has restored an \
+                 unaligned checkpoint, resume its previous script, stop it, and restore that savepoint",
             ));
         }
         if let Some(thread) = &self.thread {

@@ -123,8 +123,15 @@ impl StoredProgress {
 
         let Some((job_slot, settled)) = job_slot.and_then(|slot| tables_by_slot.remove_entry(&slot)) else {
             let unstarted = Vec::from_iter(active.iter().copied().filter(|table| !all[*table].is_joining));
-            if tables_by_slot.is_empty() || unstarted.is_empty() {
+            if tables_by_slot.is_empty() {
                 return self.stage(all, active, None).map(Some);
+            }
+            // The joining tables must not stay on their own slot, which is dropped after the takeover.
+            if unstarted.is_empty() {
+                return Err(OperatorError::fatal(
+                    "the backfilled tables cannot join the job's replication slot, because all its tables are \
+                     suspended: repeat the upgrade with --reread",
+                ));
             }
             // The job's slot has no position yet, so its tables start alone, until they have any.
             return self.stage(all, unstarted, Some(1)).map(Some);
