@@ -41,7 +41,7 @@ MUTATIONS = [
     ("rows of side outputs stay behind", "datastream/src/process/keyed.rs", "        self.runtime.sides.flush();\n        Ok(())\n", "        Ok(())\n"),
     ("the barrier overtakes rows of side outputs", "dataflow/src/processing/output.rs", "        self.drain_sides()?;\n        self.edges.broadcast(control)?;", "        self.edges.broadcast(control)?;"),
     ("the barrier overtakes rows that wait to be coalesced", "dataflow/src/transport/exchange.rs", "        self.flush()?;\n        let control = ||", "        let control = ||"),
-    ("channels are not aligned", "dataflow/src/processing/gate.rs", "if is_ahead || channel.is_blocked_by_barrier || (channel.has_begun && !self.has_begun) {", "if is_ahead || (channel.has_begun && !self.has_begun) {"),
+    ("channels are not aligned", "dataflow/src/processing/gate.rs", "if is_ahead || channel.is_blocked() || (channel.has_begun && !self.has_begun) {", "if is_ahead || (channel.has_begun && !self.has_begun) {"),
     ("output is committed before the pointer is written", "dataflow/src/api/sink.rs", "        if !committables.is_empty() {\n", "        if let Some(committer) = self.sink.committer() { committer.commit(&committables)?; }\n        if !committables.is_empty() {\n"),
     ("output is not in the checkpoint", "dataflow/src/api/sink.rs", "        if !committables.is_empty() {\n", "        if false {\n"),
     ("what an aborted checkpoint held is forgotten", "dataflow/src/api/sink.rs", "        if !committables.is_empty() {\n", "        self.pending.clear();\n        if !committables.is_empty() {\n"),
