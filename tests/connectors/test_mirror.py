@@ -429,10 +429,12 @@ def test_verify_takes_passwords_from_its_environment(create, mirror, cluster, mo
 @nightly
 def test_job_with_a_large_spec_is_upgraded_and_rerun(create, mirror, cluster):
     source, target = create("postgres"), create("postgres")
-    source.run("".join(table(f"t{n}") for n in range(300)))
+    # Each name occurs four times in the spec, which then exceeds a znode's 256 KiB.
+    long_columns = ", ".join(f"ADD c{n:062} int" for n in range(55))
+    source.run("".join(f"{table(f't{n}')} ALTER TABLE t{n} {long_columns};" for n in range(20)))
     address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
     mirror.run("mirror", source.url, target.url, "-d", "--set", "execution.checkpointing.interval=5 s", *address)
-    mirror.await_copy(source, target, "t299")
+    mirror.await_copy(source, target, "t19")
     source.run("ALTER TABLE t7 ADD w int DEFAULT 7")
     mirror.await_copy(source, target, "t7")
 
