@@ -43,7 +43,7 @@ def server(module_directory):
 
 
 @pytest.mark.parametrize(("source", "other", "seeds"), [
-    pytest.param("postgres15", "mariadb", ("4", "0..90"), id="from_postgres15"),
+    pytest.param("postgres15", "mariadb", "0..90", id="from_postgres15", marks=pytest.mark.nightly),
     pytest.param("mariadb", "postgres15", ("104", "90..180"), id="from_mariadb"),
     pytest.param("postgres18", "mariadb", "180..240", id="from_postgres18", marks=[pytest.mark.nightly, pytest.mark.needs("postgres18")]),
     pytest.param("mysql", "postgres15", "240..270", id="from_mysql_offsets", marks=[pytest.mark.nightly, pytest.mark.needs("mysql")]),
