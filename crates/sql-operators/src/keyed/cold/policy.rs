@@ -74,8 +74,9 @@ impl ColdState {
         self.share.check(state.bytes(0) / 2 / state.table().len().max(1) * key_count)
     }
 
-    fn is_backing_off(&self) -> bool {
+    fn is_backing_off(&self, state: &impl KeyedLogic) -> bool {
         self.next_spill_at.is_some_and(|until| Instant::now() < until)
+            && state.bytes(0) < self.next_spill_bytes
     }
 
     /// Spills state if `new_rows` rows would exceed the budget. Some state stays in memory under any budget.
@@ -95,10 +96,11 @@ impl ColdState {
         let is_too_small_to_spill =
             || !self.is_in_memory() && bytes_with_scratch(state, new_rows) <= self.share.part() / 4;
         let is_needed = self.eviction.is_some() || (is_too_large && !is_too_small_to_spill());
-        if !is_needed || !state.is_settled() || self.is_backing_off() {
+        if !is_needed || !state.is_settled() || self.is_backing_off(state) {
             return Ok(());
         }
 
+        self.next_spill_at = None;
         let started = Instant::now();
         let is_first_spill = self.is_in_memory() && state.wide_keys().is_empty();
         let mut pass = match self.resume_eviction(state, access, new_rows) {
@@ -107,6 +109,7 @@ impl ColdState {
             Err(error) if error.is_recoverable() => {
                 notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
                 self.next_spill_at = Some(Instant::now() + SPILL_RETRY_DELAY);
+                self.next_spill_bytes = usize::MAX;
                 return Ok(());
             }
             pass => pass?,
@@ -127,6 +130,8 @@ impl ColdState {
         if !has_freed_enough {
             self.next_spill_at =
                 Some(Instant::now() + SPILL_BACKOFF_FACTOR * (pass.elapsed + started.elapsed()));
+            // A stalled attempt must not let the state outgrow its budget.
+            self.next_spill_bytes = state.bytes(0) / 8 * 9;
         }
         Ok(())
     }
@@ -235,7 +240,7 @@ impl ColdState {
         access: &mut LastAccess,
     ) -> OperatorResult<()> {
         let ids = state.table().ids();
-        if self.is_backing_off()
+        if self.is_backing_off(state)
             || ids.is_empty()
             || states[0].keys.is_empty()
             || !state.wide_keys().is_empty()

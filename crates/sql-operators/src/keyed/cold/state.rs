@@ -34,6 +34,8 @@ pub(in crate::keyed) struct ColdState {
     pub(super) eviction: Option<Eviction>,
     /// Spilling backs off until this time, after an attempt failed or freed little memory.
     pub(super) next_spill_at: Option<Instant>,
+    /// The backoff ends early once the state has grown to this size.
+    pub(super) next_spill_bytes: usize,
     /// An upper bound of the bytes that the stores have not flushed since the last checkpoint.
     pub(super) unflushed_bytes: usize,
     /// The key id from which changed keys are next written ahead of a checkpoint.
@@ -109,6 +111,7 @@ impl ColdState {
             row_data_fraction: MIN_COPY_FRACTION,
             eviction: None,
             next_spill_at: None,
+            next_spill_bytes: usize::MAX,
             unflushed_bytes: 0,
             next_early_write: 0,
             expired_until: Timestamp::MIN,
