@@ -1,5 +1,6 @@
 //! Upgrades and rolls back a running job across leader changes. Each number must be committed once.
 
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use streamkeeper_cluster::{UpgradeRequest, UpgradeState, UpgradeStatus};
@@ -87,8 +88,10 @@ fn incompatible_upgrade_is_rejected_without_stopping_the_job() {
     assert!(upgrade_error(spec("wrong", 2)).contains("there is no such table"));
     let unlike = upgrade_error(spec("unlike", 2));
     assert!(unlike.contains("`counts`") && unlike.contains("--allow-non-restored-state"), "{unlike}");
-    let large = JobSpec { statements: vec!["x".repeat(200 << 10)], ..spec("second", 2) };
-    assert!(upgrade_error(large).contains("at most 196608 bytes"));
+    let hasher = RandomState::new();
+    let incompressible = String::from_iter((0..25_000_u32).map(|n| hasher.hash_one(n).to_string()));
+    let large = JobSpec { statements: vec![incompressible], ..spec("second", 2) };
+    assert!(upgrade_error(large).contains("at most 196608 compressed bytes"));
 
     // An unwritable savepoint directory is detected only after the request is accepted.
     let nowhere = UpgradeRequest {
