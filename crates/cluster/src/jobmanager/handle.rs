@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use streamkeeper_coordination::catalog::{Catalog, Change};
@@ -73,7 +73,8 @@ pub struct JobManagerHandle {
     journal: Journal,
     services: SharedServices,
     pub(super) intent_cache: Arc<super::intents::IntentCache>,
-    pub(super) pipeline_problems: super::pipelines::PipelineProblems,
+    /// The current problems of each pipeline job.
+    pub(super) pipeline_problems: Arc<Mutex<BTreeMap<JobId, Vec<String>>>>,
     /// Catalog statements share this lock, so that the replacement of a failed refresh job cannot conflict with them.
     pub(super) statement_lock: Arc<RwLock<()>>,
 }

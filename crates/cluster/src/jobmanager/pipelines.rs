@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -36,9 +35,6 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a user's request waits for an upgrade that is in progress.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The current problems of each pipeline job.
-pub(super) type PipelineProblems = Arc<Mutex<BTreeMap<JobId, Vec<String>>>>;
 
 /// The threads that follow the pipeline jobs.
 #[derive(Default)]
