@@ -195,6 +195,12 @@ fn responses_conform_to_the_openapi_document() {
     assert_eq!((begun.status, &last_upgrade(&sql_job).json()["id"]), (202, &begun.json()["id"]));
     wait_for("a refusal", || last_upgrade(&sql_job).json()["state"] == "REFUSED");
 
+    for (action, body) in [("reread", r#"{"tables":[]}"#), ("pipeline", r#"{"definition":{}}"#)] {
+        let response = send(at, "POST", &format!("{jobs}/{sql_job}/{action}"), body.as_bytes());
+        assert_eq!(response.status, 400, "the job is no pipeline: {response:?}");
+        assert_described(&document, &format!("{job_route}/{action}"), "post", 400, &response.json());
+    }
+
     let catalog = "/v1/streamkeeper/catalog";
     assert_described(&document, catalog, "get", 200, &get_json(at, catalog));
     for body in [json!({}), json!({ "changes": [{ "what": "object", "database": "a/b", "object": "c" }] })] {
@@ -209,7 +215,7 @@ fn responses_conform_to_the_openapi_document() {
 
     // Check every documented GET endpoint.
     let described = document["paths"].as_object().unwrap();
-    assert_eq!(described.len(), 39);
+    assert_eq!(described.len(), 41);
     let write = "/v1/streamkeeper/writes/{writeid}";
     assert_described(&document, write, "get", 404, &get(at, &write.replace("{writeid}", &id)).json());
     let is_checked =
