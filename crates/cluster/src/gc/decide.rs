@@ -184,11 +184,11 @@ mod tests {
             listing("a", 6, &["state-t"], MAX_IN_PROGRESS_AGE_MS),
             listing("a", 7, &["state-t"], MAX_IN_PROGRESS_AGE_MS + 1),
             listing("a", 8, &["state-t.1.run"], MAX_IN_PROGRESS_AGE_MS + 1),
-            listing("a", 8, &[], MAX_IN_PROGRESS_AGE_MS + 1),
+            listing("a", 9, &[], MAX_IN_PROGRESS_AGE_MS + 1),
         ];
         let orphan = |checkpoint| (checkpoint, GcVerdict::Orphan);
-        assert_eq!(verdicts(&all, claim(&[5], &[], Some(5)), &[]), [3, 4, 7, 8].map(orphan));
-        assert_eq!(verdicts(&all, claim(&[5], &[], None), &[]), [3, 4, 6, 7, 8].map(orphan), "ended");
+        assert_eq!(verdicts(&all, claim(&[5], &[], Some(5)), &[]), [3, 4, 7, 9].map(orphan));
+        assert_eq!(verdicts(&all, claim(&[5], &[], None), &[]), [3, 4, 6, 7, 8, 9].map(orphan), "ended");
     }
 
     #[test]
