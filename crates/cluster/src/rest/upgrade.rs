@@ -61,7 +61,9 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));
     }
     let scope = match reread {
-        Some(_) if from_now => return Err(RestError::bad_request("reread: it needs a backfill, which from_now rules out")),
+        Some(_) if from_now => {
+            return Err(RestError::bad_request("reread: it needs a backfill, which from_now rules out"));
+        }
         Some(names) if names.is_empty() => BackfillScope::All,
         Some(names) => BackfillScope::Named(names),
         None if from_now => BackfillScope::None,
