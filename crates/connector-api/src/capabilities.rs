@@ -75,7 +75,8 @@ pub struct Capabilities {
     /// Queries the current end of the server's change log.
     #[doc(hidden)]
     pub log_position: Option<fn(&OptionMap) -> OperatorResult<u64>>,
-    /// Sets the options with which a sink's whole table is scanned once.
+    /// Sets the options with which a verification reads the table without affecting any job. A sink's table is
+    /// then scanned once, as a whole.
     #[doc(hidden)]
     pub read_back: fn(&mut OptionMap),
 
