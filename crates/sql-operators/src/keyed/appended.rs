@@ -137,6 +137,13 @@ fn with_row_count(mut files: Vec<ListedFile>, mut row_count: u64) -> Vec<ListedF
     files
 }
 
+/// What a log needs of its [`OperatorContext`], which is not `Send`.
+struct LogContext {
+    memory: Arc<StateMemory>,
+    uploader: Uploader,
+    max_parallelism: u16,
+}
+
 /// The base and the log of one input.
 struct InputLog {
     base: Arc<Base>,
@@ -150,7 +157,7 @@ struct InputLog {
 
 impl InputLog {
     fn new(
-        context: &OperatorContext,
+        context: &LogContext,
         state: BufferedState,
         rows: ChunkReader<RecordBatch>,
         memory_share: usize,
@@ -163,7 +170,7 @@ impl InputLog {
         let unwritten = Mutex::new(Some((rows, new_store(Uploader::default()))));
         Self {
             base: Arc::new(Base { state, unwritten, files: OnceLock::new() }),
-            runs: new_store(context.restored.uploader()),
+            runs: new_store(context.uploader.clone()),
             unwritten: Vec::new(),
             unwritten_bytes: 0,
             sequence: 0,
@@ -229,7 +236,7 @@ impl Log {
 #[doc(hidden)]
 #[derive(Default)]
 pub struct AppendedRows {
-    context: Option<OperatorContext>,
+    context: Option<LogContext>,
     /// Whether the next snapshot may list runs.
     pub(crate) may_list_runs: bool,
     /// `None` while the next checkpoint writes all rows, so that nothing is logged.
@@ -239,7 +246,12 @@ pub struct AppendedRows {
 impl AppendedRows {
     /// Called when the subtask starts, and when it is reassigned.
     pub(crate) fn open(&mut self, context: &OperatorContext) {
-        *self = Self { context: Some(context.without_state()), ..Self::default() };
+        let context = LogContext {
+            memory: Arc::clone(&context.memory),
+            uploader: context.restored.uploader(),
+            max_parallelism: context.max_parallelism,
+        };
+        *self = Self { context: Some(context), ..Self::default() };
     }
 
     /// Logs rows that were added to the buffer of an input.
