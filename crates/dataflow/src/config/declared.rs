@@ -35,7 +35,7 @@ pub const JOBS: &[Setting] = &[
         Kind::Checked(|text| parse_memory_size(text).map(drop)),
         "0",
         "memory for the job's state in each process, beyond which it spills or \
-         [fails alone](../operations/operations.md#limits-per-job); `0`: no limit",
+         [fails alone](../operations/memory.md#limits-per-job); `0`: no limit",
     ),
     setting(
         DISK_LIMIT_KEY,
