@@ -9,6 +9,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 
 use crate::backfill::Rereading;
+use crate::catalog::ExternalTable;
 use crate::connector::{Connector, OptionMap};
 use crate::contents::ContentsSupport;
 use crate::sharing::Sharing;
@@ -21,6 +22,11 @@ pub type PushdownFn =
 
 /// Estimates the contents of a table. Returns `None` if the table is unbounded, or its size is unknown.
 pub type StatisticsFn = fn(&TableDescriptor, &Options<'_>) -> OperatorResult<Option<TableStatistics>>;
+
+/// Reads the columns and keys of a table from the external system. The result's options are those that the table
+/// needs besides its own, such as the delimiter of its files.
+#[doc(hidden)]
+pub type InferSchemaFn = fn(&TableDescriptor, &Options<'_>) -> Result<ExternalTable, ConnectorError>;
 
 /// The optional features and the guarantees of a [`Connector`]. Start with [`Capabilities::new`], and set the
 /// fields that apply.
@@ -69,6 +75,9 @@ pub struct Capabilities {
     /// How a backfill reads the table again. Default: it cannot.
     #[doc(hidden)]
     pub rereading: Option<Rereading>,
+    /// Supplies the columns of a `CREATE TABLE` that declares none. Default: the table has no columns.
+    #[doc(hidden)]
+    pub infer_schema: Option<InferSchemaFn>,
     /// How several tables share one reader. Default: they do not.
     #[doc(hidden)]
     pub sharing: Option<Sharing>,
@@ -135,6 +144,7 @@ impl Capabilities {
             operational_options: &[],
             url_option: None,
             rereading: None,
+            infer_schema: None,
             sharing: None,
             log_position: None,
             read_back: |_| (),

@@ -122,6 +122,7 @@ fn server_error(error: &[u8]) -> DatabaseError {
     // The server reports these errors of a row without their specific SQLSTATE.
     let state = match number {
         1048 => Some("23502".to_owned()),
+        1062 | 1586 => Some("23505".to_owned()),
         1265 | 1366 => Some("22000".to_owned()),
         3819 | 4025 => Some("23514".to_owned()),
         _ => code.map(text),
