@@ -3,6 +3,8 @@
 //! A connection's watches on a path are one bit set, so a change notifies it at most once. One-shot watches
 //! are cleared when they fire. ZooKeeper's two tables (data and child watches) are two bits here. As in
 //! ZooKeeper, `mntr` and `wchs` count the data watches.
+//!
+//! Invariant: every change updates the totals, so monitoring never visits the watches.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -27,9 +29,59 @@ const DATA_WATCH_KINDS: u8 = DATA | PERSISTENT | RECURSIVE;
 /// All watches of a server.
 #[derive(Debug, Default)]
 pub struct Watches {
-    by_path: HashMap<Arc<str>, HashMap<ConnectionId, u8>>,
+    by_path: HashMap<Arc<str>, PathWatches>,
     by_connection: HashMap<ConnectionId, ConnectionWatches>,
-    recursive_count: usize,
+    totals: Totals,
+}
+
+/// The watches on one path.
+#[derive(Debug, Default)]
+struct PathWatches {
+    /// The watch kinds of each connection. They are never zero.
+    watchers: HashMap<ConnectionId, u8>,
+    data_watches: usize,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Totals {
+    data_watches: usize,
+    child_watches: usize,
+    recursive_watches: usize,
+    paths_with_data_watches: usize,
+    connections_with_data_watches: usize,
+}
+
+/// A change of one connection's watch kinds on one path.
+#[derive(Clone, Copy)]
+struct KindChange {
+    old: u8,
+    new: u8,
+}
+
+impl KindChange {
+    /// Updates a count of the watches that have any of `kinds`.
+    fn count(self, kinds: u8, count: &mut usize) {
+        *count += usize::from(self.new & kinds != 0);
+        *count -= usize::from(self.old & kinds != 0);
+    }
+
+    /// Updates the data watches of a path or a connection, and the count of those that have any.
+    fn count_for_owner(self, data_watches: &mut usize, owners: &mut usize) {
+        *owners -= usize::from(*data_watches > 0);
+        self.count(DATA_WATCH_KINDS, data_watches);
+        *owners += usize::from(*data_watches > 0);
+    }
+}
+
+impl Totals {
+    /// Records a change, also in the data watches of its path and its connection.
+    fn record(&mut self, change: KindChange, of_path: &mut usize, of_connection: &mut usize) {
+        change.count(DATA_WATCH_KINDS, &mut self.data_watches);
+        change.count(CHILD | PERSISTENT, &mut self.child_watches);
+        change.count(RECURSIVE, &mut self.recursive_watches);
+        change.count_for_owner(of_path, &mut self.paths_with_data_watches);
+        change.count_for_owner(of_connection, &mut self.connections_with_data_watches);
+    }
 }
 
 /// The watched paths of one connection.
@@ -38,6 +90,7 @@ struct ConnectionWatches {
     paths: HashSet<Arc<str>>,
     /// The estimated memory use of these watches, see [`cost_bytes`].
     memory_bytes: usize,
+    data_watches: usize,
 }
 
 /// The estimated memory use of a watch on this path, in both indexes.
@@ -78,13 +131,13 @@ impl Watches {
             None => path.into(),
         };
 
-        let watch_bits = self.by_path.entry(path.clone()).or_default().entry(connection).or_default();
-        if bits & RECURSIVE != 0 && *watch_bits & RECURSIVE == 0 {
-            self.recursive_count += 1;
-        }
-        *watch_bits |= bits;
-
+        let on_path = self.by_path.entry(path.clone()).or_default();
         let watched = self.by_connection.entry(connection).or_default();
+        let watch_bits = on_path.watchers.entry(connection).or_default();
+        let change = KindChange { old: *watch_bits, new: *watch_bits | bits };
+        *watch_bits = change.new;
+        self.totals.record(change, &mut on_path.data_watches, &mut watched.data_watches);
+
         let bytes = cost_bytes(&path);
         if watched.paths.insert(path) {
             watched.memory_bytes += bytes;
@@ -94,7 +147,7 @@ impl Watches {
 
     /// Whether the connection has a watch of this kind on this path.
     pub fn contains(&self, path: &str, connection: ConnectionId, kind: WatcherType) -> bool {
-        let bits = self.by_path.get(path).and_then(|watchers| watchers.get(&connection));
+        let bits = self.by_path.get(path).and_then(|on_path| on_path.watchers.get(&connection));
         bits.is_some_and(|bits| bits & bits_of(kind) != 0)
     }
 
@@ -105,14 +158,13 @@ impl Watches {
 
     /// Removes all watches of a connection.
     pub fn remove_connection(&mut self, connection: ConnectionId) {
-        for path in self.by_connection.remove(&connection).unwrap_or_default().paths {
-            if let Some(watchers) = self.by_path.get_mut(&path) {
-                if watchers.remove(&connection).is_some_and(|bits| bits & RECURSIVE != 0) {
-                    self.recursive_count -= 1;
-                }
-                if watchers.is_empty() {
-                    self.by_path.remove(&path);
-                }
+        let Some(mut watched) = self.by_connection.remove(&connection) else { return };
+        for path in watched.paths {
+            let Some(on_path) = self.by_path.get_mut(&path) else { continue };
+            let change = KindChange { old: on_path.watchers.remove(&connection).unwrap_or(0), new: 0 };
+            self.totals.record(change, &mut on_path.data_watches, &mut watched.data_watches);
+            if on_path.watchers.is_empty() {
+                self.by_path.remove(&path);
             }
         }
     }
@@ -125,27 +177,35 @@ impl Watches {
             EventType::NodeDeleted => (DATA | CHILD, DATA_WATCH_KINDS | CHILD),
             EventType::NodeChildrenChanged => (CHILD, CHILD | PERSISTENT),
         };
-        if let Some(watchers) = self.by_path.get_mut(path) {
-            let by_connection = &mut self.by_connection;
+        if let Some(PathWatches { watchers, data_watches }) = self.by_path.get_mut(path) {
             watchers.retain(|connection, bits| {
                 if *bits & matching == 0 {
                     return true;
                 }
                 notified.push(*connection);
+                let old = *bits;
                 *bits &= !one_shot;
-                if *bits == 0 {
-                    remove_watched_path(by_connection, *connection, path);
-                }
+                let change = KindChange { old, new: *bits };
+                record_removal(
+                    &mut self.by_connection,
+                    &mut self.totals,
+                    *connection,
+                    path,
+                    data_watches,
+                    change,
+                );
                 *bits != 0
             });
             if watchers.is_empty() {
                 self.by_path.remove(path);
             }
         }
-        if self.recursive_count > 0 && event != EventType::NodeChildrenChanged {
+        if self.totals.recursive_watches > 0 && event != EventType::NodeChildrenChanged {
             let direct_count = notified.len();
             for parent in ancestors(path) {
-                for (connection, bits) in self.by_path.get(parent).into_iter().flatten() {
+                for (connection, bits) in
+                    self.by_path.get(parent).into_iter().flat_map(|on_path| &on_path.watchers)
+                {
                     if bits & RECURSIVE != 0 {
                         notified.push(*connection);
                     }
@@ -161,15 +221,11 @@ impl Watches {
 
     /// The totals of the data watches.
     pub fn summary(&self) -> WatchesSummary {
-        let mut connections = HashSet::new();
-        let mut paths = 0;
-        let mut watches = 0;
-        for (_, watchers) in self.data_watchers() {
-            paths += 1;
-            watches += watchers.len();
-            connections.extend(watchers);
+        WatchesSummary {
+            connections: self.totals.connections_with_data_watches,
+            paths: self.totals.paths_with_data_watches,
+            watches: self.totals.data_watches,
         }
-        WatchesSummary { connections: connections.len(), paths, watches }
     }
 
     /// The paths with data watches, and their connections, sorted.
@@ -177,7 +233,7 @@ impl Watches {
         let mut all: Vec<_> = self
             .by_path
             .iter()
-            .filter_map(|(path, watchers)| {
+            .filter_map(|(path, PathWatches { watchers, .. })| {
                 let mut connections: Vec<_> = watchers
                     .iter()
                     .filter(|(_, bits)| *bits & DATA_WATCH_KINDS != 0)
@@ -193,13 +249,7 @@ impl Watches {
 
     /// The number of data and child watches.
     pub fn len(&self) -> usize {
-        self.by_path
-            .values()
-            .flat_map(|watchers| watchers.values())
-            .map(|bits| {
-                usize::from(bits & DATA_WATCH_KINDS != 0) + usize::from(bits & (CHILD | PERSISTENT) != 0)
-            })
-            .sum()
+        self.totals.data_watches + self.totals.child_watches
     }
 
     /// Whether there are no watches.
@@ -208,36 +258,42 @@ impl Watches {
     }
 
     fn clear(&mut self, path: &str, connection: ConnectionId, bits: u8) -> bool {
-        let Some(watchers) = self.by_path.get_mut(path) else { return false };
+        let Some(PathWatches { watchers, data_watches }) = self.by_path.get_mut(path) else { return false };
         let Some(existing) = watchers.get_mut(&connection) else { return false };
-        let cleared = *existing & bits;
-        *existing &= !bits;
-        if cleared & RECURSIVE != 0 {
-            self.recursive_count -= 1;
-        }
-        if *existing == 0 {
+        let change = KindChange { old: *existing, new: *existing & !bits };
+        *existing = change.new;
+        record_removal(&mut self.by_connection, &mut self.totals, connection, path, data_watches, change);
+
+        if change.new == 0 {
             watchers.remove(&connection);
             if watchers.is_empty() {
                 self.by_path.remove(path);
             }
-            remove_watched_path(&mut self.by_connection, connection, path);
         }
-        cleared != 0
+        change.new != change.old
     }
 }
 
-fn remove_watched_path(
+/// Updates the totals and the connection's index after some of its watches on a path were removed.
+fn record_removal(
     by_connection: &mut HashMap<ConnectionId, ConnectionWatches>,
+    totals: &mut Totals,
     connection: ConnectionId,
     path: &str,
+    path_data_watches: &mut usize,
+    change: KindChange,
 ) {
-    if let Some(watched) = by_connection.get_mut(&connection) {
-        if watched.paths.remove(path) {
-            watched.memory_bytes -= cost_bytes(path);
-        }
-        if watched.paths.is_empty() {
-            by_connection.remove(&connection);
-        }
+    if change.new == change.old {
+        return;
+    }
+    let Some(watched) = by_connection.get_mut(&connection) else { return };
+    totals.record(change, path_data_watches, &mut watched.data_watches);
+
+    if change.new == 0 && watched.paths.remove(path) {
+        watched.memory_bytes -= cost_bytes(path);
+    }
+    if watched.paths.is_empty() {
+        by_connection.remove(&connection);
     }
 }
 
@@ -294,7 +350,51 @@ mod tests {
         assert!(!watches.remove("/", 1, WatcherType::PersistentRecursive));
         assert_eq!(watches.trigger(EventType::NodeCreated, "/ab"), [0; 0]);
         watches.remove_connection(1);
-        assert!(watches.is_empty() && watches.recursive_count == 0 && watches.by_connection.is_empty());
+        assert!(
+            watches.is_empty() && watches.totals == Totals::default() && watches.by_connection.is_empty()
+        );
+    }
+
+    #[test]
+    fn totals_equal_a_recount_after_any_changes() {
+        use EventType::{NodeChildrenChanged, NodeCreated, NodeDeleted};
+        use WatcherType::{Any, Children, Data, Persistent, PersistentRecursive};
+
+        let mut watches = Watches::default();
+        let mut state = 1_u64;
+        let mut draw = |bound: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 33) as usize % bound
+        };
+        for _ in 0..5_000 {
+            let path = ["/", "/a", "/a/b"][draw(3)];
+            let connection = draw(3) as u64;
+            match draw(8) {
+                0 => watches.remove_connection(connection),
+                1 | 2 => {
+                    _ = watches.remove(
+                        path,
+                        connection,
+                        [Any, Children, Data, Persistent, PersistentRecursive][draw(5)],
+                    )
+                }
+                3 | 4 => _ = watches.trigger([NodeChildrenChanged, NodeCreated, NodeDeleted][draw(3)], path),
+                _ => watches.add(path, connection, 1 << draw(4)),
+            }
+
+            let all_kinds = || watches.by_path.values().flat_map(|on_path| on_path.watchers.values());
+            let count = |kinds: u8| all_kinds().filter(|bits| *bits & kinds != 0).count();
+            let listed = watches.data_watchers();
+            let connections: HashSet<_> = listed.iter().flat_map(|(_, connections)| connections).collect();
+            let recount = Totals {
+                data_watches: count(DATA_WATCH_KINDS),
+                child_watches: count(CHILD | PERSISTENT),
+                recursive_watches: count(RECURSIVE),
+                paths_with_data_watches: listed.len(),
+                connections_with_data_watches: connections.len(),
+            };
+            assert_eq!(watches.totals, recount);
+        }
     }
 
     #[test]
