@@ -8,6 +8,7 @@ use arrow::array::ArrayRef;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
+use super::integers::integer_operator;
 use super::kernel::{Numeric, Result, fail, numeric_overflow_error, out_of_range};
 use super::table::{DOUBLE, FIRST_ARGUMENT_TYPE, INTEGER, Overload, ResultTypeRule, overload};
 use super::types::{MIN_SCALE, PgType, decimal, literal_integer, max_digits};
@@ -40,36 +41,13 @@ const ROUNDED_TYPE: ResultTypeRule = ResultTypeRule::Derived(|args| {
 });
 
 pub(super) const TABLE: &[Overload] = &[
-    overload(
-        "+.integer",
-        "II",
-        WIDEST_INTEGER,
-        strict!(|a, x: i64, y: i64| check_bigint_range(x.checked_add(y))?),
-    ),
-    overload(
-        "-.integer",
-        "II",
-        WIDEST_INTEGER,
-        strict!(|a, x: i64, y: i64| check_bigint_range(x.checked_sub(y))?),
-    ),
-    overload(
-        "*.integer",
-        "II",
-        WIDEST_INTEGER,
-        strict!(|a, x: i64, y: i64| check_bigint_range(x.checked_mul(y))?),
-    ),
-    overload(
-        "/.integer",
-        "II",
-        WIDEST_INTEGER,
-        strict!(|a, x: i64, y: i64| check_bigint_range(x.checked_div(check_divisor(y)?))?),
-    ),
-    overload(
-        "%.integer",
-        "II",
-        WIDEST_INTEGER,
-        strict!(|a, x: i64, y: i64| x.wrapping_rem(check_divisor(y)?)),
-    ),
+    overload("+.integer", "II", WIDEST_INTEGER, |a| integer_operator(a, i64::checked_add)),
+    overload("-.integer", "II", WIDEST_INTEGER, |a| integer_operator(a, i64::checked_sub)),
+    overload("*.integer", "II", WIDEST_INTEGER, |a| integer_operator(a, i64::checked_mul)),
+    overload("/.integer", "II", WIDEST_INTEGER, |a| integer_operator(a, i64::checked_div)),
+    overload("%.integer", "II", WIDEST_INTEGER, |a| {
+        integer_operator(a, |x, y| (y != 0).then(|| x.wrapping_rem(y)))
+    }),
     overload("+.numeric", "NN", SUM_TYPE, |a| decimal_arithmetic(a, '+')),
     overload("-.numeric", "NN", SUM_TYPE, |a| decimal_arithmetic(a, '-')),
     overload("*.numeric", "NN", PRODUCT_TYPE, |a| decimal_arithmetic(a, '*')),

@@ -7,7 +7,7 @@
 //!
 //! - `bind`: binds the syntax tree; `operators`, `functions`: resolve calls; `types`, `casts`: the type rules
 //! - `table`: the function table, whose names are in lower case and are part of operator uids; `kernel`:
-//!   evaluation of its functions
+//!   evaluation of its functions; `integers`: that of integer arithmetic
 //! - `math`, `strings`, `regexp`, `datetime`, `arrays`: the functions; `interval`: the `interval` type
 //! - `exact`: exact results of `power`, `sqrt` and `log`; `clock_series`: a series that ends at the current time
 //! - `input`, `output`: the text formats of values; `format_datetime`, `format_number`: `to_char` and its
@@ -26,6 +26,7 @@ mod format_datetime;
 mod format_number;
 mod functions;
 mod input;
+mod integers;
 mod interval;
 mod math;
 mod operators;
