@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -33,7 +35,7 @@ def start_broker(settings: Settings) -> Iterator[Broker]:
     require("kafka")
     from harness.kafka import Broker
 
-    broker = Broker(settings.directory)
+    broker = Broker(tempfile.mkdtemp(dir=settings.directory))
     try:
         broker.start()
         broker.wait()
@@ -42,35 +44,60 @@ def start_broker(settings: Settings) -> Iterator[Broker]:
         broker.stop()
 
 
+class Topics:
+    """Fills topics with Nexmark's events, on first use. `extra_bytes` pads the column `extra` of each table."""
+
+    def __init__(self, settings: Settings, broker: Broker, partitions: int = 1, extra_bytes: dict[str, int] | None = None) -> None:
+        self.settings = settings
+        self.broker = broker
+        self.partitions = partitions
+        self.extra_bytes = extra_bytes
+        self.filled: set[str] = set()
+
+    def address(self, topic: str) -> str:
+        return f"'properties.bootstrap.servers' = '{self.broker.address}', 'topic' = '{topic}'"
+
+    def options(self, topic: str) -> str:
+        return f"'connector' = 'kafka', {self.address(topic)}, 'format' = 'json'"
+
+    def upsert_options(self, topic: str) -> str:
+        return f"'connector' = 'upsert-kafka', {self.address(topic)}, 'key.format' = 'json', 'value.format' = 'json'"
+
+    def source(self, table: str, bids: int) -> str:
+        topic = f"{table}-{bids}"
+        if topic not in self.filled:
+            self.fill(topic, table, bids)
+            self.filled.add(topic)
+        return f"{self.options(topic)}, 'scan.startup.mode' = 'earliest-offset', 'scan.bounded.mode' = 'latest-offset'"
+
+    def fill(self, topic: str, table: str, bids: int) -> None:
+        self.broker.create(topic, partitions=self.partitions)
+        script = create_tables({table: csv_options(events(self.settings, table, bids))})
+        columns = ", ".join(re.findall(r"(\S+) (?:BIGINT|STRING|TIMESTAMP)", script))
+        if self.extra_bytes:
+            columns = columns.replace("extra", f"RPAD(extra, {self.extra_bytes[table]}, extra)")
+
+        script += f"CREATE TABLE filled WITH ({self.options(topic)}, 'sink.partitioner' = 'round-robin') LIKE {table} (EXCLUDING OPTIONS);"
+        script += f"INSERT INTO filled SELECT {columns} FROM {table};"
+        if error := Streamkeeper(self.settings).run(set_statements({}) + script).error:
+            sys.exit(f"cannot fill the topic {topic}: {error}")
+
+
 class Pipelines:
     """Runs queries between the topics of one broker. Each run has its own output topic."""
 
     def __init__(self, settings: Settings, broker: Broker) -> None:
         self.settings, self.broker = settings, broker
-        self.filled: set[str] = set()
+        self.topics = Topics(settings, broker)
         self.outputs = (f"output-{number}" for number in itertools.count())
-
-    def options(self, topic: str) -> str:
-        return f"'connector' = 'kafka', 'properties.bootstrap.servers' = '{self.broker.address}', 'topic' = '{topic}', 'format' = 'json'"
-
-    def source(self, table: str, bids: int) -> str:
-        topic = f"{table}-{bids}"
-        if topic not in self.filled:
-            self.broker.create(topic, partitions=1)
-            script = create_tables({table: csv_options(events(self.settings, table, bids))})
-            script += f"CREATE TABLE filled WITH ({self.options(topic)}) LIKE {table} (EXCLUDING OPTIONS); INSERT INTO filled SELECT * FROM {table};"
-            if error := Streamkeeper(self.settings).run(set_statements({}) + script).error:
-                sys.exit(f"cannot fill the topic {topic}: {error}")
-            self.filled.add(topic)
-        return f"{self.options(topic)}, 'scan.startup.mode' = 'earliest-offset', 'scan.bounded.mode' = 'latest-offset'"
 
     def run(self, engine: Engine, query: Query, bids: int) -> tuple[Usage, str]:
         topic = next(self.outputs)
         self.broker.create(topic, partitions=1)
         checkpoints = self.settings.directory / "kafka-checkpoints" / topic
         script = set_statements({"execution.checkpointing.interval": "10s", "execution.checkpointing.dir": checkpoints.as_uri()})
-        script += create_tables({table: self.source(table, bids) for table in query.tables})
-        script += query.into(f"{self.options(topic)}, {SINK_OPTIONS}, 'sink.transactional-id-prefix' = '{topic}'")
+        script += create_tables({table: self.topics.source(table, bids) for table in query.tables})
+        script += query.into(f"{self.topics.options(topic)}, {SINK_OPTIONS}, 'sink.transactional-id-prefix' = '{topic}'")
         return engine.run(script), topic
 
     def committed_rows(self, engine: Engine, query: Query) -> changelog.Rows:

@@ -29,23 +29,29 @@ STARTUP_ALLOWANCE_S = 5
 FILE_QUERY, PROCESSING_TIME_QUERY = "q10", "q12"
 
 
-def prepare(settings: Settings, engine: Engine, query: Query, bids: int, sink: str = "'connector' = 'blackhole'", keys: Mapping[str, str] | None = None) -> str:
-    """Deletes the previous job's files, and returns the script for the next."""
-    checkpoints, output, side_input = (settings.directory / name for name in ("checkpoints", "output", "side-input.csv"))
-    for directory in (checkpoints, output):
-        shutil.rmtree(directory, ignore_errors=True)
-    side_input.write_text("".join(f"{key},{key}\n" for key in range(SIDE_INPUT_ROWS)))
-    overrides = {"execution.checkpointing.interval": "180s", "execution.checkpointing.dir": checkpoints.as_uri(), **(keys or {})}
-    lookup = csv_options(side_input)
+def side_input(settings: Settings, engine: Engine) -> str:
+    """Writes the lookup table of q13, and returns its options."""
+    path = settings.directory / "side-input.csv"
+    path.write_text("".join(f"{key},{key}\n" for key in range(SIDE_INPUT_ROWS)))
     if isinstance(engine, Flink):
         # Only Flink's legacy file connector supports lookups.
-        lookup = f"'connector.type' = 'filesystem', 'connector.path' = '{side_input}', 'format.type' = 'csv'"
+        return f"'connector.type' = 'filesystem', 'connector.path' = '{path}', 'format.type' = 'csv'"
+    return csv_options(path)
+
+
+def prepare(settings: Settings, engine: Engine, query: Query, bids: int, sink: str = "'connector' = 'blackhole'", keys: Mapping[str, str] | None = None) -> str:
+    """Deletes the previous job's files, and returns the script for the next."""
+    checkpoints, output = (settings.directory / name for name in ("checkpoints", "output"))
+    for directory in (checkpoints, output):
+        shutil.rmtree(directory, ignore_errors=True)
+    overrides = {"execution.checkpointing.interval": "180s", "execution.checkpointing.dir": checkpoints.as_uri(), **(keys or {})}
+    if isinstance(engine, Flink):
         # As Nexmark recommends, Flink takes no final checkpoint, unless the sink needs it to commit.
         overrides["execution.checkpointing.checkpoints-after-tasks-finish.enabled"] = str(query.name == FILE_QUERY).lower()
     elif query.name != FILE_QUERY:
         # Streamkeeper always takes one, but without a directory it leaves out the keyed state.
         del overrides["execution.checkpointing.dir"]
-    statements = query.into(sink).replace("${side_input}", lookup).replace("${output}", csv_options(output))
+    statements = query.into(sink).replace("${side_input}", side_input(settings, engine)).replace("${output}", csv_options(output))
     return set_statements(overrides) + file_tables(settings, query, bids) + statements
 
 
@@ -61,6 +67,10 @@ def final_rows(settings: Settings, engine: Engine, query: Query) -> changelog.Ro
 
 def check(settings: Settings, engines: list[Engine], query: Query) -> str:
     ours, theirs = (final_rows(settings, engine, query) for engine in engines)
+    return verdict(query, ours, theirs)
+
+
+def verdict(query: Query, ours: changelog.Rows | None, theirs: changelog.Rows | None) -> str:
     if ours is None or theirs is None:
         return ""
     return UNDEFINED if query.name == PROCESSING_TIME_QUERY else changelog.compare(query.name, ours, theirs)
@@ -83,8 +93,8 @@ def steady_usage(engine: Engine, run: Callable[[int], Usage], rows: int, runs: i
     return sorted(usages, key=lambda usage: usage.cpu_s)[runs // 2]
 
 
-def bid_count(settings: Settings, query: Query) -> int:
-    return settings.scaled(BIDS) * (1 if "bid" in query.tables else WITHOUT_BIDS_FACTOR)
+def bid_count(settings: Settings, query: Query, bids: int = BIDS) -> int:
+    return settings.scaled(bids) * (1 if "bid" in query.tables else WITHOUT_BIDS_FACTOR)
 
 
 def usage(settings: Settings, engine: Engine, query: Query, parallelism: int = 1, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
@@ -105,7 +115,10 @@ def usage(settings: Settings, engine: Engine, query: Query, parallelism: int = 1
     # The second variant can take minutes. It is stopped once it has clearly lost.
     split_limit_s = limit_s if whole.error else min(limit_s, math.ceil(1.25 * whole.cpu_s) + STARTUP_ALLOWANCE_S)
     split = usage_with({SPLIT_DISTINCT: "true"}, split_limit_s)
-    usages = [dataclasses.replace(whole, tuning="off"), dataclasses.replace(split, tuning="on")]
+    return fastest([dataclasses.replace(whole, tuning="off"), dataclasses.replace(split, tuning="on")])
+
+
+def fastest(usages: list[Usage]) -> Usage:
     return min(usages, key=lambda usage: (bool(usage.error), usage.timed_out, usage.cpu_s))
 
 
@@ -115,10 +128,10 @@ def measure(settings: Settings, report: Callable[[Comparison], None], parallelis
         ours = Streamkeeper(settings)
         # All checks come first, since they also warm up the JVM. They run at parallelism 1.
         checks = [check(settings, [ours, flink], query) for query in queries]
-        for query, verdict in zip(queries, checks, strict=True):
+        for query, outcome in zip(queries, checks, strict=True):
             our_usage = usage(settings, ours, query, parallelism)
             their_usage = usage(settings, flink, query, parallelism)
-            report(Comparison(query.name, query.rows(bid_count(settings, query)), our_usage, their_usage, verdict))
+            report(Comparison(query.name, query.rows(bid_count(settings, query)), our_usage, their_usage, outcome))
         return flink.version
 
 

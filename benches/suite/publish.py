@@ -25,6 +25,7 @@ from . import (
     network,
     nexmark,
     nexmark_parallel,
+    production,
     tpch,
     tpch_changelog,
     unbounded,
@@ -32,7 +33,7 @@ from . import (
 from .results import Part
 from .settings import HERE, ROOT
 
-PARTS = {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
+PARTS = {"production": production, "nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
 PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog, "unbounded": unbounded, "network": network}
 PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap, "freshness": freshness, "mirror": mirror}
 PARTS |= {"large-state": large_state}
@@ -58,14 +59,23 @@ def environments(parts: dict[str, Part]) -> str:
     return markdown.paragraph(" ".join(sentences))
 
 
-def headline(part: Part) -> str:
+def summary(part: Part, setting: str = "") -> str:
     ratios, rows = markdown.ratios(part), part.comparisons
     both = [row.theirs for row in rows if row.ratio and row.theirs]
     queries = f"all {len(rows)} Nexmark queries" if len(both) == len(rows) else f"the {len(both)} of {len(rows)} Nexmark queries that both engines run"
+    return f"""On {queries}{setting}, Streamkeeper processes **{min(ratios):.1f} to {max(ratios):.1f} times as many rows per CPU-second** as
+        {part.other_engine}, with a geometric mean of **{statistics.geometric_mean(ratios):.1f}**. Its largest peak memory in any query is
+        {max(row.ours.peak_mib for row in rows):,.0f} MiB."""
+
+
+def headline(part: Part, deployed: Part | None) -> str:
+    """Leads with the production benchmark if that has results. `part` is Nexmark on files."""
+    lead = summary(part)
+    if deployed:
+        lead = summary(deployed, ", from Kafka to Kafka, exactly-once and on two TaskManagers")
+        lead += f" On files, as in the chart, the mean is {statistics.geometric_mean(markdown.ratios(part)):.1f}."
     return "\n\n".join([
-        markdown.paragraph(f"""On {queries}, Streamkeeper processes **{min(ratios):.1f} to {max(ratios):.1f} times as many rows per CPU-second** as
-            {part.other_engine}, with a geometric mean of **{statistics.geometric_mean(ratios):.1f}**. Its largest peak memory in any query is
-            {max(row.ours.peak_mib for row in rows):,.0f} MiB."""),
+        markdown.paragraph(lead),
         "![Streamkeeper's CPU efficiency beside Flink, and its peak memory, for each Nexmark query](docs/images/nexmark.svg)",
         markdown.paragraph(f"""Flink ran in a warm JVM, with the mini-batch settings that Nexmark recommends and its state on the heap. Startup and planning
             are excluded. Both engines read the same CSV files at parallelism 1, on {part.environment.machine}."""),
@@ -87,5 +97,5 @@ def pages(parts: dict[str, Part]) -> dict[Path, str]:
     blocks = {name: section(name, part) for name, part in parts.items()} | ({"environment": environments(parts)} if parts else {})
     files = {PAGE: replace_blocks(PAGE, blocks)}
     if part := parts.get("nexmark"):
-        files |= {README: replace_blocks(README, {"headline": headline(part)}), CHART: chart.draw(part)}
+        files |= {README: replace_blocks(README, {"headline": headline(part, parts.get("production"))}), CHART: chart.draw(part)}
     return files
