@@ -59,8 +59,7 @@ pub fn open(
         Some("hive") => invalid(
             "'type' = 'hive' is not built in: add Flink's Hive JARs with ADD JAR. Without them, a cluster persists \
              non-TEMPORARY tables in `default_catalog`; read a Hive table's files with 'connector' = \
-             'filesystem'; read Iceberg tables with 'type' = 'iceberg' and a REST catalog, which a \
-             metastore serves since Hive 4.1"
+             'filesystem'; read Iceberg tables with 'type' = 'iceberg' and 'catalog-type' = 'hive'"
                 .to_owned(),
         ),
         Some(other) => invalid(format!(

@@ -57,3 +57,6 @@ mod xml;
 pub use bucket::owned_store;
 pub use bucket::{explain, store};
 pub use own_directory::{lazy_own_directory, own_directory};
+#[cfg(feature = "s3")]
+#[doc(hidden)]
+pub use xml::hadoop_properties;

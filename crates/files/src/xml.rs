@@ -1,4 +1,4 @@
-//! Extracts values from the XML responses of S3 and STS.
+//! Extracts values from the XML responses of S3 and STS, and from Hadoop's configuration files.
 //!
 //! The input may be a fragment, or an error message that quotes a response. It is read up to its first syntax
 //! error. Namespace prefixes are ignored.
@@ -45,6 +45,13 @@ pub(crate) fn element_text(xml: &str, name: &str) -> Option<String> {
             _ => {}
         }
     }
+}
+
+/// The names and values in a configuration file such as `core-site.xml`.
+pub fn hadoop_properties(xml: &str) -> impl Iterator<Item = (String, String)> {
+    let trimmed = |property, element| Some(element_text(property, element)?.trim().to_owned());
+    elements(xml, "property")
+        .filter_map(move |property| trimmed(property, "name").zip(trimmed(property, "value")))
 }
 
 #[cfg(test)]

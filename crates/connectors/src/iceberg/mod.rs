@@ -2,7 +2,7 @@
 //!
 //! - [`streamkeeper_iceberg_format`]: the metadata formats (pure); [`definition`]: a new table from SQL
 //! - [`storage`]: file access, configured by [`storage_options`]; [`table`]: a loaded table
-//! - [`catalog`]: REST, Hadoop, Glue and Nessie catalogs, which track a table's current metadata
+//! - [`catalog`]: the catalogs, which track a table's current metadata
 //! - [`statements`]: exposes such a catalog to SQL
 //! - [`read`], [`mod@write`]: the source and the sink; [`key_map`]: a spillable key map that both use
 //!
@@ -20,7 +20,7 @@ mod write;
 
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::declared::{OptionSpec, ignored, needless, text};
+use streamkeeper_formats::declared::{OptionSpec, ignored, text};
 use streamkeeper_iceberg_format as format;
 
 use self::read::{find_gap, statistics, table_source};
@@ -49,6 +49,9 @@ pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
     capabilities.operational_options = &[
         "uri",
+        "catalog-name",
+        "jdbc.*",
+        "hive*",
         "token",
         "credential",
         "oauth2-server-uri",
@@ -107,7 +110,7 @@ const OPTIONS: &[OptionSpec] = &[
     ),
     text(ADDED_COLUMNS, "none", "the columns that an older INSERT may omit. A catalog sets it"),
     text("*", "none", "any other option becomes a table property when the table is created"),
-    needless("catalog-name"),
+    text("catalog-name", "the SQL catalog's name", "the name under which a JDBC catalog stores its tables"),
     ignored("write-parallelism"),
 ];
 

@@ -24,6 +24,7 @@ use crate::api::connector::OptionMap;
 const MAX_ALTER_ATTEMPTS: usize = 20;
 
 struct IcebergCatalog {
+    name: String,
     catalog: Arc<dyn Catalog>,
     default_database: String,
     /// The options added to each table, so that a job can access it without the session.
@@ -46,15 +47,15 @@ pub(crate) fn open_catalog(
     given: &OptionMap,
     base_dir: &Path,
 ) -> Result<Arc<dyn ExternalCatalog>, ConnectorError> {
-    let catalog = catalog::create_catalog(given, base_dir).map_err(ConnectorError::invalid)?;
     let mut options = given.clone();
+    options.entry("catalog-name".to_owned()).or_insert_with(|| name.to_owned());
+    let catalog = catalog::create_catalog(&options, base_dir).map_err(ConnectorError::invalid)?;
     let default_database = options.remove("default-database").unwrap_or_else(|| "default".to_owned());
-    catalog.has_database(&default_database).map_err(to_connector_error)?;
+    catalog.check_connection(&default_database).map_err(to_connector_error)?;
+
     options.retain(|option, _| !matches!(option.as_str(), "type" | "property-version"));
-    options.extend(
-        [("connector", "iceberg"), ("catalog-name", name)].map(|(key, value)| (key.into(), value.into())),
-    );
-    Ok(Arc::new(IcebergCatalog { catalog, default_database, options }))
+    options.insert("connector".to_owned(), "iceberg".to_owned());
+    Ok(Arc::new(IcebergCatalog { name: name.to_owned(), catalog, default_database, options }))
 }
 
 impl IcebergCatalog {
@@ -264,8 +265,7 @@ impl ExternalCatalog for IcebergCatalog {
         arguments: ProcedureArguments,
         database: &str,
     ) -> Result<ProcedureResult, ConnectorError> {
-        let name = self.options.get("catalog-name").map_or("", String::as_str);
-        procedures::call(self.catalog.clone(), name, database, procedure, arguments)
+        procedures::call(self.catalog.clone(), &self.name, database, procedure, arguments)
             .map_err(|error| ConnectorError::invalid(format!("{procedure}: {error}")))
     }
 

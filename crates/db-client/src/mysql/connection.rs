@@ -268,6 +268,21 @@ impl Connection {
         }
     }
 
+    /// Runs a statement, and returns its rows as text.
+    #[doc(hidden)]
+    pub fn query(&mut self, statement: &str) -> Result<Vec<Vec<Option<String>>>, DatabaseError> {
+        let text = |value: Value<'_>| match value {
+            Value::Text(text) => String::from_utf8_lossy(text).into_owned(),
+            Value::Bits(number) => number.to_string(),
+        };
+        let mut rows = Vec::new();
+        self.run(statement.as_bytes(), &mut |row| {
+            rows.push(row.map(|value| value.map(text)).collect());
+            true
+        })?;
+        Ok(rows)
+    }
+
     /// Runs a statement, and passes each row to `on_row`. If `on_row` returns false, reading stops and the
     /// connection must be discarded.
     pub fn run(

@@ -110,7 +110,7 @@ impl<'a> Script<'a> {
             }
             SinkKind::Iceberg => {
                 set("connector", "iceberg");
-                set("catalog-name", "sink");
+                set("catalog-name", sink.options.get("catalog-name").map_or("sink", String::as_str));
                 set("catalog-database", &target.id.schema);
                 set("catalog-table", &target.id.name);
                 // An upsert cannot delete the old row from another partition.

@@ -198,7 +198,7 @@ fn unsupported_operations_are_rejected_with_a_remedy() {
 
     for (script, expected) in [
         ("CREATE CATALOG h WITH ('type' = 'hive')", "'connector' = 'filesystem'"),
-        ("CREATE CATALOG h WITH ('type' = 'iceberg')", "Use 'catalog-type' = 'rest'"),
+        ("CREATE CATALOG h WITH ('type' = 'iceberg')", "needs 'uri' = 'thrift://"),
         (
             "CREATE CATALOG h WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = 'oss://h/w')",
             "only local files",

@@ -5,19 +5,18 @@
 use serde_json::{Value, json};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::super::format::metadata::{Metadata, texts};
-use super::super::format::schema::{Column, Type, items};
+use super::super::format::metadata::texts;
+use super::super::format::schema::{Column, items};
 use super::MAX_PAGES;
 use super::glue_client::GlueClient;
-use super::metastore::{Metastore, TablePointer};
+use super::hive_columns::{hive_comment, hive_type};
+use super::metastore::{Metastore, NextMetadata, TablePointer};
 use crate::api::connector::OptionMap;
 
 const NOT_FOUND: &str = "EntityNotFoundException";
 const ALREADY_EXISTS: &str = "AlreadyExistsException";
 const CONFLICT: &str = "ConcurrentModificationException";
-
-/// Glue rejects longer column comments.
-const MAX_COMMENT_CHARS: usize = 255;
+const ACCESS_DENIED: &str = "AccessDeniedException";
 
 pub(super) struct Glue {
     client: GlueClient,
@@ -81,26 +80,6 @@ fn is_iceberg(table: &Value) -> bool {
     table["Parameters"]["table_type"].as_str().is_some_and(|name| name.eq_ignore_ascii_case("iceberg"))
 }
 
-/// The Hive type that Glue displays. Engines take the schema from the metadata file.
-fn hive_type(data_type: &Type) -> String {
-    match data_type {
-        Type::Long => "bigint".to_owned(),
-        Type::Time | Type::Uuid => "string".to_owned(),
-        Type::Timestamptz => "timestamp".to_owned(),
-        Type::Fixed(_) => "binary".to_owned(),
-        Type::Decimal(precision, scale) => format!("decimal({precision},{scale})"),
-        Type::List(element) => format!("array<{}>", hive_type(&element.data_type)),
-        Type::Map(entry) => {
-            format!("map<{},{}>", hive_type(&entry[0].data_type), hive_type(&entry[1].data_type))
-        }
-        Type::Struct(fields) => {
-            let fields = fields.iter().map(|field| format!("{}:{}", field.name, hive_type(&field.data_type)));
-            format!("struct<{}>", fields.collect::<Vec<_>>().join(","))
-        }
-        same => same.to_string(),
-    }
-}
-
 /// Converts a column for Glue. A column without a comment retains its comment in `existing`.
 fn glue_column(column: &Column, existing: &[Value]) -> Value {
     let mut described = json!({
@@ -114,14 +93,17 @@ fn glue_column(column: &Column, existing: &[Value]) -> Value {
     });
     let existing = existing.iter().find(|existing| existing["Name"] == column.name);
     if let Some(comment) = column.doc.as_deref().or_else(|| existing?["Comment"].as_str()) {
-        let line: String = comment.replace(['\r', '\n'], " ").chars().take(MAX_COMMENT_CHARS).collect();
-        described["Comment"] = json!(line);
+        described["Comment"] = json!(hive_comment(comment));
     }
     described
 }
 
 impl Metastore for Glue {
     const SHARES_FILES: bool = false;
+
+    fn check_connection(&self) -> OperatorResult<()> {
+        self.client.call("GetDatabases", json!({"MaxResults": 1}), ACCESS_DENIED).map(drop)
+    }
 
     fn databases(&self) -> OperatorResult<Vec<String>> {
         self.list_names("GetDatabases", json!({}), "DatabaseList", |_| true)
@@ -191,9 +173,9 @@ impl Metastore for Glue {
         database: &str,
         name: &str,
         expected: &TablePointer,
-        file: &str,
-        metadata: &Metadata,
+        next: &NextMetadata<'_>,
     ) -> OperatorResult<bool> {
+        let NextMetadata { file, metadata, .. } = next;
         let existing = &expected.response["Table"];
         let existing_columns = items(&existing["StorageDescriptor"]["Columns"]);
         let columns: Vec<Value> =

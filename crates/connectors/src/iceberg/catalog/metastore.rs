@@ -20,14 +20,31 @@ use crate::api::connector::OptionMap;
 pub(super) struct TablePointer {
     /// `None` if the table does not exist.
     pub(super) metadata_file: Option<String>,
-    /// The server's response. It contains the entry's version, which a swap must still find unchanged.
+    /// The server's response, if it has a version of the entry that a swap must still find unchanged.
     pub(super) response: Value,
+}
+
+/// The metadata that a commit publishes.
+pub(super) struct NextMetadata<'a> {
+    pub(super) file: &'a str,
+    pub(super) metadata: &'a Metadata,
+    /// The metadata that it replaces. `None` for a new table.
+    pub(super) base: Option<&'a Metadata>,
+}
+
+impl NextMetadata<'_> {
+    pub(super) fn changes_schema(&self) -> bool {
+        self.base.is_none_or(|base| base.schema.id != self.metadata.schema.id)
+    }
 }
 
 /// A server that stores databases and table pointers.
 pub(super) trait Metastore: Send + Sync {
     /// Whether other branches of the catalog may refer to files that a table no longer needs.
     const SHARES_FILES: bool;
+
+    /// Implements [`Catalog::check_connection`].
+    fn check_connection(&self) -> OperatorResult<()>;
 
     fn databases(&self) -> OperatorResult<Vec<String>>;
 
@@ -46,18 +63,19 @@ pub(super) trait Metastore: Send + Sync {
     fn database_directory(&self, database: &str) -> String;
 
     /// The default directory of a new table, relative to its database. Rejects invalid names.
-    fn table_directory(&self, name: &str) -> OperatorResult<String>;
+    fn table_directory(&self, name: &str) -> OperatorResult<String> {
+        Ok(name.to_owned())
+    }
 
     fn pointer(&self, database: &str, name: &str) -> OperatorResult<TablePointer>;
 
-    /// Points a new or existing table to `file`. Returns false if its entry is no longer `expected`.
+    /// Points a new or existing table to `next`. Returns false if its entry is no longer `expected`.
     fn swap_pointer(
         &self,
         database: &str,
         name: &str,
         expected: &TablePointer,
-        file: &str,
-        metadata: &Metadata,
+        next: &NextMetadata<'_>,
     ) -> OperatorResult<bool>;
 
     /// Removes a table from the metastore, and leaves its files in place.
@@ -99,12 +117,12 @@ impl<M: Metastore> MetastoreCatalog<M> {
     }
 
     /// Writes `document`, and makes it the table's metadata if the current metadata file is still
-    /// `base_file`. Returns false otherwise.
+    /// that of `base`. Returns false otherwise.
     fn publish(
         &self,
         database: &str,
         name: &str,
-        base_file: Option<&str>,
+        base: Option<&Table>,
         document: Vec<u8>,
     ) -> OperatorResult<bool> {
         let metadata = Metadata::parse_file(document.clone()).map_err(OperatorError::fatal)?;
@@ -112,6 +130,7 @@ impl<M: Metastore> MetastoreCatalog<M> {
             Some(path) => path.trim_end_matches('/').to_owned(),
             None => format!("{}/metadata", metadata.location),
         };
+        let base_file = base.map(|base| base.file.as_str());
         let version = base_file.and_then(metadata_version).map_or(0, |version| version.saturating_add(1));
         let file = format!("{directory}/{version:05}-{}.metadata.json", random_uuid_text()?);
         self.storage.write(&file, document)?;
@@ -121,7 +140,8 @@ impl<M: Metastore> MetastoreCatalog<M> {
             self.remove_unused(&file);
             return Ok(false);
         }
-        self.metastore.swap_pointer(database, name, &pointer, &file, &metadata)
+        let next = NextMetadata { file: &file, metadata: &metadata, base: base.map(|base| &base.metadata) };
+        self.metastore.swap_pointer(database, name, &pointer, &next)
     }
 
     fn remove_unused(&self, file: &str) {
@@ -139,6 +159,10 @@ impl<M: Metastore> MetastoreCatalog<M> {
 }
 
 impl<M: Metastore> Catalog for MetastoreCatalog<M> {
+    fn check_connection(&self, _: &str) -> OperatorResult<()> {
+        self.metastore.check_connection()
+    }
+
     fn databases(&self) -> OperatorResult<Vec<String>> {
         self.metastore.databases()
     }
@@ -202,7 +226,7 @@ impl<M: Metastore> Catalog for MetastoreCatalog<M> {
     ) -> OperatorResult<Option<usize>> {
         let (document, unlisted_files) = change.apply(base);
         let bytes = document.len();
-        if !self.publish(database, name, Some(&base.file), document)? {
+        if !self.publish(database, name, Some(base), document)? {
             return Ok(None);
         }
 

@@ -3,14 +3,17 @@
 //! - `hadoop`: a catalog in a directory; `rest`: a REST catalog
 //! - `rest_client`: HTTP requests to a REST catalog, authenticated by `oauth` and `signer`
 //! - `vended`: the storage credentials that a REST catalog returns with a table
-//! - `metastore`: catalogs that store the location of a metadata file: `glue`, with `glue_client`, and
-//!   `nessie`
+//! - `metastore`: catalogs that store the location of a metadata file: `glue`, with `glue_client`, `hive`,
+//!   `jdbc` and `nessie`; `hive_columns`: how the first two display columns
 //!
 //! Invariant: of two commits based on the same snapshot of a branch, at most one succeeds.
 
 mod glue;
 mod glue_client;
 mod hadoop;
+mod hive;
+mod hive_columns;
+mod jdbc;
 mod metastore;
 mod nessie;
 mod oauth;
@@ -30,6 +33,8 @@ use streamkeeper_types::ConnectorError;
 
 use self::glue::Glue;
 use self::hadoop::HadoopCatalog;
+use self::hive::Hive;
+use self::jdbc::Jdbc;
 use self::metastore::MetastoreCatalog;
 use self::nessie::Nessie;
 use self::rest::RestCatalog;
@@ -45,27 +50,32 @@ use crate::api::table::TableDescriptor;
 /// Maximum number of pages in a paginated listing.
 const MAX_PAGES: usize = 10_000;
 
-const CATALOG_TYPES: &str = "'rest', 'hadoop', 'glue' or 'nessie'";
+const CATALOG_TYPES: &str = "'hive', 'rest', 'jdbc', 'hadoop', 'glue' or 'nessie'";
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
     text(
         "catalog-type",
-        "required",
-        "`rest`, `hadoop`, `glue` or `nessie`; alternatively set `catalog-impl` to the corresponding class",
+        "`hive`",
+        "`hive`, `rest`, `jdbc`, `hadoop`, `glue` or `nessie`; alternatively set `catalog-impl` to the corresponding class",
     ),
     text(
         "warehouse",
-        "required for `hadoop`",
+        "required for `hadoop` and `jdbc`",
         "the directory that contains the databases: a path or a `file`, `s3`, `gs`, `abfs` or `hdfs` URI. For a \
          REST catalog, the name of the warehouse",
     ),
     text(
         "uri",
-        "required for `rest` and `nessie`",
-        "the REST server's URL, without `/v1`; Nessie's, with `/api/v2`",
+        "required, except for `hadoop` and `glue`",
+        "the metastore's `thrift://` URIs; a JDBC URL; the REST server's URL, without `/v1`; Nessie's, with \
+         `/api/v2`",
     ),
     text("default-database", "`default`", "the current database after `USE CATALOG`"),
     text("base-namespace", "none", "the dot-separated parent namespace of the databases"),
+    text("hive-conf-dir", "`HIVE_CONF_DIR`, else `HADOOP_CONF_DIR`", "the directory of `hive-site.xml`"),
+    text("jdbc.user", "none", "the credentials for a JDBC catalog's database"),
+    secret("jdbc.password", "none", ""),
+    text("jdbc.*", "none", "further parameters of the JDBC URL"),
     secret("token", "none", "a bearer token for the server"),
     secret("credential", "none", "`CLIENT:SECRET`, exchanged for OAuth 2 tokens"),
     text("oauth2-server-uri", "the server's `/v1/oauth/tokens`", "the OAuth 2 token endpoint"),
@@ -132,6 +142,8 @@ pub(super) fn is_catalog_option(name: &str) -> bool {
             "nessie.ref",
             "hadoop",
             "hive",
+            "metastore.",
+            "iceberg.engine.hive.",
         ]
         .iter()
         .any(|prefix| name.starts_with(prefix))
@@ -166,6 +178,12 @@ impl MetadataChange<'_> {
 
 /// An Iceberg catalog: operations on databases and tables.
 pub(super) trait Catalog: Send + Sync {
+    /// Checks the catalog's address and credentials. A request may name `database`, which need not exist or be
+    /// accessible.
+    fn check_connection(&self, database: &str) -> OperatorResult<()> {
+        self.has_database(database).map(drop)
+    }
+
     fn databases(&self) -> OperatorResult<Vec<String>>;
 
     fn has_database(&self, database: &str) -> OperatorResult<bool>;
@@ -216,6 +234,8 @@ pub(super) fn create_catalog(options: &OptionMap, base_dir: &Path) -> Result<Arc
         Some("org.apache.iceberg.hadoop.HadoopCatalog") => "hadoop".to_owned(),
         Some("org.apache.iceberg.aws.glue.GlueCatalog") => "glue".to_owned(),
         Some("org.apache.iceberg.nessie.NessieCatalog") => "nessie".to_owned(),
+        Some("org.apache.iceberg.hive.HiveCatalog") => "hive".to_owned(),
+        Some("org.apache.iceberg.jdbc.JdbcCatalog") => "jdbc".to_owned(),
         Some(other) => {
             return Err(format!(
                 "'catalog-impl' = '{other}' is not supported: set 'catalog-type' to {CATALOG_TYPES}"
@@ -231,12 +251,8 @@ pub(super) fn create_catalog(options: &OptionMap, base_dir: &Path) -> Result<Arc
         "hadoop" => Ok(Arc::new(HadoopCatalog::new(options, &base, base_dir)?)),
         "glue" => Ok(Arc::new(MetastoreCatalog::new(Glue::new(options)?, options, base_dir)?)),
         "nessie" => Ok(Arc::new(MetastoreCatalog::new(Nessie::new(options, base)?, options, base_dir)?)),
-        "hive" => {
-            Err("'catalog-type' = 'hive', which is Flink's default, is not supported: there is no Hive \
-             metastore client. Use 'catalog-type' = 'rest', which a metastore serves since Hive 4.1, \
-             or 'hadoop'"
-                .to_owned())
-        }
+        "hive" => Ok(Arc::new(MetastoreCatalog::new(Hive::new(options, base_dir)?, options, base_dir)?)),
+        "jdbc" => Ok(Arc::new(MetastoreCatalog::new(Jdbc::new(options, &base)?, options, base_dir)?)),
         other => Err(format!("'catalog-type' = '{other}' is not supported; use {CATALOG_TYPES}")),
     }
 }

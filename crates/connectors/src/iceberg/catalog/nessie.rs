@@ -9,11 +9,11 @@ use streamkeeper_net::blocking::Method;
 use streamkeeper_net::form::encode_component;
 use streamkeeper_net::response::BufferedResponse;
 
-use super::super::format::metadata::{MAIN, Metadata, texts};
+use super::super::format::metadata::{MAIN, texts};
 use super::super::format::schema::items;
 use super::super::random_uuid_text;
 use super::MAX_PAGES;
-use super::metastore::{Metastore, TablePointer};
+use super::metastore::{Metastore, NextMetadata, TablePointer};
 use super::rest_client::RestClient;
 use crate::api::connector::OptionMap;
 
@@ -176,6 +176,10 @@ impl Nessie {
 impl Metastore for Nessie {
     const SHARES_FILES: bool = true;
 
+    fn check_connection(&self) -> OperatorResult<()> {
+        self.get("load the reference", "entries?max-records=1").map(drop)
+    }
+
     fn databases(&self) -> OperatorResult<Vec<String>> {
         self.children(&[], NAMESPACE)
     }
@@ -235,9 +239,9 @@ impl Metastore for Nessie {
         database: &str,
         name: &str,
         expected: &TablePointer,
-        file: &str,
-        metadata: &Metadata,
+        next: &NextMetadata<'_>,
     ) -> OperatorResult<bool> {
+        let NextMetadata { file, metadata, .. } = next;
         let table = json!({
             "type": TABLE,
             "id": content(&expected.response)["id"],

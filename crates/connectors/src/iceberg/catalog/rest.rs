@@ -100,6 +100,15 @@ impl RestCatalog {
 }
 
 impl Catalog for RestCatalog {
+    fn check_connection(&self, database: &str) -> OperatorResult<()> {
+        let response =
+            self.client.request(&Method::GET, &self.namespace_path(database), &Value::Null, None)?;
+        if matches!(response.status.as_u16(), 403 | 404) {
+            return Ok(());
+        }
+        self.client.check_status("load the namespace", &response)
+    }
+
     fn databases(&self) -> OperatorResult<Vec<String>> {
         let parent = (!self.base.is_empty())
             .then(|| format!("?parent={}", encode_component(&self.base.join("\u{1f}"))));
