@@ -134,3 +134,15 @@ def test_location_is_derived_if_a_rest_server_requires_one(binary, directory, cl
     lake.intercept = respond
     lake.run("CREATE TABLE t (n INT)")
     assert locations == [None, f"{directory}/db/t"]
+
+
+def test_catalog_opens_without_access_to_its_default_database(binary, cleanup):
+    def respond(request):
+        if "/config" in request.path or b"shop" in request.path.encode() + request.body:
+            return 200, {"identifiers": [{"name": "t"}], "TableList": [{"Name": "t", "Parameters": {"table_type": "ICEBERG"}}]}
+        return 403, {"__type": "AccessDeniedException"}
+
+    url = serve(respond, cleanup)
+    aws = {"client.region": "us-east-1", "rest.access-key-id": "key", "rest.secret-access-key": "secret"}
+    for options in [{"catalog-type": "rest", "uri": url}, {"catalog-type": "glue", "glue.endpoint": url} | aws]:
+        assert sql_rows(binary, use_catalog(options) + "USE shop; SHOW TABLES") == ["t"]

@@ -27,6 +27,7 @@ COMMAND_TIMEOUT_S = 1200
 FLINK_VERSION = "2.3.0"
 OLD_FLINK_VERSION = "1.20.1"
 ICEBERG_VERSION = "1.10.1"
+HIVE_VERSIONS = {3: "3.1.3", 4: "4.0.1"}
 PGJDBC_VERSION = "42.7.15"
 CONNECTOR_JARS = FOREIGN / "connector-jars"
 # Creates a network namespace, for an unprivileged user inside a user namespace.
@@ -126,6 +127,31 @@ def schema_registry() -> None:
         maven("dependency:copy", "-Dartifact=io.apicurio:apicurio-registry-app:2.3.1.Final:tar.gz:all", f"-DoutputDirectory={home}")
         with tarfile.open(next(home.glob("*.tar.gz"))) as archive:
             archive.extractall(home, filter="data")
+
+
+def hive(major: int) -> None:
+    """The standalone metastore, with Hadoop's client and PostgreSQL's driver."""
+    pgjdbc()
+    home = FOREIGN / "hive"
+    version = HIVE_VERSIONS[major]
+    hadoop = [f"org.apache.hadoop:hadoop-client-{module}:3.4.1" for module in ("api", "runtime")]
+    maven_classpath(home / "complete-hadoop", home / "hadoop", *hadoop, "commons-logging:commons-logging:1.2", "commons-cli:commons-cli:1.5.0",
+                    "commons-collections:commons-collections:3.2.2", "commons-io:commons-io:2.16.1")
+    if not (home / f"complete-{version}").exists():
+        name = "hive-standalone-metastore" if major == 3 else "hive-standalone-metastore-server"
+        maven("dependency:copy", f"-Dartifact=org.apache.hive:{name}:{version}:tar.gz:bin", f"-DoutputDirectory={home}")
+        with tarfile.open(home / f"{name}-{version}-bin.tar.gz") as archive:
+            archive.extractall(home, filter="data")
+        (home / f"complete-{version}").touch()
+
+
+def iceberg_catalogs() -> None:
+    """What Iceberg's Java library needs for its Hive and JDBC catalogs."""
+    iceberg()
+    hive(3)
+    client = [f"org.apache.{name}:{HIVE_VERSIONS[3]}" for name in ("hive:hive-common", "hive:hive-serde", "hive.shims:hive-shims-common")]
+    for artifact in (f"org.apache.iceberg:iceberg-hive-metastore:{ICEBERG_VERSION}", "mysql:mysql-connector-java:8.0.28", *client):
+        maven_jar(FOREIGN / "hive/client", artifact)
 
 
 def iceberg() -> None:
@@ -327,8 +353,11 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "flink-gateway": flink_gateway,
     "flink-jdbc": flink_jdbc,
     "hdfs": hdfs,
+    "hive3": lambda: hive(3),
+    "hive4": lambda: hive(4),
     "http-jar": lambda: connector_jar("http", "com.getindata:flink-http-connector:0.25.0"),
     "iceberg": iceberg,
+    "iceberg-catalogs": iceberg_catalogs,
     "jdbc-jar": lambda: connector_jar("jdbc", "org.apache.flink:flink-connector-jdbc-postgres:4.1.0-2.2"),
     "kafka-jar": lambda: maven_jar(CONNECTOR_JARS / "kafka", "org.apache.flink:flink-sql-connector-kafka:5.0.0-2.2"),
     "java-modules": java_modules,
