@@ -3,6 +3,7 @@
 //! Invariant: the defaults are conservative. Omitting a declaration can cost speed or a feature, but never
 //! correct results.
 
+use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -23,6 +24,10 @@ pub type PushdownFn =
 /// Estimates the contents of a table. Returns `None` if the table is unbounded, or its size is unknown.
 pub type StatisticsFn = fn(&TableDescriptor, &Options<'_>) -> OperatorResult<Option<TableStatistics>>;
 
+/// Reads some consecutive rows of the physical columns with the given indices. Returns `None` if that is not cheap.
+#[doc(hidden)]
+pub type SampleFn = fn(&TableDescriptor, &[usize], &Options<'_>) -> OperatorResult<Option<RecordBatch>>;
+
 /// Reads the columns and keys of a table from the external system. The result's options are those that the table
 /// needs besides its own, such as the delimiter of its files.
 #[doc(hidden)]
@@ -37,6 +42,9 @@ pub struct Capabilities {
     pub pushdown: Option<PushdownFn>,
     /// Provides the statistics by which joins are ordered. Default: none.
     pub statistics: Option<StatisticsFn>,
+    /// Provides the rows from which the distinct counts of join keys are estimated. Default: none.
+    #[doc(hidden)]
+    pub sample: Option<SampleFn>,
     /// The option with which the source reads the table as of a time in epoch milliseconds. Time travel
     /// (`FOR SYSTEM_TIME AS OF`) sets it. Default: none.
     pub time_travel_option: Option<&'static str>,
@@ -131,6 +139,7 @@ impl Capabilities {
         Self {
             pushdown: None,
             statistics: None,
+            sample: None,
             time_travel_option: None,
             replays_changes: false,
             takes_snapshot: |_| false,
