@@ -19,5 +19,18 @@
       <version>${flink.version}</version>
       <scope>provided</scope>
     </dependency>
+    <!-- The oldest Paimon that the adapter supports. At run time, it links against the user's JAR. -->
+    <dependency>
+      <groupId>org.apache.paimon</groupId>
+      <artifactId>paimon-flink-1.20</artifactId>
+      <version>1.2.0</version>
+      <scope>provided</scope>
+      <exclusions>
+        <exclusion>
+          <groupId>*</groupId>
+          <artifactId>*</artifactId>
+        </exclusion>
+      </exclusions>
+    </dependency>
   </dependencies>
 </project>

@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use streamkeeper_connector_api::jar::{
-    CATALOG_OPTION_PREFIX, HostedCatalog, JarChange, ObjectKind, StoredObject,
+    CATALOG_OPTION_PREFIX, HostedCatalog, JarChange, NewColumn, ObjectKind, StoredObject,
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use crate::catalog_table::encode_table;
+use crate::catalog_table::{encode_column, encode_table};
 use crate::protocol::{Frame, Payload, PayloadReader, tag};
 use crate::runtime::JarConnectors;
 use crate::worker::{Worker, locked};
@@ -46,6 +46,33 @@ impl Drop for Permit {
     fn drop(&mut self) {
         OPEN_CATALOGS.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+/// A physical column of a catalog's table.
+pub struct ColumnSummary {
+    /// The column's name.
+    pub name: String,
+    /// The column's comment, which is empty if it has none.
+    pub comment: String,
+    /// Whether the column is part of the primary key.
+    pub is_key: bool,
+}
+
+/// A change of a table's columns.
+#[allow(missing_docs, reason = "the clauses of ALTER TABLE")]
+pub enum ColumnChange<'a> {
+    /// Adds a column after another, or else first.
+    Add {
+        column: NewColumn,
+        after: Option<&'a str>,
+    },
+    /// Sets a column's type and comment. The column is cleared unless it is a number that is widened.
+    Retype(NewColumn),
+    Rename {
+        from: &'a str,
+        to: &'a str,
+    },
+    Drop(&'a str),
 }
 
 /// A catalog that a `CatalogFactory` has created. Each method fails if the catalog rejects the request, or if
@@ -80,6 +107,31 @@ impl JarCatalog {
         catalog.default_database = default_database;
         catalog.worker = Mutex::new(Some(worker));
         Ok(catalog)
+    }
+
+    /// The physical columns of a table, or `None` if it does not exist.
+    pub fn columns(&self, database: &str, name: &str) -> OperatorResult<Option<Vec<ColumnSummary>>> {
+        if self.kind(database, name)?.is_none() {
+            return Ok(None);
+        }
+        let columns = self.query("getColumns", database, name)?.fields().list(|fields| {
+            Ok(ColumnSummary { name: fields.text()?, comment: fields.text()?, is_key: fields.flag()? })
+        })?;
+        Ok(Some(columns))
+    }
+
+    /// Changes a table's column. The catalog must apply Flink's `TableChange`s, as Paimon's does.
+    pub fn alter_column(&self, database: &str, name: &str, change: &ColumnChange<'_>) -> OperatorResult<()> {
+        let payload = request_payload("alterColumn", database, name);
+        let request = match change {
+            ColumnChange::Add { column, after } => {
+                encode_column(column, payload.bytes("add")).optional(*after)
+            }
+            ColumnChange::Retype(column) => encode_column(column, payload.bytes("retype")),
+            ColumnChange::Rename { from, to } => payload.bytes("rename").bytes(from).bytes(to),
+            ColumnChange::Drop(column) => payload.bytes("drop").bytes(column),
+        };
+        self.send(&request, &[]).map(drop)
     }
 
     /// Starts a JVM and opens the catalog in it. Returns the worker and the name of the default database.

@@ -25,7 +25,7 @@ pub(crate) fn encode_table(table: &NewTable, payload: Payload) -> Payload {
     }
 }
 
-fn encode_column(column: &NewColumn, payload: Payload) -> Payload {
+pub(crate) fn encode_column(column: &NewColumn, payload: Payload) -> Payload {
     let payload = payload.field(&column.field).optional(column.comment.as_deref());
     match &column.source {
         NewColumnSource::Physical => payload.bytes("physical"),

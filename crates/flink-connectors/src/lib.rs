@@ -27,8 +27,8 @@ pub use streamkeeper_jvm::wire;
 mod worker;
 
 #[doc(hidden)]
-pub use self::catalog::JarCatalog;
+pub use self::catalog::{ColumnChange, ColumnSummary, JarCatalog};
 #[doc(hidden)]
 pub use self::runtime::{JarConnectors, JarSettings, is_built_in};
 #[doc(hidden)]
-pub use self::table::{JarTable, TableDefinition};
+pub use self::table::{JarTable, LAKE_TARGET_OPTIONS, TableDefinition};

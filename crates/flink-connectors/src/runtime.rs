@@ -23,15 +23,16 @@ use crate::worker::{Worker, locked};
 
 const MAIN_CLASS: &str = "io.streamkeeper.connectors.Main";
 /// Default JVM options, which `java.options` can override.
-const JVM_OPTIONS: [&str; 6] = [
+const JVM_OPTIONS: [&str; 5] = [
     "-XX:+UseSerialGC",
-    "-Xmx512m",
     "-Xmn96m",
     "-XX:+ExitOnOutOfMemoryError",
     // Disable the performance counter file, which a killed JVM would leave in /tmp.
     "-XX:-UsePerfData",
     "-Dlog4j2.level=WARN",
 ];
+/// The default maximum heap of a JVM that runs one source, writer or catalog, in MiB.
+const HEAP_SHARE_MB: usize = 512;
 /// Disables the optimizing compiler in a JVM that only plans or commits. Such a JVM runs too little code to
 /// benefit from it.
 const SHORT_LIVED_OPTION: &str = "-XX:TieredStopAtLevel=1";
@@ -175,20 +176,31 @@ impl JarConnectors {
 
     /// Starts a JVM for a task. `waker` is notified of each frame from the JVM.
     pub(crate) fn start(&self, waker: Option<Arc<Signal>>) -> OperatorResult<Worker> {
-        self.spawn(&[], waker)
+        self.spawn(1, &[], waker)
+    }
+
+    /// Starts a JVM for a task that needs `heap_shares` times the default heap.
+    pub(crate) fn start_with_heap(&self, heap_shares: usize, waker: Arc<Signal>) -> OperatorResult<Worker> {
+        self.spawn(heap_shares, &[], Some(waker))
     }
 
     /// Starts a JVM for a few requests outside any task.
     pub(crate) fn start_short_lived(&self) -> OperatorResult<Worker> {
-        let mut worker = self.spawn(&[SHORT_LIVED_OPTION], None)?;
+        let mut worker = self.spawn(1, &[SHORT_LIVED_OPTION], None)?;
         worker.timeout = Some(REQUEST_TIMEOUT);
         Ok(worker)
     }
 
-    fn spawn(&self, extra_options: &[&str], waker: Option<Arc<Signal>>) -> OperatorResult<Worker> {
+    fn spawn(
+        &self,
+        heap_shares: usize,
+        extra_options: &[&str],
+        waker: Option<Arc<Signal>>,
+    ) -> OperatorResult<Worker> {
         let JarSettings { executable, options, jars, .. } = &self.settings;
         let executable = java_executable(executable.as_deref());
         let mut command = Command::new(&executable);
+        command.arg(format!("-Xmx{}m", heap_shares * HEAP_SHARE_MB));
         command.args(JVM_OPTIONS).args(OPEN_PACKAGES).args(extra_options).args(options);
         command.arg("-cp").arg(self.class_path().map_err(OperatorError::recoverable)?);
         // Use a separate process group, so that Ctrl-C does not reach the JVM. The signal cancels the query,

@@ -1,4 +1,5 @@
-//! A sink whose writer runs in a JVM. Each subtask has its own JVM.
+//! A sink whose writer runs in a JVM. Each subtask has its own JVM. A sink that partitions its rows is
+//! *gathered*: it has one subtask, whose JVM runs the partitioning step and all writers.
 //!
 //! Flink's committers expect to run next to their writer, so a task commits in its writer's JVM. The job
 //! master commits restored committables in a separate JVM.
@@ -8,6 +9,7 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -65,30 +67,65 @@ fn commit_request(commits: &[PendingCommit]) -> Payload {
     })
 }
 
+/// How a sink runs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SinkSettings {
+    /// Whether the connector must be notified of completed checkpoints.
+    pub(crate) needs_commits: bool,
+    pub(crate) is_gathered: bool,
+    /// The `sink.parallelism` of a gathered sink.
+    pub(crate) configured_writers: Option<NonZeroUsize>,
+    pub(crate) job_parallelism: usize,
+    pub(crate) is_lake_table: bool,
+    /// Whether all rows form one commit, which no checkpoint may split.
+    pub(crate) commits_only_at_end: bool,
+    pub(crate) replaces_contents: bool,
+}
+
+impl SinkSettings {
+    /// The number of writers in each JVM.
+    fn writer_count(self) -> usize {
+        if !self.is_gathered {
+            return 1;
+        }
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        self.configured_writers.map_or(self.job_parallelism.clamp(1, cores), usize::from)
+    }
+}
+
 pub(crate) struct JarSink {
     committer: Arc<JarCommitter>,
-    /// Whether the connector must be notified of completed checkpoints.
-    needs_commits: bool,
+    settings: SinkSettings,
 }
 
 impl JarSink {
-    pub(crate) fn new(spec: ConnectorSpec, needs_commits: bool) -> Self {
-        Self { committer: Arc::new(JarCommitter { spec }), needs_commits }
+    pub(crate) fn new(spec: ConnectorSpec, settings: SinkSettings) -> Self {
+        Self { committer: Arc::new(JarCommitter { spec, can_expire: !settings.is_lake_table }), settings }
     }
 }
 
 impl Sink<RecordBatch> for JarSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        if self.settings.is_gathered && context.parallelism > 1 {
+            return Err(OperatorError::fatal("a sink that partitions its rows must have a single subtask"));
+        }
+
         let restored = all_writer_states(context)?;
         let checkpoint = restored.iter().map(|state| state.checkpoint).max().unwrap_or(0);
         let spec = &self.committer.spec;
-        let worker = spec.connectors.start(Some(context.waker.clone()))?;
+        let writer_count = self.settings.writer_count();
+        // A lake table's compactions need as much memory as another writer.
+        let heap_shares = writer_count + usize::from(self.settings.is_lake_table);
+        let worker = spec.connectors.start_with_heap(heap_shares, context.waker.clone())?;
         let worker = spec.open(worker, tag::OPEN_WRITER, |payload| {
             let task = payload.bytes(&context.lineage).count(context.subtask).count(context.parallelism);
             let task = task.count(context.max_parallelism.into()).count(context.attempt as usize);
             task.long(checkpoint)
                 .list(restored.iter(), |out, state| out.count(state.subtask).bytes(&state.state))
+                .count(writer_count)
+                .flag(self.settings.replaces_contents && context.is_fresh_start())
         })?;
+
         let connection = Rc::new(RefCell::new(Connection { worker, open_requests: 1 }));
         WRITERS.with_borrow_mut(|writers| {
             writers.retain(|_, writer| writer.strong_count() > 0);
@@ -97,9 +134,9 @@ impl Sink<RecordBatch> for JarSink {
         Ok(Box::new(JarWriter {
             connection,
             subtask: context.subtask,
-            needs_commits: self.needs_commits,
+            settings: self.settings,
             checkpoint,
-            state: Vec::new(),
+            states: Vec::new(),
             watermark: MIN_WATERMARK,
             has_input_ended: false,
             is_pipelined: false,
@@ -107,7 +144,7 @@ impl Sink<RecordBatch> for JarSink {
     }
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {
-        self.needs_commits.then(|| self.committer.clone() as Arc<dyn Committer>)
+        self.settings.needs_commits.then(|| self.committer.clone() as Arc<dyn Committer>)
     }
 }
 
@@ -156,11 +193,11 @@ impl Connection {
 struct JarWriter {
     connection: Rc<RefCell<Connection>>,
     subtask: usize,
-    needs_commits: bool,
+    settings: SinkSettings,
     /// The latest checkpoint id that was passed to the connector.
     checkpoint: i64,
-    /// The encoded [`WriterState`] of that checkpoint.
-    state: Vec<u8>,
+    /// The encoded [`WriterState`] of each of the JVM's writers at that checkpoint.
+    states: Vec<Vec<u8>>,
     /// The current watermark, which is sent with the next request.
     watermark: Timestamp,
     has_input_ended: bool,
@@ -188,19 +225,30 @@ impl SinkWriter<RecordBatch> for JarWriter {
         let checkpoint = i64::try_from(checkpoint).unwrap_or(i64::MAX).max(self.checkpoint.saturating_add(1));
         let request = Payload::default().long(self.watermark).long(checkpoint).flag(self.has_input_ended);
         let response = self.connection.borrow_mut().call(tag::SNAPSHOT, &request)?;
-        let mut fields = response.fields();
-        let committables = fields.list(|fields| Ok(fields.bytes()?.to_vec()))?;
-        self.state =
-            encode(&WriterState { subtask: self.subtask, checkpoint, state: fields.bytes()?.to_vec() })?;
         self.checkpoint = checkpoint;
-        if !self.needs_commits {
-            return Ok(Vec::new());
+        self.states.clear();
+
+        // The JVM assigns the commits to its writers by their order, so an empty one is retained too.
+        let mut commits = Vec::new();
+        let mut fields = response.fields();
+        for index in 0..fields.count()? {
+            let committables = fields.list(|fields| Ok(fields.bytes()?.to_vec()))?;
+            if self.settings.needs_commits {
+                commits.push(encode(&PendingCommit { checkpoint, committables })?);
+            }
+
+            let state = fields.bytes()?.to_vec();
+            self.states.push(encode(&WriterState { subtask: self.subtask + index, checkpoint, state })?);
         }
-        Ok(vec![encode(&PendingCommit { checkpoint, committables })?])
+        Ok(commits)
     }
 
     fn state(&self) -> Vec<Vec<u8>> {
-        vec![self.state.clone()]
+        self.states.clone()
+    }
+
+    fn declines_checkpoint(&self) -> bool {
+        self.settings.commits_only_at_end && !self.has_input_ended
     }
 
     fn on_watermark(&mut self, watermark: Timestamp) {
@@ -228,6 +276,8 @@ impl SinkWriter<RecordBatch> for JarWriter {
 
 struct JarCommitter {
     spec: ConnectorSpec,
+    /// Whether transactions can time out, which is assumed of an unknown system.
+    can_expire: bool,
 }
 
 impl JarCommitter {
@@ -261,8 +311,7 @@ impl Committer for JarCommitter {
         self.commit_in_new_jvm(decode_all(committables)?)
     }
 
-    /// The external system is unknown, so assume that its transactions can time out.
     fn expires(&self) -> bool {
-        true
+        self.can_expire
     }
 }

@@ -4,14 +4,19 @@
 //! Invariant: whatever a connector cannot do here is rejected during planning, before a job starts.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 
+use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
-use streamkeeper_connector_api::jar::HostedTable;
+use streamkeeper_connector_api::jar::{
+    CATALOG_DATABASE_OPTION, CATALOG_TABLE_OPTION, HostedSink, HostedSinkRequest, HostedTable,
+};
 use streamkeeper_connectors::lookup::LookupSource;
 use streamkeeper_connectors::table::{
     ChangelogSupport, ScanTable, SinkRequest, SinkTable, TableDescriptor, merging_updates,
 };
+use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
@@ -21,9 +26,19 @@ use crate::lookup::JarLookup;
 use crate::protocol::{Frame, Payload, PayloadReader, tag};
 use crate::runtime::JarConnectors;
 use crate::secrets::Secrets;
-use crate::sink::JarSink;
+use crate::sink::{JarSink, SinkSettings};
 use crate::source::JarSource;
 use crate::worker::Worker;
+
+/// The options that identify a [lake table](HostedTable::is_lake_table) in its storage.
+pub const LAKE_TARGET_OPTIONS: &[&str] = &[
+    "path",
+    "branch",
+    "flink-catalog.warehouse",
+    "flink-catalog.uri",
+    CATALOG_DATABASE_OPTION,
+    CATALOG_TABLE_OPTION,
+];
 
 /// A table as its DDL declares it.
 #[derive(Debug, Clone, Default)]
@@ -76,6 +91,24 @@ impl ChangelogMode {
     }
 }
 
+/// How a sink applies changes.
+#[derive(Debug, Clone, Copy)]
+struct SinkDescription {
+    changes: ChangelogMode,
+    is_lake_table: bool,
+    merges_rows: bool,
+}
+
+impl SinkDescription {
+    fn read(fields: &mut PayloadReader<'_>) -> OperatorResult<Self> {
+        Ok(Self {
+            changes: ChangelogMode::read(fields)?,
+            is_lake_table: fields.flag()?,
+            merges_rows: fields.flag()?,
+        })
+    }
+}
+
 /// The definition and request from which a JVM creates a table's source, sink or lookup function.
 #[derive(Clone)]
 pub(crate) struct ConnectorSpec {
@@ -109,6 +142,7 @@ impl ConnectorSpec {
 
 /// A table whose connector runs in a JVM.
 pub struct JarTable {
+    definition: TableDefinition,
     spec: ConnectorSpec,
     /// A human-readable description of the table, with the reason why it needs a JVM.
     subject: String,
@@ -118,8 +152,8 @@ pub struct JarTable {
     /// source reports why.
     readable_metadata: Option<Vec<(String, String)>>,
     source_changelog_mode: ChangelogMode,
-    /// The changes that the sink accepts, or the reason why the table cannot be written.
-    sink_changelog_mode: Result<ChangelogMode, String>,
+    /// The sink, or the reason why the table cannot be written.
+    sink: Result<SinkDescription, String>,
 }
 
 impl std::fmt::Debug for JarTable {
@@ -153,12 +187,21 @@ impl JarTable {
     ) -> Result<Option<Self>, ConnectorError> {
         let Some(reason) = connectors.reason(&definition.options) else { return Ok(None) };
         let subject = format!("table `{}` from Flink's JARs ({reason})", definition.path.join("."));
+        Self::load(connectors, definition, subject, is_batch).map(Some)
+    }
 
+    fn load(
+        connectors: &Arc<JarConnectors>,
+        definition: TableDefinition,
+        subject: String,
+        is_batch: bool,
+    ) -> Result<Self, ConnectorError> {
         let mut configuration = connectors.settings().configuration.clone();
         let mode = if is_batch { "BATCH" } else { "STREAMING" };
         configuration.insert("execution.runtime-mode".to_owned(), mode.to_owned());
         let request = definition.encode(&configuration);
-        let spec = ConnectorSpec { connectors: connectors.clone(), options: definition.options, request };
+        let spec =
+            ConnectorSpec { connectors: connectors.clone(), options: definition.options.clone(), request };
 
         let describe = || {
             let response = spec.call_planner(tag::DESCRIBE)?;
@@ -169,24 +212,25 @@ impl JarTable {
                 source_mode = ChangelogMode::read(&mut fields)?;
                 readable_metadata = Some(fields.list(|fields| Ok((fields.text()?, fields.text()?)))?);
             }
-            let sink_mode =
-                if fields.flag()? { Ok(ChangelogMode::read(&mut fields)?) } else { Err(fields.text()?) };
-            Ok((readable_metadata, source_mode, sink_mode))
+            let sink =
+                if fields.flag()? { Ok(SinkDescription::read(&mut fields)?) } else { Err(fields.text()?) };
+            Ok((readable_metadata, source_mode, sink))
         };
-        let (readable_metadata, source_mode, sink_mode) = describe().map_err(|error: OperatorError| {
+        let (readable_metadata, source_mode, sink) = describe().map_err(|error: OperatorError| {
             ConnectorError::invalid(format!("cannot load {subject}: {error}"))
         })?;
 
         let position = |name: &String| definition.columns.iter().position(|column| column.name == *name);
         let primary_key = definition.primary_key.iter().filter_map(position).collect();
-        Ok(Some(Self {
+        Ok(Self {
+            definition,
             spec,
             subject,
             primary_key,
             readable_metadata,
             source_changelog_mode: source_mode,
-            sink_changelog_mode: sink_mode,
-        }))
+            sink,
+        })
     }
 
     fn error(&self, action: &str, cause: impl std::fmt::Display) -> ConnectorError {
@@ -213,7 +257,7 @@ impl JarTable {
 
     /// Whether the sink uses the old row of each update.
     pub fn needs_update_before(&self) -> bool {
-        self.sink_changelog_mode.as_ref().is_ok_and(|changes| changes.has_changes && !changes.is_upsert)
+        self.sink.as_ref().is_ok_and(|sink| sink.changes.has_changes && !sink.changes.is_upsert)
     }
 
     /// The changes that the sink accepts.
@@ -221,16 +265,19 @@ impl JarTable {
     /// # Errors
     /// When the table cannot be written.
     pub fn sink_accepts(&self) -> Result<ChangelogSupport, ConnectorError> {
-        Ok(match self.sink_changelog_mode.as_ref().map_err(|cause| self.error("write", cause))? {
+        let sink = self.sink.as_ref().map_err(|cause| self.error("write", cause))?;
+        Ok(match sink.changes {
             ChangelogMode { has_changes: false, .. } => ChangelogSupport::InsertOnly,
-            ChangelogMode { is_upsert: true, .. } if !self.primary_key.is_empty() => ChangelogSupport::Upsert,
+            ChangelogMode { is_upsert: true, .. } if !self.primary_key.is_empty() && !sink.merges_rows => {
+                ChangelogSupport::Upsert
+            }
             _ => ChangelogSupport::All,
         })
     }
 
     /// The columns by which rows must be partitioned for the sink, so that the changes of a key stay in order.
     pub fn sink_keys(&self, table: &TableDescriptor) -> Option<Vec<usize>> {
-        let takes_changes = self.sink_changelog_mode.as_ref().is_ok_and(|changes| changes.has_changes);
+        let takes_changes = self.sink.as_ref().is_ok_and(|sink| sink.changes.has_changes);
         (takes_changes && !table.primary_key.is_empty()).then(|| table.primary_key.clone())
     }
 
@@ -289,22 +336,36 @@ impl JarTable {
     /// # Errors
     /// As for [`JarTable::create_source`].
     pub fn create_sink(&self, request: &SinkRequest, is_batch: bool) -> Result<SinkTable, ConnectorError> {
-        let accepts = self.sink_accepts()?;
-        let spec = self.spec.with_extended_request(|payload| {
-            let payload = payload.flag(request.changelog).flag(request.overwrites).flag(is_batch);
-            payload.list(request.unnamed.iter().copied(), Payload::count)
-        });
-        let needs_commits = spec.call_planner(tag::CHECK_SINK).and_then(|response| response.fields().flag());
-        let sink = JarSink::new(spec, needs_commits.map_err(|cause| self.error("write", cause))?);
-        let sink = match accepts {
-            ChangelogSupport::Upsert => merging_updates(Arc::new(sink), &self.primary_key, request),
-            ChangelogSupport::InsertOnly | ChangelogSupport::All => Arc::new(sink),
+        let request = HostedSinkRequest {
+            insert: request.clone(),
+            is_batch,
+            parallelism: 1,
+            ..HostedSinkRequest::default()
         };
-        Ok(SinkTable { sink, writers: None, accepts, description: self.subject.clone() })
+        Ok(HostedTable::create_sink(self, &request)?.table)
+    }
+
+    /// Has the connector validate an INSERT, and returns how its sink must run.
+    fn check_sink(&self, spec: &ConnectorSpec, request: &HostedSinkRequest) -> OperatorResult<SinkSettings> {
+        let response = spec.call_planner(tag::CHECK_SINK)?;
+        let mut fields = response.fields();
+        let needs_commits = fields.flag()?;
+        let is_gathered = fields.flag()?;
+        let configured_writers = fields.count()?;
+
+        Ok(SinkSettings {
+            needs_commits,
+            is_gathered,
+            configured_writers: NonZeroUsize::new(configured_writers),
+            job_parallelism: request.parallelism,
+            is_lake_table: self.is_lake_table(),
+            commits_only_at_end: self.is_lake_table() && request.insert.overwrites,
+            replaces_contents: request.replaces_contents,
+        })
     }
 }
 
-/// Delegates to the inherent methods, which are released API.
+/// Mostly delegates to the inherent methods, which are released API.
 impl HostedTable for JarTable {
     fn gives_changes(&self) -> bool {
         Self::gives_changes(self)
@@ -320,6 +381,18 @@ impl HostedTable for JarTable {
 
     fn sink_accepts(&self) -> Result<ChangelogSupport, ConnectorError> {
         Self::sink_accepts(self)
+    }
+
+    fn is_lake_table(&self) -> bool {
+        self.sink.as_ref().is_ok_and(|sink| sink.is_lake_table)
+    }
+
+    fn merges_rows(&self) -> bool {
+        self.sink.as_ref().is_ok_and(|sink| sink.merges_rows)
+    }
+
+    fn in_batch_mode(&self) -> Result<Arc<dyn HostedTable>, ConnectorError> {
+        Ok(Arc::new(Self::load(&self.spec.connectors, self.definition.clone(), self.subject.clone(), true)?))
     }
 
     fn sink_keys(&self, table: &TableDescriptor) -> Option<Vec<usize>> {
@@ -345,8 +418,22 @@ impl HostedTable for JarTable {
         Self::create_lookup(self, table, projection, keys)
     }
 
-    fn create_sink(&self, request: &SinkRequest, is_batch: bool) -> Result<SinkTable, ConnectorError> {
-        Self::create_sink(self, request, is_batch)
+    fn create_sink(&self, request: &HostedSinkRequest) -> Result<HostedSink, ConnectorError> {
+        let accepts = self.sink_accepts()?;
+        let insert = &request.insert;
+        let spec = self.spec.with_extended_request(|payload| {
+            let payload = payload.flag(insert.changelog).flag(insert.overwrites).flag(request.is_batch);
+            let payload = payload.list(insert.unnamed.iter().copied(), Payload::count);
+            payload.map(request.static_partition.iter().map(|(column, value)| (column, value)))
+        });
+        let settings = self.check_sink(&spec, request).map_err(|cause| self.error("write", cause))?;
+
+        let mut sink: Arc<dyn Sink<RecordBatch>> = Arc::new(JarSink::new(spec, settings));
+        if accepts == ChangelogSupport::Upsert && !settings.commits_only_at_end {
+            sink = merging_updates(sink, &self.primary_key, insert);
+        }
+        let table = SinkTable { sink, writers: None, accepts, description: self.subject.clone() };
+        Ok(HostedSink { table, is_gathered: settings.is_gathered })
     }
 }
 

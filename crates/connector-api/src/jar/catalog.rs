@@ -8,6 +8,10 @@ use super::new_table::NewTable;
 
 /// The prefix of the table options that carry the options of the table's catalog.
 pub const CATALOG_OPTION_PREFIX: &str = "flink-catalog.";
+/// The option with a table's database in that catalog, if the table is declared under another name.
+pub const CATALOG_DATABASE_OPTION: &str = "flink-catalog-database";
+/// The option with a table's name in that catalog, if the table is declared under another name.
+pub const CATALOG_TABLE_OPTION: &str = "flink-catalog-table";
 
 /// Whether an object of a catalog is a table or a view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

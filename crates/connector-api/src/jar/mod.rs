@@ -8,6 +8,9 @@ mod catalog;
 mod new_table;
 mod table;
 
-pub use self::catalog::{CATALOG_OPTION_PREFIX, HostedCatalog, JarChange, ObjectKind, StoredObject};
+pub use self::catalog::{
+    CATALOG_DATABASE_OPTION, CATALOG_OPTION_PREFIX, CATALOG_TABLE_OPTION, HostedCatalog, JarChange,
+    ObjectKind, StoredObject,
+};
 pub use self::new_table::{NewColumn, NewColumnSource, NewDistribution, NewTable};
-pub use self::table::HostedTable;
+pub use self::table::{HostedSink, HostedSinkRequest, HostedTable};

@@ -98,7 +98,7 @@ pub fn cannot_replace(table: &TableDescriptor) -> ConnectorError {
     let supported = supported_connectors();
     ConnectorError::invalid(format!(
         "--resnapshot cannot replace the contents of `{}` (connector '{connector}'): only {supported} \
-         sinks can, and none from a JAR. {remedy}. Then drop the replication slot of a PostgreSQL source with \
+         sinks can, and of JARs Paimon's. {remedy}. Then drop the replication slot of a PostgreSQL source with \
          pg_drop_replication_slot, and start the job without --resnapshot and without its state",
         table.name
     ))

@@ -57,6 +57,12 @@ pub trait SinkWriter<B> {
         true
     }
 
+    /// Whether the writer could not resume from a checkpoint now. See [`Operator::declines_checkpoint`].
+    #[doc(hidden)]
+    fn declines_checkpoint(&self) -> bool {
+        false
+    }
+
     /// Sends the buffered rows that the target may reject, while they can still become dead letters.
     ///
     /// # Errors
@@ -202,6 +208,10 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
         self.writer()?.before_finish()?;
         self.writer()?.finish();
         Ok(())
+    }
+
+    fn declines_checkpoint(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.declines_checkpoint())
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {

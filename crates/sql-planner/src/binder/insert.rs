@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use sqlparser::ast::{Ident, Spanned};
+use sqlparser::ast::{Expr, Ident, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
@@ -119,6 +119,7 @@ impl Binder<'_> {
             span,
             on_conflict,
             overwrites: insert.overwrite,
+            static_partition: insert.partition.iter().filter_map(partition_text).collect(),
             unnamed,
             collect: None,
         })
@@ -146,6 +147,17 @@ impl Binder<'_> {
         };
         partition.iter().filter_map(|part| value(part).transpose()).collect()
     }
+}
+
+/// A static partition's column and value, as Flink passes them to a connector.
+fn partition_text(partition: &PartitionValue) -> Option<(String, String)> {
+    let value = partition.value.as_ref()?;
+    let unquoted = match value {
+        Expr::Value(literal) => literal.clone().into_string(),
+        Expr::TypedString(literal) => literal.value.clone().into_string(),
+        _ => None,
+    };
+    Some((partition.column.value.clone(), unquoted.unwrap_or_else(|| value.to_string())))
 }
 
 /// Maps each column of the query to its position among the table's [written](Table::written) columns.

@@ -25,6 +25,8 @@ pub struct SinkPlan {
     pub on_conflict: Option<OnConflict>,
     /// Whether this is an INSERT OVERWRITE.
     pub overwrites: bool,
+    /// The columns that the `PARTITION` clause sets, with their values as text.
+    pub static_partition: Vec<(String, String)>,
     /// Physical columns that the INSERT does not name.
     pub unnamed: Vec<usize>,
     /// The destination that receives the rows instead of the table's connector.

@@ -178,6 +178,11 @@ impl Table {
         }
     }
 
+    /// Whether this is a JAR's [lake table](HostedTable::is_lake_table).
+    pub fn is_hosted_lake_table(&self) -> bool {
+        self.jar.as_ref().is_some_and(|jar| jar.is_lake_table())
+    }
+
     /// Whether a lookup join can use the table. A JAR connector is checked later, when the keys are known.
     pub(crate) fn supports_lookups(&self) -> bool {
         self.stream.is_none()

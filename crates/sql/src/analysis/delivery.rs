@@ -134,8 +134,11 @@ fn kind_and_key(sink: &SinkPlan, config: &PlannerConfig) -> Result<(SinkKind, Ve
     let descriptor = descriptor(&sink.table, &config.base_dir);
     let accepts = sink_accepts(&sink.table, &descriptor)
         .map_err(|error| SqlError::new(ErrorKind::Configuration, error.to_string()).at(sink.span))?;
-    let is_keyed =
-        !descriptor.primary_key.is_empty() && (sink.table.jar.is_some() || sink_keys(&descriptor).is_some());
+    let applies_by_key = match &sink.table.jar {
+        Some(jar) => !jar.merges_rows(),
+        None => sink_keys(&descriptor).is_some(),
+    };
+    let is_keyed = applies_by_key && !descriptor.primary_key.is_empty();
     let moves_rows =
         sink.table.jar.is_none() && sink_moves_rows(&descriptor) && config.features.has(Feature::UpsertKeys);
 

@@ -163,7 +163,7 @@ fn obstacle(sink: &SinkPlan, delivery: &Delivery, config: &PlannerConfig) -> Opt
         if delivery.key.is_empty() || !matches!(delivery.kind, SinkKind::Upsert | SinkKind::KeyedRetract) {
             return Some("it is not written by a primary key".to_owned());
         }
-        if capabilities.contents.is_none() {
+        if capabilities.contents.is_none() && !sink.table.is_hosted_lake_table() {
             return Some("its connector cannot replace rows".to_owned());
         }
     }

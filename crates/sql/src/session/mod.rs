@@ -335,7 +335,8 @@ impl Session {
     }
 
     /// The connectors in the session's JARs. They are reused until their settings change.
-    fn jar_connectors(&self) -> Arc<JarConnectors> {
+    #[doc(hidden)]
+    pub fn jar_connectors(&self) -> Arc<JarConnectors> {
         let java = config::java_settings(&self.config, &self.base_dir);
         let settings = config::jar_connectors(&self.config, &java, self.functions.jars());
 

@@ -83,6 +83,7 @@ pub(super) fn result_sink(plan: Plan, span: Span, collect: Option<ResultDestinat
         span,
         on_conflict: None,
         overwrites: false,
+        static_partition: Vec::new(),
         unnamed: Vec::new(),
         collect,
     }

@@ -12,7 +12,9 @@ use streamkeeper_connectors::connector::{Capabilities, Connector};
 use streamkeeper_connectors::resolution;
 use streamkeeper_connectors::table::{metadata_keys, metadata_type};
 use streamkeeper_dataflow::sql_state::SqlState;
-use streamkeeper_flink_connectors::{JarConnectors, JarTable, TableDefinition, is_built_in};
+use streamkeeper_flink_connectors::{
+    JarConnectors, JarTable, LAKE_TARGET_OPTIONS, TableDefinition, is_built_in,
+};
 use streamkeeper_text::nearest;
 use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 
@@ -211,6 +213,8 @@ impl CatalogResolver<'_> {
                 table.jar.is_some(),
                 &mut table.provider.capabilities,
             );
+        } else if table.is_hosted_lake_table() {
+            table.provider.capabilities.target_options = LAKE_TARGET_OPTIONS;
         }
         Ok(table)
     }

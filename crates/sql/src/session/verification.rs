@@ -125,7 +125,7 @@ impl Session {
         compared.retain(|at| !key.contains(at));
         let compared = [key.as_slice(), &compared].concat();
 
-        let target = project(scan_once(table), &compared);
+        let target = project(scan_once(table)?, &compared);
         if !has_bounded_input(&target, &self.base_dir).is_ok_and(|is_bounded| is_bounded) {
             return Err("its connector cannot read the target back");
         }
@@ -188,14 +188,18 @@ fn collecting(plan: Plan, consumer: &Arc<dyn RowConsumer>) -> SinkPlan {
 }
 
 /// Scans the physical columns of all rows that a sink's target has now.
-fn scan_once(sink: &Table) -> Plan {
+fn scan_once(sink: &Table) -> std::result::Result<Plan, Irreproducible> {
     let mut table = Table { watermark: None, ..sink.clone() };
     (sink.capabilities().read_back)(&mut table.options);
+    if let Some(jar) = sink.jar.as_ref().filter(|jar| jar.is_lake_table()) {
+        table.jar =
+            Some(jar.in_batch_mode().map_err(|_| "its connector cannot read the target in batch mode")?);
+    }
 
     let schema = table.physical.iter().map(|field| Column::new(field.name.clone(), field.data_type.clone()));
     let schema = schema.collect();
     let columns = (0..table.physical.len()).collect();
-    Plan { node: Node::Scan { table: Arc::new(table), columns }, schema }
+    Ok(Plan { node: Node::Scan { table: Arc::new(table), columns }, schema })
 }
 
 fn project(plan: Plan, columns: &[usize]) -> Plan {

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_connector_api::jar::HostedSinkRequest;
 use streamkeeper_connectors::table::{SinkRequest, create_sink};
 use streamkeeper_dataflow::bad_rows::{
     BadRowPolicy, CopiedSource, DEAD_LETTER_COLUMNS, DEAD_LETTER_TABLE, Disposal, Stage,
@@ -188,7 +189,15 @@ impl Lowering<'_> {
         let uid = self.uid(OperatorKind::Sink, &specification, &[]);
         let request = SinkRequest { uid: uid.clone(), ..SinkRequest::default() };
         let created = match &table.jar {
-            Some(jar) => jar.create_sink(&request, self.config.batch),
+            Some(jar) => {
+                let request = HostedSinkRequest {
+                    insert: request,
+                    is_batch: self.config.batch,
+                    parallelism: 1,
+                    ..HostedSinkRequest::default()
+                };
+                jar.create_sink(&request).map(|hosted| hosted.table)
+            }
             None => create_sink(&self.descriptor(table), &request),
         };
         let created = created.map_err(|error| dead_letter_table_error(name, &error.to_string()))?;

@@ -75,7 +75,7 @@ impl Lowering<'_> {
             all_targets.filter(|target| !targets.insert(target.clone())).collect();
 
         for sink in sinks.iter().filter(|sink| self.replaces_contents(sink)) {
-            if sink.table.jar.is_some() {
+            if sink.table.jar.is_some() && !sink.table.is_hosted_lake_table() {
                 let error = resnapshot::cannot_replace(&self.descriptor(&sink.table));
                 return Err(SqlError::validation(error.to_string(), sink.span));
             }

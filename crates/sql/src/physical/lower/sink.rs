@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
+use streamkeeper_connector_api::jar::HostedSinkRequest;
 use streamkeeper_connectors::table::{SinkRequest, sink_keys};
 use streamkeeper_dataflow::graph::OperatorNode;
 use streamkeeper_dataflow::plan::ChangelogConsumer;
 use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_types::ConnectorError;
 
 use super::stream::{HashPartitioning, Stream};
 use super::{Lowering, Request};
@@ -304,6 +306,16 @@ impl Lowering<'_> {
         self.append_writer(sink, delivery, stream, has_changes)
     }
 
+    fn hosted_request(&self, sink: &SinkPlan, insert: SinkRequest) -> HostedSinkRequest {
+        HostedSinkRequest {
+            insert,
+            is_batch: self.config.batch,
+            parallelism: self.config.parallelism,
+            static_partition: sink.static_partition.clone(),
+            replaces_contents: self.replaces_contents(sink),
+        }
+    }
+
     /// Appends the operators of the sink's connector. `has_changes` is set if the rows have a row kind.
     fn append_writer(
         &mut self,
@@ -317,6 +329,7 @@ impl Lowering<'_> {
 
         let uid = self.uid(OperatorKind::Sink, &table_text(&sink.table), &[&stream.uid]);
         let mut writers = None;
+        let mut is_gathered = false;
         let connector: Arc<dyn Sink<RecordBatch>> = match &sink.collect {
             Some(ResultDestination::Consumer(sink) | ResultDestination::Reader(sink)) => {
                 Arc::new(sink.clone())
@@ -331,12 +344,17 @@ impl Lowering<'_> {
                     overwrites: sink.overwrites,
                     unnamed: sink.unnamed.clone(),
                 };
-                let created = match &sink.table.jar {
-                    Some(jar) => jar.create_sink(&request, self.config.batch),
-                    None => self.built_in_sink(sink, &descriptor, &request),
+                let invalid = |error: ConnectorError| {
+                    SqlError::new(ErrorKind::Configuration, error.to_string()).at(sink.span)
                 };
-                let created = created
-                    .map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()).at(sink.span))?;
+                let created = match &sink.table.jar {
+                    Some(jar) => {
+                        let hosted = jar.create_sink(&self.hosted_request(sink, request)).map_err(invalid)?;
+                        is_gathered = hosted.is_gathered;
+                        hosted.table
+                    }
+                    None => self.built_in_sink(sink, &descriptor, &request).map_err(invalid)?,
+                };
                 writers = created.writers;
                 created.sink
             }
@@ -367,8 +385,8 @@ impl Lowering<'_> {
 
         let mut keys =
             sink.table.jar.as_ref().map_or_else(|| sink_keys(&descriptor), |jar| jar.sink_keys(&descriptor));
-        if committer.is_none() && self.replaces_contents(sink) {
-            // An empty key sends all rows to one subtask, which replaces the sink's contents.
+        if is_gathered || (committer.is_none() && self.replaces_contents(sink)) {
+            // An empty key sends all rows to one subtask, which partitions them or replaces the sink's contents.
             keys = Some(Vec::new());
         }
         let has_committer = committer.is_some() || writer.has_committer();

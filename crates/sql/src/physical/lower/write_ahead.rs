@@ -117,7 +117,11 @@ impl Lowering<'_> {
         has_committer: bool,
     ) -> Option<WriteAheadSpec> {
         let is_disabled = self.config.batch || self.config.write_ahead.mode == WriteAheadMode::None;
-        if is_disabled || sink.collect.is_some() || !is_changelog(&sink.plan) {
+        if is_disabled
+            || sink.collect.is_some()
+            || !is_changelog(&sink.plan)
+            || sink.table.is_hosted_lake_table()
+        {
             return None;
         }
 

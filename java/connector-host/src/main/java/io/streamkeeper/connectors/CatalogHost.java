@@ -60,6 +60,11 @@ final class CatalogHost implements Role {
                 return new Output().text(kindOf(path));
             case "getTable":
                 return describe(path);
+            case "getColumns":
+                return ColumnChanges.list((CatalogTable) catalog.getTable(path));
+            case "alterColumn":
+                ColumnChanges.apply(catalog, path, in);
+                return new Output();
             case "listPartitions":
                 return listPartitions(path);
             case "createTable":

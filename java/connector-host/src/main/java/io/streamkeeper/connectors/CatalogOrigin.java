@@ -2,8 +2,10 @@ package io.streamkeeper.connectors;
 
 import java.util.HashMap;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
 import org.apache.flink.configuration.Configuration;
+import org.apache.flink.table.api.ValidationException;
 import org.apache.flink.table.catalog.Catalog;
 import org.apache.flink.table.catalog.CatalogBaseTable;
 import org.apache.flink.table.catalog.CatalogTable;
@@ -18,14 +20,18 @@ import org.apache.flink.table.factories.Factory;
 final class CatalogOrigin {
     /** The prefix of the catalog's options. The other side is {@code crates/flink-connectors/src/catalog.rs}. */
     private static final String PREFIX = "flink-catalog.";
+    /** These name the catalog's table, if it is declared under another name. It then inherits the stored options. */
+    private static final String DATABASE_OPTION = "flink-catalog-database";
+    private static final String TABLE_OPTION = "flink-catalog-table";
 
+    final ObjectIdentifier identifier;
     /** The table's own options. */
     final Map<String, String> options = new HashMap<>();
     final Optional<Factory> factory;
     /** The catalog's table, with these options. A catalog that holds its tables in memory has none in this JVM. */
     final Optional<CatalogTable> table;
 
-    CatalogOrigin(ObjectIdentifier identifier, Map<String, String> allOptions, Configuration configuration) {
+    CatalogOrigin(ObjectIdentifier declared, Map<String, String> allOptions, Configuration configuration) {
         Map<String, String> catalogOptions = new HashMap<>();
         allOptions.forEach((key, value) -> {
             if (key.startsWith(PREFIX)) {
@@ -35,14 +41,23 @@ final class CatalogOrigin {
             }
         });
 
+        boolean isAlias = options.containsKey(TABLE_OPTION);
+        identifier = ObjectIdentifier.of(declared.getCatalogName(),
+                Objects.requireNonNullElse(options.remove(DATABASE_OPTION), declared.getDatabaseName()),
+                Objects.requireNonNullElse(options.remove(TABLE_OPTION), declared.getObjectName()));
+
         if (catalogOptions.isEmpty()) {
             factory = Optional.empty();
             table = Optional.empty();
         } else {
             Catalog catalog = Catalogs.open(identifier.getCatalogName(), catalogOptions, configuration);
             factory = catalog.getFactory();
-            table = find(catalog, identifier)
-                    .map(found -> found.getOptions().equals(options) ? found : found.copy(options));
+            Optional<CatalogTable> stored = find(catalog, identifier);
+            if (isAlias) {
+                stored.orElseThrow(() -> new ValidationException("the catalog has no " + identifier.toObjectPath()))
+                        .getOptions().forEach(options::putIfAbsent);
+            }
+            table = stored.map(found -> found.getOptions().equals(options) ? found : found.copy(options));
         }
     }
 

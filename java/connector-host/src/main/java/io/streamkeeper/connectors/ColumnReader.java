@@ -88,7 +88,7 @@ final class ColumnReader {
     static GenericRowData row(ColumnReader[] columns, int row) {
         GenericRowData fields = new GenericRowData(columns.length);
         for (int i = 0; i < columns.length; i++) {
-            fields.setField(i, columns[i].get(row));
+            fields.setField(i, columns[i] == null ? null : columns[i].get(row));
         }
         return fields;
     }

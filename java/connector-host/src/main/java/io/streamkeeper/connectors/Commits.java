@@ -12,7 +12,7 @@ import org.apache.flink.metrics.groups.SinkCommitterMetricGroup;
 import org.apache.flink.runtime.metrics.groups.InternalSinkCommitterMetricGroup;
 
 /** Runs a Sink V2's committer, and retries what it asks to have retried. */
-final class Commits extends TaskContext implements CommitterInitContext {
+final class Commits extends TaskContext implements SinkCommitter, CommitterInitContext {
     /** The default of Flink's {@code sink.committer.retries}. */
     private static final int MAX_RETRIES = 10;
     private static final long RETRY_DELAY_MS = 100;
@@ -27,7 +27,8 @@ final class Commits extends TaskContext implements CommitterInitContext {
         committer = ((SupportsCommitter<Object>) sink).createCommitter(this);
     }
 
-    void commit(List<byte[]> committables) throws IOException, InterruptedException {
+    @Override
+    public void commit(List<byte[]> committables) throws IOException, InterruptedException {
         List<Request> open = Versioned.read(serializer, committables).stream().map(Request::new)
                 .collect(Collectors.toList());
         for (int retries = 0; !open.isEmpty(); retries++) {
@@ -45,7 +46,8 @@ final class Commits extends TaskContext implements CommitterInitContext {
         }
     }
 
-    void close() throws Exception {
+    @Override
+    public void close() throws Exception {
         committer.close();
     }
 

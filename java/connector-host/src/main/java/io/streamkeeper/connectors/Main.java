@@ -69,7 +69,7 @@ public final class Main {
         } catch (IOException e) {
             System.err.println("the connection to the task is lost: " + e);
         } finally {
-            Runtime.getRuntime().halt(1);
+            halt(1);
         }
     }
 
@@ -102,8 +102,16 @@ public final class Main {
         }
     }
 
+    private static void halt(int status) {
+        try {
+            ScratchDirectory.delete();
+        } finally {
+            Runtime.getRuntime().halt(status);
+        }
+    }
+
     private void exit() {
-        Runnable halt = () -> Runtime.getRuntime().halt(isClosing ? 0 : 1);
+        Runnable halt = () -> halt(isClosing ? 0 : 1);
         CompletableFuture.delayedExecutor(CLOSE_TIMEOUT_MS, TimeUnit.MILLISECONDS).execute(halt);
         try {
             if (role != null) {

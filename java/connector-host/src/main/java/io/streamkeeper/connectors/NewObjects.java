@@ -46,7 +46,7 @@ final class NewObjects {
         return new ResolvedCatalogView(view, schema);
     }
 
-    private static Column readColumn(Input in) {
+    static Column readColumn(Input in) {
         String name = in.text();
         DataType type = TableDefinition.type(in.text());
         String comment = in.optionalText();

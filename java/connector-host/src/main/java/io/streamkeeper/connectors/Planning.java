@@ -2,6 +2,7 @@ package io.streamkeeper.connectors;
 
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
 import org.apache.flink.api.connector.source.Boundedness;
@@ -24,7 +25,7 @@ final class Planning {
             case Tag.CHECK_SOURCE:
                 return new Output().flag(new ScanPlan(request).source.getBoundedness() == Boundedness.BOUNDED);
             case Tag.CHECK_SINK:
-                return new Output().flag(new SinkPlan(request).commits());
+                return checkSink(new SinkPlan(request));
             case Tag.CHECK_LOOKUP:
                 new LookupPlan(request);
                 return new Output();
@@ -63,6 +64,16 @@ final class Planning {
 
     private static Output describeSink(TableDefinition table) {
         DynamicTableSink sink = table.createSink();
+        Optional<LakeTable> lakeTable = LakeAdapters.adapt(sink);
+        boolean mergesRows = lakeTable.isPresent() && lakeTable.get().mergesRows();
+        return acceptedChanges(sink).flag(lakeTable.isPresent()).flag(mergesRows);
+    }
+
+    private static Output checkSink(SinkPlan plan) {
+        return new Output().flag(plan.commits()).flag(plan.isGathered()).count(plan.configuredWriters());
+    }
+
+    private static Output acceptedChanges(DynamicTableSink sink) {
         try {
             return changes(sink.getChangelogMode(ChangelogMode.all()));
         } catch (IllegalStateException | IllegalArgumentException | ValidationException updatesRejected) {

@@ -1,9 +1,11 @@
 package io.streamkeeper.connectors;
 
+import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutionException;
+import org.apache.flink.api.connector.source.ReaderOutput;
 import org.apache.flink.api.connector.source.Source;
 import org.apache.flink.api.connector.source.SourceEvent;
 import org.apache.flink.api.connector.source.SourceReader;
@@ -13,7 +15,6 @@ import org.apache.flink.configuration.Configuration;
 import org.apache.flink.core.io.InputStatus;
 import org.apache.flink.metrics.groups.SourceReaderMetricGroup;
 import org.apache.flink.metrics.groups.UnregisteredMetricsGroup;
-import org.apache.flink.table.data.RowData;
 import org.apache.flink.util.SimpleUserCodeClassLoader;
 import org.apache.flink.util.UserCodeClassLoader;
 import org.apache.flink.util.function.ThrowingConsumer;
@@ -24,15 +25,18 @@ final class ReaderHost implements SourceReaderContext {
 
     private final SourceHost host;
     /** This reader's own copy of the source. */
-    private final Source<RowData, SourceSplit, Object> factory;
+    private final Source<Object, SourceSplit, Object> factory;
     private final int index;
     private final Thread thread;
     private final Mailbox mailbox;
     private final SplitOutputs output;
+    private final List<SourceStep> steps = new ArrayList<>();
+    /** Passes the reader's records through the steps to {@link #output}. */
+    private ReaderOutput<Object> records;
     private final CompletableFuture<Void> started = new CompletableFuture<>();
     private volatile CompletableFuture<List<byte[]>> pendingSnapshot = new CompletableFuture<>();
     private volatile Throwable failure;
-    private SourceReader<RowData, SourceSplit> reader;
+    private SourceReader<Object, SourceSplit> reader;
     /** The reader may have records. */
     private boolean isAvailable;
     private boolean isReading;
@@ -62,7 +66,7 @@ final class ReaderHost implements SourceReaderContext {
         post(source -> isReading = true);
     }
 
-    void post(ThrowingConsumer<SourceReader<RowData, SourceSplit>, Exception> action) {
+    void post(ThrowingConsumer<SourceReader<Object, SourceSplit>, Exception> action) {
         mailbox.post(() -> {
             action.accept(reader);
             isAvailable = true;
@@ -108,6 +112,7 @@ final class ReaderHost implements SourceReaderContext {
 
     private void run() {
         try {
+            openSteps();
             reader = factory.createReader(this);
             while (!isClosed) {
                 if (isReading && isAvailable && !mailbox.shouldInterrupt()) {
@@ -117,6 +122,9 @@ final class ReaderHost implements SourceReaderContext {
                 }
             }
             reader.close();
+            for (SourceStep step : steps) {
+                step.close();
+            }
         } catch (Throwable e) {
             failure = e;
             started.completeExceptionally(e);
@@ -127,8 +135,18 @@ final class ReaderHost implements SourceReaderContext {
         }
     }
 
+    @SuppressWarnings("unchecked")
+    private void openSteps() throws Exception {
+        records = (ReaderOutput<Object>) (ReaderOutput<?>) output;
+        for (SourceStep planned : host.plan.steps) {
+            SourceStep step = Copies.of(planned, host.userClasses);
+            records = step.open(new TaskContext(new TaskContext(), index, currentParallelism()), records);
+            steps.add(step);
+        }
+    }
+
     private void poll() throws Exception {
-        InputStatus status = reader.pollNext(output);
+        InputStatus status = reader.pollNext(records);
         if (status == InputStatus.MORE_AVAILABLE) {
             output.flushIfStale();
         } else if (status == InputStatus.END_OF_INPUT) {

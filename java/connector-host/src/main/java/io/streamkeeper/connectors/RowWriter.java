@@ -4,8 +4,11 @@ import java.util.List;
 import org.apache.flink.table.data.RowData;
 
 /** One subtask's writer, whichever of Flink's sink interfaces it implements. */
-interface RowWriter {
+public interface RowWriter {
     void write(RowData row) throws Exception;
+
+    /** Rows refer to the buffer of their batch, so a writer that queues them should pass them on now. */
+    default void onBatchEnd() throws Exception {}
 
     void onWatermark(long watermark) throws Exception;
 

@@ -1,5 +1,6 @@
 package io.streamkeeper.connectors;
 
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
 import org.apache.flink.api.connector.source.Source;
@@ -12,7 +13,6 @@ import org.apache.flink.table.connector.source.DynamicTableSource;
 import org.apache.flink.table.connector.source.InputFormatProvider;
 import org.apache.flink.table.connector.source.ScanTableSource;
 import org.apache.flink.table.connector.source.SourceProvider;
-import org.apache.flink.table.data.RowData;
 import org.apache.flink.table.runtime.connector.source.ScanRuntimeProviderContext;
 import org.apache.flink.table.types.logical.RowType;
 import org.apache.flink.types.RowKind;
@@ -24,7 +24,9 @@ final class ScanPlan {
             "org.apache.flink.legacy.table.connector.source.SourceFunctionProvider",
             "org.apache.flink.table.connector.source.SourceFunctionProvider");
 
-    final Source<RowData, SourceSplit, Object> source;
+    final Source<Object, SourceSplit, Object> source;
+    /** The steps that turn its records into rows, the last one first. */
+    final List<SourceStep> steps = new ArrayList<>();
     final Projection projection;
     final Configuration configuration;
     final boolean isChangelog;
@@ -49,7 +51,7 @@ final class ScanPlan {
         ScanTableSource.ScanRuntimeProvider provider = scan.getScanRuntimeProvider(ScanRuntimeProviderContext.INSTANCE);
         parallelism = provider instanceof ParallelismProvider
                 ? ((ParallelismProvider) provider).getParallelism() : Optional.empty();
-        source = (Source<RowData, SourceSplit, Object>) Copies.deployed(sourceOf(provider));
+        source = (Source<Object, SourceSplit, Object>) Copies.deployed(sourceOf(provider));
     }
 
     private Source<?, ?, ?> sourceOf(ScanTableSource.ScanRuntimeProvider provider) {
@@ -57,7 +59,7 @@ final class ScanPlan {
             return ((SourceProvider) provider).createSource();
         }
         if (provider instanceof DataStreamScanProvider) {
-            return new Topology(configuration).sourceOf((DataStreamScanProvider) provider);
+            return new Topology(configuration).sourceOf((DataStreamScanProvider) provider, steps);
         }
 
         RowType rowType = (RowType) TableDefinition.rowOf(projection.produced).getLogicalType();

@@ -1,44 +1,91 @@
 package io.streamkeeper.connectors;
 
+import java.io.IOException;
+import java.io.Serializable;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
 import org.apache.flink.api.common.io.OutputFormat;
 import org.apache.flink.api.connector.sink2.Sink;
 import org.apache.flink.api.connector.sink2.SupportsCommitter;
+import org.apache.flink.runtime.plugable.SerializationDelegate;
+import org.apache.flink.streaming.runtime.streamrecord.StreamRecord;
 import org.apache.flink.table.data.RowData;
 
-/** Runs one subtask of a sink, or only its committer. Each request is answered when the connector has handled it. */
+/**
+ * Runs one subtask of a sink, or only its committer. For a sink that partitions its input, it runs the partitioner and
+ * all subtasks. A snapshot or a commit is answered when all subtasks have handled it.
+ */
 final class SinkHost implements Role {
     private final SinkPlan plan;
     private final Channel channel;
-    private final Mailbox mailbox;
-    /** Null unless the sink is a Sink V2 with a committer. */
-    private final Commits commits;
-    /** Null in a process that only commits. */
-    private final RowWriter writer;
-    private long watermark = Long.MIN_VALUE;
-    private boolean hasInputEnded;
+    private final List<WriterThread> threads = new ArrayList<>();
+    private final List<SinkSubtask> subtasks = new ArrayList<>();
+    private final SerializationDelegate<StreamRecord<RowData>> partitionerInput = new SerializationDelegate<>(null);
 
     SinkHost(Input in, boolean writes, Channel channel, Mailbox mailbox) throws Exception {
         this.channel = channel;
-        this.mailbox = mailbox;
         plan = new SinkPlan(in);
-        TaskContext context = writes ? new TaskContext(in) : new TaskContext();
-        commits = plan.runtime instanceof SupportsCommitter
-                ? new Commits(Copies.of(plan.sinkV2(), TableDefinition.classLoader()), context) : null;
-        writer = writes ? createWriter(context, in) : null;
+        if (writes) {
+            openWriters(in, mailbox);
+        } else {
+            threads.addAll(WriterThread.start(1, mailbox));
+            subtasks.add(new SinkSubtask(threads.get(0), () -> createCommitter(new TaskContext(), true), () -> null));
+        }
+        WriterThread.awaitAll(threads);
         channel.send(Tag.DONE);
     }
 
-    private RowWriter createWriter(TaskContext context, Input in) throws Exception {
+    private void openWriters(Input in, Mailbox mailbox) throws Exception {
+        TaskContext task = new TaskContext(in);
         Map<Integer, byte[]> restored = new TreeMap<>();
         in.list(state -> restored.put(state.count(), state.bytes()));
-        if (plan.runtime instanceof Sink) {
-            return new SinkV2Writer(plan, context, mailbox, restored);
+        List<WriterThread> writerThreads = WriterThread.start(in.count(), mailbox);
+        boolean replacesContents = in.flag();
+
+        if (plan.runtime instanceof LakeTable) {
+            LakeTable table = (LakeTable) plan.runtime;
+            List<byte[]> states = List.copyOf(restored.values());
+            plan.rows.arrangeAsStored(plan.table);
+            threads.addAll(WriterThread.start(1, mailbox));
+            subtasks.add(new SinkSubtask(threads.get(0), () -> createCommitter(task, false),
+                    () -> table.createWriter(plan.insert, replacesContents, writerThreads, states)));
+            return;
         }
-        return plan.runtime instanceof OutputFormat
-                ? new OutputFormatWriter(plan.runtime, context) : new FunctionWriter(plan.runtime, context, restored);
+
+        threads.addAll(writerThreads);
+        if (plan.partitioner != null) {
+            plan.partitioner.setup(threads.size());
+            partitionerInput.setInstance(new StreamRecord<>(null));
+        }
+        for (WriterThread thread : threads) {
+            TaskContext context = plan.isGathered() ? new TaskContext(task, subtasks.size(), threads.size()) : task;
+            Object sink = plan.isGathered() ? copyOfSink() : plan.runtime;
+            subtasks.add(new SinkSubtask(thread, () -> createCommitter(context, false),
+                    () -> createWriter(sink, context, thread.mailbox, restored)));
+        }
+    }
+
+    private Object copyOfSink() {
+        return Copies.of((Serializable) plan.runtime, TableDefinition.classLoader());
+    }
+
+    private SinkCommitter createCommitter(TaskContext context, boolean isRecovery) throws IOException {
+        if (plan.runtime instanceof LakeTable) {
+            return ((LakeTable) plan.runtime).createCommitter(isRecovery);
+        }
+        return plan.runtime instanceof SupportsCommitter ? new Commits(copyOfSink(), context) : null;
+    }
+
+    @SuppressWarnings("unchecked")
+    private RowWriter createWriter(Object sink, TaskContext context, Mailbox mailbox, Map<Integer, byte[]> restored)
+            throws Exception {
+        if (sink instanceof Sink) {
+            return new SinkV2Writer((Sink<RowData>) sink, plan.consumed, context, mailbox, restored);
+        }
+        return sink instanceof OutputFormat
+                ? new OutputFormatWriter(sink, context) : new FunctionWriter(sink, context, restored);
     }
 
     @Override
@@ -47,7 +94,10 @@ final class SinkHost implements Role {
         if (tag == Tag.COMMIT) {
             commit(payload);
         } else {
-            advance(payload.number());
+            long watermark = payload.number();
+            for (SinkSubtask subtask : subtasks) {
+                subtask.advance(watermark);
+            }
             if (tag == Tag.ROWS) {
                 write(payload);
             } else {
@@ -57,55 +107,59 @@ final class SinkHost implements Role {
         channel.send(Tag.DONE, response);
     }
 
-    private void advance(long next) throws Exception {
-        if (next > watermark) {
-            watermark = next;
-            writer.onWatermark(next);
+    private void write(Input batch) throws Exception {
+        int rowCount = plan.rows.load(batch);
+        List<List<RowData>> shares = new ArrayList<>();
+        subtasks.forEach(subtask -> shares.add(new ArrayList<>(rowCount / subtasks.size())));
+        for (int i = 0; i < rowCount; i++) {
+            RowData row = plan.rows.get(i, rowCount);
+            if (row != null) {
+                shares.get(subtaskOf(row)).add(row);
+            }
+        }
+
+        for (int i = 0; i < subtasks.size(); i++) {
+            subtasks.get(i).write(shares.get(i));
         }
     }
 
-    private void write(Input batch) throws Exception {
-        int rows = plan.rows.load(batch);
-        for (int i = 0; i < rows; i++) {
-            RowData row = plan.rows.get(i, rows);
-            if (row != null) {
-                writer.write(row);
-            }
-            mailbox.drain();
+    private int subtaskOf(RowData row) {
+        if (subtasks.size() == 1) {
+            return 0;
         }
+        partitionerInput.getInstance().replace(row);
+        int index = plan.partitioner.selectChannel(partitionerInput);
+        if (index < 0 || index >= subtasks.size()) {
+            throw new IllegalStateException("the sink's partitioner chose writer " + index + " of " + subtasks.size());
+        }
+        return index;
     }
 
     private void snapshot(long checkpoint, boolean isEndOfInput, Output response) throws Exception {
-        List<byte[]> committables = hasInputEnded ? List.of() : writer.prepareCommit(isEndOfInput);
-        hasInputEnded = isEndOfInput;
-        // A writer may report a failed write through its mailbox, which must fail this checkpoint.
-        mailbox.drain();
-        response.list(committables).bytes(writer.snapshot(checkpoint));
+        List<Output> snapshots = new ArrayList<>();
+        for (SinkSubtask subtask : subtasks) {
+            snapshots.add(subtask.snapshot(checkpoint, isEndOfInput));
+        }
+        WriterThread.awaitAll(threads);
+
+        response.count(snapshots.size());
+        snapshots.forEach(response::raw);
     }
 
+    /** Each checkpoint has one entry for each subtask, in their order. */
     private void commit(Input in) throws Exception {
-        for (int left = in.count(); left > 0; left--) {
-            long checkpoint = in.number();
-            List<byte[]> committables = in.list(Input::bytes);
-            if (commits != null) {
-                commits.commit(committables);
-            }
-            if (writer != null) {
-                writer.onCheckpointComplete(checkpoint);
-            }
+        int count = in.count();
+        for (int i = 0; i < count; i++) {
+            subtasks.get(i % subtasks.size()).commit(in.number(), in.list(Input::bytes));
         }
+        WriterThread.awaitAll(threads);
     }
 
     @Override
     public void close() throws Exception {
-        try {
-            if (writer != null) {
-                writer.close();
-            }
-        } finally {
-            if (commits != null) {
-                commits.close();
-            }
+        for (SinkSubtask subtask : subtasks) {
+            subtask.close();
         }
+        WriterThread.awaitAll(threads);
     }
 }

@@ -22,13 +22,13 @@ import org.apache.flink.types.RowKind;
 final class SinkRows {
     private final List<ColumnReader> columns = new ArrayList<>();
     private final ColumnReader kinds;
-    /** The column of each field of the sink's rows. */
+    /** The column of each field of the sink's rows, or null if the field is always NULL. */
     private ColumnReader[] fields;
     /** The fields that hold a local time, but that the sink takes as an instant. */
     private int[] localTimes = {};
     private final int physicalColumns;
     private final ZoneId zone;
-    private final int[] primaryKey;
+    private ColumnReader[] primaryKey;
     private final boolean takesUpdateBefore;
 
     SinkRows(TableDefinition table, boolean isChangelog, ChangelogMode mode) {
@@ -38,8 +38,21 @@ final class SinkRows {
         writtenMetadata(table).forEach(column -> columns.add(new ColumnReader(column.getDataType().getLogicalType())));
         kinds = isChangelog ? new ColumnReader(new TinyIntType()) : null;
         zone = table.timeZone();
-        primaryKey = table.primaryKey();
+        primaryKey = Arrays.stream(table.primaryKey()).mapToObj(columns::get).toArray(ColumnReader[]::new);
         takesUpdateBefore = mode.contains(RowKind.UPDATE_BEFORE);
+    }
+
+    /** Never turns the old row of an update into a delete, which would discard all that was merged into its key. */
+    void dropUnwantedOldRows() {
+        primaryKey = new ColumnReader[0];
+    }
+
+    /** Matches the columns by name to those that the catalog's table has now. */
+    void arrangeAsStored(TableDefinition table) {
+        fields = new ColumnReader[table.sourceColumns().size()];
+        for (int declared = 0; declared < physicalColumns; declared++) {
+            fields[table.sourceIndex(declared)] = columns.get(declared);
+        }
     }
 
     static List<Column.MetadataColumn> writtenMetadata(TableDefinition table) {
@@ -103,8 +116,8 @@ final class SinkRows {
     }
 
     private boolean isReplacedByNext(int index) {
-        for (int key : primaryKey) {
-            if (!Objects.deepEquals(fields[key].get(index), fields[key].get(index + 1))) {
+        for (ColumnReader key : primaryKey) {
+            if (!Objects.deepEquals(key.get(index), key.get(index + 1))) {
                 return false;
             }
         }

@@ -10,6 +10,7 @@ import org.apache.flink.api.common.operators.ProcessingTimeService;
 import org.apache.flink.api.common.serialization.SerializationSchema;
 import org.apache.flink.api.common.typeutils.TypeSerializer;
 import org.apache.flink.api.connector.sink2.CommittingSinkWriter;
+import org.apache.flink.api.connector.sink2.Sink;
 import org.apache.flink.api.connector.sink2.SinkWriter;
 import org.apache.flink.api.connector.sink2.StatefulSinkWriter;
 import org.apache.flink.api.connector.sink2.SupportsCommitter;
@@ -21,12 +22,14 @@ import org.apache.flink.metrics.groups.SinkWriterMetricGroup;
 import org.apache.flink.runtime.metrics.groups.InternalSinkWriterMetricGroup;
 import org.apache.flink.table.data.RowData;
 import org.apache.flink.table.runtime.typeutils.InternalTypeInfo;
+import org.apache.flink.table.types.logical.RowType;
 import org.apache.flink.util.UserCodeClassLoader;
 
 /** Runs the writer of a Sink V2, and is its context. */
 @SuppressWarnings("unchecked")
 final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitContext, SinkWriter.Context {
-    private final SinkPlan plan;
+    private final Sink<RowData> sink;
+    private final RowType consumed;
     private final Mailbox mailbox;
     private final SinkWriterMetricGroup writerMetrics = InternalSinkWriterMetricGroup.wrap(metrics);
     /** Null unless the writer has state. */
@@ -35,13 +38,14 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
     private long watermark = Long.MIN_VALUE;
 
     /** {@code restored} has the state of each subtask of the checkpoint. */
-    SinkV2Writer(SinkPlan plan, TaskContext context, Mailbox mailbox, Map<Integer, byte[]> restored)
-            throws IOException {
+    SinkV2Writer(Sink<RowData> sink, RowType consumed, TaskContext context, Mailbox mailbox,
+            Map<Integer, byte[]> restored) throws IOException {
         super(context);
-        this.plan = plan;
+        this.sink = sink;
+        this.consumed = consumed;
         this.mailbox = mailbox;
-        if (plan.runtime instanceof SupportsWriterState) {
-            SupportsWriterState<RowData, Object> stateful = (SupportsWriterState<RowData, Object>) plan.runtime;
+        if (sink instanceof SupportsWriterState) {
+            SupportsWriterState<RowData, Object> stateful = (SupportsWriterState<RowData, Object>) sink;
             stateSerializer = stateful.getWriterStateSerializer();
             List<byte[]> states = restored.entrySet().stream().filter(state -> inherits(state.getKey()))
                     .flatMap(state -> new Input(state.getValue()).list(Input::bytes).stream())
@@ -49,7 +53,7 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
             writer = stateful.restoreWriter(this, Versioned.read(stateSerializer, states));
         } else {
             stateSerializer = null;
-            writer = plan.sinkV2().createWriter(this);
+            writer = sink.createWriter(this);
         }
     }
 
@@ -67,10 +71,10 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
     @Override
     public List<byte[]> prepareCommit(boolean isEndOfInput) throws Exception {
         writer.flush(isEndOfInput);
-        if (!(plan.runtime instanceof SupportsCommitter)) {
+        if (!(sink instanceof SupportsCommitter)) {
             return List.of();
         }
-        return Versioned.write(((SupportsCommitter<Object>) plan.runtime).getCommittableSerializer(),
+        return Versioned.write(((SupportsCommitter<Object>) sink).getCommittableSerializer(),
                 ((CommittingSinkWriter<RowData, Object>) writer).prepareCommit());
     }
 
@@ -137,6 +141,6 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
 
     @Override
     public <T> TypeSerializer<T> createInputSerializer() {
-        return (TypeSerializer<T>) InternalTypeInfo.of(plan.consumed).toSerializer();
+        return (TypeSerializer<T>) InternalTypeInfo.of(consumed).toSerializer();
     }
 }

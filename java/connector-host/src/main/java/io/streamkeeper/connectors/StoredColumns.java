@@ -19,10 +19,11 @@ import org.apache.flink.table.types.logical.utils.LogicalTypeChecks;
  */
 final class StoredColumns {
     final List<Column> columns = new ArrayList<>();
+    final List<String> key;
 
     StoredColumns(CatalogTable table) {
         Schema schema = Schemas.of(table);
-        List<String> key = schema.getPrimaryKey().map(Schema.UnresolvedPrimaryKey::getColumnNames).orElse(List.of());
+        key = schema.getPrimaryKey().map(Schema.UnresolvedPrimaryKey::getColumnNames).orElse(List.of());
         for (Schema.UnresolvedColumn column : schema.getColumns()) {
             if (column instanceof Schema.UnresolvedPhysicalColumn) {
                 DataType type = Types.INSTANCE.createDataType(((Schema.UnresolvedPhysicalColumn) column).getDataType());

@@ -30,7 +30,6 @@ final class TableDefinition {
     final List<Column> physical;
     final List<Column.MetadataColumn> metadata;
     final Configuration configuration;
-    private final ObjectIdentifier identifier;
     private final List<String> key;
     private final List<String> partitionKeys;
     private final CatalogOrigin origin;
@@ -39,7 +38,7 @@ final class TableDefinition {
 
     TableDefinition(Input in) {
         List<String> path = in.list(Input::text);
-        identifier = ObjectIdentifier.of(path.get(0), path.get(1), path.get(2));
+        ObjectIdentifier identifier = ObjectIdentifier.of(path.get(0), path.get(1), path.get(2));
         physical = in.list(column -> Column.physical(column.text(), type(column.text())));
         metadata = in.list(column -> Column.metadata(column.text(), type(column.text()), column.text(), column.flag()));
         key = in.list(Input::text);
@@ -112,22 +111,40 @@ final class TableDefinition {
         }
     }
 
-    /** Fails unless the table's catalog or a JAR has the connector. */
+    /** Fails unless the table's catalog or a JAR has the connector. Each role may have its own factory. */
     void checkConnector() {
-        if (origin.factory.isEmpty()) {
-            String name = origin.options.get(FactoryUtil.CONNECTOR.key());
+        String name = origin.options.get(FactoryUtil.CONNECTOR.key());
+        boolean isFound = origin.factory.isPresent()
+                || hasFactory(DynamicTableSourceFactory.class, name) || hasFactory(DynamicTableSinkFactory.class, name);
+        if (!isFound) {
+            // This error lists the connectors of both roles.
             FactoryUtil.discoverFactory(classLoader(), DynamicTableFactory.class, name);
         }
     }
 
+    private static boolean hasFactory(Class<? extends DynamicTableFactory> role, String name) {
+        try {
+            FactoryUtil.discoverFactory(classLoader(), role, name);
+            return true;
+        } catch (ValidationException missingOrAmbiguous) {
+            return false;
+        }
+    }
+
+    Configuration options() {
+        return Configuration.fromMap(origin.options);
+    }
+
     DynamicTableSource createSource() {
         return FactoryUtil.createDynamicTableSource(origin.factoryOf(DynamicTableSourceFactory.class),
-                identifier, resolve(sourceColumns()), Map.of(), configuration, classLoader(), false);
+                origin.identifier, resolve(sourceColumns()), Map.of(), configuration, classLoader(), false);
     }
 
     DynamicTableSink createSink() {
+        boolean isLakeTable = origin.factory.filter(LakeAdapters::isAdapted).isPresent();
+        ResolvedCatalogTable table = resolve(isLakeTable ? sourceColumns() : physical);
         return FactoryUtil.createDynamicTableSink(origin.factoryOf(DynamicTableSinkFactory.class),
-                identifier, resolve(physical), Map.of(), configuration, classLoader(), false);
+                origin.identifier, table, Map.of(), configuration, classLoader(), false);
     }
 
     int[] primaryKey() {

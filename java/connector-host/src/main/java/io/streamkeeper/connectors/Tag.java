@@ -10,13 +10,16 @@ final class Tag {
     static final byte DESCRIBE = 'd';
     /** A {@link ScanPlan}. Response: whether the source is bounded. */
     static final byte CHECK_SOURCE = 's';
-    /** A {@link SinkPlan}. Response: whether the sink acts on completed checkpoints. */
+    /** A {@link SinkPlan}. Response: whether the sink commits, whether it is gathered, and its number of writers. */
     static final byte CHECK_SINK = 'k';
     /** A {@link LookupPlan}. */
     static final byte CHECK_LOOKUP = 'u';
     /** A scan plan, the number of readers, and a {@link SourceState} or nothing. Response: once it has started. */
     static final byte OPEN_SOURCE = 'r';
-    /** A sink plan, a {@link TaskContext}, and the restored state of each writer. */
+    /**
+     * A sink plan, a {@link TaskContext}, the restored state of each writer, the number of writers to run, and whether
+     * the first commit replaces the table's contents.
+     */
     static final byte OPEN_WRITER = 'w';
     /** A sink plan. */
     static final byte OPEN_COMMITTER = 'm';
@@ -28,7 +31,7 @@ final class Tag {
     static final byte CATALOG_REQUEST = 'q';
     /**
      * To a source: empty, and answered by {@link #STATE}. To a writer: the watermark, the checkpoint id, and whether
-     * the input has ended; the response has the committables and the writer's state.
+     * the input has ended; the response has the committables and the state of each writer.
      */
     static final byte SNAPSHOT = 'p';
     /** To a source: the id of a completed snapshot, without a response. To a sink: checkpoint ids and committables. */

@@ -50,6 +50,14 @@ class TaskContext {
         restoredCheckpoint = other.restoredCheckpoint;
     }
 
+    /** The context of one of the subtasks that this JVM runs on behalf of a single task. */
+    TaskContext(TaskContext host, int subtask, int parallelism) {
+        job = host.job;
+        int maxParallelism = Math.max(host.task.getMaxNumberOfParallelSubtasks(), parallelism);
+        task = new TaskInfoImpl("connector", maxParallelism, subtask, parallelism, host.task.getAttemptNumber());
+        restoredCheckpoint = host.restoredCheckpoint;
+    }
+
     public JobInfo getJobInfo() {
         return job;
     }

@@ -18,8 +18,12 @@ import org.apache.flink.streaming.api.datastream.DataStream;
 import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
 import org.apache.flink.streaming.api.operators.AbstractUdfStreamOperator;
 import org.apache.flink.streaming.api.transformations.LegacySinkTransformation;
+import org.apache.flink.streaming.api.transformations.PartitionTransformation;
 import org.apache.flink.streaming.api.transformations.SinkTransformation;
 import org.apache.flink.streaming.api.transformations.SourceTransformation;
+import org.apache.flink.streaming.runtime.partitioner.RebalancePartitioner;
+import org.apache.flink.streaming.runtime.partitioner.ShufflePartitioner;
+import org.apache.flink.streaming.runtime.partitioner.StreamPartitioner;
 import org.apache.flink.table.api.ValidationException;
 import org.apache.flink.table.connector.ProviderContext;
 import org.apache.flink.table.connector.sink.DataStreamSinkProvider;
@@ -29,8 +33,9 @@ import org.apache.flink.table.runtime.typeutils.InternalTypeInfo;
 import org.apache.flink.table.types.logical.RowType;
 
 /**
- * Lets a connector build its part of a DataStream job in an environment that never runs. If that part is a single
- * source or sink, it is taken out. Anything more is rejected, with the names of the operators.
+ * Lets a connector build its part of a DataStream job in an environment that never runs. A source with stateless
+ * steps after it is taken out, and so is a sink with partitioning before it. Anything more is rejected, with the names
+ * of the operators.
  */
 final class Topology {
     private static final ProviderContext CONTEXT = name -> Optional.empty();
@@ -47,21 +52,24 @@ final class Topology {
         return (interfaces.length > 0 ? interfaces[0] : provider.getClass()).getSimpleName();
     }
 
-    Source<?, ?, ?> sourceOf(DataStreamScanProvider provider) {
+    /** Adds the steps after the source to {@code steps}, the last one first. */
+    Source<?, ?, ?> sourceOf(DataStreamScanProvider provider, List<SourceStep> steps) {
         Transformation<?> last = provider.produceDataStream(CONTEXT, environment).getTransformation();
-        if (!(last instanceof SourceTransformation)) {
-            throw reject("source", last, null);
+        Transformation<?> current = last;
+        while (!(current instanceof SourceTransformation)) {
+            steps.add(SourceStep.of(current).orElseThrow(() -> reject("source", last, null)));
+            current = current.getInputs().get(0);
         }
         checkNothingElse("source", last, null);
-        return ((SourceTransformation<?, ?, ?>) last).getSource();
+        return ((SourceTransformation<?, ?, ?>) current).getSource();
     }
 
-    /** Returns a Sink V2 or a legacy sink function. */
-    Object sinkOf(DataStreamSinkProvider provider, RowType type) {
+    /** Returns a Sink V2 or a legacy sink function, and adds the partitioners before it. */
+    Object sinkOf(DataStreamSinkProvider provider, RowType type, List<StreamPartitioner<RowData>> partitioners) {
         DataStream<RowData> input = input(InternalTypeInfo.of(type));
         Transformation<?> last = provider.consumeDataStream(CONTEXT, input).getTransformation();
         boolean isSink = last instanceof SinkTransformation || last instanceof LegacySinkTransformation;
-        if (!isSink || last.getInputs().get(0) != input.getTransformation()) {
+        if (!isSink || skipPartitioning(last.getInputs().get(0), partitioners) != input.getTransformation()) {
             throw reject("sink", last, input);
         }
         checkNothingElse("sink", last, input);
@@ -72,12 +80,34 @@ final class Topology {
         return operator.getUserFunction();
     }
 
-    /** A sink may implement a topology hook and add nothing in it, as Kafka's does. */
+    /** Returns the input of the partitioning steps that end in {@code last}. Adds those that depend on the rows. */
     @SuppressWarnings("unchecked")
-    void checkHooks(Sink<RowData> sink, RowType type) {
+    private static Transformation<?> skipPartitioning(Transformation<?> last, List<StreamPartitioner<RowData>> found) {
+        if (!(last instanceof PartitionTransformation)) {
+            return last;
+        }
+        StreamPartitioner<RowData> partitioner = ((PartitionTransformation<RowData>) last).getPartitioner();
+        if (partitioner.isBroadcast()) {
+            return last;
+        }
+
+        Transformation<?> input = skipPartitioning(last.getInputs().get(0), found);
+        boolean onlyBalancesLoad = partitioner.isPointwise()
+                || partitioner instanceof RebalancePartitioner || partitioner instanceof ShufflePartitioner;
+        if (!onlyBalancesLoad) {
+            found.add(partitioner);
+        }
+        return input;
+    }
+
+    /** A sink's topology hooks may add nothing, as Kafka's do, except for partitioners before the writers. */
+    @SuppressWarnings("unchecked")
+    void checkHooks(Sink<RowData> sink, RowType type, List<StreamPartitioner<RowData>> partitioners) {
         if (sink instanceof SupportsPreWriteTopology) {
             DataStream<RowData> rows = input(InternalTypeInfo.of(type));
-            checkUnchanged("pre-write", rows, ((SupportsPreWriteTopology<RowData>) sink).addPreWriteTopology(rows));
+            DataStream<RowData> output = ((SupportsPreWriteTopology<RowData>) sink).addPreWriteTopology(rows);
+            Transformation<?> unpartitioned = skipPartitioning(output.getTransformation(), partitioners);
+            checkUnchanged("pre-write", rows, new DataStream<>(environment, unpartitioned));
         }
         if (sink instanceof SupportsPreCommitTopology) {
             DataStream<?> results = input(Types.LONG);
@@ -111,7 +141,7 @@ final class Topology {
 
     private void checkNothingElse(String part, Transformation<?> expected, DataStream<?> input) {
         for (Transformation<?> other : environment.getTransformations()) {
-            if (other != expected) {
+            if (!expected.getTransitivePredecessors().contains(other)) {
                 throw reject(part, other, input);
             }
         }
