@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_mirror::{Controller, Definition, Error, ErrorKind};
 use streamkeeper_sql::config::Config;
+use streamkeeper_sql::session::Session;
 
 use crate::Failure;
 use crate::configuration::set;
@@ -46,8 +47,8 @@ impl Pipeline {
         to_failure(error, self.file.as_deref())
     }
 
-    pub(crate) fn controller(&self) -> Controller {
-        Controller::new(self.definition.clone(), PathBuf::from("."))
+    pub(crate) fn controller(&self, session: &Session) -> Controller {
+        Controller::new(self.definition.clone(), PathBuf::from("."), session)
     }
 
     /// Applies the pipeline's settings. `parallelism` overrides that of the file.

@@ -13,11 +13,14 @@ mod simulation;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::table_status::{TablePhase, TableStatus};
 use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_sql::parser::quote;
+use streamkeeper_sql::session::Session;
 
 use self::reconciliation::{Outcome, Reconciliation};
 use crate::definition::Definition;
@@ -103,6 +106,7 @@ struct SettledStep {
 pub struct Controller {
     definition: Definition,
     directory: PathBuf,
+    jars: Arc<JarConnectors>,
     source: Option<Connection>,
     settled: Option<SettledStep>,
     waiting_since: Option<Instant>,
@@ -110,9 +114,18 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Creates a controller without connecting. `directory` is the base of relative paths.
-    pub fn new(definition: Definition, directory: PathBuf) -> Self {
-        Self { definition, directory, source: None, settled: None, waiting_since: None, problems: Vec::new() }
+    /// Creates a controller without connecting. `directory` is the base of relative paths, and `session`
+    /// has the JARs that the sink may need.
+    pub fn new(definition: Definition, directory: PathBuf, session: &Session) -> Self {
+        Self {
+            definition,
+            directory,
+            jars: session.jar_connectors(),
+            source: None,
+            settled: None,
+            waiting_since: None,
+            problems: Vec::new(),
+        }
     }
 
     /// The pipeline that this controller runs.
@@ -189,7 +202,7 @@ impl Controller {
         job: &JobObservation,
         may_wait: bool,
     ) -> Result<Option<Revision>> {
-        let mut system = open_targets(&self.definition.sink, &self.directory)?;
+        let mut system = open_targets(&self.definition.sink, &self.directory, &self.jars)?;
         let writes_to_source = system.is_database(&self.with_source(|connection, _| connection.identity())?);
         let reconciliation = Reconciliation {
             definition: &self.definition,

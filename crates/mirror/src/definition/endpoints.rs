@@ -162,6 +162,7 @@ pub(super) fn sink(mut section: Section, environment: Environment<'_>) -> Result
     let kinds = [
         ("iceberg", SinkKind::Iceberg),
         ("kafka", SinkKind::Kafka),
+        ("paimon", SinkKind::Paimon),
         ("postgres", SinkKind::Database(Engine::Postgres)),
         ("mysql", SinkKind::Database(Engine::MySql)),
     ];
@@ -184,6 +185,7 @@ pub(super) fn sink(mut section: Section, environment: Environment<'_>) -> Result
         SinkKind::Database(engine) => sink.read_database(&mut section, engine, environment)?,
         SinkKind::Iceberg => sink.read_iceberg(&mut section)?,
         SinkKind::Kafka => sink.read_kafka(&mut section)?,
+        SinkKind::Paimon => sink.read_paimon(&mut section)?,
     }
     section.finish()?;
     Ok(sink)
@@ -236,6 +238,20 @@ impl Sink {
             self.table_properties.insert(ICEBERG_MAINTENANCE[0].to_owned(), compacts.to_string());
         }
         pass_on(section.with_prefix("table.properties.")?, "", &mut self.table_properties);
+        section.reject("partition.key", "set `partition-keys` in a transform")
+    }
+
+    fn read_paimon(&mut self, section: &mut Section) -> Result<()> {
+        pass_on(section.with_prefix("catalog.properties.")?, "", &mut self.options);
+        if self.options.is_empty() {
+            return Err(section.error("the sink needs `catalog.properties.warehouse`"));
+        }
+        self.options.insert("type".to_owned(), "paimon".to_owned());
+
+        pass_on(section.with_prefix("table.properties.")?, "", &mut self.table_properties);
+        if let Some(user) = section.optional("commit.user")? {
+            self.table_properties.insert("commit.user-prefix".to_owned(), user.text);
+        }
         section.reject("partition.key", "set `partition-keys` in a transform")
     }
 

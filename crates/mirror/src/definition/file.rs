@@ -145,9 +145,9 @@ fn route(mut rule: Section, engine: Engine, sink: SinkKind) -> Result<Route> {
 }
 
 fn transform(mut rule: Section, engine: Engine, sink: SinkKind) -> Result<Transform> {
-    if sink != SinkKind::Iceberg {
+    if !matches!(sink, SinkKind::Iceberg | SinkKind::Paimon) {
         for key in ["partition-keys", "table-options"] {
-            rule.reject(key, "it applies only to Iceberg; create the target yourself")?;
+            rule.reject(key, "it applies only to Iceberg and Paimon; create the target yourself")?;
         }
     }
 

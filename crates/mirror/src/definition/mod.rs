@@ -85,14 +85,15 @@ pub(crate) enum SinkKind {
     Database(Engine),
     Iceberg,
     Kafka,
+    Paimon,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Sink {
     pub(crate) kind: SinkKind,
-    /// The options that all sink tables have. For Iceberg, they are those of the catalog.
+    /// The options that all sink tables have. For Iceberg and Paimon, they are those of the catalog.
     pub(crate) options: Options,
-    /// The properties of new Iceberg tables.
+    /// The properties of new Iceberg and Paimon tables.
     pub(crate) table_properties: Options,
     /// The lines of the options that only the connector can validate.
     #[serde(skip)]

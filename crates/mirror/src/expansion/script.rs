@@ -2,6 +2,7 @@
 //!
 //! Invariant: every name and option value is quoted.
 
+use streamkeeper_connector_api::jar::{CATALOG_DATABASE_OPTION, CATALOG_OPTION_PREFIX, CATALOG_TABLE_OPTION};
 use streamkeeper_dataflow::config::secret::shown;
 use streamkeeper_sql::parser::quote;
 
@@ -32,11 +33,15 @@ impl<'a> Script<'a> {
     }
 
     pub(crate) fn add(&mut self, target: &Target<'_>, snapshot_id: Option<&str>) {
+        self.add_with_sink(target, snapshot_id, &self.sink_options(target));
+    }
+
+    pub(super) fn add_with_sink(&mut self, target: &Target<'_>, snapshot_id: Option<&str>, sink: &Options) {
         for shard in &target.shards {
             let options = self.with_clause(&self.source_options(shard, snapshot_id));
             self.tables.push(format!("{} {options}", target.source_table(shard)));
         }
-        let options = self.with_clause(&self.sink_options(target));
+        let options = self.with_clause(sink);
         self.tables.push(format!("{} {options}", target.sink_table()));
         self.inserts.push(target.insert());
     }
@@ -117,6 +122,7 @@ impl<'a> Script<'a> {
                 let stays_in_partition = target.partition_keys.iter().all(|name| target.key.contains(name));
                 set("upsert-enabled", &stays_in_partition.to_string());
             }
+            SinkKind::Paimon => return paimon_options(&sink.options, target),
             SinkKind::Kafka => {
                 set("connector", "kafka");
                 set("topic", &target.id.dotted());
@@ -131,6 +137,18 @@ impl<'a> Script<'a> {
         }
         options
     }
+}
+
+/// The options that refer to a table of a Paimon catalog. The table stores its own properties.
+fn paimon_options(catalog: &Options, target: &Target<'_>) -> Options {
+    let mut options = Options::from([
+        ("connector".to_owned(), "paimon".to_owned()),
+        (CATALOG_DATABASE_OPTION.to_owned(), target.id.schema.clone()),
+        (CATALOG_TABLE_OPTION.to_owned(), target.id.name.clone()),
+    ]);
+    options
+        .extend(catalog.iter().map(|(key, value)| (format!("{CATALOG_OPTION_PREFIX}{key}"), value.clone())));
+    options
 }
 
 fn identifiers(names: &[String]) -> String {

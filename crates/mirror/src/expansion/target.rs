@@ -84,6 +84,7 @@ impl<'a> Target<'a> {
             }
             SinkKind::Database(Engine::MySql) => !name.contains('.'),
             SinkKind::Iceberg => !name.contains(['/', '\\']) && !name.starts_with('.'),
+            SinkKind::Paimon => !name.contains(['/', '\\', '.', '$']),
             SinkKind::Kafka => {
                 name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))
             }

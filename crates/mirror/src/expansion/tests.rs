@@ -56,7 +56,7 @@ fn file_means_the_same_with_a_byte_order_mark_and_crlf() {
 fn mistakes_are_rejected_by_name_and_line() {
     let cases = [
         ("type: mysql", "type: oracle", 2, "`type: oracle`"),
-        ("type: kafka", "type: paimon", 8, "`type: paimon`"),
+        ("type: kafka", "type: doris", 8, "`type: doris`"),
         ("  hostname: db\n", "", 1, "`hostname`"),
         ("password: 007", "username: bo", 5, "`username` appears twice"),
         ("password: 007", "scan.unknown: 1", 5, "scan.unknown"),

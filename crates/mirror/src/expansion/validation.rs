@@ -3,7 +3,7 @@
 use super::plan;
 use super::script::Script;
 use super::target::targets;
-use crate::definition::Definition;
+use crate::definition::{Definition, Options, SinkKind};
 use crate::error::Result;
 use crate::schema::{Column, SourceTable, TableId};
 use crate::types::ColumnType;
@@ -39,7 +39,16 @@ fn plan_sample(mut definition: Definition) -> Result<()> {
 
     let mut script = Script::new(&definition, "sample");
     for target in targets(&definition, &tables) {
-        script.add(&target?, None);
+        if definition.sink.kind == SinkKind::Paimon {
+            // Only an existing table can be planned. The catalog validates the options when it creates one.
+            script.add_with_sink(
+                &target?,
+                None,
+                &Options::from([("connector".to_owned(), "blackhole".to_owned())]),
+            );
+        } else {
+            script.add(&target?, None);
+        }
     }
     plan(&format!("SET 'execution.checkpointing.interval' = '1 s'; {}", script.into_statements().join(";")))
         .map(drop)

@@ -124,7 +124,7 @@ fn postgres_tables(connection: &mut Connection, definition: &Definition) -> Resu
 
         let column_type = match (definition.sink.kind, declared.strip_suffix("[]")) {
             (SinkKind::Database(Engine::Postgres), _) => ColumnType::from_postgres(&declared),
-            (SinkKind::Iceberg | SinkKind::Kafka, Some(element)) if is_nested != "t" => {
+            (SinkKind::Iceberg | SinkKind::Kafka | SinkKind::Paimon, Some(element)) if is_nested != "t" => {
                 ColumnType::Array(Box::new(ColumnType::from_postgres(element).portable()))
             }
             _ => ColumnType::from_postgres(&declared).portable(),

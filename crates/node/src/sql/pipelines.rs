@@ -11,7 +11,9 @@ use streamkeeper_mirror::{
     Controller, Definition, ErrorKind, JobObservation, Rereads, Revision, State, short_name,
 };
 use streamkeeper_sql::config::RESNAPSHOT;
+use streamkeeper_sql::session::Session;
 
+use super::job_files::LocalCopies;
 use super::job_spec::DIRECTORY_KEY;
 
 /// The key of the pipeline's [`State`] in a spec's details.
@@ -22,7 +24,9 @@ const INITIAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes `spec` run a version of a pipeline.
 pub fn set_revision(spec: &mut JobSpec, definition: &Definition, revision: Revision) {
-    spec.statements = revision.statements;
+    // A job carries the JARs that its statements add.
+    spec.statements.retain(|statement| statement.starts_with("ADD JAR "));
+    spec.statements.extend(revision.statements);
     spec.details[PIPELINE] = json!(definition);
     spec.details[STATE_KEY] = json!(revision.state);
 }
@@ -31,10 +35,21 @@ pub fn set_revision(spec: &mut JobSpec, definition: &Definition, revision: Revis
 pub(super) struct MirrorController {
     /// The controller, and the definition that it was created from.
     current: Option<(Controller, Value)>,
+    /// The job's JARs, which must exist for as long as the controller uses them.
+    files: Option<LocalCopies>,
 }
 
 fn unreadable(error: serde_json::Error) -> String {
     format!("cannot read the stored pipeline: {error}")
+}
+
+fn session_with_jars(spec: &JobSpec, files: &LocalCopies) -> Result<Session, String> {
+    let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
+    for (key, value) in &spec.configuration {
+        config.set(key, value)?;
+    }
+    files.configure(spec, &mut config)?;
+    Ok(Session::new(config))
 }
 
 impl MirrorController {
@@ -43,10 +58,11 @@ impl MirrorController {
             Some((controller, definition)) if definition == job.definition => controller,
             _ => {
                 let definition = serde_json::from_value(job.definition.clone()).map_err(unreadable)?;
-                Controller::new(
-                    definition,
-                    job.spec.details[DIRECTORY_KEY].as_str().unwrap_or_default().into(),
-                )
+                let files = self.files.insert(LocalCopies::for_job(job.spec).map_err(|error| error.reason)?);
+                let directory = job.spec.details[DIRECTORY_KEY].as_str().unwrap_or_default();
+                let mut session = session_with_jars(job.spec, files)?;
+                session.set_base_directory(directory.into());
+                Controller::new(definition, directory.into(), &session)
             }
         };
         Ok(&mut self.current.insert((controller, job.definition.clone())).0)

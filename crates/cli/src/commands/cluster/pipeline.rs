@@ -62,7 +62,7 @@ fn expand_and_submit(
     session.inherit_settings(&settings::fetch(client)?);
 
     let revision =
-        pipeline.controller().start(None, &observation).map_err(|error| pipeline.failure(&error))?;
+        pipeline.controller(&session).start(None, &observation).map_err(|error| pipeline.failure(&error))?;
     let submission = plan_submissions(&revision.statements.join(";\n"), None, &mut session)?.pop();
     let mut spec = submission.ok_or_else(|| Failure::usage("the pipeline defines no job"))?.spec;
     set_revision(&mut spec, &pipeline.definition, revision);

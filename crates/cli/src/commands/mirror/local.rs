@@ -46,8 +46,8 @@ pub(super) fn run(
     let mut mirror = LocalMirror {
         pipeline,
         directory,
+        controller: pipeline.controller(&Session::new(config.clone())),
         config,
-        controller: pipeline.controller(),
         printer: StatusPrinter::new(is_quiet),
     };
 

@@ -1,0 +1,102 @@
+//! Creates and alters target tables in a Paimon catalog, which runs from its JAR.
+
+use std::sync::Arc;
+
+use streamkeeper_connector_api::jar::{HostedCatalog, JarChange, NewColumn, NewColumnSource, NewTable};
+use streamkeeper_dataflow::OperatorError;
+use streamkeeper_flink_connectors::{ColumnChange, ColumnSummary, JarCatalog, JarConnectors};
+use streamkeeper_types::schema::{DataType, Field};
+
+use super::TargetSystem;
+use crate::definition::Options;
+use crate::error::{Error, ErrorKind, Result};
+use crate::expansion::alteration::{Alteration, StoredColumn, column_comment};
+use crate::expansion::target::Target;
+use crate::schema::Column;
+
+pub(super) struct Paimon {
+    options: Options,
+    jars: Arc<JarConnectors>,
+    /// Opened on first use, because that starts a JVM.
+    catalog: Option<JarCatalog>,
+}
+
+fn catalog_error(error: OperatorError) -> Error {
+    let kind = if error.is_recoverable() { ErrorKind::Unavailable } else { ErrorKind::Invalid };
+    Error::new(kind, error)
+}
+
+impl Paimon {
+    pub(super) fn new(options: &Options, jars: &Arc<JarConnectors>) -> Self {
+        Self { options: options.clone(), jars: Arc::clone(jars), catalog: None }
+    }
+
+    fn catalog(&mut self) -> Result<&JarCatalog> {
+        let catalog = match self.catalog.take() {
+            Some(catalog) => catalog,
+            None => JarCatalog::open(&self.jars, "sink", self.options.clone()).map_err(|error| {
+                catalog_error(error)
+                    .context("cannot open the Paimon catalog with the JARs of `--set pipeline.jars=…`")
+            })?,
+        };
+        Ok(self.catalog.insert(catalog))
+    }
+
+    fn declaration(&self, target: &Target<'_>, column: &Column) -> NewColumn {
+        let data_type =
+            DataType { kind: column.column_type.to_sql(), nullable: !target.key.contains(&column.name) };
+        NewColumn {
+            field: Field::new(&column.name, data_type),
+            source: NewColumnSource::Physical,
+            comment: Some(column_comment(target, &self.storage_type(target, column))),
+        }
+    }
+}
+
+impl TargetSystem for Paimon {
+    fn describe(&mut self, target: &Target<'_>) -> Result<Option<Vec<StoredColumn>>> {
+        let columns = self.catalog()?.columns(&target.id.schema, &target.id.name).map_err(catalog_error)?;
+        let stored = |ColumnSummary { name, comment, is_key }| StoredColumn { name, comment, is_key };
+        Ok(columns.map(|columns| columns.into_iter().map(stored).collect()))
+    }
+
+    fn storage_type(&self, _: &Target<'_>, column: &Column) -> String {
+        column.column_type.to_sql().to_string()
+    }
+
+    fn create(&mut self, target: &Target<'_>) -> Result<()> {
+        let table = NewTable {
+            columns: target.columns.iter().map(|column| self.declaration(target, column)).collect(),
+            watermark: None,
+            primary_key: Some(("PK".to_owned(), target.key.clone())),
+            partition_keys: target.partition_keys.clone(),
+            distribution: None,
+            options: target.properties.clone().into_iter().collect(),
+            comment: None,
+        };
+
+        let catalog = self.catalog()?;
+        let database = &target.id.schema;
+        if !catalog.has_database(database).map_err(catalog_error)? {
+            catalog
+                .change(database, JarChange::CreateDatabase { comment: None, options: &[] })
+                .map_err(catalog_error)?;
+        }
+        catalog
+            .change(database, JarChange::CreateTable { name: &target.id.name, table: &table })
+            .map_err(catalog_error)
+    }
+
+    fn alter(&mut self, target: &Target<'_>, alteration: &Alteration) -> Result<()> {
+        let change = match alteration {
+            Alteration::Add(column) => ColumnChange::Add {
+                column: self.declaration(target, column),
+                after: target.column_before(column),
+            },
+            Alteration::Retype(column) => ColumnChange::Retype(self.declaration(target, column)),
+            Alteration::Rename { from, to } => ColumnChange::Rename { from, to },
+            Alteration::Drop(name) => ColumnChange::Drop(name),
+        };
+        self.catalog()?.alter_column(&target.id.schema, &target.id.name, &change).map_err(catalog_error)
+    }
+}
