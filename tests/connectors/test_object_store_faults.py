@@ -197,8 +197,8 @@ def test_an_aborted_upload_of_a_completed_checkpoint_fails_every_restore(binary,
 
 
 @pytest.mark.parametrize("interval", ["100 ms", "1 h"], ids=["periodic", "final"])
-@pytest.mark.parametrize("state", ["committed", "interrupted", "interrupted long ago"])
-def test_a_missing_object_is_silently_taken_as_consumed_only_after_its_commit(binary, interval, state):
+@pytest.mark.parametrize("state", ["committed", "interrupted"])
+def test_a_missing_object_is_taken_as_consumed_only_after_its_commit(binary, interval, state):
     stage = Stage(TO_FILES.replace("100 ms", interval), Bucket())
     bucket = stage.bucket
 
@@ -208,12 +208,9 @@ def test_a_missing_object_is_silently_taken_as_consumed_only_after_its_commit(bi
     assert run(binary, bucket.respond if state == "committed" else fail_completion, stage.script, crash_at="after-commit:1").returncode
     bucket.uploads.clear()
     bucket.objects = {key: content for key, content in bucket.objects.items() if not key.startswith("out/part")}
-    if state == "interrupted long ago":
-        [marker] = [key for key in bucket.objects if key.endswith(".started")]
-        bucket.objects[marker] = bucket.objects[marker].split()[0] + b" 0"
 
     resumed = resume(binary, stage)
-    assert bool(resumed.returncode) == (state == "interrupted long ago"), resumed.stderr
+    assert bool(resumed.returncode) == (state == "interrupted"), resumed.stderr
     assert ("nor its upload exists" in resumed.stderr) == (state != "committed"), resumed.stderr
 
 

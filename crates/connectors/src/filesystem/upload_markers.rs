@@ -1,10 +1,9 @@
 //! Distinguishes a lost upload from an object that a consumer has removed. In both cases, a restore finds
 //! neither the upload nor the object.
 //!
-//! Each writer has two hidden objects. Its **start marker** records a checkpoint id before the first of that
-//! checkpoint's uploads is completed, and its **commit marker** records the id after the last. They are
-//! separate because Google Cloud Storage allows one write per second to each object. A writer's last commit
-//! removes both.
+//! Each writer has a hidden object, its **commit marker**, which records a checkpoint id after the last of that
+//! checkpoint's uploads is completed. A writer's last commit removes it. Only the marker proves a commit, so a
+//! missing object that it does not cover counts as lost.
 //!
 //! Invariant: the commit marker never covers a checkpoint with an upload that was found to be lost, so every
 //! restore reports that loss again.
@@ -13,39 +12,18 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk;
 
 use super::commit::file_error;
 
-/// If a commit was interrupted less than this long ago, a missing object is assumed to have been consumed.
-/// The value is half a day, because a lifecycle rule aborts an upload after one day at the earliest.
-const MAX_INTERRUPTION_MS: i64 = 12 * 3_600_000;
-
-/// The markers of one writer, as they were before the current commit.
-pub(super) struct UploadMarkers {
+/// The commit marker of one writer, as it was before the current commit.
+pub(super) struct CommitMarker {
     path: PathBuf,
     /// The latest checkpoint of the current commit.
     checkpoint: CheckpointId,
     is_last: bool,
     committed: CheckpointId,
-    /// The start marker of an earlier commit attempt that did not finish.
-    interrupted_commit: Option<CommitStart>,
-}
-
-/// The content of a start marker.
-#[derive(Clone, Copy)]
-struct CommitStart {
-    checkpoint: CheckpointId,
-    time_ms: Timestamp,
-}
-
-impl CommitStart {
-    fn parse(text: &str) -> Option<Self> {
-        let (checkpoint, time_ms) = text.trim().split_once(' ')?;
-        Some(Self { checkpoint: checkpoint.parse().ok()?, time_ms: time_ms.parse().ok()? })
-    }
 }
 
 /// Creates a commit marker, if there is none. The marker must exist before the writer's last commit, because
@@ -54,26 +32,16 @@ pub(super) fn ensure_marker(path: &Path) -> OperatorResult<()> {
     if read(path)?.is_some() { Ok(()) } else { write(path, "0".to_owned()) }
 }
 
-impl UploadMarkers {
-    /// Reads a writer's markers, and records the start of a commit. `path` is the commit marker's path.
-    pub(super) fn start(path: PathBuf, checkpoint: CheckpointId, is_last: bool) -> OperatorResult<Self> {
+impl CommitMarker {
+    /// Reads a writer's marker before the commit of `checkpoint`.
+    pub(super) fn load(path: PathBuf, checkpoint: CheckpointId, is_last: bool) -> OperatorResult<Self> {
         let stored = read(&path)?.and_then(|text| text.trim().parse().ok());
         let committed = stored.unwrap_or(if is_last { checkpoint } else { 0 });
-        let mut markers = Self { path, checkpoint, is_last, committed, interrupted_commit: None };
-        if committed >= checkpoint {
-            return Ok(markers);
-        }
-
-        let start_path = markers.start_path();
-        let start = read(&start_path)?.as_deref().and_then(CommitStart::parse);
-        markers.interrupted_commit = start.filter(|start| start.checkpoint > committed);
-        if markers.interrupted_commit.is_none_or(|start| start.checkpoint < checkpoint) {
-            write(&start_path, format!("{checkpoint} {}", SystemClock.now_ms()))?;
-        }
-        Ok(markers)
+        Ok(Self { path, checkpoint, is_last, committed })
     }
 
-    fn start_path(&self) -> PathBuf {
+    /// The path of a second marker, in which release 0.2.0 recorded the start of a commit.
+    fn obsolete_start_marker(&self) -> PathBuf {
         let mut path = self.path.clone().into_os_string();
         path.push(".started");
         path.into()
@@ -85,43 +53,22 @@ impl UploadMarkers {
             return Ok(());
         }
 
-        let missing = format!("neither {} nor its upload exists", object.display());
-        let verdict = match self.interrupted_commit.filter(|start| start.checkpoint >= checkpoint) {
-            Some(start) if SystemClock.now_ms().saturating_sub(start.time_ms) < MAX_INTERRUPTION_MS => {
-                notice::warn(format_args!(
-                    "{missing}. Assuming that an interrupted commit completed it, and that a consumer has removed \
-                     it; if the upload was aborted, rows of checkpoint {checkpoint} are missing"
-                ));
-                return Ok(());
-            }
-            Some(_) => "may have been",
-            None => "were",
-        };
         Err(OperatorError::fatal(format!(
-            "{missing}: rows of the completed checkpoint {checkpoint} {verdict} lost before they were committed \
-             (did a lifecycle rule of the bucket abort the upload?). To resume without them, write the text {} \
-             into the object {}",
+            "neither {} nor its upload exists: rows of the completed checkpoint {checkpoint} were lost before \
+             they were committed (did a lifecycle rule of the bucket abort the upload?), unless a consumer \
+             removed the object during an interrupted commit. To resume without it, write the text {} into \
+             the object {}",
+            object.display(),
             self.checkpoint,
             self.path.display()
         )))
-    }
-
-    /// Removes this attempt's start marker. Otherwise the next restore would assume that an already missing
-    /// upload was committed and consumed.
-    pub(super) fn remove_start_marker(&self) {
-        if self.interrupted_commit.is_some_and(|start| start.checkpoint >= self.checkpoint) {
-            return;
-        }
-        if let Err(error) = remove(&self.start_path()) {
-            notice::warn(format_args!("{error}; the next restore may only warn of lost uploads"));
-        }
     }
 
     /// Records that all uploads up to the checkpoint are complete.
     pub(super) fn finish(&self) -> OperatorResult<()> {
         if self.is_last {
             remove(&self.path)?;
-            return remove(&self.start_path());
+            return remove(&self.obsolete_start_marker());
         }
         if self.committed >= self.checkpoint {
             Ok(())

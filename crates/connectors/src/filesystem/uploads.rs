@@ -19,7 +19,7 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::{PendingUpload, complete, unfinished};
 
 use super::commit::{FileCommitter, file_error, is_stale_part, marker_path, short_lineage};
-use super::upload_markers::{UploadMarkers, ensure_marker};
+use super::upload_markers::{CommitMarker, ensure_marker};
 
 /// A fully uploaded object that is not visible yet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -151,44 +151,33 @@ fn commit_objects(objects: &[PendingObject]) -> OperatorResult<()> {
 
     let mut markers = BTreeMap::new();
     for (path, object) in latest {
-        markers.insert(path.clone(), UploadMarkers::start(path, object.checkpoint, object.last)?);
+        markers.insert(path.clone(), CommitMarker::load(path, object.checkpoint, object.last)?);
     }
 
     let pending: Vec<&PendingUpload> = objects.iter().map(|object| &object.object).collect();
     let mut replaced = BTreeMap::new();
-    let mut failure = None;
     for (object, completed) in objects.iter().zip(complete(&pending)) {
         let target = (object.directory(), object.writer.rsplit_once('-').map_or("", |(sink, _)| sink));
-        match completed {
-            Ok(true) if object.replaces => {
+        let was_pending =
+            completed.map_err(|error| file_error("complete the upload of", &object.object.path, &error))?;
+        if was_pending {
+            if object.replaces {
                 replaced.insert(target, None);
             }
-            Ok(true) => {}
-            Ok(false) => match check_was_committed(object, &markers[&object.marker()]) {
-                Ok(Some(written_at)) if object.replaces => {
-                    // An earlier commit may have failed before it removed the old objects. Remove them now,
-                    // but retain objects that are newer than this one.
-                    replaced.entry(target).or_insert(Some(written_at));
-                }
-                Ok(_) => {}
-                Err(error) => {
-                    markers.values().for_each(UploadMarkers::remove_start_marker);
-                    return Err(error);
-                }
-            },
-            // Still check the other uploads, because a retry could no longer prove that one of them is lost.
-            Err(error) => failure = Some(file_error("complete the upload of", &object.object.path, &error)),
+        } else if let Some(written_at) = check_was_committed(object, &markers[&object.marker()])?
+            && object.replaces
+        {
+            // An earlier commit may have failed before it removed the old objects. Remove them now, but
+            // retain objects that are newer than this one.
+            replaced.entry(target).or_insert(Some(written_at));
         }
-    }
-    if let Some(failure) = failure {
-        return Err(failure);
     }
 
     // Remove the old objects only now, when a query that reads the overwritten table has finished reading.
     for ((directory, sink), until) in replaced {
         remove_overwritten(directory, &format!("part-{sink}-"), until)?;
     }
-    markers.values().try_for_each(UploadMarkers::finish)
+    markers.values().try_for_each(CommitMarker::finish)
 }
 
 /// Writes a partition's success object, unless another writer of the sink still has pending uploads there.
@@ -209,10 +198,7 @@ pub(super) fn write_success_file(complete: &Path, writer: &str) -> OperatorResul
 
 /// Verifies that an upload that no longer exists was completed. Returns the object's modification time, or
 /// `None` if a consumer has removed the object.
-fn check_was_committed(
-    object: &PendingObject,
-    markers: &UploadMarkers,
-) -> OperatorResult<Option<SystemTime>> {
+fn check_was_committed(object: &PendingObject, marker: &CommitMarker) -> OperatorResult<Option<SystemTime>> {
     let path = &object.object.path;
     match disk::about(path) {
         Ok(metadata) if metadata.length == object.object.bytes => Ok(metadata.modified),
@@ -223,7 +209,7 @@ fn check_was_committed(
             object.object.bytes
         ))),
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            markers.check_was_consumed(path, object.checkpoint).map(|()| None)
+            marker.check_was_consumed(path, object.checkpoint).map(|()| None)
         }
         Err(error) => Err(file_error("access", path, &error)),
     }
