@@ -7,6 +7,7 @@
 //! - `credentials`: credentials from the configuration, the environment, files or a container endpoint
 //! - `bucket`: bucket clients, with `gcs` and `azure` for those clouds
 //! - `hdfs`: HDFS as an object store
+//! - `tag`: whether a remote file was replaced, or has only grown
 //! - `requests`: the HTTP layer; `responses`: waiting for results; `error_codes`: which errors can be retried
 //! - [`disk`]: `metadata`, reading and removal
 //! - [`object`]: reads an object like a file
@@ -48,6 +49,8 @@ mod responses;
 pub mod settings;
 #[doc(hidden)]
 pub mod simulated;
+#[doc(hidden)]
+pub mod tag;
 #[cfg(feature = "s3")]
 pub mod upload;
 #[cfg(feature = "s3")]

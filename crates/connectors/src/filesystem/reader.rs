@@ -16,6 +16,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
+use streamkeeper_files::tag::is_growing;
 use streamkeeper_formats::avro::AvroRows;
 use streamkeeper_formats::codec::{BATCH_ROWS, ReportedWarnings, SCAN_ADVICE};
 use streamkeeper_formats::file::content::Content;
@@ -369,7 +370,8 @@ impl FileReader {
         let mut may_grow = false;
         let (text, position, at_start) = if is_file {
             let Input { text, position, at_start, is_plain, tag } = input::open(path, begin, content)?;
-            may_grow = self.is_tailing && is_plain && !is_remote(path);
+            let is_appendable = !is_remote(path) || tag.as_deref().is_some_and(is_growing);
+            may_grow = self.is_tailing && is_plain && is_appendable;
             if may_grow && range.end.is_none() {
                 range.end = tail::settled_length(path);
             }

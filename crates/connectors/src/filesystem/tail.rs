@@ -7,6 +7,9 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_files::path::is_remote;
+use streamkeeper_files::tag::is_growing;
+use streamkeeper_files::{disk, object};
 
 use super::source::FileRange;
 use super::version::Version;
@@ -25,8 +28,8 @@ pub(super) fn settled_length(path: &Path) -> Option<u64> {
 /// A file that was read to its end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tail {
-    /// The read position. `None` if the file cannot be tailed: it is compressed, remote, or not line-oriented
-    /// text.
+    /// The read position. `None` if the file cannot be tailed: it is compressed, not line-oriented text, or
+    /// remote and complete.
     pub(super) position: Option<u64>,
     /// The file's length at the last check, if there was one.
     pub(super) length: Option<u64>,
@@ -51,6 +54,29 @@ pub(super) enum Change {
 }
 
 impl Tail {
+    /// The file's length, given that of its directory's listing, which lags for an open file in HDFS. Stops
+    /// tailing such a file once it is closed and read.
+    pub(super) fn current_length(&mut self, path: &Path, listed_length: u64) -> io::Result<u64> {
+        let (Some(position), Some(version)) = (self.position, &self.version) else {
+            return Ok(listed_length);
+        };
+        if !is_remote(path) {
+            return Ok(listed_length);
+        }
+
+        let (_, metadata) = object::open(path)?;
+        let tag = metadata.tag.as_deref();
+        if !version.matches_file(path, tag)? {
+            return Ok(metadata.length);
+        }
+        if metadata.length == position && !tag.is_some_and(is_growing) {
+            self.position = None;
+            self.length = Some(position);
+        }
+        // One replica can lag behind the one that was read.
+        Ok(metadata.length.max(position))
+    }
+
     /// Checks the file for changes. `quiet_ms` is how long the file has had the length `length`.
     pub(super) fn check(&mut self, path: &Path, length: u64, quiet_ms: i64) -> io::Result<Change> {
         let range = |position, end| FileRange {
@@ -73,8 +99,9 @@ impl Tail {
             return Ok(if has_partial_line { Change::FinalLine(rest) } else { Change::None });
         }
 
+        let tag = if is_remote(path) { disk::about(path)?.tag } else { None };
         let is_same = match &self.version {
-            Some(version) => length >= position && version.matches_file(path, None)?,
+            Some(version) => length >= position && version.matches_file(path, tag.as_deref())?,
             None => length >= position,
         };
         Ok(match is_same {

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_files::path::is_remote;
+use streamkeeper_files::tag::continues;
 use streamkeeper_formats::file::zip;
 
 /// The number of leading bytes that make up a file's fingerprint.
@@ -53,7 +54,7 @@ impl Version {
             // Accept the file if the table has moved to S3, where a local file's checksum is not verified.
             Self::Begins(..) if is_remote(path) => true,
             Self::Begins(bytes, hash) => prefix_checksum(path, *bytes)? == (*bytes, *hash),
-            Self::Tagged(expected) => tag.is_none_or(|tag| tag == expected),
+            Self::Tagged(expected) => tag.is_none_or(|tag| continues(expected, tag)),
         })
     }
 }

@@ -144,8 +144,10 @@ impl MonitoredShare {
                 && let Some(range) = self.check_tailed_file(name, file, now_ms)
             {
                 self.files.add_split(encode_split(&range)?)?;
-                let since_ms = self.tails.get(&name).map_or(now_ms, |(_, since_ms)| *since_ms);
-                self.open.insert(name, ObservedLength { since_ms, ..seen });
+                let checked = self.tails.get(&name);
+                let checked = checked
+                    .map(|(tail, since_ms)| ObservedLength { length: tail.length, since_ms: *since_ms });
+                self.open.insert(name, checked.unwrap_or(seen));
             }
         }
         Ok(())
@@ -168,15 +170,16 @@ impl MonitoredShare {
             }
             return None;
         };
-        // Restart the timer if the length has changed, or after a restore, when the last change time is
-        // unknown.
-        if tail.length != Some(file.length) || *since_ms == Timestamp::MIN {
-            *since_ms = now_ms;
-        }
-
         let has_partial_line =
             tail.position.zip(tail.length).is_some_and(|(position, length)| position < length);
-        let change = tail.check(path, file.length, now_ms.saturating_sub(*since_ms));
+        let change = tail.current_length(path, file.length).and_then(|length| {
+            // Restart the timer if the length has changed, or after a restore, when the last change time is
+            // unknown.
+            if tail.length != Some(length) || *since_ms == Timestamp::MIN {
+                *since_ms = now_ms;
+            }
+            tail.check(path, length, now_ms.saturating_sub(*since_ms))
+        });
         if matches!(change, Ok(Change::Replaced(_))) {
             self.known.insert(replaced_hash(name));
         }

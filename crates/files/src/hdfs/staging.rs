@@ -9,22 +9,17 @@
 //! that was staged later would have listed and deleted the other's file before its own check.
 
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 
-use hdfs_native::client::FileStatus;
-use hdfs_native::file::FileWriter;
-use hdfs_native::{Client, HdfsError, WriteOptions};
 use object_store::{PutMode, PutPayload};
-
-use super::connection::random_u64;
-use super::error::to_io;
+use streamkeeper_hdfs::{Client, FileStatus, FileWriter, random_u64};
 
 const STAGED_SUFFIX: &str = "staged";
 const ID_DIGITS: usize = 16;
 
-/// A file's version: its modification time and length, which a rename does not change. The client's listings
-/// use the same format.
+/// A file's version, in the format of a [tag](crate::tag). A rename does not change it.
 pub(super) fn file_version(status: &FileStatus) -> String {
-    format!("{:x}-{:x}", status.modification_time, status.length)
+    format!("{:x}-{:x}@{:x}", status.modified_ms, status.length, status.inode)
 }
 
 /// A new id for a hidden file.
@@ -47,23 +42,15 @@ pub(super) fn parse_hidden_path<'a>(path: &'a str, suffix: &str) -> Option<(Stri
 
 pub(super) async fn append(writer: &mut FileWriter, payload: PutPayload) -> io::Result<()> {
     for bytes in payload {
-        writer.write_bytes(bytes).await.map_err(to_io)?;
+        writer.write(&bytes).await?;
     }
     Ok(())
-}
-
-/// Closes a file after the DataNodes have synced its last block. Erasure-coded files cannot be synced.
-pub(super) async fn close(writer: &mut FileWriter) -> io::Result<()> {
-    match writer.hsync().await {
-        Ok(()) | Err(HdfsError::UnsupportedFeature(_)) => writer.close().await.map_err(to_io),
-        Err(error) => Err(to_io(error)),
-    }
 }
 
 /// Writes a whole file, and returns its version. If the precondition of `mode` fails, the error has the kind
 /// `AlreadyExists`.
 pub(super) async fn put(
-    client: &Client,
+    client: &Arc<Client>,
     target: &str,
     payload: PutPayload,
     mode: &PutMode,
@@ -85,7 +72,7 @@ pub(super) async fn put(
 }
 
 async fn stage_and_rename(
-    client: &Client,
+    client: &Arc<Client>,
     staged: &str,
     target: &str,
     payload: PutPayload,
@@ -96,42 +83,39 @@ async fn stage_and_rename(
         check_version(client, target, expected.e_tag.as_deref()).await?;
     }
 
-    let mut writer = client.create(staged, WriteOptions::default()).await.map_err(to_io)?;
+    let mut writer = FileWriter::create(client.clone(), staged).await?;
     append(&mut writer, payload).await?;
-    close(&mut writer).await?;
-    let new_version = file_version(&client.get_file_info(staged).await.map_err(to_io)?);
+    writer.close().await?;
+    let new_version = file_version(&client.status(staged).await?);
 
     if let PutMode::Update(expected) = mode {
-        if expected.e_tag.as_ref() == Some(&new_version) {
-            return Err(io::Error::other("the NameNode's clock has not advanced since the last write"));
-        }
         remove_competing_staged_files(client, staged, target).await?;
         check_version(client, target, expected.e_tag.as_deref()).await?;
     }
-    client.rename(staged, target, *mode != PutMode::Create).await.map_err(to_io)?;
+    client.rename(staged, target, *mode != PutMode::Create).await?;
     Ok(new_version)
 }
 
 async fn remove_competing_staged_files(client: &Client, staged: &str, target: &str) -> io::Result<()> {
-    let directory = &target[..=target.rfind('/').unwrap_or_default()];
-    for file in client.list_status(directory, false).await.map_err(to_io)? {
+    let directory = &target[..target.rfind('/').unwrap_or_default().max(1)];
+    for file in client.list(directory).await? {
         let is_competing =
             parse_hidden_path(&file.path, STAGED_SUFFIX).is_some_and(|(other, _)| other == target);
         if is_competing && file.path != staged {
-            client.delete(&file.path, false).await.map_err(to_io)?;
+            client.delete(&file.path, false).await?;
         }
     }
     Ok(())
 }
 
 async fn check_version(client: &Client, target: &str, expected: Option<&str>) -> io::Result<()> {
-    match client.get_file_info(target).await {
+    match client.status(target).await {
         Ok(status) if Some(file_version(&status).as_str()) == expected => Ok(()),
-        Ok(_) | Err(HdfsError::FileNotFound(_)) => Err(io::Error::new(
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => Err(io::Error::new(
             ErrorKind::AlreadyExists,
             format!("{target} does not have the expected version"),
         )),
-        Err(error) => Err(to_io(error)),
     }
 }
 

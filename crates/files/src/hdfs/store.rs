@@ -6,25 +6,23 @@ use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
-use hdfs_native::Client;
-use hdfs_native::client::FileStatus;
-use hdfs_native::file::{FileReader, FileWriter};
-use hdfs_native_object_store::HdfsObjectStore;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path as Key;
 use object_store::{
     CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
     ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
+use streamkeeper_hdfs::{Client, FileReader, FileStatus, FileWriter};
 
 use super::connection::Connection;
-use super::error::{from_store, to_io, to_store};
 use super::staging::{self, file_version};
 use crate::metadata::PathMetadata;
 use crate::responses::wait;
 use crate::settings::Settings;
+use crate::tag;
 
 /// Maximum size of one read request. A failed request is repeated as a whole.
 const MAX_READ_BYTES: usize = 8 << 20;
@@ -51,20 +49,29 @@ pub(super) fn put_result(e_tag: Option<String>) -> PutResult {
     PutResult { e_tag, version: None, extensions: Default::default() }
 }
 
+/// Wraps an I/O error in the `object_store::Error` variant that matches its kind.
+pub(super) fn to_store(path: &str, error: io::Error) -> object_store::Error {
+    let path = path.to_owned();
+    match error.kind() {
+        ErrorKind::NotFound => object_store::Error::NotFound { path, source: error.into() },
+        ErrorKind::AlreadyExists => object_store::Error::AlreadyExists { path, source: error.into() },
+        _ => object_store::Error::Generic { store: "HDFS", source: error.into() },
+    }
+}
+
 fn object_meta(key: &Key, status: &FileStatus) -> ObjectMeta {
     ObjectMeta {
         location: key.clone(),
-        last_modified: chrono::DateTime::from_timestamp_millis(status.modification_time as i64)
-            .unwrap_or_default(),
-        size: status.length as u64,
+        last_modified: chrono::DateTime::from_timestamp_millis(status.modified_ms as i64).unwrap_or_default(),
+        size: status.length,
         e_tag: Some(file_version(status)),
         version: None,
     }
 }
 
 async fn file_status(client: &Client, path: &str) -> io::Result<FileStatus> {
-    let status = client.get_file_info(path).await.map_err(to_io)?;
-    if status.isdir {
+    let status = client.status(path).await?;
+    if status.is_directory {
         Err(io::Error::new(ErrorKind::NotFound, format!("{path} is a directory")))
     } else {
         Ok(status)
@@ -72,13 +79,11 @@ async fn file_status(client: &Client, path: &str) -> io::Result<FileStatus> {
 }
 
 /// Opens a file, and returns the status of the version that was opened.
-async fn open(client: Client, path: String) -> io::Result<(FileStatus, FileReader)> {
+async fn open(client: Arc<Client>, path: String) -> io::Result<(FileStatus, FileReader)> {
     let status = file_status(&client, &path).await?;
-    let reader = client.read(&path).await.map_err(to_io)?;
-    if file_version(&file_status(&client, &path).await?) != file_version(&status)
-        || reader.file_length() < status.length
-    {
-        return Err(io::Error::other(format!("{path} changed while it was opened")));
+    let reader = FileReader::open(client.clone(), &path).await?;
+    if file_status(&client, &path).await?.inode != status.inode {
+        return Err(io::Error::other(format!("{path} was replaced while it was opened")));
     }
     Ok((status, reader))
 }
@@ -102,7 +107,7 @@ impl HdfsStore {
     pub(super) async fn request<T, F>(
         &self,
         key: &Key,
-        request: impl Fn(Client, String) -> F + Send + 'static,
+        request: impl Fn(Arc<Client>, String) -> F + Send + 'static,
     ) -> Result<T>
     where
         T: Send + 'static,
@@ -114,15 +119,13 @@ impl HdfsStore {
     }
 
     async fn status(&self, key: &Key) -> Result<FileStatus> {
-        self.request(key, |client, path| async move { client.get_file_info(&path).await.map_err(to_io) })
-            .await
+        self.request(key, |client, path| async move { client.status(&path).await }).await
     }
 
     /// Deletes a file or a directory. A missing one counts as deleted.
     pub(super) async fn remove(&self, key: &Key, is_recursive: bool) -> Result<()> {
-        let delete = move |client: Client, path: String| async move {
-            client.delete(&path, is_recursive).await.map(drop).map_err(to_io)
-        };
+        let delete =
+            move |client: Arc<Client>, path: String| async move { client.delete(&path, is_recursive).await };
         self.request(key, delete).await
     }
 
@@ -131,7 +134,7 @@ impl HdfsStore {
         let store = self.clone();
         let owned_key = key.clone();
         let status = wait(async move { store.status(&owned_key).await })?;
-        Ok(if status.isdir {
+        Ok(if status.is_directory {
             PathMetadata::DIRECTORY
         } else {
             PathMetadata::from_object_meta(&object_meta(key, &status))
@@ -177,18 +180,18 @@ impl HdfsStore {
     }
 
     /// Reads a range of an open file, in requests of limited size.
-    fn read(&self, key: &Key, reader: FileReader, range: std::ops::Range<usize>) -> GetResultPayload {
+    fn read(&self, key: &Key, reader: FileReader, range: std::ops::Range<u64>) -> GetResultPayload {
         let store = self.clone();
         let key = key.clone();
         let reader = Arc::new(reader);
         let end = range.end;
-        let read_chunk = move |start: usize| {
+        let read_chunk = move |start: u64| {
             let store = store.clone();
             let key = key.clone();
             let reader = reader.clone();
             let request = move |_, _| {
                 let reader = reader.clone();
-                async move { reader.read_range(start, MAX_READ_BYTES.min(end - start)).await.map_err(to_io) }
+                async move { reader.read(start..end.min(start + MAX_READ_BYTES as u64)).await.map(Bytes::from) }
             };
             async move { store.request(&key, request).await }
         };
@@ -199,7 +202,7 @@ impl HdfsStore {
 #[async_trait]
 impl ObjectStore for HdfsStore {
     async fn put_opts(&self, key: &Key, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let put = move |client: Client, path: String| {
+        let put = move |client: Arc<Client>, path: String| {
             let payload = payload.clone();
             let mode = options.mode.clone();
             async move { staging::put(&client, &path, payload, &mode).await }
@@ -215,22 +218,22 @@ impl ObjectStore for HdfsStore {
         Ok(Box::new(self.start_multipart_upload(key).await?))
     }
 
-    async fn get_opts(&self, key: &Key, options: GetOptions) -> Result<GetResult> {
-        let (status, reader) = if options.head {
-            (self.request(key, |client, path| async move { file_status(&client, &path).await }).await?, None)
-        } else {
-            self.request(key, open).await.map(|(status, reader)| (status, Some(reader)))?
-        };
-        let meta = object_meta(key, &status);
+    async fn get_opts(&self, key: &Key, mut options: GetOptions) -> Result<GetResult> {
+        // Even a HEAD request opens the file, because the NameNode does not know the length of a growing one.
+        let (status, reader) = self.request(key, open).await?;
+        let mut version = file_version(&status);
+        if reader.is_being_written() {
+            version.push(tag::GROWING_SUFFIX);
+        }
+        // An append does not change the ranges that an earlier version had.
+        options.if_match.take_if(|earlier| tag::continues(earlier, &version));
+        let meta = ObjectMeta { size: reader.length(), e_tag: Some(version), ..object_meta(key, &status) };
         options.check_preconditions(&meta)?;
 
         let range = options.range.map_or(Ok(0..meta.size), |range| range.as_range(meta.size));
         let range =
             range.map_err(|error| to_store(key.as_ref(), io::Error::new(ErrorKind::UnexpectedEof, error)))?;
-        let payload = match reader {
-            Some(reader) => self.read(key, reader, range.start as usize..range.end as usize),
-            None => GetResultPayload::Stream(stream::empty().boxed()),
-        };
+        let payload = self.read(key, reader, if options.head { 0..0 } else { range.clone() });
         Ok(GetResult { payload, meta, range, attributes: Default::default(), extensions: Default::default() })
     }
 
@@ -252,14 +255,20 @@ impl ObjectStore for HdfsStore {
 
     async fn list_with_delimiter(&self, prefix: Option<&Key>) -> Result<ListResult> {
         let directory = prefix.cloned().unwrap_or_default();
-        let key = directory.clone();
-        let list = move |client: Client, _| {
-            let directory = directory.clone();
-            async move {
-                HdfsObjectStore::new(client).list_with_delimiter(Some(&directory)).await.map_err(from_store)
+        let entries =
+            self.request(&directory, |client, path| async move { client.list(&path).await }).await?;
+
+        let mut listing =
+            ListResult { common_prefixes: Vec::new(), objects: Vec::new(), extensions: Default::default() };
+        for entry in entries {
+            let key = Key::parse(&entry.path)?;
+            if entry.is_directory {
+                listing.common_prefixes.push(key);
+            } else {
+                listing.objects.push(object_meta(&key, &entry));
             }
-        };
-        self.request(&key, list).await
+        }
+        Ok(listing)
     }
 
     /// HDFS cannot copy a file on the server, so callers stream the content themselves.

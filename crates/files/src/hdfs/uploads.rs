@@ -7,20 +7,18 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use hdfs_native::file::FileWriter;
-use hdfs_native::{Client, WriteOptions};
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path as Key;
 use object_store::{MultipartId, MultipartUpload, PutPayload, PutResult, Result, UploadPart};
+use streamkeeper_hdfs::{Client, FileWriter};
 use tokio::sync::oneshot;
 
 use super::connection::spawn;
-use super::error::{to_io, to_store};
 use super::staging::{self, hidden_path, parse_hidden_path, unique_id};
-use super::store::{HdfsStore, absolute_path, put_result};
+use super::store::{HdfsStore, absolute_path, put_result, to_store};
 use crate::responses::wait;
 
 const IN_PROGRESS_SUFFIX: &str = "inprogress";
@@ -34,15 +32,12 @@ impl HdfsStore {
     /// retried.
     async fn append_or_close_upload(&self, id: &str, part: Option<PutPayload>) -> Result<()> {
         let writer = self.open_uploads().get_mut(id).and_then(Option::take);
-        let connection = self.connection.clone();
         let written = spawn(async move {
             let mut writer =
                 writer.ok_or_else(|| io::Error::other("an earlier write to the file has failed"))?;
             match part {
-                Some(part) => {
-                    connection.attempt(staging::append(&mut writer, part)).await.map(|()| Some(writer))
-                }
-                None => connection.attempt(staging::close(&mut writer)).await.map(|()| None),
+                Some(part) => staging::append(&mut writer, part).await.map(|()| Some(writer)),
+                None => writer.close().await.map(|()| None),
             }
         });
 
@@ -87,11 +82,10 @@ impl HdfsStore {
 #[async_trait]
 impl MultipartStore for HdfsStore {
     async fn create_multipart(&self, key: &Key) -> Result<MultipartId> {
-        let create = |client: Client, target: String| async move {
+        let create = |client: Arc<Client>, target: String| async move {
             let id = unique_id();
-            let writer =
-                client.create(&hidden_path(&target, &id, IN_PROGRESS_SUFFIX), WriteOptions::default()).await;
-            Ok((id, writer.map_err(to_io)?))
+            let writer = FileWriter::create(client, &hidden_path(&target, &id, IN_PROGRESS_SUFFIX)).await?;
+            Ok((id, writer))
         };
         let (id, writer) = self.request(key, create).await?;
         self.open_uploads().insert(id.clone(), Some(writer));
@@ -106,9 +100,9 @@ impl MultipartStore for HdfsStore {
 
     async fn complete_multipart(&self, key: &Key, id: &MultipartId, _: Vec<PartId>) -> Result<PutResult> {
         let id = id.clone();
-        let rename = move |client: Client, target: String| {
+        let rename = move |client: Arc<Client>, target: String| {
             let hidden = hidden_path(&target, &id, IN_PROGRESS_SUFFIX);
-            async move { client.rename(&hidden, &target, true).await.map_err(to_io) }
+            async move { client.rename(&hidden, &target, true).await }
         };
         self.request(key, rename).await?;
         Ok(put_result(None))
