@@ -1,9 +1,10 @@
 //! Kafka's APIs, and the negotiation of their versions with a broker.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use crate::Error;
-use crate::wire::Writer;
+use crate::wire::{Reader, Writer};
 
 /// A Kafka API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +83,33 @@ impl Api {
             Self::ListTransactions => true,
             _ => false,
         }
+    }
+
+    /// For how long after this response the broker ignores the connection, because the client has exceeded a
+    /// quota (KIP-219). Older brokers delay the response instead.
+    pub(crate) fn throttle_time(self, response: &Response) -> Result<Duration, Error> {
+        let first_version = match self {
+            Self::SaslHandshake | Self::SaslAuthenticate | Self::ApiVersions => return Ok(Duration::ZERO),
+            Self::ListTransactions => 0,
+            Self::InitProducerId | Self::AddPartitionsToTxn | Self::EndTxn => 1,
+            Self::FindCoordinator
+            | Self::DeleteTopics
+            | Self::OffsetForLeaderEpoch
+            | Self::DescribeConfigs => 2,
+            Self::ListOffsets | Self::CreateTopics => 3,
+            Self::OffsetCommit | Self::OffsetFetch => 4,
+            Self::Produce | Self::Metadata => 6,
+            Self::Fetch | Self::FetchById => 8,
+        };
+        if response.version < first_version {
+            return Ok(Duration::ZERO);
+        }
+
+        // The field is the last of a produce response, and the first of all others.
+        let mut reader = Reader(&response.body);
+        reader.skip_if(self == Self::Produce, response.body.len().saturating_sub(size_of::<i32>()))?;
+        reader.skip_tags(self.is_flexible(response.version))?;
+        Ok(Duration::from_millis(reader.i32()?.try_into().unwrap_or(0)))
     }
 
     /// A request whose body is the same in all versions.

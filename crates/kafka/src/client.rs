@@ -10,7 +10,7 @@ pub use crate::messages::CommittedOffset;
 use crate::messages::{self, CoordinatorType, Topic};
 use crate::records::ProducerId;
 use crate::settings::Settings;
-use crate::{Code, Error, TopicId, TopicPartition};
+use crate::{Code, Error, TopicId, TopicPartition, unresponsive};
 
 /// The delay between retries.
 pub(crate) const BACKOFF: Duration = Duration::from_millis(100);
@@ -98,14 +98,18 @@ impl Client {
     /// Sends a request to a bootstrap server, or failing that to any known broker.
     fn call_any_broker<T>(&mut self, call: impl Fn(&mut Connection) -> Result<T, Error>) -> Result<T, Error> {
         if let Some(mut connection) = self.bootstrap_connection.take()
+            && unresponsive::last_timeout(&connection.address).is_none()
             && let Ok(response) = call(&mut connection)
         {
             self.bootstrap_connection = Some(connection);
             return Ok(response);
         }
 
+        let mut addresses: Vec<_> = self.settings.bootstrap.iter().chain(self.addresses.values()).collect();
+        addresses.sort_by_cached_key(|address| unresponsive::last_timeout(address));
+
         let mut first_error = None;
-        for address in self.settings.bootstrap.iter().chain(self.addresses.values()) {
+        for address in addresses {
             let result = Connection::open(address, &self.settings)
                 .and_then(|mut connection| Ok((call(&mut connection)?, connection)));
             match result {

@@ -1,4 +1,7 @@
 //! A connection to one broker. Responses arrive in request order.
+//!
+//! Invariant: no request is sent during a throttle time that the broker has announced, and that time does not
+//! count towards a request's timeout.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -13,13 +16,15 @@ use crate::messages;
 use crate::sasl::Sasl;
 use crate::settings::Settings;
 use crate::wire::{Reader, Writer};
-use crate::{Code, Error};
+use crate::{Code, Error, unresponsive};
 
 /// Maximum response size. A larger length means that the peer is not a Kafka broker.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
 /// The size of the buffer that coalesces the small parts of a request, to save system calls.
 const WRITE_BUFFER_BYTES: usize = 64 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a throttled connection checks for a response and for cancellation.
+const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Amazon MSK reports its connection rate limit as an authentication failure with these words.
 const MSK_THROTTLING: &str = "Too many connects";
@@ -30,8 +35,13 @@ pub(crate) struct Connection {
     client_id: String,
     /// The correlation id of the last request.
     correlation_id: i32,
-    /// The correlation ids and versions of the requests without a response.
-    in_flight: VecDeque<(i32, i16)>,
+    /// The correlation ids, APIs and versions of the requests without a response.
+    in_flight: VecDeque<(i32, Api, i16)>,
+    /// Until when the broker ignores this connection.
+    throttled_until: Instant,
+    /// How long a write may block while an unread response might announce a throttle time.
+    throttled_write_timeout: Duration,
+    is_cancelled: fn() -> bool,
     sasl: Option<Sasl>,
     /// When to re-authenticate, before the broker closes the connection.
     reauthenticate_at: Option<Instant>,
@@ -57,11 +67,12 @@ impl Connection {
         let connection = Self::establish(address, settings)
             .map_err(|error| transient_if_settings_worked(settings.service, address, error))?;
         settings.service.record_success();
+        unresponsive::record_success(address);
         Ok(connection)
     }
 
     fn establish(address: &str, settings: &Settings) -> Result<Self, Error> {
-        let failed = |e: io::Error| Error::connection(address, e);
+        let failed = |e: io::Error| socket_error(address, e);
         let stream = connect(address, CONNECT_TIMEOUT.min(settings.request_timeout)).map_err(failed)?;
         // Add `fetch_max_wait` to the socket timeout, because the broker may hold a fetch for that long.
         let timeout = Some(settings.request_timeout + settings.fetch_max_wait);
@@ -77,6 +88,9 @@ impl Connection {
             client_id: settings.client_id.clone(),
             correlation_id: 0,
             in_flight: VecDeque::new(),
+            throttled_until: Instant::now(),
+            throttled_write_timeout: settings.delivery_timeout,
+            is_cancelled: settings.is_cancelled,
             sasl: settings.sasl.clone(),
             reauthenticate_at: None,
             versions: BrokerVersions::initial(),
@@ -147,6 +161,7 @@ impl Connection {
 
     /// Like [`Self::send`], for a body that is given in parts.
     pub(crate) fn send_parts(&mut self, api: Api, body: &[Cow<'_, [u8]>]) -> Result<(), Error> {
+        while self.pause_if_throttled()? {}
         if self.in_flight.is_empty() && self.must_reauthenticate() {
             self.run_sasl()
                 .map_err(|error| transient_if_settings_worked(self.service, &self.address, error))?;
@@ -154,7 +169,7 @@ impl Connection {
 
         let version = self.versions.negotiate(api, &self.address)?;
         self.correlation_id = self.correlation_id.wrapping_add(1);
-        self.in_flight.push_back((self.correlation_id, version));
+        self.in_flight.push_back((self.correlation_id, api, version));
 
         let head = Writer::default().i16(api.key()).i16(version).i32(self.correlation_id);
         let head = head.text(&self.client_id).tags(api.is_flexible(version));
@@ -163,14 +178,31 @@ impl Connection {
             i32::try_from(length).map_err(|_| Error::Malformed("a request is longer than 2 GiB".into()))?;
         let prefix = prefix.to_be_bytes();
 
-        let mut out =
-            BufWriter::with_capacity(WRITE_BUFFER_BYTES.min(prefix.len() + length), &mut self.stream);
+        let deadline = Instant::now() + self.throttled_write_timeout;
+        let writer = RequestWriter { connection: self, deadline };
+        let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES.min(prefix.len() + length), writer);
         let mut parts = [&prefix[..], &head.0].into_iter().chain(body.iter().map(|part| &**part));
         let sent = parts.try_for_each(|part| out.write_all(part)).and_then(|()| out.flush());
         // Discard the buffer: dropping a `BufWriter` flushes it, which would repeat a write that has timed
         // out.
         drop(out.into_parts());
-        sent.map_err(|e| Error::connection(&self.address, e))
+        sent.map_err(|e| socket_error(&self.address, e))
+    }
+
+    /// Sleeps for a moment if the connection is throttled, and returns whether it was.
+    fn pause_if_throttled(&self) -> Result<bool, Error> {
+        let remaining = self.throttled_until.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return Ok(false);
+        }
+        if (self.is_cancelled)() {
+            return Err(Error::connection(
+                &self.address,
+                io::Error::other("cancelled while throttled by a quota"),
+            ));
+        }
+        std::thread::sleep(remaining.min(THROTTLE_POLL_INTERVAL));
+        Ok(true)
     }
 
     /// Whether a response has begun to arrive, or its connection has failed. Does not block.
@@ -192,6 +224,8 @@ impl Connection {
 
     /// Receives the response to the oldest request in flight.
     pub(crate) fn receive(&mut self) -> Result<Response, Error> {
+        while self.pause_if_throttled()? && !self.has_response() {}
+
         let mut head = [0; 8];
         self.read(&mut head)?;
         let mut head = Reader(&head);
@@ -199,12 +233,18 @@ impl Connection {
         let correlation_id = head.i32()?;
 
         match (length, self.in_flight.pop_front()) {
-            (Some(length), Some((expected, version)))
+            (Some(length), Some((expected, api, version)))
                 if length <= MAX_RESPONSE_BYTES && correlation_id == expected =>
             {
                 let mut body = vec![0; length];
                 self.read(&mut body)?;
-                Ok(Response { version, body })
+                let response = Response { version, body };
+                let throttle_time = api.throttle_time(&response)?;
+                if !throttle_time.is_zero() {
+                    tracing::debug!("Kafka at {} throttles this client for {throttle_time:?}", self.address);
+                }
+                self.throttled_until = Instant::now() + throttle_time;
+                Ok(response)
             }
             _ => {
                 let error = Error::Malformed(format!(
@@ -227,12 +267,49 @@ impl Connection {
                 }
                 _ => e,
             };
-            Error::connection(&self.address, reason)
+            socket_error(&self.address, reason)
         })
     }
 
     pub(crate) fn call(&mut self, request: Request<'_>) -> Result<Response, Error> {
         self.send(request)?;
         self.receive()
+    }
+}
+
+fn socket_error(address: &str, error: io::Error) -> Error {
+    unresponsive::record_failure(address, &error);
+    Error::connection(address, error)
+}
+
+/// Writes a request. A broker stops reading when it throttles an earlier request, so the socket's timeout is
+/// ignored while that request's response is waiting to be read.
+struct RequestWriter<'a> {
+    connection: &'a mut Connection,
+    deadline: Instant,
+}
+
+impl RequestWriter<'_> {
+    fn retry<T>(&mut self, operation: impl Fn(&mut Stream) -> io::Result<T>) -> io::Result<T> {
+        loop {
+            match operation(&mut self.connection.stream) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.may_be_throttled() => {}
+                result => return result,
+            }
+        }
+    }
+
+    fn may_be_throttled(&mut self) -> bool {
+        Instant::now() < self.deadline && !(self.connection.is_cancelled)() && self.connection.has_response()
+    }
+}
+
+impl Write for RequestWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.retry(|stream| stream.write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.retry(Stream::flush)
     }
 }

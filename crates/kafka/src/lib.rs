@@ -9,6 +9,7 @@
 //! - [`error`]: errors, based on the broker error codes in `codes`
 //! - `messages` and `wire`: requests and responses; `connection`: one broker, with `tls`, `sasl`, `oauth`
 //!   and `msk`
+//! - `unresponsive`: the brokers that have recently timed out
 //!
 //! Each connection negotiates the versions of its requests (`api`). All calls block, with timeouts.
 
@@ -31,6 +32,7 @@ pub mod records;
 mod sasl;
 pub mod settings;
 mod tls;
+mod unresponsive;
 mod wire;
 
 pub use error::{Code, Error, Remedy};

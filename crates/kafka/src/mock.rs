@@ -37,6 +37,8 @@ pub(crate) struct State {
     pub(crate) fault_random: Option<Random64>,
     /// Whether the broker holds back its responses to produce requests.
     pub(crate) is_paused: bool,
+    /// How long the broker ignores a connection after each produce response.
+    pub(crate) throttle_time: Duration,
     /// The latest producer id.
     producer_id: i64,
     /// The partitions of the latest producer's transaction.
@@ -104,6 +106,9 @@ impl Mock {
             if stream.write_all(&[header, response].concat()).is_err() {
                 return;
             }
+            if is_produce {
+                std::thread::sleep(self.with_state(|state| state.throttle_time));
+            }
         }
     }
 
@@ -131,6 +136,7 @@ impl Mock {
                         out.i32(partition).i16(code).i64(0).i64(-1).i64(0)
                     })
                 })
+                .i32(state.throttle_time.as_millis() as i32)
             }
             3 => {
                 let (host, port) = self.address.split_once(':').unwrap();

@@ -25,6 +25,27 @@ fn partition_without_a_leader_does_not_block_the_others() {
 }
 
 #[test]
+fn throttle_time_does_not_count_towards_the_request_timeout() {
+    let mock = Mock::start(&[1, 1]);
+    mock.with_state(|state| state.throttle_time = Duration::from_millis(1500));
+    let properties =
+        [("enable.idempotence", "false"), ("request.timeout.ms", "1000"), ("fetch.max.wait.ms", "1")];
+    let mut producer = Producer::open(mock.settings(&properties), "t").unwrap();
+
+    // The second request is in flight before the first response, and the third follows it.
+    mock.with_state(|state| state.is_paused = true);
+    for partition in 0..2 {
+        push(&mut producer, partition, "a");
+        producer.send().unwrap();
+    }
+    mock.with_state(|state| state.is_paused = false);
+    producer.flush().unwrap();
+    push(&mut producer, 0, "b");
+    producer.flush().unwrap();
+    assert_eq!([mock.values(0), mock.values(1)].concat(), ["a", "b", "a"]);
+}
+
+#[test]
 fn batches_stay_in_order_across_leader_changes() {
     let mock = Mock::start(&[2, 2]);
     let mut producer = Producer::open(mock.settings(&[]), "t").unwrap();
