@@ -27,6 +27,27 @@ pub fn path() -> Option<PathBuf> {
 /// # Errors
 /// When it cannot be read, is larger than 256 KiB, or is not a YAML document of keys and values.
 pub fn read(path: &Path) -> Result<Vec<(String, String)>, String> {
+    read_with(path, parse)
+}
+
+/// Like [`read`], for values that are passed on to Flink. Lists become JSON, which Flink parses as YAML, so
+/// they may contain maps and semicolons. Keys without a value are omitted.
+///
+/// # Errors
+/// As [`read`].
+#[doc(hidden)]
+pub fn read_for_flink(path: &Path) -> Result<Vec<(String, String)>, String> {
+    read_with(path, |text| parse_for(Engine::Flink, text))
+}
+
+/// The engine that interprets a file's values.
+#[derive(Clone, Copy, PartialEq)]
+enum Engine {
+    Streamkeeper,
+    Flink,
+}
+
+fn read_with<T>(path: &Path, parse: fn(&str) -> Result<T, String>) -> Result<T, String> {
     let fail = |reason: String| format!("configuration file {}: {reason}", path.display());
     let text = streamkeeper_text::read_file(path, MAX_BYTES).map_err(|e| fail(e.to_string()))?;
     parse(&text).map_err(|reason| fail(missing_space_hint(&text).unwrap_or(reason)))
@@ -102,27 +123,37 @@ fn to_json(value: &Yaml) -> Result<Value, String> {
 }
 
 fn parse(text: &str) -> Result<Vec<(String, String)>, String> {
+    parse_for(Engine::Streamkeeper, text)
+}
+
+fn parse_for(engine: Engine, text: &str) -> Result<Vec<(String, String)>, String> {
     check_depth(text)?;
     let documents = YamlLoader::load_from_str(text).map_err(|e| e.to_string())?;
     let mut entries = Vec::new();
     for document in &documents {
-        flatten("", document, &mut entries)?;
+        flatten(engine, "", document, &mut entries)?;
     }
     Ok(entries)
 }
 
-fn flatten(prefix: &str, value: &Yaml, into: &mut Vec<(String, String)>) -> Result<(), String> {
+fn flatten(
+    engine: Engine,
+    prefix: &str,
+    value: &Yaml,
+    into: &mut Vec<(String, String)>,
+) -> Result<(), String> {
     let text = match value {
         Yaml::Hash(map) => {
             for (key, value) in map {
                 let key =
                     scalar_text(key).ok_or_else(|| format!("a key below `{prefix}` is not a string"))?;
                 let path = if prefix.is_empty() { key } else { format!("{prefix}.{key}") };
-                flatten(&path, value, into)?;
+                flatten(engine, &path, value, into)?;
             }
             return Ok(());
         }
-        Yaml::Null if prefix.is_empty() => return Ok(()),
+        Yaml::Null if prefix.is_empty() || engine == Engine::Flink => return Ok(()),
+        Yaml::Array(_) if engine == Engine::Flink => Some(to_json(value)?.to_string()),
         Yaml::Array(items) => {
             let items: Option<Vec<String>> = items.iter().map(scalar_text).collect();
             items.map(|items| items.join(";"))

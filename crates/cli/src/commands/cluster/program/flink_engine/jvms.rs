@@ -14,6 +14,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use streamkeeper_files::private;
 use streamkeeper_jvm::{Flink, OPEN_PACKAGES};
 
+use super::scripts::{ScriptInputs, flink_jars};
 use super::settings::{self, Settings};
 use super::supervisor::Role;
 use crate::Failure;
@@ -25,11 +26,12 @@ const SUPERVISED_MAIN: &str = "io.streamkeeper.flink.launch.Supervised";
 const MEMORY_TOOL: &str = "org.apache.flink.runtime.util.bash.BashJavaUtils";
 const MEMORY_RESULT_PREFIX: &str = "BASH_JAVA_UTILS_EXEC_RESULT:";
 
-/// The JVM option that favors startup time over peak speed, for the JVMs that process no records.
+/// The JVM option that favors startup time over peak speed, for the memory tool.
 const FAST_STARTUP_OPTION: &str = "-XX:TieredStopAtLevel=1";
 
-/// Each JVM writes at most three log files of 50 MB.
-const LOG_CONFIGURATION: &str = "rootLogger.level = INFO\nrootLogger.appenderRef.file.ref = file\n\
+/// The logging of an installation without Log4j files: each JVM writes at most three files of 50 MB.
+const LOG_CONFIGURATION: &str = "rootLogger.level = ${env:ROOT_LOG_LEVEL}\n\
+    rootLogger.appenderRef.file.ref = file\n\
     appender.file.name = file\nappender.file.type = RollingFile\nappender.file.fileName = ${sys:log.file}\n\
     appender.file.filePattern = ${sys:log.file}.%i\nappender.file.layout.type = PatternLayout\n\
     appender.file.layout.pattern = %d %-5p %c - %m%n\nappender.file.policies.type = Policies\n\
@@ -39,6 +41,7 @@ const LOG_CONFIGURATION: &str = "rootLogger.level = INFO\nrootLogger.appenderRef
 /// The paths and settings that all JVMs of a run share.
 pub(super) struct JvmEnvironment {
     pub(super) java: PathBuf,
+    pub(super) java_version: Option<u32>,
     pub(super) flink: Flink,
     /// Streamkeeper's Java library for Flink, built from `java/flink`.
     pub(super) library_jar: PathBuf,
@@ -50,8 +53,27 @@ pub(super) struct JvmEnvironment {
 }
 
 /// The directory that contains Flink's `lib`.
-pub(super) fn flink_home(flink: &Flink) -> &Path {
+fn flink_home(flink: &Flink) -> &Path {
     flink.lib().parent().unwrap_or(flink.lib())
+}
+
+/// Reads an environment variable as a path. An empty value counts as unset.
+pub(super) fn path_variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+/// The directory in an environment variable, or else the installation's directory `name`.
+pub(super) fn flink_directory(flink: &Flink, variable: &str, name: &str) -> PathBuf {
+    path_variable(variable).unwrap_or_else(|| flink_home(flink).join(name))
+}
+
+/// Java's major version. If `java` does not run, the memory tool reports that later.
+pub(super) fn java_version(java: &Path) -> Option<u32> {
+    let output = Command::new(java).args(["-XshowSettings:properties", "-version"]).output().ok()?;
+    let properties = String::from_utf8_lossy(&output.stderr);
+    properties
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("java.specification.version = ")?.parse().ok())
 }
 
 /// The JAR that contains [`MEMORY_TOOL`]. Only a complete Flink installation has this JAR.
@@ -68,20 +90,20 @@ impl JvmEnvironment {
     /// the arguments.
     pub(super) fn prepare_command(&self, role: Role, settings: &Settings) -> Result<Command, Failure> {
         let config_directory = self.directory.join(role.key());
-        let log_configuration = config_directory.join("log4j.properties");
+        let default_logging = config_directory.join("log4j.properties");
         private::create_dir_all(&config_directory)
             .and_then(|()| private::create_dir_all(&self.logs))
-            .and_then(|()| std::fs::write(&log_configuration, LOG_CONFIGURATION))
+            .and_then(|()| std::fs::write(&default_logging, LOG_CONFIGURATION))
             .and_then(|()| std::fs::write(config_directory.join("config.yaml"), settings::to_yaml(settings)))
             .map_err(|error| Failure::job(format!("cannot prepare the {role}'s files and log: {error}")))?;
 
-        let class_path = self.class_path().map_err(|error| {
-            Failure::job(format!("cannot list the JARs in {}: {error}", self.flink.lib().display()))
+        let inputs = self.script_inputs(role, settings);
+        let class_path = self.class_path(&inputs).map_err(|error| {
+            Failure::job(format!("cannot list the JARs in {}: {error}", self.lib().display()))
         })?;
         let java = |class_path: &OsString| {
-            let mut command = self.java_command(&config_directory);
-            command.arg(format!("-Dlog.file={}", self.log_file(role).display()));
-            command.arg(format!("-Dlog4j.configurationFile={}", log_configuration.display()));
+            let mut command = self.java_command(&config_directory, &inputs);
+            command.args(self.log_options(role, &default_logging));
             command.arg("-cp").arg(class_path);
             command
         };
@@ -101,11 +123,8 @@ impl JvmEnvironment {
         };
 
         let mut command = java(&class_path);
-        command.args(OPEN_PACKAGES).args(memory.jvm_options);
-        if role != Role::TaskManager {
-            command.arg(FAST_STARTUP_OPTION);
-        }
-        command.args(user_options(role, settings)).args([SUPERVISED_MAIN, main_class]);
+        command.args(OPEN_PACKAGES).args(inputs.jvm_options(role, memory.jvm_options, self.java_version));
+        command.args([SUPERVISED_MAIN, main_class]);
         if role != Role::Client {
             command.arg("--configDir").arg(&config_directory).args(memory.arguments);
         }
@@ -113,15 +132,45 @@ impl JvmEnvironment {
         Ok(command)
     }
 
-    fn java_command(&self, configuration: &Path) -> Command {
-        let home = flink_home(&self.flink);
+    fn lib(&self) -> PathBuf {
+        path_variable("FLINK_LIB_DIR").unwrap_or_else(|| self.flink.lib().to_owned())
+    }
+
+    /// The variables in which Flink's scripts name the installation's directories.
+    fn directory_variables(&self) -> Vec<(&'static str, PathBuf)> {
+        let home = flink_home(&self.flink).to_owned();
+        let mut variables =
+            vec![("FLINK_HOME", home), ("FLINK_LIB_DIR", self.lib()), ("FLINK_LOG_DIR", self.logs.clone())];
+        for (variable, name) in [
+            ("FLINK_BIN_DIR", "bin"),
+            ("FLINK_CONF_DIR", "conf"),
+            ("FLINK_OPT_DIR", "opt"),
+            ("FLINK_PLUGINS_DIR", "plugins"),
+        ] {
+            variables.push((variable, flink_directory(&self.flink, variable, name)));
+        }
+        variables
+    }
+
+    fn script_inputs<'a>(&self, role: Role, settings: &'a Settings) -> ScriptInputs<'a> {
+        let mut variables = BTreeMap::new();
+        for (name, value) in std::env::vars_os().filter(|(name, _)| !self.secret_variables.contains(name)) {
+            variables.insert(name.display().to_string(), value.display().to_string());
+        }
+        let log_prefix = ("FLINK_LOG_PREFIX", self.logs.join(role.key()));
+        for (name, path) in self.directory_variables().into_iter().chain([log_prefix]) {
+            variables.insert(name.to_owned(), path.display().to_string());
+        }
+        ScriptInputs { settings, variables }
+    }
+
+    fn java_command(&self, configuration: &Path, inputs: &ScriptInputs<'_>) -> Command {
         let mut command = Command::new(&self.java);
-        command.env("FLINK_HOME", home).env("FLINK_CONF_DIR", configuration);
-        command.env("FLINK_LIB_DIR", self.flink.lib()).env("FLINK_LOG_DIR", &self.logs);
-        for (variable, name) in
-            [("FLINK_BIN_DIR", "bin"), ("FLINK_OPT_DIR", "opt"), ("FLINK_PLUGINS_DIR", "plugins")]
+        command.envs(self.directory_variables()).env("FLINK_CONF_DIR", configuration);
+        for (variable, key, default) in
+            [("ROOT_LOG_LEVEL", "env.log.level", "INFO"), ("MAX_LOG_FILE_NUMBER", "env.log.max", "10")]
         {
-            command.env(variable, std::env::var_os(variable).unwrap_or_else(|| home.join(name).into()));
+            command.env(variable, inputs.variable_or_setting(variable, key).unwrap_or(default));
         }
         for variable in &self.secret_variables {
             command.env_remove(variable);
@@ -129,39 +178,27 @@ impl JvmEnvironment {
         command
     }
 
-    /// Builds the class path: `library_jar`, all of Flink's JARs with `flink-dist` last, and Hadoop's JARs.
-    fn class_path(&self) -> io::Result<OsString> {
-        let mut jars = Vec::new();
-        for entry in std::fs::read_dir(self.flink.lib())? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == "jar") {
-                jars.push(path);
-            }
-        }
-        jars.sort();
-        jars.sort_by_key(|jar| {
-            jar.file_name().is_some_and(|name| name.to_string_lossy().starts_with("flink-dist"))
-        });
-        jars.insert(0, self.library_jar.clone());
-
-        for entries in ["HADOOP_CLASSPATH", "HADOOP_CONF_DIR"].into_iter().filter_map(std::env::var_os) {
-            jars.extend(std::env::split_paths(&entries).filter(|entry| !entry.as_os_str().is_empty()));
-        }
-        std::env::join_paths(jars).map_err(io::Error::other)
+    /// The options that select the installation's logging configuration, or else the file `default`.
+    fn log_options(&self, role: Role, default: &Path) -> [String; 4] {
+        let directory = flink_directory(&self.flink, "FLINK_CONF_DIR", "conf");
+        let installed =
+            directory.join(if role == Role::Client { "log4j-cli.properties" } else { "log4j.properties" });
+        let log4j = if installed.is_file() { &installed } else { default };
+        [
+            format!("-Dlog.file={}", self.log_file(role).display()),
+            format!("-Dlog4j.configuration=file:{}", log4j.display()),
+            format!("-Dlog4j.configurationFile=file:{}", log4j.display()),
+            format!("-Dlogback.configurationFile=file:{}", directory.join("logback.xml").display()),
+        ]
     }
-}
 
-/// The JVM options in Flink's `env.java.*` keys and in `JVM_ARGS`.
-fn user_options(role: Role, settings: &Settings) -> Vec<String> {
-    let keys = [
-        "env.java.default-opts.all".to_owned(),
-        "env.java.opts".to_owned(),
-        "env.java.opts.all".to_owned(),
-        format!("env.java.default-opts.{}", role.key()),
-        format!("env.java.opts.{}", role.key()),
-    ];
-    let configured = keys.iter().filter_map(|key| settings.get(key).cloned());
-    configured.chain(std::env::var("JVM_ARGS")).flat_map(|options| split_words(&options)).collect()
+    /// Builds the class path: `library_jar`, and then that of Flink's scripts.
+    fn class_path(&self, inputs: &ScriptInputs<'_>) -> io::Result<OsString> {
+        let mut entries = vec![self.library_jar.clone()];
+        entries.extend(flink_jars(&self.lib())?);
+        entries.extend(inputs.hadoop_class_path());
+        std::env::join_paths(entries).map_err(io::Error::other)
+    }
 }
 
 fn split_words(text: &str) -> Vec<String> {

@@ -6,10 +6,12 @@
 //!
 //! - `supervisor`: when JVMs start, and when the run ends (no I/O)
 //! - `settings`: Flink's configuration (no I/O)
+//! - `scripts`: the JVM options and the class path that Flink's scripts would use
 //! - `jvms`: the command lines and processes
 //! - `zookeeper`: the run's ZooKeeper and znodes
 
 mod jvms;
+mod scripts;
 mod settings;
 mod supervisor;
 mod zookeeper;
@@ -34,7 +36,7 @@ use streamkeeper_net::blocking::{Body, Client, Request};
 use streamkeeper_net::client::{ClientSettings, trusting};
 use streamkeeper_net::reserved_port::ReservedPort;
 
-use self::jvms::{JvmEnvironment, Jvms, flink_home, memory_tool_jar};
+use self::jvms::{JvmEnvironment, Jvms, flink_directory, java_version, memory_tool_jar, path_variable};
 use self::settings::{LOOPBACK, RunIdentity, Settings};
 use self::supervisor::{Effect, Event, JobState, MAX_RESTARTS, Outcome, RESTART_WINDOW, Role, Supervisor};
 use self::zookeeper::HaZooKeeper;
@@ -49,6 +51,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_JOB_LIST_BYTES: usize = 64 << 20;
+const MAX_LEGACY_FILE_BYTES: u64 = 256 << 10;
 
 /// The prefixes of the command line's keys that configure this command. All others configure Flink.
 const OWN_KEY_PREFIXES: [&str; 5] = [ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, CLUSTER_ID, "java.", "security.rest."];
@@ -92,9 +95,12 @@ pub(crate) fn run(
         rest_port,
     };
     let merged = settings::merge(flink_file_settings, &overrides, directory.path());
-    let logs = merged.get("env.log.dir").map_or_else(|| directory.path().join("log"), PathBuf::from);
+    let logs = path_variable("FLINK_LOG_DIR").or_else(|| merged.get("env.log.dir").map(PathBuf::from));
+    let logs = logs.unwrap_or_else(|| directory.path().join("log"));
+    let java = find_java(&config, &merged);
     let environment = JvmEnvironment {
-        java: java_executable(config.entries().get("java.executable").map(String::as_str)),
+        java_version: java_version(&java),
+        java,
         flink,
         library_jar: library,
         directory: directory.path().to_owned(),
@@ -197,14 +203,29 @@ fn find_flink(entry_point: &EntryPoint, config: &Config, overrides: &mut Setting
     Ok(flink)
 }
 
-/// Reads the installation's configuration file. As in Flink 1.20, the legacy file takes precedence.
+/// Reads the installation's configuration file. Before Flink 2, the legacy file takes precedence.
 fn read_flink_configuration(flink: &Flink) -> Result<Vec<(String, String)>, Failure> {
-    let directory = std::env::var_os("FLINK_CONF_DIR");
-    let directory = directory.map_or_else(|| flink_home(flink).join("conf"), PathBuf::from);
-    let mut files = ["flink-conf.yaml", "config.yaml"].into_iter().map(|name| directory.join(name));
-    match files.find(|path| path.exists()) {
-        Some(path) => file::read(&path).map_err(Failure::usage),
-        None => Ok(Vec::new()),
+    let directory = flink_directory(flink, "FLINK_CONF_DIR", "conf");
+    let standard = directory.join("config.yaml");
+    let legacy = directory.join("flink-conf.yaml");
+    if standard.exists() && (flink.is_at_least(2, 0) || !legacy.exists()) {
+        return file::read_for_flink(&standard).map_err(Failure::usage);
+    }
+    if !legacy.exists() {
+        return Ok(Vec::new());
+    }
+
+    let text = streamkeeper_text::read_file(&legacy, MAX_LEGACY_FILE_BYTES)
+        .map_err(|error| Failure::usage(format!("configuration file {}: {error}", legacy.display())))?;
+    Ok(settings::parse_legacy_file(&text))
+}
+
+/// The `java` command: `java.executable`, or else that of Flink's `env.java.home`, or else the default.
+fn find_java(config: &Config, settings: &Settings) -> PathBuf {
+    let configured = config.entries().get("java.executable").map(String::as_str);
+    match settings.get("env.java.home").map(Path::new) {
+        Some(home) if configured.is_none() && home.is_dir() => home.join("bin/java"),
+        _ => java_executable(configured),
     }
 }
 

@@ -86,6 +86,12 @@ pub(super) fn is_managed(key: &str) -> bool {
     HOST_KEYS.contains(&key) || (has_managed_prefix && !HA_TUNING_KEYS.contains(&key))
 }
 
+/// Parses a `flink-conf.yaml`, which is not YAML: each line is `key: value`, up to a `#`.
+pub(super) fn parse_legacy_file(text: &str) -> Vec<(String, String)> {
+    let entries = text.lines().filter_map(|line| line.split('#').next()?.trim().split_once(": "));
+    entries.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned())).collect()
+}
+
 /// Merges Flink's `config.yaml` with the command line's settings and the defaults. `directory` is the run's
 /// private directory.
 pub(super) fn merge(file: Vec<(String, String)>, overrides: &Settings, directory: &Path) -> Settings {
