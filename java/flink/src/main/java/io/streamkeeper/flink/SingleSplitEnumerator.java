@@ -6,7 +6,7 @@ import org.apache.flink.api.connector.source.SplitEnumerator;
 import org.apache.flink.api.connector.source.SplitEnumeratorContext;
 import org.apache.flink.core.io.SimpleVersionedSerializer;
 
-/** Assigns a source's only split to the first reader. The other readers finish. Its state is the unassigned split. */
+/** Assigns a source's only split to the first reader. Its state is the unassigned split. */
 final class SingleSplitEnumerator implements SplitEnumerator<ZnodeSplit, List<ZnodeSplit>> {
     private final SplitEnumeratorContext<ZnodeSplit> context;
     private List<ZnodeSplit> unassigned;

@@ -17,7 +17,7 @@ import org.apache.flink.core.io.SimpleVersionedSerializer;
 /**
  * Emits the existing znodes, and then their changes, with the modification time as the timestamp. Rapid changes may
  * be coalesced. After a lost connection, an expired session or a restore, it emits exactly the differences.
- * One subtask reads, whatever the parallelism.
+ * One subtask reads, whatever the parallelism, and the others are idle.
  */
 public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSplit>>, ResultTypeQueryable<T> {
     private static final long serialVersionUID = 1;
@@ -95,7 +95,9 @@ public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSpl
     private final class Reader implements SourceReader<T, ZnodeSplit> {
         /** Completes when the reader has the split, or knows that it gets none. */
         private final CompletableFuture<Void> assigned = new CompletableFuture<>();
+        private final CompletableFuture<Void> never = new CompletableFuture<>();
         private ZnodeWatch watch;
+        private boolean isIdle;
 
         @Override
         public void start() {}
@@ -116,7 +118,7 @@ public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSpl
         @Override
         public InputStatus pollNext(ReaderOutput<T> output) throws Exception {
             if (watch == null) {
-                return assigned.isDone() ? InputStatus.END_OF_INPUT : InputStatus.NOTHING_AVAILABLE;
+                return assigned.isDone() ? pollWithoutSplit(output) : InputStatus.NOTHING_AVAILABLE;
             }
             if (boundedness == Boundedness.BOUNDED) {
                 watch.awaitLoaded();
@@ -135,8 +137,21 @@ public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSpl
             return InputStatus.MORE_AVAILABLE;
         }
 
+        /** An unbounded reader must not finish: Flink cannot checkpoint a partly finished chain with union state. */
+        private InputStatus pollWithoutSplit(ReaderOutput<T> output) {
+            if (boundedness == Boundedness.BOUNDED) {
+                return InputStatus.END_OF_INPUT;
+            }
+            output.markIdle();
+            isIdle = true;
+            return InputStatus.NOTHING_AVAILABLE;
+        }
+
         @Override
         public CompletableFuture<Void> isAvailable() {
+            if (isIdle) {
+                return never;
+            }
             return watch == null || boundedness == Boundedness.BOUNDED ? assigned : watch.availability();
         }
 

@@ -17,7 +17,6 @@ import org.apache.flink.shaded.zookeeper3.org.apache.zookeeper.KeeperException;
 import org.apache.flink.shaded.zookeeper3.org.apache.zookeeper.WatchedEvent;
 import org.apache.flink.shaded.zookeeper3.org.apache.zookeeper.Watcher;
 import org.apache.flink.shaded.zookeeper3.org.apache.zookeeper.ZooKeeper;
-import org.apache.flink.shaded.zookeeper3.org.apache.zookeeper.data.Stat;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 
@@ -32,6 +31,7 @@ import org.slf4j.LoggerFactory;
 public final class ZnodeWatch implements AutoCloseable {
     private static final Logger LOG = LoggerFactory.getLogger(ZnodeWatch.class);
     private static final long RECONNECT_DELAY_MS = 1000;
+    private static final int MAX_READS_IN_FLIGHT = 64;
 
     private final ZooKeeperSettings settings;
     private final ZnodeSelection selection;
@@ -40,6 +40,8 @@ public final class ZnodeWatch implements AutoCloseable {
     private final Thread thread;
     private CompletableFuture<Void> available = new CompletableFuture<>();
     private boolean isLoaded;
+    /** The most znodes that one session has read so far. */
+    private volatile int loadProgress;
     private Throwable failure;
     /** Whether {@link #poll} may return a change or throw. Reading it takes no lock. */
     private volatile boolean hasNews;
@@ -81,11 +83,16 @@ public final class ZnodeWatch implements AutoCloseable {
         }
     }
 
-    /** Waits until all znodes have been read once, for at most the session timeout. */
+    /** Waits until all znodes have been read once. Fails after a session timeout without progress. */
     public synchronized void awaitLoaded() throws IOException, InterruptedException {
         long deadline = System.nanoTime() + settings.sessionTimeout().toNanos();
+        int seenProgress = loadProgress;
         while (!isLoaded) {
             throwIfFailed();
+            if (loadProgress > seenProgress) {
+                seenProgress = loadProgress;
+                deadline = System.nanoTime() + settings.sessionTimeout().toNanos();
+            }
             long remaining = deadline - System.nanoTime();
             if (remaining <= 0) {
                 throw new IOException("Cannot read " + selection + ": " + settings + " does not respond.");
@@ -154,7 +161,7 @@ public final class ZnodeWatch implements AutoCloseable {
             }
 
             for (String path = notifications.take(); path != null; path = notifications.take()) {
-                update(path, read(session, path));
+                update(path, new ZnodeRead(session, path).await());
             }
         } catch (KeeperException e) {
             if (!ZooKeeperErrors.isTransient(e)) {
@@ -166,28 +173,37 @@ public final class ZnodeWatch implements AutoCloseable {
     private Map<String, Znode> readAll(ZooKeeper session) throws IOException, InterruptedException, KeeperException {
         Map<String, Znode> znodes = new LinkedHashMap<>();
         long bytes = 0;
-        Deque<String> unread = new ArrayDeque<>(List.of(selection.root));
-        while (!unread.isEmpty()) {
-            String path = unread.remove();
-            Znode znode = selection.contains(path) ? read(session, path) : null;
+        Deque<String> unread = new ArrayDeque<>();
+        if (selection.contains(selection.root)) {
+            unread.add(selection.root);
+        }
+        addSelectedChildren(session, selection.root, unread);
+
+        Deque<ZnodeRead> inFlight = new ArrayDeque<>();
+        while (!unread.isEmpty() || !inFlight.isEmpty()) {
+            while (!unread.isEmpty() && inFlight.size() < MAX_READS_IN_FLIGHT) {
+                inFlight.add(new ZnodeRead(session, unread.remove()));
+            }
+
+            ZnodeRead read = inFlight.remove();
+            Znode znode = read.await();
             if (znode != null) {
-                znodes.put(path, znode);
+                znodes.put(read.path, znode);
                 bytes += znode.sizeInBytes();
             }
-            if (selection.contains(ZnodeSelection.join(path, "child"))) {
-                children(session, path).forEach(name -> unread.add(ZnodeSelection.join(path, name)));
+            if (read.hasChildren()) {
+                addSelectedChildren(session, read.path, unread);
             }
-            ZnodeMirror.checkLimits(selection, znodes.size() + unread.size(), bytes);
+            ZnodeMirror.checkLimits(selection, znodes.size() + inFlight.size() + unread.size(), bytes);
+            loadProgress = Math.max(loadProgress, znodes.size());
         }
         return znodes;
     }
 
-    private static Znode read(ZooKeeper session, String path) throws InterruptedException, KeeperException {
-        Stat stat = new Stat();
-        try {
-            return Znode.of(path, session.getData(path, false, stat), stat);
-        } catch (KeeperException.NoNodeException e) {
-            return null;
+    private void addSelectedChildren(ZooKeeper session, String parent, Deque<String> paths)
+            throws InterruptedException, KeeperException {
+        if (selection.contains(ZnodeSelection.join(parent, "child"))) {
+            children(session, parent).forEach(name -> paths.add(ZnodeSelection.join(parent, name)));
         }
     }
 

@@ -13,6 +13,7 @@ import org.apache.flink.configuration.IllegalConfigurationException;
 import org.apache.flink.configuration.ReadableConfig;
 import org.apache.flink.shaded.zookeeper3.org.apache.zookeeper.Watcher;
 import org.apache.flink.shaded.zookeeper3.org.apache.zookeeper.ZooKeeper;
+import org.apache.flink.shaded.zookeeper3.org.apache.zookeeper.client.ZKClientConfig;
 
 /** How to connect to ZooKeeper. It is immutable, and becomes part of the job graph. */
 public final class ZooKeeperSettings implements Serializable {
@@ -25,6 +26,8 @@ public final class ZooKeeperSettings implements Serializable {
     public static final Duration DEFAULT_SESSION_TIMEOUT = Duration.ofSeconds(60);
 
     private static final long serialVersionUID = 1;
+    /** One response lists all children of a znode. The client's default of 1 MB fits only 26,000 UUIDs. */
+    private static final int MAX_RESPONSE_BYTES = (int) ZnodeSelection.DEFAULT_MAX_BYTES;
 
     private final String quorum;
     private final Duration sessionTimeout;
@@ -70,7 +73,11 @@ public final class ZooKeeperSettings implements Serializable {
     /** Starts a session, without waiting for its connection. */
     ZooKeeper open(Watcher watcher) throws IOException {
         String credentials = digestFile == null ? digest : Files.readString(Path.of(digestFile)).strip();
-        ZooKeeper session = new ZooKeeper(quorum, (int) sessionTimeout.toMillis(), watcher);
+        ZKClientConfig config = new ZKClientConfig();
+        int maxResponseBytes = Math.max(MAX_RESPONSE_BYTES, config.getInt(ZKClientConfig.JUTE_MAXBUFFER, 0));
+        config.setProperty(ZKClientConfig.JUTE_MAXBUFFER, Integer.toString(maxResponseBytes));
+
+        ZooKeeper session = new ZooKeeper(quorum, (int) sessionTimeout.toMillis(), watcher, config);
         if (credentials != null) {
             session.addAuthInfo("digest", credentials.getBytes(StandardCharsets.UTF_8));
         }
