@@ -5,7 +5,7 @@
 use serde_json::{Value, json};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use crate::Properties;
+use crate::column_properties::PropertyChanges;
 use crate::metadata::Metadata;
 use crate::schema::{Column, Schema, Type, assign_field_ids, int, items};
 use crate::update::Update;
@@ -15,6 +15,7 @@ use crate::update::Update;
 pub struct SchemaUpdate {
     schema: Schema,
     last_column_id: i32,
+    properties: PropertyChanges,
 }
 
 impl SchemaUpdate {
@@ -22,10 +23,14 @@ impl SchemaUpdate {
     /// current schema by name.
     pub fn to_columns(base: &Metadata, columns: &[(Field, Option<String>)]) -> Result<Self, String> {
         let fields: Vec<Field> = columns.iter().map(|(field, _)| field.clone()).collect();
-        let mut last_column_id = int(&base.document, "last-column-id")?;
+        let last_existing_id = int(&base.document, "last-column-id")?;
+        let mut last_column_id = last_existing_id;
         let mut evolved = evolve_struct(&base.schema.columns, &fields, &mut last_column_id)?;
-        for (column, (_, comment)) in evolved.iter_mut().zip(columns) {
+        for (column, (field, comment)) in evolved.iter_mut().zip(columns) {
             column.doc = comment.clone().or(column.doc.take());
+            if base.version >= 3 {
+                column.use_nanoseconds(&field.data_type, last_existing_id);
+            }
         }
         Self::new(base, evolved, last_column_id)
     }
@@ -43,7 +48,7 @@ impl SchemaUpdate {
     }
 
     fn new(base: &Metadata, columns: Vec<Column>, last_column_id: i32) -> Result<Self, String> {
-        if base.version != 2 {
+        if base.version < 2 {
             return Err(format!(
                 "format version {} is read-only: use Flink or Spark to alter its columns",
                 base.version
@@ -56,7 +61,8 @@ impl SchemaUpdate {
         let id = base.schemas.iter().map(|schema| schema.id).max().unwrap_or(0).saturating_add(1);
         let schema = Schema { id, columns, identifiers: base.schema.identifiers.clone() };
         check_references(base, &schema)?;
-        Ok(Self { schema, last_column_id })
+        let properties = PropertyChanges::for_schema(base, &schema);
+        Ok(Self { schema, last_column_id, properties })
     }
 
     /// Whether the table already has the new columns.
@@ -66,16 +72,24 @@ impl SchemaUpdate {
 
     /// The `requirements` and `updates` of a REST commit.
     pub fn to_request(&self, base: &Metadata) -> Value {
+        let mut updates = vec![
+            json!({"action": "add-schema", "schema": base.schema_json(&self.schema), "last-column-id": self.last_column_id}),
+            json!({"action": "set-current-schema", "schema-id": -1}),
+        ];
+        if !self.properties.set.is_empty() {
+            updates.push(json!({"action": "set-properties", "updates": self.properties.set}));
+        }
+        if !self.properties.removed.is_empty() {
+            updates.push(json!({"action": "remove-properties", "removals": self.properties.removed}));
+        }
+
         json!({
             "requirements": [
                 {"type": "assert-table-uuid", "uuid": base.uuid},
                 {"type": "assert-current-schema-id", "current-schema-id": base.schema.id},
                 {"type": "assert-last-assigned-field-id", "last-assigned-field-id": base.document["last-column-id"]},
             ],
-            "updates": [
-                {"action": "add-schema", "schema": self.schema.to_json(), "last-column-id": self.last_column_id},
-                {"action": "set-current-schema", "schema-id": -1},
-            ],
+            "updates": updates,
         })
     }
 
@@ -84,15 +98,16 @@ impl SchemaUpdate {
     pub fn apply(&self, base: &Metadata, file: &str, now_ms: i64) -> (Vec<u8>, Vec<String>) {
         let mut next = base.clone();
         let schemas = items(&base.document["schemas"]).iter().cloned();
-        next.document["schemas"] = schemas.chain([self.schema.to_json()]).collect();
+        next.document["schemas"] = schemas.chain([base.schema_json(&self.schema)]).collect();
         next.document["current-schema-id"] = json!(self.schema.id);
         next.document["last-column-id"] = json!(self.last_column_id);
-        Update::Properties(&Properties::new(), &[]).apply(&next, file, now_ms)
+        Update::Properties(&self.properties.set, &self.properties.removed).apply(&next, file, now_ms)
     }
 }
 
 impl Metadata {
     /// The names of the optional columns that were added since a column was last dropped or moved, oldest first.
+    /// They include the required columns with a default value, which an INSERT may omit too.
     pub fn added_columns(&self) -> Vec<&str> {
         let mut earlier_schemas: Vec<&Schema> =
             self.schemas.iter().filter(|schema| schema.id < self.schema.id).collect();
@@ -100,16 +115,20 @@ impl Metadata {
 
         let mut oldest = &self.schema;
         for earlier in earlier_schemas.into_iter().rev() {
-            let retained =
-                oldest.columns.iter().filter(|column| column.required || earlier.find(column.id).is_some());
+            let retained = oldest
+                .columns
+                .iter()
+                .filter(|column| self.needs_value(column) || earlier.find(column.id).is_some());
             if !retained.map(|column| column.id).eq(earlier.columns.iter().map(|column| column.id)) {
                 break;
             }
             oldest = earlier;
         }
 
-        let mut added: Vec<&Column> =
-            self.schema.columns.iter().filter(|column| oldest.find(column.id).is_none()).collect();
+        let may_be_omitted = |column: &&Column| {
+            oldest.find(column.id).is_none() || column.required && !self.needs_value(column)
+        };
+        let mut added: Vec<&Column> = self.schema.columns.iter().filter(may_be_omitted).collect();
         added.sort_by_key(|column| column.id);
         added.into_iter().map(|column| column.name.as_str()).collect()
     }
@@ -192,6 +211,7 @@ fn evolve_column(column: &Column, target: &DataType, last_column_id: &mut i32) -
             Type::Map(Box::new([key, evolve_column(&entry[1], value, last_column_id)?]))
         }
         (Type::Uuid, TypeKind::Binary(16)) => Type::Uuid,
+        (Type::Other(_), _) if column.check(target).is_ok() => column.data_type.clone(),
         (current, kind) => {
             let promoted = Type::of_sql(kind, &mut 0)?;
             if !is_promotion(current, &promoted) {

@@ -2,7 +2,8 @@
 //! and no clock.
 //!
 //! - [`schema`]: columns with their field ids and types, and the mapping to SQL types
-//! - [`evolution`]: changes to the schema
+//! - [`evolution`]: changes to the schema; `column_properties`: the properties that follow them
+//! - `defaults`: the default values of columns; `metrics`: which statistics a manifest has for a column
 //! - [`literal`]: single values for partitions and column bounds
 //! - [`partition`]: partition specs and transforms
 //! - [`metadata`]: the table metadata JSON (schemas, snapshots, branches), split by [`raw_json`]
@@ -10,10 +11,15 @@
 //! - [`manifest`]: the Avro files that list a snapshot's files
 //! - [`prune`]: skips files that cannot match a predicate
 
+mod column_properties;
+#[doc(hidden)]
+pub mod defaults;
 pub mod evolution;
 pub mod literal;
 pub mod manifest;
 pub mod metadata;
+#[doc(hidden)]
+pub mod metrics;
 pub mod partition;
 pub mod prune;
 pub mod raw_json;

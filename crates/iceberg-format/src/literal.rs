@@ -7,11 +7,12 @@ use std::sync::Arc;
 use arrow::array::{
     Array, ArrayRef, AsArray, BinaryArray, BooleanArray, Date32Array, Decimal128Array, Float32Array,
     Float64Array, Int64Array, StringArray, Time32MillisecondArray, TimestampMicrosecondArray,
+    TimestampNanosecondArray,
 };
 use arrow::datatypes::{
     ArrowPrimitiveType, DataType, Date32Type, Decimal128Type, Float32Type, Float64Type, Int8Type, Int16Type,
     Int32Type, Int64Type, Time32MillisecondType, Time64MicrosecondType, TimeUnit, TimestampMicrosecondType,
-    TimestampMillisecondType,
+    TimestampMillisecondType, TimestampNanosecondType,
 };
 use serde::{Deserialize, Serialize};
 
@@ -93,6 +94,9 @@ impl Literal<'_> {
             (Self::Long(time), Type::Timestamp | Type::Timestamptz) => {
                 Arc::new(TimestampMicrosecondArray::from(vec![*time]))
             }
+            (Self::Long(time), _) if data_type.has_nanoseconds() => {
+                Arc::new(TimestampNanosecondArray::from(vec![*time]))
+            }
             (Self::Long(value), _) => Arc::new(Int64Array::from(vec![*value])),
             (Self::Double(bits), Type::Float) => {
                 Arc::new(Float32Array::from(vec![f64::from_bits(*bits) as f32]))
@@ -116,7 +120,11 @@ impl Literal<'_> {
 pub fn of_bound<'a>(bytes: &'a [u8], data_type: &Type) -> Option<Literal<'a>> {
     match data_type {
         Type::Boolean => Some(Literal::Boolean(*bytes.first()? != 0)),
-        Type::Int | Type::Long | Type::Date | Type::Time | Type::Timestamp | Type::Timestamptz => {
+        // A shorter bound is that of a date column, which format version 3 can promote to a timestamp.
+        _ if matches!(data_type, Type::Timestamp | Type::Timestamptz) || data_type.has_nanoseconds() => {
+            bytes.try_into().ok().map(i64::from_le_bytes).map(Literal::Long)
+        }
+        Type::Int | Type::Long | Type::Date | Type::Time => {
             let from_four_bytes = || Some(i32::from_le_bytes(bytes.try_into().ok()?).into());
             bytes.try_into().ok().map(i64::from_le_bytes).or_else(from_four_bytes).map(Literal::Long)
         }
@@ -143,7 +151,8 @@ pub(crate) fn unscaled_decimal(bytes: &[u8]) -> Option<i128> {
     Some(i128::from_be_bytes(sign_extended))
 }
 
-/// Converts an array to literals, with times in microseconds. Returns `None` for a non-primitive type.
+/// Converts an array to literals, with times in microseconds unless the array has nanoseconds.
+/// Returns `None` for a non-primitive type.
 pub fn literals(array: &dyn Array) -> Option<Vec<Literal<'_>>> {
     fn collect_literals<'a, T>(
         values: impl Iterator<Item = Option<T>>,
@@ -172,6 +181,7 @@ pub fn literals(array: &dyn Array) -> Option<Vec<Literal<'_>>> {
             long_literals::<TimestampMillisecondType>(array, 1_000)
         }
         DataType::Timestamp(TimeUnit::Microsecond, _) => long_literals::<TimestampMicrosecondType>(array, 1),
+        DataType::Timestamp(TimeUnit::Nanosecond, _) => long_literals::<TimestampNanosecondType>(array, 1),
         DataType::Float32 => collect_literals(array.as_primitive::<Float32Type>().iter(), |value| {
             Literal::double(value.into())
         }),

@@ -1,15 +1,18 @@
 //! Reads and writes manifests, which list data or delete files, and a snapshot's manifest list. All format
-//! versions are read; version 2 is written.
+//! versions are read; versions 2 and 3 are written.
 //!
-//! Invariant: a file's version 2 fields are rewritten exactly as they were read.
+//! Invariant: a file's fields are rewritten exactly as they were read, so its rows retain their ids.
+
+mod avro_schema;
+
+use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use streamkeeper_formats::avro::container::{self, Datum};
 
+use self::avro_schema::{avro_names, decimal_bytes, entry_schema, list_schema};
 use super::literal::{Literal, Partition, unscaled_decimal};
 use super::metadata::Metadata;
-use super::partition::PartitionSpec;
 use super::schema::Type;
 use super::update::NewSnapshot;
 
@@ -92,6 +95,62 @@ pub struct Entry {
     pub file: ContentFile,
 }
 
+/// The location of a deletion vector in its Puffin file.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlobRange {
+    pub offset: i64,
+    pub length: i64,
+}
+
+/// An [`Entry`], with the fields that format version 3 adds.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq)]
+pub struct ManifestEntry {
+    pub status: Status,
+    pub snapshot: i64,
+    pub sequence: i64,
+    pub file_sequence: Option<i64>,
+    pub file: ContentFile,
+    /// The row id of a data file's first row, once a commit has assigned it.
+    pub first_row_id: Option<i64>,
+    /// Set if the entry is a deletion vector.
+    pub vector: Option<BlobRange>,
+}
+
+impl ManifestEntry {
+    /// The entry of a new file, without a snapshot id and sequence numbers yet.
+    pub fn added(file: ContentFile) -> Self {
+        Self {
+            status: Status::Added,
+            snapshot: 0,
+            sequence: 0,
+            file_sequence: None,
+            file,
+            first_row_id: None,
+            vector: None,
+        }
+    }
+
+    /// Identifies the entry in its snapshot. The path does not, because deletion vectors can share a file.
+    pub fn id(&self) -> Cow<'_, str> {
+        match self.vector {
+            Some(BlobRange { offset, .. }) => format!("{}#{offset}", self.file.path).into(),
+            None => self.file.path.as_str().into(),
+        }
+    }
+
+    fn file_datum<'s>(&self, names: &'s [String], types: &[Type]) -> Datum<'s> {
+        let mut fields = self.file.to_fields(names, types);
+        fields.extend(self.first_row_id.map(|id| ("first_row_id", Datum::Long(id))));
+        if let Some(BlobRange { offset, length }) = self.vector {
+            fields.push(("content_offset", Datum::Long(offset)));
+            fields.push(("content_size_in_bytes", Datum::Long(length)));
+        }
+        Datum::Record(fields)
+    }
+}
+
 /// The bounds of one partition field over all files of a manifest.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PartitionFieldSummary {
@@ -124,6 +183,9 @@ pub struct Manifest {
     /// The bounds of each partition field.
     pub partitions: Vec<PartitionFieldSummary>,
     key_metadata: Option<Vec<u8>>,
+    /// The first of the row ids that the data files without their own inherit.
+    #[doc(hidden)]
+    pub first_row_id: Option<i64>,
 }
 
 /// The Avro field name, field id and legacy name of each entry of [`Manifest::counts`].
@@ -177,6 +239,7 @@ pub fn read_list(bytes: &[u8]) -> Result<Vec<Manifest>, String> {
                 .map(|(name, _, legacy_name)| record.get(name).long().or(record.get(legacy_name).long())),
             partitions: decode_list(record.get("partitions"), summary),
             key_metadata: to_bytes(record.get("key_metadata")),
+            first_row_id: record.get("first_row_id").long(),
         });
         Ok(())
     })?;
@@ -222,7 +285,25 @@ impl Manifest {
         table: &Metadata,
         mut on_entry: impl FnMut(Entry),
     ) -> Result<(), String> {
+        self.read_entries(
+            bytes,
+            table,
+            |ManifestEntry { status, snapshot, sequence, file_sequence, file, .. }| {
+                on_entry(Entry { status, snapshot, sequence, file_sequence, file });
+            },
+        )
+    }
+
+    /// Like [`Manifest::read`], with the fields of format version 3.
+    #[doc(hidden)]
+    pub fn read_entries(
+        &self,
+        bytes: &[u8],
+        table: &Metadata,
+        mut on_entry: impl FnMut(ManifestEntry),
+    ) -> Result<(), String> {
         let types = table.partition_types(table.spec_of(self.spec)?);
+        let mut next_row_id = self.first_row_id;
         container::read(bytes, |record| {
             let status = match long_field(record, "status")? {
                 0 => Status::Existing,
@@ -230,12 +311,24 @@ impl Manifest {
                 _ => Status::Deleted,
             };
             let inherited = (status == Status::Added || self.sequence == 0).then_some(self.sequence);
-            on_entry(Entry {
+            let fields = record.get("data_file");
+            let file = ContentFile::from_datum(fields, self.spec, &types)?;
+            let blob = fields.get("content_offset").long().zip(fields.get("content_size_in_bytes").long());
+
+            let mut first_row_id = fields.get("first_row_id").long();
+            if first_row_id.is_none() && status != Status::Deleted {
+                first_row_id = next_row_id;
+                next_row_id = next_row_id.map(|id| id.saturating_add(file.records));
+            }
+
+            on_entry(ManifestEntry {
                 status,
                 snapshot: record.get("snapshot_id").long().unwrap_or(self.snapshot),
                 sequence: record.get("sequence_number").long().unwrap_or(self.sequence),
                 file_sequence: record.get("file_sequence_number").long().or(inherited),
-                file: ContentFile::from_datum(record.get("data_file"), self.spec, &types)?,
+                file,
+                first_row_id,
+                vector: blob.map(|(offset, length)| BlobRange { offset, length }),
             });
             Ok(())
         })
@@ -248,6 +341,26 @@ impl Manifest {
         (table, snapshot): (&Metadata, &NewSnapshot),
         entries: &[Entry],
     ) -> Result<(Self, Vec<u8>), String> {
+        let extend = |Entry { status, snapshot, sequence, file_sequence, file }| ManifestEntry {
+            status,
+            snapshot,
+            sequence,
+            file_sequence,
+            ..ManifestEntry::added(file)
+        };
+        let entries: Vec<ManifestEntry> = entries.iter().cloned().map(extend).collect();
+        Self::write_entries(path, table, snapshot, &entries)
+    }
+
+    /// Like [`Manifest::write`], with the fields of format version 3.
+    #[doc(hidden)]
+    pub fn write_entries(
+        path: String,
+        table: &Metadata,
+        snapshot: &NewSnapshot,
+        entries: &[ManifestEntry],
+    ) -> Result<(Self, Vec<u8>), String> {
+        let version = table.version.max(2);
         let first = &entries.first().ok_or("a manifest has no entries")?.file;
         let spec = table.spec_of(first.spec)?;
         let has_deletes = first.content != Content::Data;
@@ -259,7 +372,7 @@ impl Manifest {
             ("schema-id", table.schema.id.to_string()),
             ("partition-spec", spec.fields_json().to_string()),
             ("partition-spec-id", spec.id.to_string()),
-            ("format-version", "2".to_owned()),
+            ("format-version", version.to_string()),
             ("content", if has_deletes { "deletes" } else { "data" }.to_owned()),
         ];
 
@@ -281,10 +394,11 @@ impl Manifest {
                     },
                 ),
                 ("file_sequence_number", unless_inherited(entry.file_sequence)),
-                ("data_file", entry.file.to_datum(&names, &types)),
+                ("data_file", entry.file_datum(&names, &types)),
             ])
         });
-        let bytes = container::write(&entry_schema(spec, &names, &types)?.to_string(), &metadata, records)?;
+        let bytes =
+            container::write(&entry_schema(version, spec, &names, &types)?.to_string(), &metadata, records)?;
 
         let with_status = |status| entries.iter().filter(move |entry| entry.status == status);
         let statuses = [Status::Added, Status::Existing, Status::Deleted];
@@ -307,12 +421,17 @@ impl Manifest {
                 .map(|(at, data_type)| summarize_partition_field(entries, at, data_type))
                 .collect(),
             key_metadata: None,
+            first_row_id: None,
         };
         Ok((manifest, bytes))
     }
 }
 
-fn summarize_partition_field(entries: &[Entry], at: usize, data_type: &Type) -> PartitionFieldSummary {
+fn summarize_partition_field(
+    entries: &[ManifestEntry],
+    at: usize,
+    data_type: &Type,
+) -> PartitionFieldSummary {
     let values = || entries.iter().filter_map(|entry| entry.file.partition.get(at));
     let ordered = || values().filter(|value| **value != Literal::Null && !value.is_nan());
     // Flip the sign bit of each UUID half, because Java compares the halves as signed integers.
@@ -338,8 +457,41 @@ fn summarize_partition_field(entries: &[Entry], at: usize, data_type: &Type) -> 
     }
 }
 
-/// Encodes a snapshot's manifest list.
+/// Encodes a snapshot's manifest list in format version 2.
 pub fn write_list(snapshot: &NewSnapshot, manifests: &[Manifest]) -> Result<Vec<u8>, String> {
+    encode_list(snapshot, manifests, None)
+}
+
+/// Encodes a snapshot's manifest list in the table's format version. In version 3, it assigns row ids to the
+/// data manifests that have none, and also returns the number of these ids.
+#[doc(hidden)]
+pub fn write_table_list(
+    table: &Metadata,
+    snapshot: &NewSnapshot,
+    manifests: &mut [Manifest],
+) -> Result<(Vec<u8>, Option<i64>), String> {
+    if table.version < 3 {
+        return Ok((write_list(snapshot, manifests)?, None));
+    }
+
+    let first_row_id = table.next_row_id();
+    let mut next_row_id = first_row_id;
+    for manifest in
+        manifests.iter_mut().filter(|manifest| !manifest.has_deletes && manifest.first_row_id.is_none())
+    {
+        manifest.first_row_id = Some(next_row_id);
+        let end = manifest.live_rows().and_then(|rows| next_row_id.checked_add(rows));
+        next_row_id = end.ok_or_else(|| format!("{} has an invalid row count", manifest.path))?;
+    }
+    Ok((encode_list(snapshot, manifests, Some(first_row_id))?, Some(next_row_id - first_row_id)))
+}
+
+fn encode_list(
+    snapshot: &NewSnapshot,
+    manifests: &[Manifest],
+    first_row_id: Option<i64>,
+) -> Result<Vec<u8>, String> {
+    let version = if first_row_id.is_some() { 3 } else { 2 };
     let bytes = |bytes: &Option<Vec<u8>>| bytes.clone().map_or(Datum::Null, Datum::Bytes);
     let summary = |summary: &PartitionFieldSummary| {
         Datum::Record(vec![
@@ -360,19 +512,21 @@ pub fn write_list(snapshot: &NewSnapshot, manifests: &[Manifest]) -> Result<Vec<
             ("added_snapshot_id", Datum::Long(manifest.snapshot)),
             ("partitions", Datum::Array(manifest.partitions.iter().map(summary).collect())),
             ("key_metadata", bytes(&manifest.key_metadata)),
+            ("first_row_id", manifest.first_row_id.map_or(Datum::Null, Datum::Long)),
         ];
         let counts = COUNT_FIELDS.iter().zip(manifest.counts);
         fields.extend(counts.map(|((name, ..), count)| (*name, count.map_or(Datum::Null, Datum::Long))));
         Datum::Record(fields)
     };
 
-    let metadata = [
+    let mut metadata = vec![
         ("snapshot-id", snapshot.id.to_string()),
         ("parent-snapshot-id", snapshot.parent.map_or("null".to_owned(), |parent| parent.to_string())),
         ("sequence-number", snapshot.sequence.to_string()),
-        ("format-version", "2".to_owned()),
+        ("format-version", version.to_string()),
     ];
-    container::write(&list_schema().to_string(), &metadata, manifests.iter().map(record))
+    metadata.extend(first_row_id.map(|id| ("first-row-id", id.to_string())));
+    container::write(&list_schema(version).to_string(), &metadata, manifests.iter().map(record))
 }
 
 impl ContentFile {
@@ -423,7 +577,7 @@ impl ContentFile {
         })
     }
 
-    fn to_datum<'s>(&self, names: &'s [String], types: &[Type]) -> Datum<'s> {
+    fn to_fields<'s>(&self, names: &'s [String], types: &[Type]) -> Vec<(&'s str, Datum<'s>)> {
         fn array_datum<'s, T>(items: &[T], item: impl Fn(&T) -> Datum<'s>) -> Datum<'s> {
             if items.is_empty() { Datum::Null } else { Datum::Array(items.iter().map(item).collect()) }
         }
@@ -444,7 +598,7 @@ impl ContentFile {
             array_datum(bounds, |(id, bound)| entry(*id, Datum::Bytes(bound.clone())))
         };
         let partition = names.iter().map(String::as_str).zip(self.partition.iter().zip(types).map(value));
-        Datum::Record(vec![
+        vec![
             ("content", Datum::Long(self.content as i64)),
             ("file_path", Datum::Bytes(self.path.clone().into())),
             ("file_format", Datum::Bytes(self.format.clone().into())),
@@ -465,125 +619,6 @@ impl ContentFile {
                 "referenced_data_file",
                 self.referenced.clone().map_or(Datum::Null, |path| Datum::Bytes(path.into())),
             ),
-        ])
+        ]
     }
-}
-
-/// The number of bytes needed for a decimal of this precision.
-fn decimal_bytes(precision: u8) -> usize {
-    (1..16).find(|bytes| 10i128.pow(precision.into()) <= 1 << (8 * bytes - 1)).unwrap_or(16)
-}
-
-/// The partition field names, sanitized for Avro.
-fn avro_names(spec: &PartitionSpec) -> Vec<String> {
-    let character = |(at, c): (usize, char)| match c {
-        '0'..='9' if at == 0 => format!("_{c}"),
-        _ if c.is_ascii_alphanumeric() || c == '_' => c.to_string(),
-        _ => format!("_x{:X}", u32::from(c)),
-    };
-    spec.fields.iter().map(|field| field.name.chars().enumerate().map(character).collect()).collect()
-}
-
-fn required_field(id: i32, name: &str, data_type: impl Into<Value>) -> Value {
-    json!({"name": name, "type": data_type.into(), "field-id": id})
-}
-
-fn optional_field(id: i32, name: &str, data_type: impl Into<Value>) -> Value {
-    json!({"name": name, "type": ["null", data_type.into()], "default": null, "field-id": id})
-}
-
-fn record_schema(name: &str, fields: Vec<Value>) -> Value {
-    json!({"type": "record", "name": name, "fields": fields})
-}
-
-fn array_schema(id: i32, items: impl Into<Value>) -> Value {
-    json!({"type": "array", "items": items.into(), "element-id": id})
-}
-
-/// The Avro schema of a map keyed by column id. The value's field id is `key + 1`.
-fn map_schema(key: i32, values: &str) -> Value {
-    let fields = vec![required_field(key, "key", "int"), required_field(key + 1, "value", values)];
-    let entry = record_schema(&format!("k{key}_v{}", key + 1), fields);
-    json!({"type": "array", "logicalType": "map", "items": entry})
-}
-
-fn avro_type(id: i32, data_type: &Type) -> Result<Value, String> {
-    let name = format!("fixed_{id}");
-    Ok(match data_type {
-        Type::Boolean | Type::Int | Type::Long | Type::Float | Type::Double | Type::String => {
-            json!(data_type.to_string())
-        }
-        Type::Binary => json!("bytes"),
-        Type::Date => json!({"type": "int", "logicalType": "date"}),
-        Type::Time => json!({"type": "long", "logicalType": "time-micros"}),
-        Type::Timestamp | Type::Timestamptz => {
-            json!({"type": "long", "logicalType": "timestamp-micros", "adjust-to-utc": *data_type == Type::Timestamptz})
-        }
-        Type::Uuid => json!({"type": "fixed", "name": name, "size": 16, "logicalType": "uuid"}),
-        Type::Fixed(size) => json!({"type": "fixed", "name": name, "size": size}),
-        Type::Decimal(precision, scale) => json!({
-            "type": "fixed", "name": name, "size": decimal_bytes(*precision), "logicalType": "decimal", "precision": precision, "scale": scale,
-        }),
-        other => return Err(format!("partitions of type {other} cannot be written")),
-    })
-}
-
-fn entry_schema(spec: &PartitionSpec, names: &[String], types: &[Type]) -> Result<Value, String> {
-    let partition = spec.fields.iter().zip(names).zip(types);
-    let partition = partition.map(|((field, name), data_type)| {
-        Ok(optional_field(field.id, name, avro_type(field.id, data_type)?))
-    });
-    let file = vec![
-        required_field(134, "content", "int"),
-        required_field(100, "file_path", "string"),
-        required_field(101, "file_format", "string"),
-        required_field(102, "partition", record_schema("r102", partition.collect::<Result<_, String>>()?)),
-        required_field(103, "record_count", "long"),
-        required_field(104, "file_size_in_bytes", "long"),
-        optional_field(108, "column_sizes", map_schema(117, "long")),
-        optional_field(109, "value_counts", map_schema(119, "long")),
-        optional_field(110, "null_value_counts", map_schema(121, "long")),
-        optional_field(137, "nan_value_counts", map_schema(138, "long")),
-        optional_field(125, "lower_bounds", map_schema(126, "bytes")),
-        optional_field(128, "upper_bounds", map_schema(129, "bytes")),
-        optional_field(131, "key_metadata", "bytes"),
-        optional_field(132, "split_offsets", array_schema(133, "long")),
-        optional_field(135, "equality_ids", array_schema(136, "int")),
-        optional_field(140, "sort_order_id", "int"),
-        optional_field(143, "referenced_data_file", "string"),
-    ];
-    let entry = vec![
-        required_field(0, "status", "int"),
-        optional_field(1, "snapshot_id", "long"),
-        optional_field(3, "sequence_number", "long"),
-        optional_field(4, "file_sequence_number", "long"),
-        required_field(2, "data_file", record_schema("r2", file)),
-    ];
-    Ok(record_schema("manifest_entry", entry))
-}
-
-fn list_schema() -> Value {
-    let summary = vec![
-        required_field(509, "contains_null", "boolean"),
-        optional_field(518, "contains_nan", "boolean"),
-        optional_field(510, "lower_bound", "bytes"),
-        optional_field(511, "upper_bound", "bytes"),
-    ];
-    let mut fields = vec![
-        required_field(500, "manifest_path", "string"),
-        required_field(501, "manifest_length", "long"),
-        required_field(502, "partition_spec_id", "int"),
-        required_field(517, "content", "int"),
-        required_field(515, "sequence_number", "long"),
-        required_field(516, "min_sequence_number", "long"),
-        required_field(503, "added_snapshot_id", "long"),
-    ];
-    fields.extend(
-        COUNT_FIELDS.map(|(name, id, _)| {
-            required_field(id, name, if name.contains("rows") { "long" } else { "int" })
-        }),
-    );
-    fields.push(optional_field(507, "partitions", array_schema(508, record_schema("r508", summary))));
-    fields.push(optional_field(519, "key_metadata", "bytes"));
-    record_schema("manifest_file", fields)
 }

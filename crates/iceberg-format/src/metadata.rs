@@ -191,10 +191,7 @@ impl Metadata {
         let document = Value::Object(fields);
         let version = int(&document, "format-version")?;
         if !(1..=3).contains(&version) {
-            return Err(format!(
-                "format version {version} is not supported; versions 1 and 2 are, and most of \
-                 version 3 can be read"
-            ));
+            return Err(format!("format version {version} is not supported; versions 1 to 3 are"));
         }
 
         // Format version 1 has a single schema and partition spec; the lists are optional.
@@ -334,6 +331,11 @@ impl Metadata {
         spec.fields.iter().map(result_type).collect()
     }
 
+    /// The lowest row id that no snapshot has assigned, in format version 3.
+    pub(crate) fn next_row_id(&self) -> i64 {
+        self.document["next-row-id"].as_i64().unwrap_or(0)
+    }
+
     /// The table's `last-updated-ms`. A later change must not have an earlier time.
     pub fn updated_ms(&self) -> i64 {
         self.document["last-updated-ms"].as_i64().unwrap_or(0)
@@ -341,15 +343,22 @@ impl Metadata {
 }
 
 impl NewTable {
-    /// The table's initial metadata document.
+    /// The table's initial metadata document. It has format version 2, unless the property `format-version` is 3.
     pub fn document(&self, uuid: &str, location: &str, now_ms: i64) -> Value {
-        json!({
+        let mut properties = self.properties.clone();
+        let version = properties.remove("format-version");
+        let mut document = json!({
             "format-version": 2, "table-uuid": uuid, "location": location, "last-sequence-number": 0, "last-updated-ms": now_ms,
             "last-column-id": self.last_column, "current-schema-id": 0, "schemas": [self.schema.to_json()],
             "default-spec-id": 0, "partition-specs": [{"spec-id": 0, "fields": self.spec.fields_json()}],
             "last-partition-id": FIRST_FIELD_ID - 1 + self.spec.fields.len() as i32,
-            "default-sort-order-id": 0, "sort-orders": [{"order-id": 0, "fields": []}], "properties": self.properties,
+            "default-sort-order-id": 0, "sort-orders": [{"order-id": 0, "fields": []}], "properties": properties,
             "current-snapshot-id": -1, "refs": {}, "snapshots": [], "snapshot-log": [], "metadata-log": [],
-        })
+        });
+        if version.as_deref() == Some("3") {
+            document["format-version"] = json!(3);
+            document["next-row-id"] = json!(0);
+        }
+        document
     }
 }

@@ -122,6 +122,15 @@ impl Transform {
 
     /// Applies the transform to a value. Returns `None` if it is not defined for the value.
     pub fn apply<'a>(&self, value: &'a Literal<'_>, source: &Type) -> Option<Literal<'a>> {
+        // A nanosecond timestamp is in the same bucket and period as its microsecond.
+        if let Literal::Long(nanos) = value
+            && source.has_nanoseconds()
+            && *self != Self::Identity
+        {
+            let micros = Literal::Long(nanos.div_euclid(1_000));
+            return self.apply(&micros, &Type::Timestamp).map(|result| result.owned());
+        }
+
         let days = |time: i64| if *source == Type::Date { time } else { time.div_euclid(24 * HOUR_MICROS) };
         let months = |time: i64| {
             let date = DateTime::from_timestamp(days(time).checked_mul(86_400)?, 0)?;

@@ -148,6 +148,15 @@ impl ReadColumn {
             }
             (Literal::Boolean(value), ..) => (*value).into(),
             (Literal::Decimal(value), ..) => *value,
+            (Literal::Long(nanos), stored, DataType::Timestamp(unit, _)) if stored.has_nanoseconds() => {
+                let nanos_per_unit = match unit {
+                    TimeUnit::Second => 1_000_000_000,
+                    TimeUnit::Millisecond => 1_000_000,
+                    TimeUnit::Microsecond => 1_000,
+                    TimeUnit::Nanosecond => 1,
+                };
+                nanos.div_euclid(nanos_per_unit).into()
+            }
             (
                 Literal::Long(micros),
                 _,
@@ -171,7 +180,12 @@ impl ReadColumn {
             }
             (Value::Integer(value), Type::Decimal(..), _) => Some(Literal::Decimal(*value)),
             (Value::Integer(value), Type::Int | Type::Long | Type::Date, _)
-            | (Value::Integer(value), _, DataType::Timestamp(TimeUnit::Microsecond, _)) => {
+            | (
+                Value::Integer(value),
+                Type::Timestamp | Type::Timestamptz,
+                DataType::Timestamp(TimeUnit::Microsecond, _),
+            )
+            | (Value::Integer(value), Type::Other(_), DataType::Timestamp(TimeUnit::Nanosecond, _)) => {
                 Some(Literal::Long(i64::try_from(*value).ok()?))
             }
             _ => None,
@@ -231,8 +245,7 @@ impl ReadColumn {
         }
     }
 
-    /// The start of the year, month, day or hour number `period + offset`, in days for a date column and
-    /// otherwise in microseconds.
+    /// The start of the year, month, day or hour number `period + offset`, in the column's unit.
     fn period_start(&self, transform: &Transform, period: &Literal<'_>, offset: i64) -> Option<i64> {
         let Literal::Long(period) = period else { return None };
         let period = period.checked_add(offset)?;
@@ -241,13 +254,18 @@ impl ReadColumn {
             let first_day = NaiveDate::from_ymd_opt(year, months.rem_euclid(12) as u32 + 1, 1)?;
             Some((first_day - NaiveDate::default()).num_days())
         };
+        let units_per_micro = if self.column.data_type.has_nanoseconds() { 1_000 } else { 1 };
         let days = match transform {
-            Transform::Hour => return period.checked_mul(HOUR_MICROS),
+            Transform::Hour => return period.checked_mul(HOUR_MICROS * units_per_micro),
             Transform::Year => days_before(period.checked_mul(12)?)?,
             Transform::Month => days_before(period)?,
             _ => period,
         };
-        if self.column.data_type == Type::Date { Some(days) } else { days.checked_mul(DAY_MICROS) }
+        if self.column.data_type == Type::Date {
+            Some(days)
+        } else {
+            days.checked_mul(DAY_MICROS * units_per_micro)
+        }
     }
 }
 

@@ -42,7 +42,7 @@ pub enum Type {
     List(Box<Column>),
     /// A map, with its key and value.
     Map(Box<[Column; 2]>),
-    /// An unknown type from a later format version.
+    /// A type from a later format version than 2, by name. Only nanosecond timestamps are supported.
     Other(String),
 }
 
@@ -88,6 +88,16 @@ const PRIMITIVE_TYPES: [(&str, Type); 12] = [
     ("uuid", Type::Uuid),
     ("binary", Type::Binary),
 ];
+
+pub(crate) const TIMESTAMP_NS: &str = "timestamp_ns";
+pub(crate) const TIMESTAMPTZ_NS: &str = "timestamptz_ns";
+
+/// The field id of the row lineage column `_row_id`.
+#[doc(hidden)]
+pub const ROW_ID: i32 = 2_147_483_540;
+/// The field id of the row lineage column `_last_updated_sequence_number`.
+#[doc(hidden)]
+pub const LAST_UPDATED_SEQUENCE: i32 = 2_147_483_539;
 
 /// Reads a 32-bit integer member of a JSON object.
 pub fn int(object: &Value, key: &str) -> Result<i32, String> {
@@ -151,6 +161,20 @@ impl Schema {
         find_by_id(&self.columns, id)
     }
 
+    /// The id and the dotted name of each column, at any depth.
+    pub(crate) fn full_names(&self) -> Vec<(i32, String)> {
+        let mut names = Vec::new();
+        let mut levels = std::collections::VecDeque::from([(String::new(), self.columns.as_slice())]);
+        while let Some((prefix, columns)) = levels.pop_front() {
+            for column in columns {
+                let name = format!("{prefix}{}", column.name);
+                levels.push_back((format!("{name}."), column.data_type.inner()));
+                names.push((column.id, name));
+            }
+        }
+        names
+    }
+
     /// The top-level column with this name.
     pub fn named(&self, name: &str) -> Option<&Column> {
         self.columns.iter().find(|column| column.name == name)
@@ -194,6 +218,33 @@ impl Column {
         field
     }
 
+    /// Uses the nanosecond types of format version 3 for the timestamps that are declared with a precision
+    /// above 6. Fields with ids up to `last_existing_id` retain their types.
+    #[doc(hidden)]
+    pub fn use_nanoseconds(&mut self, declared: &DataType, last_existing_id: i32) {
+        let is_new = self.id > last_existing_id;
+        match (&mut self.data_type, &declared.kind) {
+            (Type::Timestamp, TypeKind::Timestamp(7..)) if is_new => {
+                self.data_type = Type::Other(TIMESTAMP_NS.to_owned());
+            }
+            (Type::Timestamptz, TypeKind::TimestampLtz(7..)) if is_new => {
+                self.data_type = Type::Other(TIMESTAMPTZ_NS.to_owned());
+            }
+            (Type::Struct(columns), TypeKind::Row(fields)) => {
+                for (column, field) in columns.iter_mut().zip(fields) {
+                    column.use_nanoseconds(&field.data_type, last_existing_id);
+                }
+            }
+            (Type::List(element), TypeKind::Array(item)) => element.use_nanoseconds(item, last_existing_id),
+            (Type::Map(entry), TypeKind::Multiset(key)) => entry[0].use_nanoseconds(key, last_existing_id),
+            (Type::Map(entry), TypeKind::Map(key, value)) => {
+                entry[0].use_nanoseconds(key, last_existing_id);
+                entry[1].use_nanoseconds(value, last_existing_id);
+            }
+            _ => {}
+        }
+    }
+
     /// Converts the column to a SQL field.
     pub fn to_sql(&self) -> Result<Field, String> {
         let inner = |column: &Self| column.to_sql().map(|field| Box::new(field.data_type));
@@ -215,6 +266,8 @@ impl Column {
             Type::Struct(fields) => TypeKind::Row(fields.iter().map(Self::to_sql).collect::<Result<_, _>>()?),
             Type::List(element) => TypeKind::Array(inner(element)?),
             Type::Map(entry) => TypeKind::Map(inner(&entry[0])?, inner(&entry[1])?),
+            Type::Other(name) if name == TIMESTAMP_NS => TypeKind::Timestamp(9),
+            Type::Other(name) if name == TIMESTAMPTZ_NS => TypeKind::TimestampLtz(9),
             Type::Other(name) => {
                 return Err(format!(
                     "column `{}` has the format version 3 type {name}, which is not supported: \
@@ -243,7 +296,10 @@ impl Column {
             (Type::Map(entry), K::Multiset(key)) => {
                 return entry[0].check(key).and(entry[1].check(&K::Int.into()));
             }
-            (Type::Other(_), _) => return self.to_sql().map(drop),
+            (Type::Other(_), kind) => matches!(
+                (self.to_sql()?.data_type.kind, kind),
+                (K::Timestamp(_), K::Timestamp(_)) | (K::TimestampLtz(_), K::TimestampLtz(_))
+            ),
             (Type::Decimal(_, stored), K::Decimal { scale, .. }) => stored == scale,
             (Type::Int | Type::Long, K::TinyInt | K::SmallInt | K::Int | K::BigInt)
             | (Type::Uuid | Type::Fixed(_) | Type::Binary, K::Binary(_) | K::Varbinary(_)) => true,
@@ -336,6 +392,12 @@ impl Type {
         }
     }
 
+    /// Whether this is `timestamp_ns` or `timestamptz_ns`.
+    #[doc(hidden)]
+    pub fn has_nanoseconds(&self) -> bool {
+        matches!(self, Self::Other(name) if name == TIMESTAMP_NS || name == TIMESTAMPTZ_NS)
+    }
+
     /// The nested fields of a struct, list or map.
     pub fn inner(&self) -> &[Column] {
         match self {
@@ -371,5 +433,14 @@ pub fn position_columns() -> Vec<Column> {
     vec![
         Column::new(2_147_483_546, "file_path", true, Type::String),
         Column::new(2_147_483_545, "pos", true, Type::Long),
+    ]
+}
+
+/// The row lineage columns of format version 3. A NULL or missing value is inherited from the manifest entry.
+#[doc(hidden)]
+pub fn lineage_columns() -> [Column; 2] {
+    [
+        Column::new(ROW_ID, "_row_id", false, Type::Long),
+        Column::new(LAST_UPDATED_SEQUENCE, "_last_updated_sequence_number", false, Type::Long),
     ]
 }

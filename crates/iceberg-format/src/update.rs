@@ -46,14 +46,34 @@ pub enum Update<'a> {
     Expire(&'a Expiry),
 }
 
+/// An update, with the changes that format version 3 adds to it.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub struct TableUpdate<'a> {
+    pub update: Update<'a>,
+    /// The number of row ids that the new snapshot's manifest list assigns.
+    pub assigned_row_ids: Option<i64>,
+    pub upgrades_to_version_3: bool,
+}
+
+impl<'a> From<Update<'a>> for TableUpdate<'a> {
+    fn from(update: Update<'a>) -> Self {
+        Self { update, assigned_row_ids: None, upgrades_to_version_3: false }
+    }
+}
+
 impl NewSnapshot {
-    fn to_json(&self, table: &Metadata) -> Value {
+    fn to_json(&self, table: &Metadata, assigned_row_ids: Option<i64>) -> Value {
         let mut json = json!({
             "snapshot-id": self.id, "sequence-number": self.sequence, "timestamp-ms": self.time_ms,
             "manifest-list": self.manifest_list, "summary": self.summary, "schema-id": table.schema.id,
         });
         if let Some(parent) = self.parent {
             json["parent-snapshot-id"] = json!(parent);
+        }
+        if let Some(count) = assigned_row_ids {
+            json["first-row-id"] = json!(table.next_row_id());
+            json["added-rows"] = json!(count);
         }
         json
     }
@@ -73,24 +93,40 @@ fn spec_json(spec: &PartitionSpec) -> Value {
 impl Update<'_> {
     /// The `requirements` and `updates` of a REST commit.
     pub fn to_request(self, base: &Metadata) -> Value {
+        TableUpdate::from(self).to_request(base)
+    }
+
+    /// Returns the next metadata document, and the earlier metadata files that it no longer lists. `file` is
+    /// the location of `base`.
+    pub fn apply(self, base: &Metadata, file: &str, now_ms: i64) -> (Vec<u8>, Vec<String>) {
+        TableUpdate::from(self).apply(base, file, now_ms)
+    }
+}
+
+impl TableUpdate<'_> {
+    /// The `requirements` and `updates` of a REST commit.
+    pub fn to_request(self, base: &Metadata) -> Value {
         let assert_unchanged = |name: &str| json!({"type": "assert-ref-snapshot-id", "ref": name, "snapshot-id": base.reference(name)});
         let mut requirements = vec![json!({"type": "assert-table-uuid", "uuid": base.uuid})];
-        let updates = match self {
-            Self::Snapshot(branch, snapshot) => {
+        let mut updates = match self.update {
+            Update::Snapshot(branch, snapshot) => {
                 requirements.push(assert_unchanged(branch));
                 let mut set_ref = branch_json(base, branch, snapshot.id);
                 (set_ref["action"], set_ref["ref-name"]) = (json!("set-snapshot-ref"), json!(branch));
-                vec![json!({"action": "add-snapshot", "snapshot": snapshot.to_json(base)}), set_ref]
+                vec![
+                    json!({"action": "add-snapshot", "snapshot": snapshot.to_json(base, self.assigned_row_ids)}),
+                    set_ref,
+                ]
             }
-            Self::Properties(set, removed) => vec![
+            Update::Properties(set, removed) => vec![
                 json!({"action": "set-properties", "updates": set}),
                 json!({"action": "remove-properties", "removals": removed}),
             ],
-            Self::AddSpec(spec) => {
+            Update::AddSpec(spec) => {
                 requirements.push(json!({"type": "assert-default-spec-id", "default-spec-id": base.spec.id}));
                 vec![json!({"action": "add-spec", "spec": spec_json(spec)})]
             }
-            Self::Expire(expiry) => {
+            Update::Expire(expiry) => {
                 requirements
                     .extend(base.references().iter().map(|reference| assert_unchanged(reference.name)));
                 let references = expiry
@@ -105,11 +141,13 @@ impl Update<'_> {
                 references.chain(snapshots).collect()
             }
         };
+        if self.upgrades_to_version_3 {
+            updates.push(json!({"action": "upgrade-format-version", "format-version": 3}));
+        }
         json!({"requirements": requirements, "updates": updates})
     }
 
-    /// Returns the next metadata document, and the earlier metadata files that it no longer lists. `file` is
-    /// the location of `base`.
+    /// Like [`Update::apply`].
     pub fn apply(self, base: &Metadata, file: &str, now_ms: i64) -> (Vec<u8>, Vec<String>) {
         let mut next = base.document.clone();
         let mut time_ms = now_ms.max(base.updated_ms());
@@ -118,10 +156,10 @@ impl Update<'_> {
         let mut expiry = &Expiry::default();
         let mut refs = base.document["refs"].as_object().cloned().unwrap_or_default();
 
-        match self {
-            Self::Snapshot(branch, snapshot) => {
+        match self.update {
+            Update::Snapshot(branch, snapshot) => {
                 time_ms = snapshot.time_ms;
-                added_snapshot = Some(snapshot.to_json(base).to_string());
+                added_snapshot = Some(snapshot.to_json(base, self.assigned_row_ids).to_string());
                 next["last-sequence-number"] = json!(snapshot.sequence);
                 refs.insert(branch.to_owned(), branch_json(base, branch, snapshot.id));
                 next["refs"] = Value::Object(refs);
@@ -131,15 +169,15 @@ impl Update<'_> {
                         Some(json!({"timestamp-ms": time_ms, "snapshot-id": snapshot.id}).to_string());
                 }
             }
-            Self::Properties(set, removed) => {
+            Update::Properties(set, removed) => {
                 let all = base.properties.iter().chain(set).filter(|(key, _)| !removed.contains(key));
                 next["properties"] = json!(all.collect::<BTreeMap<_, _>>());
             }
-            Self::AddSpec(spec) => {
+            Update::AddSpec(spec) => {
                 let specs = items(&base.document["partition-specs"]).iter().cloned();
                 next["partition-specs"] = specs.chain([spec_json(spec)]).collect();
             }
-            Self::Expire(expired) => {
+            Update::Expire(expired) => {
                 expiry = expired;
                 if !expired.references.is_empty() {
                     refs.retain(|name, _| !expired.references.contains(name));
@@ -153,6 +191,14 @@ impl Update<'_> {
                     }
                 }
             }
+        }
+
+        if self.upgrades_to_version_3 {
+            next["format-version"] = json!(3);
+        }
+        if next["format-version"] == 3 {
+            next["next-row-id"] =
+                json!(base.next_row_id().saturating_add(self.assigned_row_ids.unwrap_or(0)));
         }
 
         let dropped_files = log_previous_version(&mut next, base, file);

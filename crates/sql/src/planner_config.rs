@@ -133,6 +133,9 @@ impl PlannerConfig {
     }
 }
 
+/// A configuration key that provides the default of the sink option with the same name.
+pub(crate) const CONVERT_EQUALITY_DELETES: &str = "flink-maintenance.convert-equality-deletes.enabled";
+
 /// The sink settings from the `table.exec.sink.…` configuration keys.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SinkSettings {
@@ -143,6 +146,8 @@ pub(crate) struct SinkSettings {
     /// version.
     pub(crate) upsert_materialize: Option<UpsertMaterialize>,
     pub(crate) requires_on_conflict: bool,
+    /// The value of [`CONVERT_EQUALITY_DELETES`], if it is set.
+    pub(crate) converts_equality_deletes: Option<bool>,
 }
 
 /// When a keyed sink without an ON CONFLICT clause gets a materializer.

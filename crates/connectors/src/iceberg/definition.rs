@@ -7,7 +7,7 @@ use crate::api::catalog::ExternalTable;
 
 /// Converts a table's DDL definition to a new Iceberg table. The table options become table properties.
 pub(super) fn new_table(table: &ExternalTable) -> Result<NewTable, String> {
-    let (schema, last_column) = Schema::of_sql(&table.columns, &table.primary_key)?;
+    let (mut schema, last_column) = Schema::of_sql(&table.columns, &table.primary_key)?;
     let field = |(id, name): (i32, &String)| {
         let column = schema.named(name).filter(|column| column.data_type.inner().is_empty());
         let source = column.ok_or_else(|| format!("a table cannot be partitioned by `{name}`"))?.id;
@@ -15,10 +15,16 @@ pub(super) fn new_table(table: &ExternalTable) -> Result<NewTable, String> {
     };
     let fields = (FIRST_FIELD_ID..).zip(&table.partition_keys).map(field).collect::<Result<_, String>>()?;
     let mut properties = table.options.clone();
-    if let Some(version) = properties.remove("format-version").filter(|version| version != "2") {
-        return Err(format!(
-            "'format-version' = '{version}' is not supported: tables are written in version 2"
-        ));
+    match properties.get("format-version").map(String::as_str) {
+        None | Some("2") => {}
+        Some("3") => {
+            for (column, (field, _)) in schema.columns.iter_mut().zip(&table.columns) {
+                column.use_nanoseconds(&field.data_type, 0);
+            }
+        }
+        Some(version) => {
+            return Err(format!("'format-version' = '{version}' is not supported: use '2' or '3'"));
+        }
     }
     properties.extend(table.comment.clone().map(|comment| ("comment".to_owned(), comment)));
     let location = properties.remove("location");

@@ -1,6 +1,7 @@
 //! The `iceberg` connector for Apache Iceberg tables. It takes the options of Iceberg's Flink runtime.
 //!
 //! - [`streamkeeper_iceberg_format`]: the metadata formats (pure); [`definition`]: a new table from SQL
+//! - [`puffin`]: the file format of deletion vectors
 //! - [`storage`]: file access, configured by [`storage_options`]; [`table`]: a loaded table
 //! - [`catalog`]: the catalogs, which track a table's current metadata
 //! - [`statements`]: exposes such a catalog to SQL
@@ -11,6 +12,7 @@
 mod catalog;
 mod definition;
 mod key_map;
+mod puffin;
 mod read;
 mod statements;
 mod storage;
@@ -35,6 +37,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
     options: &[catalog::OPTIONS, OPTIONS, read::OPTIONS, write::OPTIONS, full_cache::OPTIONS],
     source: Some(|table, request, options| table_source(table, request, None, options)),
     lookup: Lookup::Reads,
+    metadata: Some(read::METADATA_KEYS),
     sink: Some(SinkConnector {
         writers: Some(write::table_writers),
         accepts: write::changelog_support,

@@ -12,9 +12,9 @@ use super::catalog::{self, Catalog, History, MetadataChange, is_catalog_option};
 use super::definition::new_table;
 use super::format::evolution::SchemaUpdate;
 use super::format::partition::Transform;
-use super::format::update::Update;
+use super::format::update::{TableUpdate, Update};
 use super::read::metadata_tables::MetadataTable;
-use super::write::{check_format, procedures};
+use super::write::{check_format, default_maintenance, procedures};
 use crate::api::catalog::{
     ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, ProcedureArguments, ProcedureResult,
 };
@@ -39,6 +39,18 @@ fn conflict_error(database: &str, name: &str) -> ConnectorError {
     ConnectorError::invalid(format!(
         "cannot alter `{database}.{name}`: the change conflicted with concurrent commits; retry"
     ))
+}
+
+/// Whether setting `format-version` upgrades a table from version 2 to 3, which is the only supported change.
+fn is_upgrade(current: i32, requested: Option<&str>) -> Result<bool, ConnectorError> {
+    match (current, requested) {
+        (2, Some("3")) => Ok(true),
+        (_, Some(version)) if version != current.to_string() => Err(ConnectorError::invalid(format!(
+            "ALTER TABLE cannot change the property 'format-version' from '{current}' to '{version}', only \
+             from '2' to '3'"
+        ))),
+        _ => Ok(false),
+    }
 }
 
 /// Opens the catalog, and checks that it is reachable.
@@ -82,6 +94,7 @@ impl IcebergCatalog {
         }
         check_format(&table.options).map_err(ConnectorError::invalid)?;
 
+        table.options.extend(default_maintenance(&table));
         let new = new_table(&table).map_err(ConnectorError::invalid)?;
         if !self.catalog.has_database(database).map_err(to_connector_error)? {
             if database != self.default_database {
@@ -105,6 +118,8 @@ impl IcebergCatalog {
         set: &OptionMap,
         reset: &[String],
     ) -> Result<(), ConnectorError> {
+        let mut set = set.clone();
+        let version = set.remove("format-version");
         let is_reserved = |option: &&String| {
             is_catalog_option(option)
                 || matches!(
@@ -124,9 +139,13 @@ impl IcebergCatalog {
             else {
                 break;
             };
+            let update = TableUpdate {
+                upgrades_to_version_3: is_upgrade(table.metadata.version, version.as_deref())?,
+                ..Update::Properties(&set, reset).into()
+            };
             if self
                 .catalog
-                .commit(database, name, &table, MetadataChange::Update(Update::Properties(set, reset)))
+                .commit(database, name, &table, MetadataChange::Update(update))
                 .map_err(to_connector_error)?
                 .is_some()
             {

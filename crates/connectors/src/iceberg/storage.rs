@@ -13,6 +13,7 @@ use streamkeeper_files::object::RangeFile;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{logins, private};
 
+use super::format::manifest::BlobRange;
 use super::format::metadata::MAX_DOCUMENT_BYTES;
 use super::storage_options::s3_settings;
 use crate::api::connector::OptionMap;
@@ -84,6 +85,20 @@ impl Storage {
 
     pub(super) fn read(&self, location: &str) -> OperatorResult<Vec<u8>> {
         self.with_path("read", location, read_whole_file)
+    }
+
+    pub(super) fn read_blob(&self, location: &str, blob: BlobRange) -> OperatorResult<Vec<u8>> {
+        self.with_path("read", location, |path| {
+            match (u64::try_from(blob.offset), usize::try_from(blob.length)) {
+                (Ok(offset), Ok(length @ ..=MAX_DOCUMENT_BYTES)) => {
+                    RangeFile::open(path)?.0.read(offset, length)
+                }
+                _ => Err(io::Error::new(
+                    ErrorKind::InvalidData,
+                    "its manifest entry has an invalid byte range",
+                )),
+            }
+        })
     }
 
     pub(super) fn read_if_exists(&self, location: &str) -> OperatorResult<Option<Vec<u8>>> {

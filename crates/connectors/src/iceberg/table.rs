@@ -3,12 +3,15 @@
 use std::fmt;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::path::is_remote;
 use streamkeeper_types::schema::Field;
 
-use super::format::manifest::{Entry, Manifest, Status, read_list};
+use super::format::manifest::{Manifest, ManifestEntry, Status, read_list};
 use super::format::metadata::{MAIN, Metadata, Snapshot};
 use super::format::schema::{Column, Schema};
 use super::storage::Storage;
+
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// The snapshot summary key that marks a compaction by Streamkeeper.
 pub(super) const COMPACTION_KEY: &str = "streamkeeper.compaction";
@@ -138,7 +141,7 @@ impl Table {
     pub(super) fn for_each_live_entry(
         &self,
         manifest: &Manifest,
-        mut take: impl FnMut(Entry),
+        mut take: impl FnMut(ManifestEntry),
     ) -> OperatorResult<()> {
         if !manifest.has_live_files() {
             return Ok(());
@@ -151,8 +154,35 @@ impl Table {
     }
 
     /// Passes all of a manifest's entries to `take`, including deleted ones.
-    pub(super) fn for_each_entry(&self, manifest: &Manifest, take: impl FnMut(Entry)) -> OperatorResult<()> {
-        let read = manifest.read(&self.storage.read(&manifest.path)?, &self.metadata, take);
+    pub(super) fn for_each_entry(
+        &self,
+        manifest: &Manifest,
+        take: impl FnMut(ManifestEntry),
+    ) -> OperatorResult<()> {
+        let read = manifest.read_entries(&self.storage.read(&manifest.path)?, &self.metadata, take);
         read.map_err(|reason| self.fatal_error(format!("{} cannot be read: {reason}", manifest.path)))
+    }
+
+    /// Applies `work` to all items. For a table in an object store several threads hide the latency.
+    pub(super) fn map_concurrently<T: Sync, R: Send>(
+        &self,
+        items: &[T],
+        work: impl Fn(&T) -> OperatorResult<R> + Sync,
+    ) -> OperatorResult<Vec<R>> {
+        let run = |items: &[T]| items.iter().map(&work).collect::<OperatorResult<Vec<R>>>();
+        if items.len() < 2 || !is_remote(&self.metadata.location) {
+            return run(items);
+        }
+        std::thread::scope(|scope| {
+            let chunks = items.chunks(items.len().div_ceil(MAX_CONCURRENT_REQUESTS));
+            let threads: Vec<_> =
+                chunks.map(|chunk| std::thread::Builder::new().spawn_scoped(scope, || run(chunk))).collect();
+            let mut results = Vec::new();
+            for thread in threads {
+                let thread = thread.map_err(|error| OperatorError::io("cannot start a thread", &error))?;
+                results.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+            }
+            Ok(results)
+        })
     }
 }

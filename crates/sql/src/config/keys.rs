@@ -7,6 +7,7 @@ use streamkeeper_dataflow::plan::LATEST_VERSION;
 
 use crate::models::MAX_CONCURRENCY;
 use crate::plan::features::Feature;
+use crate::planner_config::CONVERT_EQUALITY_DELETES;
 use crate::zone::Zone;
 
 /// TABLE, CHANGELOG or TABLEAU: how a SELECT is shown at a terminal.
@@ -154,7 +155,8 @@ pub const SETTINGS: &[Setting] = &[
         "when a keyed sink gets a [materializer](../sql/sql-changelogs.md#keyed-sinks)",
     )
     .otherwise("AUTO; NONE before plan version 3"),
-    setting(
+    setting(CONVERT_EQUALITY_DELETES, Kind::Boolean, "", "Iceberg sinks commit position deletes or deletion vectors instead of equality deletes").otherwise("true; false before plan version 4"),
+setting(
         REQUIRE_ON_CONFLICT,
         Kind::Boolean,
         "false",
@@ -414,6 +416,7 @@ pub(crate) fn was_unvalidated_in_earlier_release(key: &str) -> bool {
         AGGREGATE_PHASES,
         CDC_EVENTS_DUPLICATE,
         COLUMN_EXPANSION,
+        CONVERT_EQUALITY_DELETES,
         FORCE_RECOMPILE,
         JOIN_REORDER,
         LEGACY_CAST,

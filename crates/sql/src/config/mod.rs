@@ -27,7 +27,8 @@ use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
 use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::planner_config::{
-    AggregatePhases, SinkSettings, UpsertMaterialize, WriteAheadMode, WriteAheadSettings,
+    AggregatePhases, CONVERT_EQUALITY_DELETES, SinkSettings, UpsertMaterialize, WriteAheadMode,
+    WriteAheadSettings,
 };
 use crate::zone::Zone;
 
@@ -173,6 +174,9 @@ pub(crate) fn sink_settings(config: &Config) -> SinkSettings {
             _ => None,
         },
         requires_on_conflict: has_value(config, REQUIRE_ON_CONFLICT, "true"),
+        converts_equality_deletes: config
+            .get(CONVERT_EQUALITY_DELETES)
+            .map(|_| !has_value(config, CONVERT_EQUALITY_DELETES, "false")),
     }
 }
 

@@ -11,6 +11,7 @@ pub(super) fn hive_type(data_type: &Type) -> String {
         Type::Long => "bigint".to_owned(),
         Type::Time | Type::Uuid => "string".to_owned(),
         Type::Timestamptz => "timestamp".to_owned(),
+        other if other.has_nanoseconds() => "timestamp".to_owned(),
         Type::Fixed(_) => "binary".to_owned(),
         Type::Decimal(precision, scale) => format!("decimal({precision},{scale})"),
         Type::List(element) => format!("array<{}>", hive_type(&element.data_type)),

@@ -40,7 +40,7 @@ use self::nessie::Nessie;
 use self::rest::RestCatalog;
 use super::format::evolution::SchemaUpdate;
 use super::format::metadata::NewTable;
-use super::format::update::Update;
+use super::format::update::TableUpdate;
 use super::storage_options::ignored_options;
 use super::table::Table;
 use crate::api::catalog::ADDED_COLUMNS;
@@ -161,7 +161,7 @@ pub(super) enum History {
 /// The change that a commit makes to a table's metadata.
 #[derive(Clone, Copy)]
 pub(super) enum MetadataChange<'a> {
-    Update(Update<'a>),
+    Update(TableUpdate<'a>),
     Schema(&'a SchemaUpdate),
 }
 
@@ -355,7 +355,11 @@ impl IcebergTableRef {
     }
 
     /// Commits an update to this table; see [`Catalog::commit`].
-    pub(super) fn commit(&self, base: &Table, update: Update<'_>) -> OperatorResult<Option<usize>> {
-        self.catalog.commit(&self.database, &self.name, base, MetadataChange::Update(update))
+    pub(super) fn commit<'a>(
+        &self,
+        base: &Table,
+        update: impl Into<TableUpdate<'a>>,
+    ) -> OperatorResult<Option<usize>> {
+        self.catalog.commit(&self.database, &self.name, base, MetadataChange::Update(update.into()))
     }
 }

@@ -49,10 +49,11 @@ impl RestCatalog {
         token: Option<&str>,
     ) -> OperatorResult<Option<usize>> {
         let response = self.client.request(&Method::POST, path, body, token)?;
-        // Also treat a sequence number that a commit to another branch has taken as a conflict. Some servers
-        // report that with 400 instead of 409.
-        let is_sequence_number_taken = response.status == 400 && response.text().contains("sequence number");
-        if response.status == 409 || is_sequence_number_taken {
+        // Also treat a sequence number or row ids that another commit has made stale as a conflict. Some
+        // servers report that with 400 instead of 409.
+        let is_stale = response.status == 400
+            && ["sequence number", "first-row-id"].iter().any(|cause| response.text().contains(cause));
+        if response.status == 409 || is_stale {
             return Ok(None);
         }
 
@@ -156,7 +157,8 @@ impl Catalog for RestCatalog {
             "name": name, "schema": table.schema.to_json(), "partition-spec": {"spec-id": 0, "fields": table.spec.fields_json()},
             "stage-create": false, "properties": table.properties,
         });
-        body["properties"]["format-version"] = json!("2");
+        body["properties"]["format-version"] =
+            json!(table.properties.get("format-version").map_or("2", String::as_str));
         if let Some(location) = &table.location {
             body["location"] = json!(location);
         }

@@ -1,4 +1,4 @@
-//! Applies a snapshot's position and equality delete files. A reader holds the deletes of one partition, plus
+//! Applies a snapshot's delete files and deletion vectors. A reader holds the deletes of one partition, plus
 //! the global deletes. Their keys spill to local disk.
 //!
 //! Invariant: a row is deleted if a delete file of its partition lists the row's position and has at least
@@ -15,9 +15,10 @@ use streamkeeper_dataflow::{OperatorResult, interrupt};
 use streamkeeper_types::schema::Field;
 
 use super::super::format::literal::Partition;
-use super::super::format::manifest::{Content, ContentFile, Entry};
+use super::super::format::manifest::{Content, ContentFile, ManifestEntry};
 use super::super::format::schema::{Column, position_columns};
 use super::super::key_map::KeyMap;
+use super::super::puffin::decode_vector;
 use super::super::table::Table;
 use super::plan::{FileScanTask, check_readable};
 use super::rows::{Chunk, DataFileReader, lossless_fields};
@@ -28,10 +29,13 @@ const MAX_KEY_BYTES: usize = 512 << 20;
 /// The partition spec and partition to which a delete file applies; `None` for a global delete.
 type DeleteScope = Option<(i32, Partition)>;
 
+/// Row positions, by the path of their data file.
+pub(in crate::iceberg) type PositionsByFile = HashMap<String, RoaringTreemap>;
+
 pub(super) struct Deletes {
     pub(super) snapshot: i64,
-    /// The delete files by scope, each with its sequence number.
-    files: HashMap<DeleteScope, Vec<(i64, ContentFile)>>,
+    /// The delete files by scope.
+    files: HashMap<DeleteScope, Vec<ManifestEntry>>,
     global: LoadedDeletes,
     current_partition: Option<(DeleteScope, LoadedDeletes)>,
 }
@@ -63,8 +67,16 @@ impl Deletes {
         for manifest in table.manifests(table.snapshot(snapshot)?)?.iter().filter(|m| m.has_deletes) {
             let spec = table.metadata.spec_of(manifest.spec).map_err(|reason| table.fatal_error(reason))?;
             table.for_each_live_entry(manifest, |entry| {
-                let ContentFile { content, path, format, partition, equality_ids, key_metadata, .. } =
-                    entry.file;
+                let ContentFile {
+                    content,
+                    path,
+                    format,
+                    partition,
+                    equality_ids,
+                    key_metadata,
+                    referenced,
+                    ..
+                } = entry.file;
                 let scope = (spec.is_partitioned() || content == Content::PositionDeletes)
                     .then_some((spec.id, partition));
                 let file = ContentFile {
@@ -73,9 +85,10 @@ impl Deletes {
                     format,
                     equality_ids,
                     key_metadata,
+                    referenced,
                     ..ContentFile::default()
                 };
-                files.entry(scope).or_default().push((entry.sequence, file));
+                files.entry(scope).or_default().push(ManifestEntry { file, ..entry });
             })?;
         }
         let global = LoadedDeletes::of(table, files.get(&None))?;
@@ -136,25 +149,20 @@ impl Deletes {
 }
 
 impl LoadedDeletes {
-    fn of(table: &Table, files: Option<&Vec<(i64, ContentFile)>>) -> OperatorResult<Self> {
+    fn of(table: &Table, files: Option<&Vec<ManifestEntry>>) -> OperatorResult<Self> {
         let mut loaded = Self::default();
-        for (sequence, file) in files.into_iter().flatten() {
-            loaded.add(table, file, *sequence)?;
+        for entry in files.into_iter().flatten() {
+            loaded.add(table, entry)?;
         }
         Ok(loaded)
     }
 
-    pub(in crate::iceberg) fn add(
-        &mut self,
-        table: &Table,
-        file: &ContentFile,
-        sequence: i64,
-    ) -> OperatorResult<()> {
-        if file.content == Content::EqualityDeletes {
-            return self.add_keys(table, file, sequence);
+    pub(in crate::iceberg) fn add(&mut self, table: &Table, entry: &ManifestEntry) -> OperatorResult<()> {
+        if entry.file.content == Content::EqualityDeletes {
+            return self.add_keys(table, &entry.file, entry.sequence);
         }
-        for (path, positions) in read_positions(table, file)? {
-            self.positions.entry(path).or_default().push((sequence, positions));
+        for (path, positions) in read_positions(table, entry)? {
+            self.positions.entry(path).or_default().push((entry.sequence, positions));
         }
         Ok(())
     }
@@ -199,7 +207,7 @@ impl LoadedDeletes {
     pub(in crate::iceberg) fn find_deleted_keys(
         &self,
         table: &Table,
-        data: &Entry,
+        data: &ManifestEntry,
     ) -> OperatorResult<RoaringTreemap> {
         let mut positions = RoaringTreemap::new();
         for keys in self.keys.iter().filter(|keys| keys.newest_sequence > data.sequence) {
@@ -215,12 +223,23 @@ impl LoadedDeletes {
     }
 }
 
-/// Reads a position delete file: the deleted rows, by the path of their data file.
+/// Reads a position delete file or a deletion vector.
 pub(in crate::iceberg) fn read_positions(
     table: &Table,
-    file: &ContentFile,
-) -> OperatorResult<HashMap<String, RoaringTreemap>> {
+    entry: &ManifestEntry,
+) -> OperatorResult<PositionsByFile> {
+    let file = &entry.file;
     check_readable(table, file)?;
+    if let Some(blob) = entry.vector {
+        let corrupt = |reason: &str| {
+            table.fatal_error(format!("the deletion vector {} is corrupt: {reason}", entry.id()))
+        };
+        let data_file = file.referenced.clone().ok_or_else(|| corrupt("it refers to no data file"))?;
+        let positions =
+            decode_vector(&table.storage.read_blob(&file.path, blob)?).map_err(|reason| corrupt(&reason))?;
+        return Ok(HashMap::from([(data_file, positions)]));
+    }
+
     let mut rows =
         DataFileReader::open_whole(table, &file.path, &lossless_fields(table, position_columns())?)?;
     let mut found: HashMap<String, RoaringTreemap> = HashMap::new();
@@ -233,11 +252,14 @@ pub(in crate::iceberg) fn read_positions(
         }
         let paths = columns[0].as_string::<i32>();
         let positions = columns[1].as_primitive::<Int64Type>();
-        for (path, position) in paths.iter().flatten().zip(positions.values()) {
-            match found.get_mut(path) {
-                Some(deleted) => drop(deleted.insert(*position as u64)),
-                None => drop(found.insert(path.to_owned(), RoaringTreemap::from([*position as u64]))),
-            }
+        let mut start = 0;
+        while start < paths.len() {
+            let path = paths.value(start);
+            let end = (start..paths.len()).find(|row| paths.value(*row) != path).unwrap_or(paths.len());
+            let run = positions.values()[start..end].iter().map(|position| *position as u64);
+            let sorted = RoaringTreemap::from_sorted_iter(run.clone());
+            *found.entry(path.to_owned()).or_default() |= sorted.unwrap_or_else(|_| run.collect());
+            start = end;
         }
     }
     Ok(found)

@@ -2,7 +2,7 @@
 //!
 //! - `snapshot_selection`: selects snapshots from the options; `incremental`: the snapshots after a position
 //! - `plan`: selects files; `rows`: reads one file by field id; `deletes`: applies delete files
-//! - `reader`: splits and their positions
+//! - `reader`: splits and their positions; `lineage`: row ids
 //! - `statistics`: estimates a snapshot's contents for the planner; `gaps`: finds rows that a backfill would lack
 //! - `metadata_tables`: `$snapshots`, `$history` and, with `files_table`, `$files`
 //!
@@ -13,6 +13,7 @@ mod deletes;
 mod files_table;
 mod gaps;
 mod incremental;
+mod lineage;
 pub(super) mod metadata_tables;
 mod plan;
 mod reader;
@@ -31,14 +32,16 @@ use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
-use streamkeeper_types::schema::Field;
+use streamkeeper_types::schema::{Field, MetadataColumn, TypeKind};
 
-pub(super) use self::deletes::{KeyColumns, LoadedDeletes, read_positions};
+pub(super) use self::deletes::{KeyColumns, LoadedDeletes, PositionsByFile, read_positions};
 pub(super) use self::gaps::find_gap;
+pub(super) use self::lineage::METADATA_KEYS;
 use self::metadata_tables::{MetadataSource, MetadataTable};
 use self::plan::Scan;
+pub(super) use self::plan::check_readable;
 use self::reader::{IcebergSplit, Reader, StreamingSplit};
-pub(super) use self::rows::{DataFileReader, lossless_fields};
+pub(super) use self::rows::{DataFileReader, constant_array, lossless_fields};
 use self::snapshot_selection::SnapshotSelection;
 pub(crate) use self::statistics::statistics;
 use super::catalog::IcebergTableRef;
@@ -80,7 +83,8 @@ struct IcebergScanConfig {
     selection: SnapshotSelection,
     /// All declared columns.
     columns: Vec<Field>,
-    /// The indices into `columns` to read.
+    metadata_columns: Vec<MetadataColumn>,
+    /// The columns to read, as indices into `columns` followed by `metadata_columns`.
     projection: Vec<usize>,
     pushdown: Pushdown,
     /// The polling interval of a streaming read, or `None` for a bounded read.
@@ -89,6 +93,16 @@ struct IcebergScanConfig {
     /// Whether a streaming read uses a single reader, because a reader without files would hold back the
     /// watermark.
     in_order: bool,
+}
+
+impl IcebergScanConfig {
+    /// The field of a column in the projection. A metadata column is named by its key.
+    fn field(&self, index: usize) -> Field {
+        match index.checked_sub(self.columns.len()) {
+            Some(index) => Field::new(&self.metadata_columns[index].key, TypeKind::BigInt.into()),
+            None => self.columns[index].clone(),
+        }
+    }
 }
 
 struct IcebergSource(Arc<IcebergScanConfig>);
@@ -102,6 +116,12 @@ pub(crate) fn table_source(
     options.refuse("watermark-column", "declare a WATERMARK, in a TEMPORARY table that is LIKE this one")?;
     let table_ref = IcebergTableRef::of(table, options)?;
     if let Some((base, kind)) = MetadataTable::parse_name(&table_ref.name) {
+        if !table.metadata_columns.is_empty() {
+            return Err(ConnectorError::invalid(format!(
+                "table `{}`: a metadata table has no METADATA columns",
+                table.name
+            )));
+        }
         let fields = request.projection.iter().map(|at| table.columns[*at].clone()).collect();
         let selection = SnapshotSelection::from_options(&table.name, options, false)?;
         let source = Arc::new(MetadataSource::new(
@@ -119,6 +139,7 @@ pub(crate) fn table_source(
         table_ref,
         selection: SnapshotSelection::from_options(&table.name, options, streams)?,
         columns: table.columns.clone(),
+        metadata_columns: table.metadata_columns.clone(),
         projection: request.projection.clone(),
         pushdown: pushdown.cloned().unwrap_or_else(|| request.pushdown(table)),
         interval: streams.then_some(interval),

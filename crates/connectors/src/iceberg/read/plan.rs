@@ -10,13 +10,14 @@ use streamkeeper_types::schema::Field;
 
 use super::super::catalog::History;
 use super::super::format::literal::Partition;
-use super::super::format::manifest::{ContentFile, Entry, Manifest, Status};
+use super::super::format::manifest::{ContentFile, Manifest, ManifestEntry, Status};
 use super::super::format::metadata::Snapshot;
 use super::super::format::prune::Pruner;
 use super::super::format::schema::Column;
 use super::super::table::Table;
 use super::IcebergScanConfig;
 use super::incremental::{is_append, snapshots_after};
+use super::lineage::lineage_column;
 use super::snapshot_selection::SnapshotRange;
 
 /// Maximum number of files per query. Each file stays in the checkpoints until it has been read.
@@ -36,6 +37,9 @@ pub(super) struct FileScanTask {
     pub(super) deletes: Option<i64>,
     /// The index and the total number of the equal parts into which the file's row groups are divided.
     pub(super) part: (usize, usize),
+    /// The row id of the file's first row. A split stores it after its other fields.
+    #[serde(skip)]
+    pub(super) first_row_id: Option<i64>,
 }
 
 /// A table, with the query's columns resolved against its schema.
@@ -50,7 +54,7 @@ pub(super) struct Scan {
 
 impl FileScanTask {
     /// The task that reads a whole data file, without deletes.
-    pub(super) fn from_entry(entry: &Entry) -> Self {
+    pub(super) fn from_entry(entry: &ManifestEntry) -> Self {
         Self {
             path: entry.file.path.clone(),
             bytes: entry.file.bytes.unsigned_abs(),
@@ -59,6 +63,7 @@ impl FileScanTask {
             sequence: entry.sequence,
             deletes: None,
             part: (0, 1),
+            first_row_id: entry.first_row_id,
         }
     }
 
@@ -75,13 +80,10 @@ impl FileScanTask {
 }
 
 /// Rejects a file that is encrypted or in an unsupported format.
-pub(super) fn check_readable(table: &Table, file: &ContentFile) -> OperatorResult<()> {
+pub(in crate::iceberg) fn check_readable(table: &Table, file: &ContentFile) -> OperatorResult<()> {
     let reason = match file.format.to_ascii_uppercase().as_str() {
-        "PARQUET" if file.key_metadata.is_none() => return Ok(()),
-        "PARQUET" => "is encrypted, which is not supported".to_owned(),
-        "PUFFIN" => "has deletion vectors (format version 3), which are not supported: compact the table \
-         (rewrite_data_files in Spark), and configure its writers for copy-on-write"
-            .to_owned(),
+        "PARQUET" | "PUFFIN" if file.key_metadata.is_none() => return Ok(()),
+        "PARQUET" | "PUFFIN" => "is encrypted, which is not supported".to_owned(),
         other => format!(
             "is {other}, but only Parquet is supported: set the table's 'write.format.default' to \
              'parquet' and rewrite it (rewrite_data_files in Spark)"
@@ -95,12 +97,26 @@ impl Scan {
     pub(super) fn new(config: &IcebergScanConfig) -> OperatorResult<Self> {
         let table = config.table_ref.load(History::All)?;
         let schema = table.schema(config.table_ref.schema);
-        let fields = config.projection.iter().map(|at| &config.columns[*at]);
-        let columns = fields.map(|field| Ok((field.clone(), table.declared_column(schema, field)?.clone())));
-        let columns: Vec<_> = columns.collect::<OperatorResult<_>>()?;
+        let mut pushdown = config.pushdown.clone();
+        let mut columns = Vec::new();
+        for &index in &config.projection {
+            let field = config.field(index);
+            let column = match lineage_column(&field.name) {
+                Some(column) if index >= config.columns.len() => {
+                    // Inherited values are in no statistics, and depend on the row's position.
+                    pushdown.predicate =
+                        pushdown.predicate.remap_columns(|at| (at != columns.len()).then_some(at));
+                    pushdown.filters_rows = false;
+                    column
+                }
+                _ => table.declared_column(schema, &field)?.clone(),
+            };
+            columns.push((field, column));
+        }
+
         let types = columns.iter().map(|(field, column)| (column.clone(), field.data_type.to_arrow()));
-        let pruner = Pruner::new(config.pushdown.predicate.clone(), types.collect());
-        Ok(Self { table, columns, pushdown: config.pushdown.clone(), pruner })
+        let pruner = Pruner::new(pushdown.predicate.clone(), types.collect());
+        Ok(Self { table, columns, pushdown, pruner })
     }
 
     pub(super) fn plan_range(&self, span: SnapshotRange) -> OperatorResult<Vec<FileScanTask>> {

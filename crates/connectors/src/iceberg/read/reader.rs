@@ -75,8 +75,12 @@ impl StreamingSplit {
 impl IcebergSplit {
     /// Serializes the split. `table` is the table's UUID.
     pub(super) fn to_split(&self, id: String, table: &str) -> OperatorResult<Split> {
-        let sequence = if let Self::Follow(follow) = self { follow.sequence } else { None };
-        let payload = postcard::to_allocvec(&(table, self, sequence, self.skipped_delete()));
+        let payload = match self {
+            Self::Follow(follow) => {
+                postcard::to_allocvec(&(table, self, follow.sequence, follow.skipped_delete))
+            }
+            Self::File(task, _) => postcard::to_allocvec(&(table, self, task.first_row_id)),
+        };
         let payload = payload.map_err(|e| OperatorError::fatal(format!("cannot serialize a split: {e}")))?;
         Ok(Split { id, payload, watermark: MIN_WATERMARK })
     }
@@ -97,6 +101,11 @@ impl IcebergSplit {
             if !rest.is_empty() {
                 follow.skipped_delete = postcard::from_bytes(rest)?;
             }
+        }
+        if let Self::File(task, _) = &mut split
+            && !rest.is_empty()
+        {
+            task.first_row_id = postcard::from_bytes(rest)?;
         }
         Ok((table, split))
     }
@@ -278,7 +287,7 @@ impl DataFileOpener {
 
 impl Reader {
     pub(super) fn new(config: Arc<IcebergScanConfig>) -> Self {
-        let fields: Vec<Field> = config.projection.iter().map(|at| config.columns[*at].clone()).collect();
+        let fields: Vec<Field> = config.projection.iter().map(|at| config.field(*at)).collect();
         let files = DataFileOpener { schema: to_arrow_schema(&fields), config, scan: None, deletes: None };
         Self { files, splits: VecDeque::new() }
     }

@@ -5,7 +5,7 @@
 //! equality deletes forms the next one, because those deletes must apply to the rows of its earlier rounds.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use arrow::array::{AsArray, RecordBatch};
 use streamkeeper_dataflow::element::CheckpointId;
@@ -21,6 +21,7 @@ use super::commit::{Commit, decode_error, sink_id};
 use super::committer::IcebergCommitter;
 use super::compaction::BackgroundCompactor;
 use super::contents::replacement_commit;
+use super::resolve::DeleteResolver;
 use super::writer::WriteRound;
 
 /// Stored in the state in place of write rounds, once the table has been overwritten.
@@ -40,6 +41,7 @@ struct RoundCollector {
     /// The first checkpoint after the end of the input.
     final_checkpoint: Option<CheckpointId>,
     compactor: Arc<BackgroundCompactor>,
+    resolver: Arc<Mutex<DeleteResolver>>,
     /// Whether the overwrite was committed. It is committed only once, with all rows.
     has_overwritten: bool,
     /// Whether the next commit replaces the table's contents.
@@ -60,6 +62,7 @@ impl Sink<RecordBatch> for IcebergSink {
             committer: self.committer.clone(),
             sink_id: sink_id(&context.lineage, &context.uid),
             compactor: self.committer.start_compactor(),
+            resolver: self.committer.start_resolver(context.memory.clone()),
             final_checkpoint: None,
             rounds,
             is_finished: false,
@@ -159,6 +162,9 @@ impl SinkWriter<RecordBatch> for RoundCollector {
     }
 
     fn on_committed(&mut self, checkpoint: CheckpointId) {
+        if let Ok(mut resolver) = self.resolver.try_lock() {
+            resolver.enforce_memory_limit();
+        }
         if self.final_checkpoint.is_some_and(|last| last <= checkpoint) {
             self.compactor.finish();
         }

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::sink::Committable;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::super::format::manifest::ContentFile;
+use super::super::format::manifest::{ContentFile, ManifestEntry};
 use super::super::format::metadata::Snapshot;
 use super::super::table::Table;
 
@@ -22,8 +22,6 @@ const COMMIT_KEY: &str = "streamkeeper.commit-id";
 const SINK_KEY: &str = "streamkeeper.sink-id";
 /// The snapshot summary key for the checkpoint id.
 const CHECKPOINT_KEY: &str = "streamkeeper.checkpoint-id";
-/// The summary key that marks a snapshot which lists fewer equality deletes than its commit has.
-pub(super) const PRUNED_KEY: &str = "streamkeeper.pruned-deletes";
 
 /// A pending commit, which becomes one snapshot. It is stored in checkpoints, so the field order must not
 /// change.
@@ -153,19 +151,14 @@ impl Commit {
         Ok(is_listed)
     }
 
-    /// If the commit's snapshot pruned its equality deletes, returns the commit with only that snapshot's
-    /// files. The pruned files were deleted, so only this form can be committed again after a rollback.
-    pub(super) fn as_pruned(&self, table: &Table) -> OperatorResult<Option<Self>> {
-        let is_pruned = |snapshot: &&Snapshot| self.has_created(snapshot) && snapshot.mentions(PRUNED_KEY);
-        let Some(snapshot) = table.metadata.snapshots.iter().rfind(is_pruned) else { return Ok(None) };
-        let mut files = Vec::new();
-        for manifest in table.manifests(snapshot)?.iter().filter(|manifest| manifest.snapshot == snapshot.id)
-        {
-            table.for_each_live_entry(manifest, |entry| {
-                files.extend((entry.snapshot == snapshot.id).then_some(entry.file))
-            })?;
+    /// The entries that add `files`, which are the commit's or are derived from them. In a replacement, each
+    /// entry's `sequence` is its write round.
+    pub(super) fn entries(&self, files: &[ContentFile]) -> Vec<ManifestEntry> {
+        let mut entries: Vec<_> = files.iter().cloned().map(ManifestEntry::added).collect();
+        for (entry, round) in entries.iter_mut().zip(self.replacement_rounds.iter().flatten()) {
+            entry.sequence = i64::from(*round);
         }
-        Ok(Some(Self { files, ..self.clone() }))
+        entries
     }
 
     /// The first of the commit's files that no longer exists.

@@ -10,18 +10,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::sink::{Committable, Committer};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
 
 use super::super::catalog::{History, IcebergTableRef};
 use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::partition::PartitionSpec;
 use super::super::format::update::Update;
+use super::super::read::PositionsByFile;
 use super::super::table::Table;
-use super::commit::{Commit, CommitStatus, PRUNED_KEY, sink_id};
+use super::commit::{Commit, CommitStatus, sink_id};
 use super::compaction::{self, BackgroundCompactor};
 use super::expire::{self, expire_snapshots};
+use super::growth::GrowthWarnings;
 use super::initial_load::InitialLoad;
-use super::snapshot::{PendingSnapshot, check_overwritable, has_other_spec};
+use super::resolve::{self, DeleteResolver, rebuild_commit};
+use super::snapshot::{FileChanges, PendingSnapshot, check_overwritable, has_other_spec};
 use super::{IcebergWriteTarget, UNKNOWN_COMMIT, UnknownCommit, check_writable, isolation, retry_delay};
 use crate::api::connector::OptionMap;
 
@@ -33,14 +37,6 @@ const MAX_FAILURES: u32 = 4;
 /// How long a prepared commit, or an observed sequence number, counts as recent. Within this time, a commit
 /// cannot have been applied elsewhere, compacted and expired.
 const MAX_RECENT_AGE: Duration = Duration::from_secs(60);
-
-/// The metadata size at which the first warning is raised: about 10,000 snapshots.
-const METADATA_WARNING_BYTES: usize = 8 << 20;
-/// The number of delete files, small data files or old metadata files at which a warning is raised.
-const FILE_WARNING_COUNT: i64 = 1_000;
-/// Data files are small if their average size is below this.
-const SMALL_FILE_BYTES: i64 = 1 << 20;
-const DELETE_OLD_METADATA: &str = "write.metadata.delete-after-commit.enabled";
 
 pub(super) struct IcebergCommitter {
     pub(super) target: Arc<IcebergWriteTarget>,
@@ -59,59 +55,9 @@ struct CommitterState {
     sequence: Option<(i64, Instant)>,
     /// The id and sequence number of the last snapshot that was committed here.
     last_snapshot: Option<(i64, i64)>,
-    /// The metadata size that the last warning reported.
-    warned_bytes: usize,
-    /// The number of delete files that the last warning reported.
-    warned_delete_files: i64,
-    has_warned_of_metadata_files: bool,
-    has_warned_of_small_files: bool,
+    warnings: GrowthWarnings,
     compactor: Weak<BackgroundCompactor>,
-}
-
-impl CommitterState {
-    /// Warns of the files that accumulate even if snapshots expire.
-    fn warn_of_file_growth(&mut self, table: &Table, draft: &PendingSnapshot, compacts: bool) {
-        let name = &table.name;
-        let total = |key: &str| {
-            draft.snapshot.summary.get(key).and_then(|count| count.parse::<i64>().ok()).unwrap_or(0)
-        };
-        let data_files = total("total-data-files");
-        let delete_files = total("total-delete-files");
-        let remedy = format!("To compact it in the background, set '{}' = 'true'", compaction::ENABLED);
-
-        if !compacts && delete_files >= FILE_WARNING_COUNT.max(self.warned_delete_files.saturating_mul(2)) {
-            self.warned_delete_files = delete_files;
-            notice::warn(format_args!(
-                "Iceberg table `{name}` has {delete_files} delete files, which accumulate and slow every query \
-                 down. {remedy}"
-            ));
-        }
-
-        let has_small_files = draft.snapshot.sequence.min(data_files) >= FILE_WARNING_COUNT
-            && total("total-files-size") / data_files < SMALL_FILE_BYTES;
-        if !compacts && has_small_files && self.warned_delete_files == 0 && !self.has_warned_of_small_files {
-            self.has_warned_of_small_files = true;
-            notice::warn(format_args!(
-                "Iceberg table `{name}` has {data_files} small data files, which accumulate and slow every query \
-                 down. {remedy}"
-            ));
-        }
-
-        let deletes_metadata = table
-            .metadata
-            .property(DELETE_OLD_METADATA)
-            .is_some_and(|value| value.eq_ignore_ascii_case("true"));
-        if draft.snapshot.sequence >= FILE_WARNING_COUNT
-            && !deletes_metadata
-            && !self.has_warned_of_metadata_files
-        {
-            self.has_warned_of_metadata_files = true;
-            notice::warn(format_args!(
-                "Iceberg table `{name}` retains the metadata file of every commit. To delete old ones, set \
-                 '{DELETE_OLD_METADATA}' = 'true'"
-            ));
-        }
-    }
+    resolver: Weak<Mutex<DeleteResolver>>,
 }
 
 impl IcebergCommitter {
@@ -128,6 +74,13 @@ impl IcebergCommitter {
         compactor.configure(&declared.options);
         self.state().compactor = Arc::downgrade(&compactor);
         compactor
+    }
+
+    /// Creates the resolver of a sink task. The committer uses it until the task drops it.
+    pub(super) fn start_resolver(&self, memory: Arc<StateMemory>) -> Arc<Mutex<DeleteResolver>> {
+        let resolver = Arc::new(Mutex::new(DeleteResolver::new(memory)));
+        self.state().resolver = Arc::downgrade(&resolver);
+        resolver
     }
 
     fn initial_load(&self) -> MutexGuard<'_, InitialLoad> {
@@ -157,16 +110,32 @@ impl IcebergCommitter {
     }
 
     /// Returns whether the commit is applied. `attempt` is the snapshot of the previous attempt.
-    fn try_commit(&self, commit: &Commit, attempt: &mut Option<PendingSnapshot>) -> OperatorResult<bool> {
+    fn try_commit(
+        &self,
+        commit: &Commit,
+        resolver: &mut DeleteResolver,
+        attempt: &mut Option<PendingSnapshot>,
+    ) -> OperatorResult<bool> {
         let table_ref = self.target.table_ref.sibling(&commit.table_name.0, &commit.table_name.1);
         let is_recent = self.state().prepared_at.contains_key(&commit.id);
         let is_serializable = commit.overwrites && self.target.is_serializable();
         let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let table =
             load_table_for_commit(&table_ref, commit, is_recent && attempt.is_none() && !is_serializable)?;
-        let already_pruned = if is_recent { None } else { commit.as_pruned(&table)? };
-        let commit = already_pruned.as_ref().unwrap_or(commit);
-        if !self.must_apply(&table, commit, is_recent)? {
+        let status = commit.status(&table, is_recent)?;
+        if status == CommitStatus::Applied {
+            return Ok(true);
+        }
+
+        let rolled_back = table.metadata.snapshots.iter().rfind(|snapshot| commit.has_created(snapshot));
+        let rebuilt = match rolled_back {
+            Some(snapshot) if commit.missing_file(&table)?.is_some() => {
+                Some(rebuild_commit(&table, commit, snapshot)?)
+            }
+            _ => None,
+        };
+        let commit = rebuilt.as_ref().unwrap_or(commit);
+        if !is_recent && !self.must_apply(&table, commit, status)? {
             return Ok(true);
         }
 
@@ -188,37 +157,48 @@ impl IcebergCommitter {
             isolation::check_no_conflict(&table, commit)?;
         }
 
-        let Some(files) = scoped_files(&table_ref, &table, commit)? else { return Ok(false) };
-        // Do not prune a repeated commit, because its rolled-back snapshot still refers to the files.
-        let is_repeated = table.metadata.snapshots.iter().any(|snapshot| commit.has_created(snapshot));
-        let may_prune = commit.replacement_rounds.is_none() && !is_repeated;
-        let pruned = if may_prune { self.initial_load().prune(&table, &commit.branch, &files) } else { None };
-        let is_pruned = pruned.is_some() || already_pruned.is_some();
-        let files = pruned.map_or(files, Cow::Owned);
+        let changes = match self.file_changes(&table_ref, &table, commit, resolver) {
+            Ok(Some(changes)) => changes,
+            Ok(None) => return Ok(false),
+            // Another process may have expired the parent snapshot, or applied this commit and removed its keys.
+            Err(error)
+                if !error.is_recoverable()
+                    && interrupt::check().is_ok()
+                    && table_ref.load(History::Heads)?.metadata.last_sequence
+                        > table.metadata.last_sequence =>
+            {
+                return Err(OperatorError::recoverable(error));
+            }
+            Err(error) => return Err(error),
+        };
+        let files: Vec<ContentFile> = changes.added.iter().map(|entry| entry.file.clone()).collect();
 
         let options = self.target.declared.options.iter();
         let mut summary: OptionMap = options
             .filter_map(|(key, value)| Some((key.strip_prefix("snapshot-property.")?.into(), value.clone())))
             .collect();
         summary.extend(commit.summary());
-        if is_pruned {
-            summary.insert(PRUNED_KEY.to_owned(), "true".to_owned());
-        }
 
-        let draft = attempt.insert(match &commit.replacement_rounds {
-            Some(rounds) => {
-                PendingSnapshot::write_replacement(&table, &commit.branch, &files, rounds, summary)?
-            }
-            None => PendingSnapshot::write(&table, &commit.branch, (&files, commit.overwrites), summary)?,
+        let draft = attempt.insert(if commit.replacement_rounds.is_some() {
+            PendingSnapshot::write_replacement(&table, &commit.branch, &changes.added, summary)?
+        } else {
+            PendingSnapshot::write(
+                &table,
+                &commit.branch,
+                &resolver.listing,
+                &changes,
+                commit.overwrites,
+                summary,
+            )?
         });
         draft.written_files.extend(paths_only_in(&files, &commit.files));
-        let Some(metadata_bytes) =
-            table_ref.commit(&table, Update::Snapshot(&commit.branch, &draft.snapshot))?
-        else {
+        let Some(metadata_bytes) = table_ref.commit(&table, draft.update(&commit.branch))? else {
             return Ok(false);
         };
 
-        let mut unused = paths_only_in(&commit.files, &files);
+        // A rolled-back snapshot may still refer to the files that this one omits.
+        let mut unused =
+            if rolled_back.is_some() { Vec::new() } else { paths_only_in(&commit.files, &files) };
         if is_serializable {
             unused.push(isolation::base_file(&table, &commit.sink));
         }
@@ -232,13 +212,33 @@ impl IcebergCommitter {
         Ok(true)
     }
 
-    /// Whether a commit still has to be applied.
-    fn must_apply(&self, table: &Table, commit: &Commit, is_recent: bool) -> OperatorResult<bool> {
-        let status = commit.status(table, is_recent)?;
-        if status == CommitStatus::Applied || is_recent {
-            return Ok(status != CommitStatus::Applied);
+    /// The files that a commit adds to this state of the table, and removes. Returns `None` if the table has
+    /// changed, so that the caller must retry.
+    fn file_changes(
+        &self,
+        table_ref: &IcebergTableRef,
+        table: &Table,
+        commit: &Commit,
+        resolver: &mut DeleteResolver,
+    ) -> OperatorResult<Option<FileChanges>> {
+        let setting = |name| self.target.setting(table, name);
+        let codec = setting("compression-codec").or(setting("write.parquet.compression-codec")).unwrap_or("");
+        let resolves = setting(resolve::ENABLED).is_none_or(|value| !value.eq_ignore_ascii_case("false"));
+        if resolves && let Some(changes) = resolver.resolve(table, commit, codec)? {
+            return Ok(Some(changes));
         }
 
+        let Some(mut files) = scoped_files(table_ref, table, commit)? else { return Ok(None) };
+        if commit.replacement_rounds.is_none()
+            && let Some(pruned) = self.initial_load().prune(table, &commit.branch, &files)
+        {
+            files = Cow::Owned(pruned);
+        }
+        resolver.with_position_deletes(table, commit.entries(&files), PositionsByFile::new(), codec).map(Some)
+    }
+
+    /// Whether a restored commit that was not found in the branch has to be applied.
+    fn must_apply(&self, table: &Table, commit: &Commit, status: CommitStatus) -> OperatorResult<bool> {
         let name = &table.name;
         let checkpoint = commit.checkpoint;
         let warn = |text: &str| notice::warn(format_args!("Iceberg table `{name}`: {text}"));
@@ -313,30 +313,19 @@ impl IcebergCommitter {
             ));
         }
 
-        if metadata_bytes >= METADATA_WARNING_BYTES.max(state.warned_bytes * 2) {
-            state.warned_bytes = metadata_bytes;
-            let remedy = match expires {
-                true => "shorten 'history.expire.max-snapshot-age-ms'".to_owned(),
-                false => format!("set '{}' = 'true'", expire::ENABLED),
-            };
-            notice::warn(format_args!(
-                "Iceberg table `{name}` has {} MiB of metadata, which every commit rewrites and every query \
-                 reads. To retain fewer snapshots, {remedy}, or checkpoint less often",
-                metadata_bytes >> 20
-            ));
-        }
-
+        state.warnings.warn_of_metadata_size(&name, metadata_bytes, expires);
         let mut settings = base.metadata.properties.clone();
         settings.extend(self.target.declared.options.clone());
-        state.warn_of_file_growth(&base, draft, compaction::is_enabled(&settings));
+        state.warnings.warn_of_file_growth(&base, draft, compaction::is_enabled(&settings));
         if let Some(compactor) = state.compactor.upgrade() {
             compactor.configure(&settings);
             compactor.on_commit(snapshot.sequence, files);
         }
 
+        let may_expire = expires && options.may_be_due(&base);
         // Free the table metadata first: it may be large, and snapshot expiry loads it again.
         drop((state, base));
-        if expires && let Err(error) = expire_snapshots(&self.target.table_ref, options) {
+        if may_expire && let Err(error) = expire_snapshots(&self.target.table_ref, options) {
             notice::warn(format_args!(
                 "the commit succeeded, but the snapshot expiry after it failed: {error}"
             ));
@@ -419,13 +408,19 @@ impl Committer for IcebergCommitter {
     }
 
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
+        // Recovery and TRUNCATE run without a sink task.
+        let task_resolver = self.state().resolver.upgrade().filter(|resolver| !resolver.is_poisoned());
+        let resolver = task_resolver
+            .unwrap_or_else(|| Arc::new(Mutex::new(DeleteResolver::new(StateMemory::of_process()))));
+        let mut resolver = resolver.lock().unwrap_or_else(PoisonError::into_inner);
+
         for committable in committables {
             let commit = Commit::decode(committable)?;
             let mut conflicts = 0;
             let mut failures = 0;
             let mut last_attempt = None;
             loop {
-                match self.try_commit(&commit, &mut last_attempt) {
+                match self.try_commit(&commit, &mut resolver, &mut last_attempt) {
                     Ok(true) => break,
                     Ok(false) if conflicts < MAX_CONFLICTS => conflicts += 1,
                     Ok(false) => {
@@ -441,7 +436,7 @@ impl Committer for IcebergCommitter {
                     }
                     Err(error) => return Err(error),
                 }
-                streamkeeper_dataflow::interrupt::sleep(retry_delay(conflicts + 2 * failures)?)?;
+                interrupt::sleep(retry_delay(conflicts + 2 * failures)?)?;
             }
         }
         Ok(())
@@ -494,6 +489,7 @@ mod tests {
         let target = IcebergWriteTarget {
             table_ref: table_ref.clone(),
             declared: ExternalTable { columns, options: options.clone(), ..ExternalTable::default() },
+            unnamed: Vec::new(),
             changelog: false,
             overwrites: false,
             branch: "main".to_owned(),

@@ -10,13 +10,12 @@ use std::collections::{HashMap, HashSet};
 
 use streamkeeper_dataflow::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
 use super::super::catalog::{History, IcebergTableRef};
 use super::super::format::manifest::{Manifest, Status, read_list};
-use super::super::format::metadata::Snapshot;
+use super::super::format::metadata::{MAIN, Snapshot};
 use super::super::format::retention::{Expiry, RetentionPolicy};
 use super::super::format::update::Update;
 use super::super::table::Table;
@@ -30,7 +29,6 @@ pub(super) const RETAIN_LAST: &str = "flink-maintenance.expire-snapshots.retain-
 const SNAPSHOTS_PER_BATCH: usize = 16;
 /// Maximum number of snapshots per expiry, so that a backlog does not stall checkpoints.
 pub(super) const MAX_SNAPSHOTS: usize = 1_000;
-const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// The sink's expiry options. They override the table's retention properties.
 #[derive(Debug, Clone, Copy, Default)]
@@ -47,6 +45,26 @@ impl ExpiryOptions {
             max_age_seconds: options.number(MAX_AGE_SECONDS)?,
             retain_last: options.number(RETAIN_LAST)?,
         })
+    }
+
+    /// Whether to look for expired snapshots after a commit that was based on `base`.
+    pub(super) fn may_be_due(&self, base: &Table) -> bool {
+        // A table with a key has expiry by default, so `'gc.enabled' = 'false'` is no mistake to warn of.
+        let is_protected =
+            base.metadata.property("gc.enabled").is_some_and(|value| value.eq_ignore_ascii_case("false"));
+        if is_protected && !base.metadata.schema.identifiers.is_empty() {
+            return false;
+        }
+
+        let Ok(policy) = self.policy(base) else { return true };
+        let cutoff_ms = SystemClock.now_ms().saturating_sub(policy.max_snapshot_age_ms);
+        base.is_partial
+            || base
+                .metadata
+                .references()
+                .iter()
+                .any(|other| other.name != MAIN || other.max_snapshot_age_ms.is_some())
+            || base.metadata.snapshots.iter().any(|snapshot| snapshot.time_ms <= cutoff_ms)
     }
 
     fn policy(&self, table: &Table) -> OperatorResult<RetentionPolicy> {
@@ -95,7 +113,7 @@ pub(super) fn commit_expiry(
     );
     unused.extend(expired.iter().map(|snapshot| snapshot.manifest_list.clone()));
 
-    map_concurrently(&after, &unused, |file| after.storage.remove(file))?;
+    after.map_concurrently(&unused, |file| after.storage.remove(file))?;
     Ok(Some(unused.len()))
 }
 
@@ -119,7 +137,7 @@ pub(super) fn check_not_copied(table: &Table) -> OperatorResult<()> {
 /// The manifests, data files and delete files that no retained snapshot needs.
 fn unused_files(table: &Table, expired: &[&Snapshot]) -> OperatorResult<Vec<String>> {
     let metadata = &table.metadata;
-    let lists = map_concurrently(table, expired, |snapshot| {
+    let lists = table.map_concurrently(expired, |snapshot| {
         // A concurrent expiry may have deleted the manifest list.
         let bytes = table.storage.read_if_exists(&snapshot.manifest_list)?;
         let list = bytes.map_or(Ok(Vec::new()), |bytes| read_list(&bytes));
@@ -175,27 +193,4 @@ fn removed_files(
         })?;
     }
     Ok(files)
-}
-
-/// Applies `work` to all items. For a table in an object store it uses several threads, to hide the latency.
-fn map_concurrently<T: Sync, R: Send>(
-    table: &Table,
-    items: &[T],
-    work: impl Fn(&T) -> OperatorResult<R> + Sync,
-) -> OperatorResult<Vec<R>> {
-    let run = |items: &[T]| items.iter().map(&work).collect::<OperatorResult<Vec<R>>>();
-    if items.len() < 2 || !is_remote(&table.metadata.location) {
-        return run(items);
-    }
-    std::thread::scope(|scope| {
-        let chunks = items.chunks(items.len().div_ceil(MAX_CONCURRENT_REQUESTS));
-        let threads: Vec<_> =
-            chunks.map(|chunk| std::thread::Builder::new().spawn_scoped(scope, || run(chunk))).collect();
-        let mut results = Vec::new();
-        for thread in threads {
-            let thread = thread.map_err(|error| OperatorError::io("cannot start a thread", &error))?;
-            results.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
-        }
-        Ok(results)
-    })
 }

@@ -15,14 +15,16 @@ use parquet::file::metadata::ParquetMetaData;
 use parquet::file::properties::WriterProperties;
 use parquet::file::statistics::Statistics;
 use parquet::schema::types::SchemaDescriptor;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_formats::parquet::without_useless_dictionaries;
 
 use super::super::format::literal::{Literal, of_bound};
 use super::super::format::manifest::{Content, ContentFile};
+use super::super::format::metrics::MetricsConfig;
 use super::super::format::schema::{Column, Schema, Type};
 use super::super::storage::Storage;
-use super::storage_types::{field, parquet_schema, to_storage_type};
+use super::super::table::Table;
+use super::storage_types::{WriteDefaults, field, parquet_schema, to_storage_type};
 
 /// Buffered rows are encoded when they reach this size. Until then, their batches are concatenated whenever
 /// enough have accumulated.
@@ -36,6 +38,7 @@ pub(super) struct Layout {
     pub(super) arrow: SchemaRef,
     parquet: SchemaDescriptor,
     properties: WriterProperties,
+    metrics: MetricsConfig,
 }
 
 /// A Parquet file that is being written in memory.
@@ -55,7 +58,25 @@ fn parquet_error(error: ParquetError) -> OperatorError {
 }
 
 impl Layout {
-    pub(super) fn new(content: Content, columns: Vec<Column>, codec: &str) -> OperatorResult<Arc<Self>> {
+    pub(super) fn new(
+        table: &Table,
+        content: Content,
+        columns: Vec<Column>,
+        codec: &str,
+    ) -> OperatorResult<Arc<Self>> {
+        // Readers need the untruncated path to find the data file that position deletes apply to.
+        let metrics = if content == Content::PositionDeletes {
+            MetricsConfig::full()
+        } else {
+            MetricsConfig::of(&table.metadata)
+        };
+        for property in &metrics.invalid_properties {
+            notice::warn(format_args!(
+                "Iceberg table `{}`: '{property}' is ignored: it must be none, counts, truncate(N) or full",
+                table.name
+            ));
+        }
+
         let compression = match codec.to_ascii_lowercase().as_str() {
             "uncompressed" => Compression::UNCOMPRESSED,
             "gzip" => Compression::GZIP(parquet::basic::GzipLevel::default()),
@@ -63,22 +84,27 @@ impl Layout {
             "lz4" => Compression::LZ4_RAW,
             _ => Compression::SNAPPY,
         };
-        let properties = WriterProperties::builder()
+        let mut properties = WriterProperties::builder()
             .set_created_by(concat!("streamkeeper version ", env!("CARGO_PKG_VERSION")).to_owned())
             .set_compression(compression)
-            // Readers need the untruncated path to find the data file that position deletes apply to.
-            .set_statistics_truncate_length((content != Content::PositionDeletes).then_some(32));
+            .set_statistics_truncate_length(metrics.statistics_bytes());
+        if content == Content::PositionDeletes {
+            // Positions are distinct, so a dictionary would only cost time.
+            properties = properties.set_column_dictionary_enabled("pos".into(), false);
+        }
+
         let fields = columns.iter().map(field).collect::<Result<Vec<_>, _>>()?;
         let schema = Schema { id: 0, columns, identifiers: Vec::new() };
         let arrow = Arc::new(arrow::datatypes::Schema::new(fields));
         let parquet = parquet_schema(&arrow, &schema).map_err(parquet_error)?;
-        Ok(Arc::new(Self { content, schema, arrow, parquet, properties: properties.build() }))
+        Ok(Arc::new(Self { content, schema, arrow, parquet, properties: properties.build(), metrics }))
     }
 
     /// Converts columns to a batch of the file's types.
     pub(super) fn batch(&self, arrays: &[ArrayRef]) -> OperatorResult<RecordBatch> {
         let columns = arrays.iter().zip(&self.schema.columns).zip(self.arrow.fields());
-        let columns = columns.map(|((array, column), field)| to_storage_type(array, column, field));
+        let columns = columns
+            .map(|((array, column), field)| to_storage_type(array, column, field, &WriteDefaults::default()));
         Ok(RecordBatch::try_new(self.arrow.clone(), columns.collect::<Result<_, _>>()?)?)
     }
 }
@@ -167,6 +193,7 @@ impl OpenFile {
             ..ContentFile::default()
         };
         add_metrics(&mut file, &footer, schema);
+        self.layout.metrics.apply(&mut file, schema);
         storage.write(&self.location, bytes)?;
         Ok(file)
     }

@@ -1,4 +1,5 @@
 //! Omits the equality deletes of keys that the table does not have, as long as a job mostly adds new keys.
+//! It serves the jobs that do not [resolve](super::resolve) their deletes to positions.
 //!
 //! An upsert deletes its key first, so a load would otherwise leave as many deletes as rows. A writer cannot
 //! know that a key is new, because other jobs may commit before it. So the committer decides, from the parent
@@ -18,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::file::{Layout, OpenFile};
 use super::listing::{FileListing, may_share_keys};
-use crate::iceberg::format::manifest::{Content, ContentFile, Entry};
+use crate::iceberg::format::manifest::{Content, ContentFile, ManifestEntry};
 use crate::iceberg::key_map::{KeyMap, NO_SEQUENCE};
 use crate::iceberg::random_uuid;
 use crate::iceberg::read::{DataFileReader, KeyColumns};
@@ -90,7 +91,7 @@ impl InitialLoad {
 
         self.listing.key_ids.extend(&first.equality_ids);
         self.listing.refresh(table, branch)?;
-        let mut data: Vec<&Entry> =
+        let mut data: Vec<&ManifestEntry> =
             self.listing.entries().filter(|entry| entry.file.content == Content::Data).collect();
         if data.len() * deletes.len() > MAX_FILE_PAIRS
             || deletes.iter().any(|file| file.equality_ids != first.equality_ids)
@@ -105,9 +106,10 @@ impl InitialLoad {
         self.index.take_if(|index| index.key.columns != key.columns || index.indexed_row_count > max_rows);
         let index = self.index.get_or_insert_with(|| KeyIndex::new(key));
 
-        let overlaps = |entry: &Entry, file: &ContentFile| may_share_keys(&table.metadata, &entry.file, file);
+        let overlaps =
+            |entry: &ManifestEntry, file: &ContentFile| may_share_keys(&table.metadata, &entry.file, file);
         data.retain(|entry| deletes.iter().any(|file| overlaps(entry, file)));
-        let unindexed: Vec<&Entry> =
+        let unindexed: Vec<&ManifestEntry> =
             data.iter().copied().filter(|entry| !index.files.contains(&entry.file.path)).collect();
         if row_count(&unindexed) > INDEXED_ROWS_PER_COMMIT.max(key_count * MAX_UNINDEXED_ROWS_PER_KEY) {
             self.has_ended = true;
@@ -148,7 +150,7 @@ impl InitialLoad {
     }
 }
 
-fn row_count(entries: &[&Entry]) -> i64 {
+fn row_count(entries: &[&ManifestEntry]) -> i64 {
     entries.iter().map(|entry| entry.file.records).fold(0, i64::saturating_add)
 }
 
@@ -168,7 +170,7 @@ impl KeyIndex {
         Ok(keys.iter().map(|key| xxh3_64(key.data()).to_le_bytes()).collect())
     }
 
-    fn index_file(&mut self, table: &Table, data: &Entry) -> OperatorResult<()> {
+    fn index_file(&mut self, table: &Table, data: &ManifestEntry) -> OperatorResult<()> {
         let mut reader = DataFileReader::of_entry(table, data, &self.key.columns)?;
         while let Some(chunk) = reader.next()? {
             let hashes = self.hash_keys(&chunk.columns)?;
@@ -182,7 +184,7 @@ impl KeyIndex {
     /// Copies the indexed keys of an equality delete file to a new file, which is not stored yet.
     fn copy_indexed_keys(&self, table: &Table, deletes: &ContentFile) -> OperatorResult<OpenFile> {
         let columns = self.key.columns.iter().map(|(_, column)| column.clone()).collect();
-        let layout = Layout::new(Content::EqualityDeletes, columns, "")?;
+        let layout = Layout::new(table, Content::EqualityDeletes, columns, "")?;
         let directory = deletes.path.rsplit_once('/').map_or("", |(directory, _)| directory);
         let mut pruned_file = OpenFile::new(&layout, format!("{directory}/{:032x}.parquet", random_uuid()?));
 

@@ -5,19 +5,21 @@ use std::collections::{HashMap, HashSet};
 use streamkeeper_dataflow::OperatorResult;
 
 use crate::iceberg::format::literal::of_bound;
-use crate::iceberg::format::manifest::{Content, ContentFile, Entry, Manifest};
+use crate::iceberg::format::manifest::{Content, ContentFile, Manifest, ManifestEntry};
 use crate::iceberg::format::metadata::Metadata;
 use crate::iceberg::table::Table;
 
 /// The field id of `file_path` in a position delete file.
 const FILE_PATH_ID: i32 = 2_147_483_546;
-const MAX_FILES: i64 = 1_000_000;
+pub(super) const MAX_FILES: i64 = 1_000_000;
 
 /// The live files of a snapshot. Data files have bounds only for key columns, and no other statistics.
 #[derive(Default)]
 pub(super) struct FileListing {
     /// The live entries by manifest path. Manifests are immutable, so a refresh reads only new ones.
-    manifests: HashMap<String, Vec<Entry>>,
+    manifests: HashMap<String, Vec<ManifestEntry>>,
+    /// Whether a listed data manifest has no row ids. The first commit in format version 3 assigns them.
+    lacks_row_ids: bool,
     /// The field ids of the key columns.
     pub(super) key_ids: HashSet<i32>,
 }
@@ -25,13 +27,26 @@ pub(super) struct FileListing {
 impl FileListing {
     /// Updates the listing to the head of a branch.
     pub(super) fn refresh(&mut self, table: &Table, branch: &str) -> OperatorResult<()> {
+        if self.try_refresh(table, branch)? {
+            return Ok(());
+        }
+        Err(table.fatal_error(format!("it has more than {MAX_FILES} files: compact it with Spark")))
+    }
+
+    /// Like [`Self::refresh`], but returns false if the branch has more than [`MAX_FILES`] files.
+    pub(super) fn try_refresh(&mut self, table: &Table, branch: &str) -> OperatorResult<bool> {
         let head = table.branch_head(branch)?;
         let mut manifests = head.map(|head| table.manifests(head)).transpose()?.unwrap_or_default();
         if manifests.iter().map(Manifest::live_files).fold(0, i64::saturating_add) > MAX_FILES {
-            return Err(
-                table.fatal_error(format!("it has more than {MAX_FILES} files: compact it with Spark"))
-            );
+            return Ok(false);
         }
+
+        if self.lacks_row_ids && table.metadata.version >= 3 {
+            self.manifests.clear();
+        }
+        self.lacks_row_ids =
+            manifests.iter().any(|manifest| !manifest.has_deletes && manifest.first_row_id.is_none());
+
         // Read delete manifests first, because their equality deletes add to `key_ids`.
         manifests.sort_by_key(|manifest| !manifest.has_deletes);
         self.key_ids.extend(&table.metadata.schema.identifiers);
@@ -44,10 +59,10 @@ impl FileListing {
             };
             self.manifests.insert(manifest.path, entries);
         }
-        Ok(())
+        Ok(true)
     }
 
-    fn read_manifest(&mut self, table: &Table, manifest: &Manifest) -> OperatorResult<Vec<Entry>> {
+    fn read_manifest(&mut self, table: &Table, manifest: &Manifest) -> OperatorResult<Vec<ManifestEntry>> {
         let mut entries = Vec::new();
         table.for_each_live_entry(manifest, |mut entry| {
             let file = &mut entry.file;
@@ -66,7 +81,7 @@ impl FileListing {
         Ok(entries)
     }
 
-    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = &ManifestEntry> {
         self.manifests.values().flatten()
     }
 
@@ -74,12 +89,12 @@ impl FileListing {
         self.manifests.contains_key(path)
     }
 
-    pub(super) fn manifest_entries(&self, manifest: &Manifest) -> &[Entry] {
+    pub(super) fn manifest_entries(&self, manifest: &Manifest) -> &[ManifestEntry] {
         self.manifests.get(&manifest.path).map_or(&[], Vec::as_slice)
     }
 }
 
-fn bound(bounds: &[(i32, Vec<u8>)], id: i32) -> Option<&[u8]> {
+pub(super) fn bound(bounds: &[(i32, Vec<u8>)], id: i32) -> Option<&[u8]> {
     bounds.iter().find(|(column, _)| *column == id).map(|(_, bound)| bound.as_slice())
 }
 

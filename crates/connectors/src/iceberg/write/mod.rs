@@ -2,13 +2,16 @@
 //! barrier. The committer turns them into a snapshot when the checkpoint completes.
 //!
 //! - `storage_types`: converts columns to Iceberg's storage types; `file`: one file and its statistics
+//! - `columns`: the columns that a job writes
 //! - `writer`: routes rows to the files of their partitions, and turns changes into deletes
 //! - `collector`: groups the files into commits; `commit`: one commit, and whether it is applied
 //! - `committer`: commits snapshots exactly once; `snapshot`: writes their manifests, and `merge` selects
 //!   those to merge
-//! - `contents`: truncates a table, and replaces its rows
+//! - `contents`: truncates a table, and replaces its rows; `growth`: warns of missing maintenance
 //! - `expire`: expires snapshots and deletes their files; `orphans`: deletes unreferenced files
-//! - `initial_load`: omits the deletes of new keys; `isolation`: detects commits that an overwrite would lose
+//! - `resolve`: replaces a commit's equality deletes with positions; `position_deletes`: writes those
+//! - `initial_load`: omits the equality deletes of new keys, if they are not resolved
+//! - `isolation`: detects commits that an overwrite would lose
 //! - `compaction`: merges files and removes deletes; `listing`: the live files; `procedures`: maintenance by
 //!   `CALL`
 //!
@@ -16,18 +19,22 @@
 //! table before its checkpoint completes.
 
 mod collector;
+mod columns;
 mod commit;
 mod committer;
 mod compaction;
 mod contents;
 mod expire;
 mod file;
+mod growth;
 mod initial_load;
 mod isolation;
 mod listing;
 mod merge;
 mod orphans;
+mod position_deletes;
 pub(super) mod procedures;
+mod resolve;
 mod snapshot;
 mod storage_types;
 mod writer;
@@ -89,13 +96,26 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         "`serializable` if the query reads the table, else `none`",
         "with `serializable`, `INSERT OVERWRITE` fails after a concurrent change to its partitions",
     ),
-    flag(compaction::ENABLED, "false", "compacts the table in the background; or use `compaction-enabled`"),
+    flag(
+        resolve::ENABLED,
+        "true",
+        "commits position deletes or deletion vectors instead of equality deletes",
+    ),
+    flag(
+        compaction::ENABLED,
+        MAINTENANCE_DEFAULT,
+        "compacts the table in the background; or use `compaction-enabled`",
+    ),
     text(
         "flink-maintenance.rewrite.*",
         "none",
         "the [compaction options](iceberg-maintenance.md#compaction-options)",
     ),
-    flag(expire::ENABLED, "false", "expires old snapshots after commits, and deletes their files"),
+    flag(
+        expire::ENABLED,
+        MAINTENANCE_DEFAULT,
+        "expires old snapshots after commits, and deletes their files",
+    ),
     text(
         expire::MAX_AGE_SECONDS,
         "`history.expire.max-snapshot-age-ms`, else 5 days",
@@ -113,6 +133,8 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     ),
 ];
 
+const MAINTENANCE_DEFAULT: &str = "false; set on new tables with a primary key";
+const DELETE_OLD_METADATA: &str = "write.metadata.delete-after-commit.enabled";
 const ISOLATION_LEVEL: &str = "isolation-level";
 const UNKNOWN_COMMIT: &str = "restore.unknown-commit";
 
@@ -130,6 +152,8 @@ struct IcebergWriteTarget {
     table_ref: IcebergTableRef,
     /// The table as it is declared, with all options.
     declared: ExternalTable,
+    /// The indices of the declared columns that the INSERT does not list.
+    unnamed: Vec<usize>,
     changelog: bool,
     overwrites: bool,
     branch: String,
@@ -146,6 +170,20 @@ pub(super) fn check_format(options: &OptionMap) -> Result<(), String> {
         )),
         _ => Ok(()),
     }
+}
+
+/// The properties that enable compaction and expiry for a new table with a primary key, unless it sets them.
+pub(super) fn default_maintenance(table: &ExternalTable) -> OptionMap {
+    if table.primary_key.is_empty() {
+        return OptionMap::new();
+    }
+
+    let mut names = vec![expire::ENABLED, DELETE_OLD_METADATA];
+    if !table.options.contains_key(compaction::ENABLED_ALIAS) {
+        names.push(compaction::ENABLED);
+    }
+    names.retain(|name| !table.options.contains_key(*name));
+    names.into_iter().map(|name| (name.to_owned(), "true".to_owned())).collect()
 }
 
 /// The delay before a commit is retried. It has jitter, so that two writers do not conflict again.
@@ -221,7 +259,8 @@ impl IcebergWriteTarget {
         for name in crate::api::catalog::added_columns(&table.options) {
             if table.columns.iter().all(|column| column.name != name) {
                 options.warn(format_args!(
-                    "the INSERT omits the added column `{name}`, which is NULL in the rows that it writes"
+                    "the INSERT omits the added column `{name}`, which is NULL in the rows that it writes, \
+                     unless it has a default"
                 ));
             }
         }
@@ -246,6 +285,7 @@ impl IcebergWriteTarget {
         Ok(Arc::new(Self {
             table_ref: IcebergTableRef::of(table, options)?,
             declared,
+            unnamed: request.unnamed.clone(),
             changelog: request.changelog,
             overwrites,
             branch,
@@ -261,6 +301,11 @@ impl IcebergWriteTarget {
         self.overwrites && level.is_some_and(|level| !level.eq_ignore_ascii_case("none"))
     }
 
+    /// A sink option, or else the table property of that name.
+    fn setting<'a>(&'a self, table: &'a Table, name: &str) -> Option<&'a str> {
+        self.declared.options.get(name).map(String::as_str).or(table.metadata.property(name))
+    }
+
     /// Loads the table, creating it if necessary.
     fn open(&self) -> OperatorResult<Table> {
         let table = self.table_ref.load_or_create(|| {
@@ -271,6 +316,7 @@ impl IcebergWriteTarget {
             declared.options.retain(|name, _| {
                 !is_catalog_option(name) && !is_secret(name) && !job_options().any(|o| o.is(name))
             });
+            declared.options.extend(default_maintenance(&self.declared));
             new_table(&declared)
         })?;
         check_writable(&table, &self.branch)?;
@@ -281,14 +327,13 @@ impl IcebergWriteTarget {
 /// Checks that the table and the branch are writable.
 fn check_writable(table: &Table, branch: &str) -> OperatorResult<()> {
     let reason = match table.metadata.version {
-        2 if table.metadata.is_tag(branch) => format!("'{branch}' is a tag, not a branch"),
-        2 if table.metadata.property("encryption.key-id").is_some() => {
-            "encryption is not supported".to_owned()
-        }
-        2 => return Ok(()),
         1 => "format version 1 is read-only: use Flink or Spark to set the table's 'format-version' to '2'"
             .to_owned(),
-        version => format!("format version {version} is read-only: write to a version 2 table"),
+        _ if table.metadata.is_tag(branch) => format!("'{branch}' is a tag, not a branch"),
+        _ if table.metadata.property("encryption.key-id").is_some() => {
+            "encryption is not supported".to_owned()
+        }
+        _ => return Ok(()),
     };
     Err(table.fatal_error(reason))
 }

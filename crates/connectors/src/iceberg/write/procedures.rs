@@ -107,8 +107,8 @@ fn rewrite_data_files(
 
     let totals = Compaction::new(table_ref, &branch).run_to_end(&options)?.ok_or_else(|| {
         table.fatal_error(
-            "the compaction keeps conflicting with another writer that rewrites the same files, or deletes from \
-             them by position. Retry while no other job or engine compacts the table",
+            "the compaction keeps conflicting with another writer that rewrites the same files. \
+             Retry while no other job or engine compacts the table",
         )
     })?;
     Ok(vec![

@@ -9,9 +9,9 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::time::{Clock, SystemClock};
 
 use super::super::format::literal::Partition;
-use super::super::format::manifest::{Content, ContentFile, Entry, Manifest, Status, write_list};
+use super::super::format::manifest::{Content, Manifest, ManifestEntry, Status, write_table_list};
 use super::super::format::metadata::Snapshot;
-use super::super::format::update::NewSnapshot;
+use super::super::format::update::{NewSnapshot, TableUpdate, Update};
 use super::super::random_uuid;
 use super::super::table::Table;
 use super::listing::FileListing;
@@ -27,7 +27,20 @@ pub(super) struct PendingSnapshot {
     pub(super) written_files: Vec<String>,
     /// The added and the removed amounts of each counter in [`SUMMARY_COUNTERS`].
     counts: [[i64; 6]; 2],
+    /// The number of row ids that the manifest list assigns, in format version 3.
+    assigned_row_ids: Option<i64>,
 }
+
+/// The files that a snapshot adds and removes.
+#[derive(Default)]
+pub(super) struct FileChanges {
+    pub(super) added: Vec<ManifestEntry>,
+    /// The [ids](ManifestEntry::id) of the removed entries.
+    pub(super) removed: HashSet<String>,
+}
+
+/// Entries that can share a manifest, by whether they are deletes and by partition spec.
+type EntryGroups = BTreeMap<(bool, i32), Vec<ManifestEntry>>;
 
 /// The counters in a snapshot summary, each with the prefix of its key for removals.
 const SUMMARY_COUNTERS: [(&str, &str); 6] = [
@@ -43,7 +56,7 @@ const SUMMARY_COUNTERS: [(&str, &str); 6] = [
 const ADDED: usize = 0;
 const REMOVED: usize = 1;
 
-/// A compaction merges the manifests that it changes if they have at most this many files.
+/// A commit merges the manifests from which it removes files if they have at most this many files.
 const SMALL_MANIFEST_FILES: usize = 1_000;
 
 pub(super) fn metadata_directory(table: &Table) -> String {
@@ -101,74 +114,63 @@ impl PendingSnapshot {
             manifests: Vec::new(),
             written_files: Vec::new(),
             counts: [[0; 6]; 2],
+            assigned_row_ids: None,
         })
     }
 
-    /// Writes a snapshot that adds files. An overwrite also removes the other files of their partitions.
+    /// The metadata change that commits the snapshot.
+    pub(super) fn update<'a>(&'a self, branch: &'a str) -> TableUpdate<'a> {
+        TableUpdate {
+            assigned_row_ids: self.assigned_row_ids,
+            ..Update::Snapshot(branch, &self.snapshot).into()
+        }
+    }
+
+    /// Writes a snapshot with these changes. If they remove files, `listing` must be at the head of `branch`. An
+    /// overwrite also removes the other files of its partitions.
     pub(super) fn write(
         table: &Table,
         branch: &str,
-        (files, overwrites): (&[ContentFile], bool),
+        listing: &FileListing,
+        changes: &FileChanges,
+        overwrites: bool,
         summary: OptionMap,
     ) -> OperatorResult<Self> {
         let mut draft = Self::begin(table, branch, summary)?;
         let parent = table.branch_head(branch)?;
-        let id = draft.snapshot.id;
-        let sequence = draft.snapshot.sequence;
-
-        let mut added: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
-        for file in files {
-            draft.count_file(file, ADDED);
-            let entry = Entry {
-                status: Status::Added,
-                snapshot: id,
-                sequence,
-                file_sequence: Some(sequence),
-                file: file.clone(),
-            };
-            added.entry((file.content != Content::Data, file.spec)).or_default().push(entry);
-        }
-        added.values().try_for_each(|entries| draft.add_manifest(table, entries))?;
-
         let mut parent_manifests =
             parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
-        parent_manifests.retain(Manifest::has_live_files);
+
+        let replaced =
+            draft.apply_changes(table, &parent_manifests, listing, changes, draft.snapshot.sequence)?;
+        parent_manifests.retain(|manifest| manifest.has_live_files() && !replaced.contains(&manifest.path));
         if overwrites {
-            draft.overwrite_partitions(table, parent_manifests, files)?;
+            draft.overwrite_partitions(table, parent_manifests, &changes.added)?;
         } else {
             draft.retain_manifests(table, parent_manifests)?;
         }
+
         draft.write_summary(parent, overwrites);
-        let list =
-            write_list(&draft.snapshot, &draft.manifests).map_err(|reason| table.fatal_error(reason))?;
-        table.storage.write(&draft.snapshot.manifest_list, list)?;
+        draft.write_manifest_list(table)?;
         Ok(draft)
     }
 
-    /// Writes a snapshot that has only these files. `rounds` has each file's write round. The data sequence
+    /// Writes a snapshot that has only these files. Each entry's `sequence` is its write round. The data sequence
     /// number grows with the round, so that equality deletes apply to the earlier rounds.
     pub(super) fn write_replacement(
         table: &Table,
         branch: &str,
-        files: &[ContentFile],
-        rounds: &[u32],
+        files: &[ManifestEntry],
         summary: OptionMap,
     ) -> OperatorResult<Self> {
         let mut draft = Self::begin(table, branch, summary)?;
-        let last_round = i64::from(rounds.iter().copied().max().unwrap_or(0));
+        let last_round = files.iter().map(|entry| entry.sequence).max().unwrap_or(0);
         draft.snapshot.sequence = draft.snapshot.sequence.max(last_round + 1);
         let NewSnapshot { id, sequence, .. } = draft.snapshot;
 
-        let mut added: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
-        for (file, round) in files.iter().zip(rounds) {
-            draft.count_file(file, ADDED);
-            added.entry((file.content != Content::Data, file.spec)).or_default().push(Entry {
-                status: Status::Added,
-                snapshot: id,
-                sequence: sequence - last_round + i64::from(*round),
-                file_sequence: Some(sequence),
-                file: file.clone(),
-            });
+        let mut added = EntryGroups::new();
+        for entry in files {
+            draft.add_file(&mut added, entry, sequence - last_round + entry.sequence);
         }
         added.values().try_for_each(|entries| draft.add_manifest(table, entries))?;
 
@@ -176,8 +178,8 @@ impl PendingSnapshot {
         for manifest in parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default() {
             let mut removed = Vec::new();
             table.for_each_live_entry(&manifest, |entry| {
-                draft.count_file(&entry.file, REMOVED);
-                removed.push(Entry { status: Status::Deleted, snapshot: id, ..entry });
+                draft.count_file(&entry, REMOVED);
+                removed.push(ManifestEntry { status: Status::Deleted, snapshot: id, ..entry });
             })?;
             draft.add_manifest(table, &removed)?;
         }
@@ -185,72 +187,96 @@ impl PendingSnapshot {
         draft.write_summary(parent, false);
         let operation = if files.is_empty() { "delete" } else { "overwrite" };
         draft.snapshot.summary.insert("operation".to_owned(), operation.to_owned());
-        let list =
-            write_list(&draft.snapshot, &draft.manifests).map_err(|reason| table.fatal_error(reason))?;
-        table.storage.write(&draft.snapshot.manifest_list, list)?;
+        draft.write_manifest_list(table)?;
         Ok(draft)
     }
 
-    /// Writes the manifests that replace the `removed` files with the `added` files. The added files get the
-    /// data sequence number `sequence`. `listing` must be at the head of `branch`, and `summary` must name
-    /// the operation.
+    /// Writes the manifests of a compaction. The added files get the data sequence number `sequence`. `listing`
+    /// must be at the head of `branch`, and `summary` must name the operation.
     pub(super) fn write_compaction(
         table: &Table,
         branch: &str,
         listing: &FileListing,
-        added: &[ContentFile],
+        changes: &FileChanges,
         sequence: i64,
-        removed: &HashSet<&String>,
         summary: OptionMap,
     ) -> OperatorResult<CompactionManifests> {
-        let mut draft = Self::begin(table, branch, summary)?;
-        let snapshot = draft.snapshot.id;
-        let file_sequence = Some(draft.snapshot.sequence);
+        let mut template = Self::begin(table, branch, summary)?;
+        let parent = table.branch_head(branch)?;
+        let manifests = parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
+        let replaced = template.apply_changes(table, &manifests, listing, changes, sequence)?;
+        Ok(CompactionManifests { template, replaced })
+    }
 
-        let mut merged: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
-        for file in added {
-            draft.count_file(file, ADDED);
-            let entry =
-                Entry { status: Status::Added, snapshot, sequence, file_sequence, file: file.clone() };
-            merged.entry((file.content != Content::Data, file.spec)).or_default().push(entry);
+    fn add_file(&mut self, groups: &mut EntryGroups, entry: &ManifestEntry, sequence: i64) {
+        self.count_file(entry, ADDED);
+        groups.entry((entry.file.content != Content::Data, entry.file.spec)).or_default().push(
+            ManifestEntry {
+                snapshot: self.snapshot.id,
+                sequence,
+                file_sequence: Some(self.snapshot.sequence),
+                ..entry.clone()
+            },
+        );
+    }
+
+    /// Writes manifests with the added files, and without the removed ones. Returns the paths of the parent's
+    /// manifests that they replace.
+    fn apply_changes(
+        &mut self,
+        table: &Table,
+        parent_manifests: &[Manifest],
+        listing: &FileListing,
+        changes: &FileChanges,
+        sequence: i64,
+    ) -> OperatorResult<HashSet<String>> {
+        let mut merged = EntryGroups::new();
+        for entry in &changes.added {
+            self.add_file(&mut merged, entry, sequence);
         }
 
-        let parent = table.branch_head(branch)?;
-        let mut changed = parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
-        changed.retain(|manifest| {
-            listing.manifest_entries(manifest).iter().any(|entry| removed.contains(&entry.file.path))
-        });
+        let is_removed = |entry: &ManifestEntry| changes.removed.contains(&*entry.id());
+        let mut replaced = HashSet::new();
+        for manifest in parent_manifests {
+            let listed = listing.manifest_entries(manifest);
+            if changes.removed.is_empty() || !listed.iter().any(is_removed) {
+                continue;
+            }
+            replaced.insert(manifest.path.clone());
 
-        let replaced: HashSet<String> = changed.iter().map(|manifest| manifest.path.clone()).collect();
-        for manifest in changed {
-            let listed = listing.manifest_entries(&manifest);
             let mut entries = Vec::new();
-            // The cached listing lacks statistics, so read the manifest again unless all its files are
-            // removed.
-            if listed.iter().all(|entry| removed.contains(&entry.file.path)) {
+            // The listing lacks the statistics of data files, so the retained ones must be read again.
+            if manifest.has_deletes || listed.iter().all(is_removed) {
                 entries.extend_from_slice(listed);
             } else {
-                table.for_each_live_entry(&manifest, |entry| entries.push(entry))?;
+                table.for_each_live_entry(manifest, |entry| entries.push(entry))?;
             }
 
             for entry in &mut entries {
                 entry.status = Status::Existing;
-                if removed.contains(&entry.file.path) {
-                    draft.count_file(&entry.file, REMOVED);
+                if is_removed(entry) {
+                    self.count_file(entry, REMOVED);
                     entry.status = Status::Deleted;
-                    entry.snapshot = snapshot;
+                    entry.snapshot = self.snapshot.id;
                 }
             }
 
             let group = merged.entry((manifest.has_deletes, manifest.spec)).or_default();
             if entries.len() > SMALL_MANIFEST_FILES || group.len() > MAX_ENTRIES {
-                draft.add_manifest(table, &entries)?;
+                self.add_manifest(table, &entries)?;
             } else {
                 group.extend(entries);
             }
         }
-        merged.values().try_for_each(|entries| draft.add_manifest(table, entries))?;
-        Ok(CompactionManifests { template: draft, replaced })
+        merged.values().try_for_each(|entries| self.add_manifest(table, entries))?;
+        Ok(replaced)
+    }
+
+    fn write_manifest_list(&mut self, table: &Table) -> OperatorResult<()> {
+        let written = write_table_list(&table.metadata, &self.snapshot, &mut self.manifests);
+        let (list, assigned_row_ids) = written.map_err(|reason| table.fatal_error(reason))?;
+        self.assigned_row_ids = assigned_row_ids;
+        table.storage.write(&self.snapshot.manifest_list, list)
     }
 
     /// Deletes the files that were written for this snapshot. The caller must be certain that it was not
@@ -260,22 +286,24 @@ impl PendingSnapshot {
     }
 
     /// Adds a file to the summary counters. `side` is [`ADDED`] or [`REMOVED`].
-    fn count_file(&mut self, file: &ContentFile, side: usize) {
+    fn count_file(&mut self, entry: &ManifestEntry, side: usize) {
+        let file = &entry.file;
+        let bytes = entry.vector.map_or(file.bytes, |blob| blob.length);
         let (files_index, rows_index) = match file.content {
             Content::Data => (0, 1),
             Content::PositionDeletes => (2, 3),
             Content::EqualityDeletes => (2, 4),
         };
-        for (at, count) in [(files_index, 1), (rows_index, file.records), (5, file.bytes)] {
+        for (at, count) in [(files_index, 1), (rows_index, file.records), (5, bytes)] {
             self.counts[side][at] = self.counts[side][at].saturating_add(count);
         }
     }
 
-    fn add_manifest(&mut self, table: &Table, entries: &[Entry]) -> OperatorResult<()> {
+    fn add_manifest(&mut self, table: &Table, entries: &[ManifestEntry]) -> OperatorResult<()> {
         for entries in entries.chunks(MAX_ENTRIES) {
             let path =
                 format!("{}/{:032x}-m{}.avro", self.directory, random_uuid()?, self.written_files.len());
-            let written = Manifest::write(path, (&table.metadata, &self.snapshot), entries);
+            let written = Manifest::write_entries(path, &table.metadata, &self.snapshot, entries);
             let (manifest, bytes) =
                 written.map_err(|reason| table.fatal_error(format!("cannot write a manifest: {reason}")))?;
             table.storage.write(&manifest.path, bytes)?;
@@ -309,7 +337,7 @@ impl PendingSnapshot {
             let mut entries = Vec::new();
             for manifest in &manifests {
                 table.for_each_live_entry(manifest, |entry| {
-                    entries.push(Entry { status: Status::Existing, ..entry })
+                    entries.push(ManifestEntry { status: Status::Existing, ..entry })
                 })?;
                 if entries.len() >= MAX_ENTRIES {
                     self.add_manifest(table, &std::mem::take(&mut entries))?;
@@ -325,21 +353,21 @@ impl PendingSnapshot {
         &mut self,
         table: &Table,
         manifests: Vec<Manifest>,
-        new_files: &[ContentFile],
+        new_files: &[ManifestEntry],
     ) -> OperatorResult<()> {
         let spec =
-            new_files.first().map_or(Ok(&table.metadata.spec), |file| table.metadata.spec_of(file.spec));
+            new_files.first().map_or(Ok(&table.metadata.spec), |new| table.metadata.spec_of(new.file.spec));
         let is_partitioned = spec.map_err(|reason| table.fatal_error(reason))?.is_partitioned();
         let replaced: HashSet<(i32, &Partition)> =
-            new_files.iter().map(|file| (file.spec, &file.partition)).collect();
+            new_files.iter().map(|new| (new.file.spec, &new.file.partition)).collect();
         for manifest in manifests {
             let mut entries = Vec::new();
             table.for_each_live_entry(&manifest, |entry| {
                 if is_partitioned && !replaced.contains(&(entry.file.spec, &entry.file.partition)) {
-                    return entries.push(Entry { status: Status::Existing, ..entry });
+                    return entries.push(ManifestEntry { status: Status::Existing, ..entry });
                 }
-                self.count_file(&entry.file, REMOVED);
-                entries.push(Entry { status: Status::Deleted, snapshot: self.snapshot.id, ..entry });
+                self.count_file(&entry, REMOVED);
+                entries.push(ManifestEntry { status: Status::Deleted, snapshot: self.snapshot.id, ..entry });
             })?;
             match manifest.is_counted() && entries.iter().all(|entry| entry.status == Status::Existing) {
                 true => self.manifests.push(manifest),
@@ -392,6 +420,12 @@ pub(super) struct CompactionManifests {
 }
 
 impl CompactionManifests {
+    /// Adds files that only these manifests list, so that they are discarded together.
+    pub(super) fn with_files(mut self, paths: Vec<String>) -> Self {
+        self.template.written_files.extend(paths);
+        self
+    }
+
     /// Whether the listed snapshot still has all the replaced manifests.
     pub(super) fn is_valid_for(&self, listing: &FileListing) -> bool {
         self.replaced.iter().all(|path| listing.has_manifest(path))
@@ -414,9 +448,7 @@ impl CompactionManifests {
 
         draft.write_summary(parent, false);
         draft.snapshot.summary.extend(self.template.snapshot.summary.clone());
-        let list =
-            write_list(&draft.snapshot, &draft.manifests).map_err(|reason| table.fatal_error(reason))?;
-        table.storage.write(&draft.snapshot.manifest_list, list)?;
+        draft.write_manifest_list(table)?;
         Ok(draft)
     }
 

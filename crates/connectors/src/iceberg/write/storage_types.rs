@@ -4,8 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayRef, AsArray, FixedSizeBinaryArray, ListArray, MapArray, StructArray, new_null_array,
+    Array, ArrayRef, AsArray, FixedSizeBinaryArray, ListArray, MapArray, StructArray, UInt32Array,
+    new_null_array,
 };
+use arrow::compute::take;
 use arrow::datatypes::{
     DataType, Field, FieldRef, Int64Type, Time32MillisecondType, Time64MicrosecondType, TimeUnit,
 };
@@ -14,9 +16,13 @@ use parquet::arrow::{ArrowSchemaConverter, PARQUET_FIELD_ID_META_KEY};
 use parquet::basic::{LogicalType, Type as PhysicalType};
 use parquet::errors::ParquetError;
 use parquet::schema::types::{SchemaDescriptor, Type as ParquetType, TypePtr};
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_formats::parquet::held;
 
+use super::super::format::defaults::DefaultKind;
 use super::super::format::schema::{Column, Schema, Type};
+use super::super::read::{constant_array, lossless_fields};
+use super::super::table::Table;
 
 fn invalid_argument(reason: String) -> ArrowError {
     ArrowError::InvalidArgumentError(reason)
@@ -70,8 +76,41 @@ fn annotate_uuids(node: &TypePtr, schema: &Schema) -> Result<TypePtr, ParquetErr
     })
 }
 
+/// The values of the fields that a job does not write, as one-element arrays by field id.
+#[derive(Default)]
+pub(super) struct WriteDefaults(HashMap<i32, ArrayRef>);
+
+impl WriteDefaults {
+    /// Adds the write defaults of these columns and their nested fields.
+    pub(super) fn add(&mut self, table: &Table, columns: &[Column]) -> OperatorResult<()> {
+        for column in columns {
+            self.add(table, column.data_type.inner())?;
+            let value = table.metadata.default_value(column, DefaultKind::Write);
+            let Some(value) = value.map_err(|reason| table.fatal_error(reason))? else { continue };
+
+            let (declared, _) = lossless_fields(table, vec![column.clone()])?.remove(0);
+            let value = constant_array(&value, column, &declared.data_type)?;
+            self.0.insert(column.id, to_storage_type(&value, column, &*field(column)?, self)?);
+        }
+        Ok(())
+    }
+
+    /// Repeats a column's default, or NULL if it has none.
+    pub(super) fn array(&self, column: &Column, field: &Field, rows: usize) -> Result<ArrayRef, ArrowError> {
+        match self.0.get(&column.id) {
+            Some(value) => take(value, &UInt32Array::from(vec![0; rows]), None),
+            None => Ok(new_null_array(field.data_type(), rows)),
+        }
+    }
+}
+
 /// Converts an array of the declared type to the storage type `to`, which is the column's [`field`].
-pub(super) fn to_storage_type(array: &ArrayRef, column: &Column, to: &Field) -> Result<ArrayRef, ArrowError> {
+pub(super) fn to_storage_type(
+    array: &ArrayRef,
+    column: &Column,
+    to: &Field,
+    defaults: &WriteDefaults,
+) -> Result<ArrayRef, ArrowError> {
     let inner = column.data_type.inner();
     Ok(match (array.data_type(), to.data_type()) {
         (from, to) if from == to => array.clone(),
@@ -93,8 +132,8 @@ pub(super) fn to_storage_type(array: &ArrayRef, column: &Column, to: &Field) -> 
             let rows = array.as_struct();
             let values =
                 inner.iter().zip(fields).map(|(column, field)| match rows.column_by_name(&column.name) {
-                    Some(values) => to_storage_type(values, column, field),
-                    None => Ok(new_null_array(field.data_type(), rows.len())),
+                    Some(values) => to_storage_type(values, column, field, defaults),
+                    None => defaults.array(column, field, rows.len()),
                 });
             Arc::new(StructArray::try_new(
                 fields.clone(),
@@ -104,13 +143,14 @@ pub(super) fn to_storage_type(array: &ArrayRef, column: &Column, to: &Field) -> 
         }
         (DataType::List(_), DataType::List(field)) => {
             let list = array.as_list::<i32>();
-            let items = to_storage_type(list.values(), &inner[0], field)?;
+            let items = to_storage_type(list.values(), &inner[0], field, defaults)?;
             Arc::new(ListArray::try_new(field.clone(), list.offsets().clone(), items, list.nulls().cloned())?)
         }
         (DataType::Map(..), DataType::Map(field, _)) => {
             let map = array.as_map();
             let entries = Column::new(column.id, &column.name, true, Type::Struct(inner.to_vec()));
-            let entries = to_storage_type(&(Arc::new(map.entries().clone()) as ArrayRef), &entries, field)?;
+            let entries =
+                to_storage_type(&(Arc::new(map.entries().clone()) as ArrayRef), &entries, field, defaults)?;
             let offsets = map.offsets().clone();
             let nulls = map.nulls().cloned();
             Arc::new(MapArray::try_new(field.clone(), offsets, entries.as_struct().clone(), nulls, false)?)

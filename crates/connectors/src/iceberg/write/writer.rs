@@ -2,7 +2,7 @@
 //! committer are a *round*.
 //!
 //! A deleted key goes to an equality delete file, which applies to the rows of earlier snapshots. A row
-//! written in the same round is deleted by position.
+//! written in the same round is deleted by position. The committer [resolves](super::resolve) both kinds.
 //!
 //! Invariant: a round leaves at most one row per key in a partition.
 
@@ -22,14 +22,14 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_types::map_entries::reject_null_keys;
 
-use super::super::format::literal::{Literal, Partition, literals};
+use super::super::format::literal::{Literal, Partition};
 use super::super::format::manifest::{Content, ContentFile};
-use super::super::format::partition::Transform;
 use super::super::format::schema::{Column, Type, position_columns};
 use super::super::random_uuid;
 use super::super::table::Table;
+use super::columns::{partition_sources, values_at, written_columns};
 use super::file::{Layout, OpenFile};
-use super::storage_types::to_storage_type;
+use super::storage_types::{WriteDefaults, to_storage_type};
 use super::{IcebergWriteTarget, check_format, is_upsert};
 use crate::api::bad_rows::RowScreen;
 
@@ -74,6 +74,9 @@ struct SharedWriterState {
     table: Arc<Table>,
     subtask: usize,
     rows: Arc<Layout>,
+    /// Whether the input provides each column of `rows`, at the same index. The others get their defaults.
+    is_provided: Vec<bool>,
+    defaults: WriteDefaults,
     keys: Option<EqualityKeyConfig>,
     /// For each partition field, the index path to its source column through structs, and that column's type.
     sources: Vec<(Vec<usize>, Type)>,
@@ -169,12 +172,17 @@ impl Operator<RecordBatch, RecordBatch> for Writer {
 }
 
 impl OpenTableWriter {
-    /// A writer of all columns, which tracks no keys and rolls files only to bound its memory.
-    pub(super) fn for_compaction(table: Arc<Table>, codec: &str) -> OperatorResult<Self> {
-        let columns = table.metadata.schema.columns.clone();
+    /// A writer of these columns, which tracks no keys and rolls files only to bound its memory.
+    pub(super) fn for_compaction(
+        table: Arc<Table>,
+        columns: Vec<Column>,
+        codec: &str,
+    ) -> OperatorResult<Self> {
         let shared = SharedWriterState {
             sources: partition_sources(&table, &columns)?,
-            rows: Layout::new(Content::Data, columns, codec)?,
+            is_provided: vec![true; columns.len()],
+            defaults: WriteDefaults::default(),
+            rows: Layout::new(&table, Content::Data, columns, codec)?,
             table,
             subtask: 0,
             keys: None,
@@ -202,20 +210,45 @@ impl OpenTableWriter {
         std::mem::take(&mut self.shared.closed_files)
     }
 
-    pub(super) fn write(&mut self, input: &RecordBatch) -> OperatorResult<()> {
+    /// Writes rows that have the [layout](Self::layout). `on_rows` receives each file's path, the position of
+    /// its first new row, and the indices of its new rows in the batch.
+    pub(super) fn copy(
+        &mut self,
+        batch: &RecordBatch,
+        mut on_rows: impl FnMut(&Arc<str>, u64, &[u32]),
+    ) -> OperatorResult<()> {
+        for (partition, rows) in self.shared.partitions(batch)? {
+            let files = self.partitions.entry(partition.clone()).or_default();
+            let file = match &mut files.rows {
+                Some(file) => file,
+                none => none.insert(self.shared.open_file(&partition, &self.shared.rows)?),
+            };
+            on_rows(&file.location, file.rows, &rows);
+            files.add(&mut self.shared, &partition, batch, rows)?;
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, input: &RecordBatch) -> OperatorResult<()> {
         let shared = &mut self.shared;
         let layout = shared.rows.clone();
-        let columns = input.columns().iter().zip(&layout.schema.columns).zip(layout.arrow.fields());
-        let columns = columns.map(|((array, column), field)| {
+        let columns = layout.schema.columns.iter().zip(layout.arrow.fields()).enumerate();
+        let columns = columns.map(|(index, (column, field))| {
+            if !shared.is_provided[index] {
+                return Ok(shared.defaults.array(column, field, input.num_rows())?);
+            }
+
+            let array = input.column(index);
             reject_null_keys(array, "Iceberg").map_err(OperatorError::fatal)?;
-            let stored = to_storage_type(array, column, field).and_then(|array| {
-                match column.required && array.null_count() > 0 {
-                    true => Err(ArrowError::InvalidArgumentError(
-                        "the column is required, but a value is NULL".to_owned(),
-                    )),
-                    false => Ok(array),
-                }
-            });
+            let stored =
+                to_storage_type(array, column, field, &shared.defaults).and_then(|array| {
+                    match column.required && array.null_count() > 0 {
+                        true => Err(ArrowError::InvalidArgumentError(
+                            "the column is required, but a value is NULL".to_owned(),
+                        )),
+                        false => Ok(array),
+                    }
+                });
             stored.map_err(|error| shared.table.fatal_error(format!("column `{}`: {error}", column.name)))
         });
         let columns = columns.collect::<OperatorResult<_>>().map_err(OperatorError::of_bad_row)?;
@@ -348,31 +381,6 @@ impl PartitionWriter {
     }
 }
 
-/// The index path to a column through nested structs, and the column's type.
-fn column_path(columns: &[Column], id: i32) -> Option<(Vec<usize>, Type)> {
-    columns.iter().enumerate().find_map(|(at, column)| match &column.data_type {
-        data_type if column.id == id => Some((vec![at], data_type.clone())),
-        Type::Struct(fields) => {
-            column_path(fields, id).map(|(path, data_type)| ([vec![at], path].concat(), data_type))
-        }
-        _ => None,
-    })
-}
-
-/// For each partition field, the path to its source column and that column's type.
-fn partition_sources(table: &Table, columns: &[Column]) -> OperatorResult<Vec<(Vec<usize>, Type)>> {
-    let sources = table.metadata.spec.fields.iter().map(|field| {
-        let void_source = (field.transform == Transform::Void).then(|| (Vec::new(), Type::Int));
-        void_source.or_else(|| column_path(columns, field.source)).ok_or_else(|| {
-            table.fatal_error(format!(
-                "the table is partitioned by `{}`, but the job does not write its source column",
-                field.name
-            ))
-        })
-    });
-    sources.collect()
-}
-
 pub(super) fn data_directory(table: &Table) -> String {
     match table.metadata.property("write.data.path") {
         Some(path) => path.trim_end_matches('/').to_owned(),
@@ -391,25 +399,16 @@ impl SharedWriterState {
         let option = |names: [&str; 2]| names.into_iter().find_map(|name| options.get(name));
         check_format(&options).map_err(|reason| table.fatal_error(reason))?;
 
-        let schema = table.schema(target.table_ref.schema);
-        let columns = declared.columns.iter().map(|(field, _)| table.declared_column(schema, field).cloned());
-        let columns = columns.collect::<OperatorResult<Vec<Column>>>()?;
-
-        let is_missing = |candidate: &&Column| {
-            candidate.required && columns.iter().all(|column| column.id != candidate.id)
-        };
-        if let Some(missing) = metadata.schema.columns.iter().find(is_missing) {
-            return Err(table.fatal_error(format!(
-                "column `{}` is required, but the job does not write it",
-                missing.name
-            )));
-        }
+        let (columns, is_provided) = written_columns(&table, target)?;
+        let mut defaults = WriteDefaults::default();
+        defaults.add(&table, &columns)?;
 
         let sources = partition_sources(&table, &columns)?;
         let codec =
             option(["compression-codec", "write.parquet.compression-codec"]).map_or("", String::as_str);
-        let key: Vec<usize> =
-            (0..columns.len()).filter(|at| declared.primary_key.contains(&columns[*at].name)).collect();
+        let key: Vec<usize> = (0..declared.columns.len())
+            .filter(|at| declared.primary_key.contains(&columns[*at].name))
+            .collect();
         let upserts = is_upsert(&options) && !target.overwrites;
         if upserts && key.is_empty() {
             return Err(table.fatal_error("upserts are enabled, which needs a PRIMARY KEY"));
@@ -429,21 +428,33 @@ impl SharedWriterState {
         let mut keys = None;
         if !key.is_empty() {
             let equality = Layout::new(
+                &table,
                 Content::EqualityDeletes,
                 key.iter().map(|at| columns[*at].clone()).collect(),
                 codec,
             )?;
             let types = equality.arrow.fields().iter().map(|field| SortField::new(field.data_type().clone()));
             let converter = RowConverter::new(types.collect())?;
-            let positions = Layout::new(Content::PositionDeletes, position_columns(), codec)?;
+            let positions = Layout::new(&table, Content::PositionDeletes, position_columns(), codec)?;
             keys = Some(EqualityKeyConfig { columns: key, converter, equality, positions, upserts });
         }
 
         let file_bytes = option(["target-file-size-bytes", "write.target-file-size-bytes"])
             .and_then(|size| size.parse().ok());
         let file_bytes = file_bytes.unwrap_or(MAX_FILE_BYTES).min(MAX_FILE_BYTES);
-        let rows = Layout::new(Content::Data, columns, codec)?;
-        Ok(Self { table, subtask, rows, keys, sources, file_bytes, closed_files: Vec::new(), key_bytes: 0 })
+        let rows = Layout::new(&table, Content::Data, columns, codec)?;
+        Ok(Self {
+            table,
+            subtask,
+            rows,
+            is_provided,
+            defaults,
+            keys,
+            sources,
+            file_bytes,
+            closed_files: Vec::new(),
+            key_bytes: 0,
+        })
     }
 
     /// The rows of each partition of a batch, in their order.
@@ -536,19 +547,5 @@ impl SharedWriterState {
             });
         }
         Ok(())
-    }
-}
-
-/// The values of the nested column at this index path. An empty path yields NULLs.
-fn values_at<'a>(batch: &'a RecordBatch, path: &[usize]) -> Option<Vec<Literal<'a>>> {
-    fn nested_values<'a>(array: &'a ArrayRef, path: &[usize]) -> Option<Vec<Literal<'a>>> {
-        let Some((first, rest)) = path.split_first() else { return literals(array) };
-        let mut values = nested_values(array.as_struct_opt()?.column(*first), rest)?;
-        (0..values.len()).filter(|row| array.is_null(*row)).for_each(|row| values[row] = Literal::Null);
-        Some(values)
-    }
-    match path.split_first() {
-        Some((first, rest)) => nested_values(batch.column(*first), rest),
-        None => Some(vec![Literal::Null; batch.num_rows()]),
     }
 }

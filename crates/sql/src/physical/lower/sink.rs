@@ -34,7 +34,7 @@ use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::versions::projected_table;
 use crate::plan::{Node, Plan, changelog, fields};
-use crate::planner_config::SinkSettings;
+use crate::planner_config::{CONVERT_EQUALITY_DELETES, SinkSettings};
 
 /// Whether the query only projects and filters an external changelog that declares no key. Its retractions
 /// can then identify their rows only by the sink's key.
@@ -316,6 +316,21 @@ impl Lowering<'_> {
         }
     }
 
+    /// The option that makes a sink commit equality deletes, if the session or an older plan version asks for
+    /// them. `None` if the connector has no such option, or the table sets it.
+    fn equality_delete_option(&self, sink: &SinkPlan) -> Option<(String, String)> {
+        let default = self.config.features.has(Feature::PositionDeletes);
+        if self.config.sinks.converts_equality_deletes.unwrap_or(default)
+            || sink.table.options.contains_key(CONVERT_EQUALITY_DELETES)
+        {
+            return None;
+        }
+
+        let mut declared = sink.table.provider.definition?.options.iter().copied().flatten();
+        let option = declared.find(|option| option.name == CONVERT_EQUALITY_DELETES)?;
+        Some((option.name.to_owned(), "false".to_owned()))
+    }
+
     /// Appends the operators of the sink's connector. `has_changes` is set if the rows have a row kind.
     fn append_writer(
         &mut self,
@@ -326,6 +341,7 @@ impl Lowering<'_> {
     ) -> Result<Stream, SqlError> {
         let mut descriptor = self.descriptor(&sink.table);
         descriptor.options.extend(sink.isolation_option());
+        descriptor.options.extend(self.equality_delete_option(sink));
 
         let uid = self.uid(OperatorKind::Sink, &table_text(&sink.table), &[&stream.uid]);
         let mut writers = None;

@@ -19,6 +19,42 @@ use crate::iceberg::format::manifest::{Content, ContentFile};
 
 const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Maximum number of simultaneous passes in a process. Each buffers its output, and the tables of a mirror
+/// become due together.
+const MAX_RUNNING_PASSES: usize = 4;
+const CANCELLATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+static RUNNING_PASSES: Mutex<usize> = Mutex::new(0);
+static PASS_ENDED: Condvar = Condvar::new();
+
+/// The permission to run a pass.
+struct PassPermit;
+
+impl PassPermit {
+    /// Waits for a permit. Returns `None` if the compactor is cancelled first.
+    fn acquire(is_cancelled: &AtomicBool) -> Option<Self> {
+        let mut running = RUNNING_PASSES.lock().unwrap_or_else(PoisonError::into_inner);
+        while !is_cancelled.load(Ordering::Relaxed) {
+            if *running < MAX_RUNNING_PASSES {
+                *running += 1;
+                return Some(Self);
+            }
+            running = PASS_ENDED
+                .wait_timeout(running, CANCELLATION_POLL_INTERVAL)
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
+        }
+        None
+    }
+}
+
+impl Drop for PassPermit {
+    fn drop(&mut self) {
+        *RUNNING_PASSES.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+        PASS_ENDED.notify_one();
+    }
+}
+
 /// The compactor of one sink task. Dropping it cancels the running pass.
 pub(in crate::iceberg::write) struct BackgroundCompactor {
     table_ref: IcebergTableRef,
@@ -130,6 +166,7 @@ impl Shared {
         let mut has_work_left = false;
         let mut conflicts = 0;
         while let Some(options) = self.wait_until_due(cooldown, has_work_left) {
+            let Some(_permit) = PassPermit::acquire(&self.is_cancelled) else { return };
             let is_last = self.state().is_finishing;
             if !has_work_left {
                 compaction.first_sequence = None;
@@ -151,8 +188,8 @@ impl Shared {
             if conflicts >= MAX_CONFLICTS {
                 has_work_left = false;
                 notice::warn(format_args!(
-                    "the compaction of {name} keeps conflicting with another writer that rewrites the same files, or \
-                     deletes from them by position. Let only one job or engine compact the table"
+                    "the compaction of {name} keeps conflicting with another writer that rewrites the same files. \
+                     Let only one job or engine compact the table"
                 ));
             }
             if is_last && (conflicts == 0 || !has_work_left) {

@@ -4,9 +4,10 @@
 //! apply to them. The rewrite of a partition is valid if:
 //!
 //! 1. the partition still has exactly the same files up to that sequence number, which rules out overwrites,
-//!    rollbacks and other compactions;
-//! 2. no later position delete refers to a rewritten file;
-//! 3. no later equality delete applies only to a partition that rows have moved out of.
+//!    rollbacks and other compactions. Only a later deletion vector may have replaced its file's deletes;
+//! 2. no later equality delete applies only to a partition that rows have moved out of.
+//!
+//! Later position deletes are [carried over](super::concurrent_deletes) to the new files.
 //!
 //! These rules need only the current snapshot, so they hold even if older snapshots have expired.
 
@@ -19,12 +20,10 @@ use super::Compaction;
 use super::rewrite::{PartitionRewrite, check_cancelled};
 use crate::api::connector::OptionMap;
 use crate::iceberg::catalog::History;
-use crate::iceberg::format::manifest::{Content, ContentFile};
-use crate::iceberg::format::update::Update;
-use crate::iceberg::read::read_positions;
+use crate::iceberg::format::manifest::{Content, ManifestEntry};
 use crate::iceberg::table::{COMPACTION_KEY, Table};
-use crate::iceberg::write::listing::{is_global_delete, referenced_file};
-use crate::iceberg::write::snapshot::{CompactionManifests, PendingSnapshot};
+use crate::iceberg::write::listing::is_global_delete;
+use crate::iceberg::write::snapshot::{CompactionManifests, FileChanges, PendingSnapshot};
 use crate::iceberg::write::{check_writable, retry_delay};
 
 const MAX_ATTEMPTS: u32 = 50;
@@ -98,10 +97,15 @@ impl Compaction {
         rewrites.iter_mut().for_each(|rewrite| rewrite.may_be_committed = !undecided.is_empty());
 
         self.listing.refresh(&table, &self.branch)?;
-        let planned_count = rewrites.len();
-        self.drop_invalid_rewrites(&table, sequence, rewrites, is_atomic)?;
+        if table.metadata.version != base.metadata.version {
+            rewrites.clear();
+        }
+        // After an error, the manifests may lack deletes that were read, so they must not be reused.
+        let previous = manifests.take();
+        let has_changed = self.validate_rewrites(&table, sequence, rewrites, is_atomic)?;
+        *manifests = previous;
         let outdated = manifests
-            .take_if(|written| rewrites.len() < planned_count || !written.is_valid_for(&self.listing));
+            .take_if(|written| has_changed || rewrites.is_empty() || !written.is_valid_for(&self.listing));
         if let Some(outdated) = outdated
             && undecided.is_empty()
         {
@@ -117,50 +121,60 @@ impl Compaction {
         };
         let draft = manifests.insert(written).write_snapshot(&table, &self.branch)?;
         rewrites.iter_mut().for_each(|rewrite| rewrite.may_be_committed = true);
-        let committed = self.table_ref.commit(&table, Update::Snapshot(&self.branch, &draft.snapshot));
+        let committed = self.table_ref.commit(&table, draft.update(&self.branch));
         if let Ok(Some(_)) = committed {
             undecided.drain(..).for_each(|draft| draft.discard(&table));
+            table.remove_unused(
+                rewrites.iter().flat_map(|rewrite| rewrite.concurrent_deletes.merged_vectors(&rewrite.added)),
+            );
             return Ok(true);
         }
         undecided.push(draft);
         committed.map(|_| false)
     }
 
-    fn drop_invalid_rewrites(
+    /// Reads the rewrites' concurrent deletes, and drops the invalid rewrites. Returns whether anything has
+    /// changed since the previous attempt.
+    fn validate_rewrites(
         &self,
         table: &Table,
         sequence: i64,
         rewrites: &mut Vec<PartitionRewrite>,
         is_atomic: bool,
-    ) -> OperatorResult<()> {
+    ) -> OperatorResult<bool> {
         let indices: HashMap<_, usize> =
             rewrites.iter().map(|rewrite| (rewrite.spec, &rewrite.partition)).zip(0..).collect();
-        let mut is_valid = vec![true; rewrites.len()];
-        let mut input_counts = vec![0; rewrites.len()];
+        let mut partitions = vec![Vec::new(); rewrites.len()];
         let mut is_all_invalid = table.metadata.reference(&self.branch).is_none();
-
         for entry in self.listing.entries() {
-            let file = &entry.file;
-            let index = indices.get(&(file.spec, &file.partition)).copied();
-            match index {
-                Some(index) if entry.sequence > sequence => {
-                    is_valid[index] &= !has_conflict(table, &rewrites[index], file)?
-                }
-                Some(index) if rewrites[index].inputs.contains(&file.path) => input_counts[index] += 1,
-                _ if entry.sequence > sequence => {}
-                _ if is_atomic || is_global_delete(&table.metadata, file) => is_all_invalid = true,
-                Some(index) => is_valid[index] = false,
-                None => {}
+            let index = indices.get(&(entry.file.spec, &entry.file.partition)).copied();
+            if entry.sequence <= sequence && (is_atomic || is_global_delete(&table.metadata, &entry.file)) {
+                is_all_invalid |=
+                    index.is_none_or(|index| !rewrites[index].inputs.contains_key(&*entry.id()));
+            }
+            if let Some(index) = index {
+                partitions[index].push(entry);
             }
         }
 
+        let mut has_changed = false;
+        let mut verdicts = Vec::new();
+        for (rewrite, entries) in rewrites.iter_mut().zip(partitions) {
+            let (earlier, mut later): (Vec<_>, Vec<_>) =
+                entries.into_iter().partition(|entry| entry.sequence <= sequence);
+            let has_conflict = later.iter().any(|entry| misses_moved_rows(table, rewrite, entry));
+            later.retain(|entry| entry.file.content == Content::PositionDeletes);
+            has_changed |= rewrite.concurrent_deletes.update(table, &later)?;
+            verdicts.push(!has_conflict && has_same_inputs(rewrite, &earlier));
+        }
+
         let planned_count = rewrites.len();
-        let mut verdicts = is_valid.into_iter().zip(input_counts);
-        rewrites.retain(|rewrite| verdicts.next() == Some((true, rewrite.inputs.len())));
+        let mut verdicts = verdicts.into_iter();
+        rewrites.retain(|_| verdicts.next() == Some(true));
         if is_all_invalid || is_atomic && rewrites.len() < planned_count {
             rewrites.clear();
         }
-        Ok(())
+        Ok(has_changed || rewrites.len() < planned_count)
     }
 
     fn write_manifests(
@@ -177,33 +191,56 @@ impl Compaction {
         let summary = [("operation", operation), (COMPACTION_KEY, "true")];
         let summary = OptionMap::from(summary.map(|(key, value)| (key.to_owned(), value.to_owned())));
 
-        let added: Vec<ContentFile> = rewrites.iter().flat_map(|rewrite| rewrite.added.clone()).collect();
-        let removed: HashSet<&String> = rewrites.iter().flat_map(|rewrite| rewrite.removed.keys()).collect();
-        PendingSnapshot::write_compaction(
+        let mut changes = FileChanges::default();
+        let mut written = Vec::new();
+        for rewrite in rewrites {
+            changes.removed.extend(rewrite.removed.keys().cloned());
+            written.extend(rewrite.concurrent_deletes.apply(
+                table,
+                &rewrite.added,
+                &rewrite.codec,
+                &mut changes,
+            )?);
+        }
+        let manifests = PendingSnapshot::write_compaction(
             table,
             &self.branch,
             &self.listing,
-            &added,
+            &changes,
             sequence,
-            &removed,
             summary,
-        )
+        )?;
+        Ok(manifests.with_files(written))
     }
 }
 
-/// Whether a concurrently added delete file targets rows that the rewrite has moved. After the rewrite, that
-/// file would no longer delete those rows.
-fn has_conflict(table: &Table, rewrite: &PartitionRewrite, file: &ContentFile) -> OperatorResult<bool> {
-    Ok(match (file.content, referenced_file(file)) {
-        (Content::Data, _) => false,
-        (Content::PositionDeletes, Some(path)) => rewrite.removed.contains_key(path),
-        (Content::PositionDeletes, None) => {
-            read_positions(table, file)?.keys().any(|path| rewrite.removed.contains_key(path))
-        }
-        (Content::EqualityDeletes, _) => {
-            let has_moved =
-                |added: &ContentFile| added.spec != file.spec || added.partition != file.partition;
-            !is_global_delete(&table.metadata, file) && rewrite.added.iter().any(has_moved)
-        }
+/// Whether `current`, the partition's files up to the pass's sequence number, are those that it has read.
+fn has_same_inputs(rewrite: &PartitionRewrite, current: &[&ManifestEntry]) -> bool {
+    // The first commit after an upgrade to format version 3 assigns row ids, which the new files would lack.
+    let is_input = |entry: &&ManifestEntry| {
+        rewrite.inputs.get(&*entry.id()).is_some_and(|input| input.first_row_id == entry.first_row_id)
+    };
+    let current_ids: HashSet<_> = current.iter().map(|entry| entry.id()).collect();
+    if current_ids.len() < current.len() || !current.iter().all(is_input) {
+        return false;
+    }
+
+    let extended: HashSet<&str> = rewrite.concurrent_deletes.files_with_extended_vectors().collect();
+    rewrite.inputs.iter().all(|(id, input)| {
+        current_ids.contains(id.as_str())
+            || input.referenced_file.as_deref().is_some_and(|path| extended.contains(path))
     })
+}
+
+/// Whether a later equality delete applies only to a partition that the rewrite has moved rows out of.
+fn misses_moved_rows(
+    table: &Table,
+    rewrite: &PartitionRewrite,
+    ManifestEntry { file, .. }: &ManifestEntry,
+) -> bool {
+    let has_moved =
+        |added: &ManifestEntry| added.file.spec != file.spec || added.file.partition != file.partition;
+    file.content == Content::EqualityDeletes
+        && !is_global_delete(&table.metadata, file)
+        && rewrite.added.iter().any(has_moved)
 }

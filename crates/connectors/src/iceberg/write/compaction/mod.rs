@@ -2,10 +2,11 @@
 //!
 //! A *pass* reads one snapshot and commits one. It finds the rows that equality deletes apply to, by reading
 //! only key columns. Small files, and files with many deleted rows, are then rewritten. The others get
-//! position deletes.
+//! position deletes or deletion vectors.
 //!
 //! - `options`: the settings; `policy`: selects the files to rewrite (no I/O)
 //! - `rewrite`: writes the new files of a partition; `commit`: validates and commits them
+//! - `concurrent_deletes`: carries the position deletes that were committed meanwhile over to the new files
 //! - `background`: runs passes beside a sink
 //!
 //! Invariant: a pass changes no row, and has no state in checkpoints. If it is killed, it leaves only orphan
@@ -13,6 +14,7 @@
 
 mod background;
 mod commit;
+mod concurrent_deletes;
 mod options;
 mod policy;
 mod rewrite;
@@ -24,12 +26,12 @@ use std::sync::{Arc, Mutex};
 use streamkeeper_dataflow::{OperatorResult, fault, interrupt};
 
 pub(super) use self::background::BackgroundCompactor;
-pub(super) use self::options::{CompactionOptions, ENABLED, PREFIX, is_enabled};
+pub(super) use self::options::{CompactionOptions, ENABLED, ENABLED_ALIAS, PREFIX, is_enabled};
 use self::rewrite::{PartitionRewrite, Rewriter};
 use super::listing::{FileListing, is_global_delete};
 use super::{check_writable, retry_delay};
 use crate::iceberg::catalog::{History, IcebergTableRef};
-use crate::iceberg::format::manifest::{Content, Entry};
+use crate::iceberg::format::manifest::{Content, ManifestEntry};
 
 /// Maximum number of consecutive passes of [`Compaction::run_to_end`] that conflict with other commits.
 const MAX_CONFLICTS: u32 = 20;
@@ -105,11 +107,11 @@ impl Compaction {
         let sequence = table.snapshot(head)?.sequence;
         self.listing.refresh(&table, &self.branch)?;
 
-        let mut partitions: BTreeMap<_, Vec<&Entry>> = BTreeMap::new();
+        let mut partitions: BTreeMap<_, Vec<&ManifestEntry>> = BTreeMap::new();
         for entry in self.listing.entries() {
             partitions.entry((entry.file.spec, &entry.file.partition)).or_default().push(entry);
         }
-        let global_deletes: Vec<&Entry> =
+        let global_deletes: Vec<&ManifestEntry> =
             self.listing.entries().filter(|entry| is_global_delete(&table.metadata, &entry.file)).collect();
         let is_atomic = !global_deletes.is_empty();
 
@@ -147,6 +149,6 @@ impl CompactionTotals {
             }
         }
         self.added_data_files +=
-            rewrite.added.iter().filter(|file| file.content == Content::Data).count() as i64;
+            rewrite.added.iter().filter(|entry| entry.file.content == Content::Data).count() as i64;
     }
 }

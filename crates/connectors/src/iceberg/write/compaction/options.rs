@@ -8,11 +8,14 @@ use crate::iceberg::write::writer::MAX_FILE_BYTES;
 
 pub(in crate::iceberg::write) const PREFIX: &str = "flink-maintenance.rewrite.";
 pub(in crate::iceberg::write) const ENABLED: &str = "flink-maintenance.rewrite.enabled";
+pub(in crate::iceberg::write) const ENABLED_ALIAS: &str = "compaction-enabled";
 
 /// Whether these options or table properties enable background compaction.
 pub(in crate::iceberg::write) fn is_enabled(options: &OptionMap) -> bool {
-    let value = options.get(ENABLED).or(options.get("compaction-enabled"));
-    value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    // Either name can switch it off, because a table may have the other one by default.
+    let values: Vec<&String> =
+        [ENABLED, ENABLED_ALIAS].into_iter().filter_map(|name| options.get(name)).collect();
+    !values.is_empty() && values.iter().all(|value| value.eq_ignore_ascii_case("true"))
 }
 
 #[derive(Debug, Clone)]

@@ -3,62 +3,78 @@
 //! Invariant: afterwards the partition needs no equality delete of the snapshot that was read, and each
 //! position delete file refers to one live data file.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arrow::array::{BooleanArray, Int64Array, StringArray};
+use arrow::array::BooleanArray;
 use arrow::compute::filter_record_batch;
 use roaring::RoaringTreemap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::codec::BATCH_ROWS;
 
+use super::concurrent_deletes::{ConcurrentDeletes, MovedRows, RowMoves};
 use super::options::CompactionOptions;
 use super::policy::{DataFileStats, delete_merge_count, file_groups};
 use crate::iceberg::format::literal::Partition;
-use crate::iceberg::format::manifest::{Content, ContentFile, Entry};
-use crate::iceberg::format::schema::position_columns;
-use crate::iceberg::random_uuid;
+use crate::iceberg::format::manifest::{Content, ContentFile, ManifestEntry};
+use crate::iceberg::format::schema::{Column, lineage_columns};
 use crate::iceberg::read::{DataFileReader, LoadedDeletes, lossless_fields, read_positions};
 use crate::iceberg::table::Table;
-use crate::iceberg::write::file::{Layout, OpenFile};
 use crate::iceberg::write::listing::{is_global_delete, may_share_keys, referenced_file};
-use crate::iceberg::write::writer::{OpenTableWriter, data_directory};
+use crate::iceberg::write::position_deletes::{DeletedRows, uses_vectors, write_deletes};
+use crate::iceberg::write::writer::OpenTableWriter;
 
 /// The uncommitted changes to one partition. Dropping it deletes the new files, unless they may be committed.
 pub(super) struct PartitionRewrite {
     table: Arc<Table>,
     pub(super) spec: i32,
     pub(super) partition: Partition,
-    /// The paths of all files that the partition had.
-    pub(super) inputs: HashSet<String>,
-    /// The files to remove, by path.
+    /// All files that the partition had, by entry id.
+    pub(super) inputs: HashMap<String, InputFile>,
+    /// The files to remove, by entry id.
     pub(super) removed: HashMap<String, ContentFile>,
-    pub(super) added: Vec<ContentFile>,
+    pub(super) added: Vec<ManifestEntry>,
+    pub(super) concurrent_deletes: ConcurrentDeletes,
+    pub(super) codec: String,
     /// Whether equality deletes have become position deletes.
     pub(super) converts_deletes: bool,
     pub(super) may_be_committed: bool,
 }
 
+pub(super) struct InputFile {
+    pub(super) first_row_id: Option<i64>,
+    /// The only data file that these position deletes refer to.
+    pub(super) referenced_file: Option<String>,
+}
+
+impl InputFile {
+    fn of(entry: &ManifestEntry) -> Self {
+        Self {
+            first_row_id: entry.first_row_id,
+            referenced_file: referenced_file(&entry.file).map(str::to_owned),
+        }
+    }
+}
+
 impl PartitionRewrite {
-    fn remove(&mut self, entries: &[&Entry]) {
-        self.removed.extend(entries.iter().map(|entry| (entry.file.path.clone(), entry.file.clone())));
+    fn remove(&mut self, entries: &[&ManifestEntry]) {
+        self.removed.extend(entries.iter().map(|entry| (entry.id().into_owned(), entry.file.clone())));
     }
 }
 
 impl Drop for PartitionRewrite {
     fn drop(&mut self) {
         if !self.may_be_committed {
-            self.table.remove_unused(self.added.iter().map(|file| &file.path));
+            self.table.remove_unused(self.added.iter().map(|entry| &entry.file.path));
         }
     }
 }
 
 /// A data file and its deleted rows.
 struct DataFile<'a> {
-    entry: &'a Entry,
+    entry: &'a ManifestEntry,
     /// The position delete files that refer only to this file, smallest first.
-    own_deletes: Vec<&'a Entry>,
+    own_deletes: Vec<&'a ManifestEntry>,
     /// The positions of the deleted rows that `own_deletes` does not list yet.
     new_positions: RoaringTreemap,
     has_equality_deletes: bool,
@@ -70,7 +86,7 @@ struct DataFile<'a> {
 pub(super) struct Rewriter<'a> {
     table: &'a Arc<Table>,
     options: &'a CompactionOptions,
-    global_delete_files: Vec<&'a Entry>,
+    global_delete_files: Vec<&'a ManifestEntry>,
     global_deletes: LoadedDeletes,
     /// `rewrite-all` applies to the files that were added up to this sequence number.
     first_sequence: i64,
@@ -89,13 +105,13 @@ pub(super) fn check_cancelled(is_cancelled: &AtomicBool) -> OperatorResult<()> {
 
 fn load_deletes(
     table: &Table,
-    entries: &[&Entry],
+    entries: &[&ManifestEntry],
     is_cancelled: &AtomicBool,
 ) -> OperatorResult<LoadedDeletes> {
     let mut deletes = LoadedDeletes::default();
     for entry in entries {
         check_cancelled(is_cancelled)?;
-        deletes.add(table, &entry.file, entry.sequence)?;
+        deletes.add(table, entry)?;
     }
     Ok(deletes)
 }
@@ -104,7 +120,7 @@ impl<'a> Rewriter<'a> {
     pub(super) fn new(
         table: &'a Arc<Table>,
         options: &'a CompactionOptions,
-        global_delete_files: Vec<&'a Entry>,
+        global_delete_files: Vec<&'a ManifestEntry>,
         first_sequence: i64,
         is_cancelled: &'a AtomicBool,
     ) -> OperatorResult<Self> {
@@ -122,13 +138,18 @@ impl<'a> Rewriter<'a> {
     }
 
     /// Compacts a partition, given all its files. There must be at least one.
-    pub(super) fn rewrite(&mut self, mut entries: Vec<&'a Entry>) -> OperatorResult<PartitionRewrite> {
+    pub(super) fn rewrite(
+        &mut self,
+        mut entries: Vec<&'a ManifestEntry>,
+    ) -> OperatorResult<PartitionRewrite> {
         entries.sort_by_key(|entry| (entry.sequence, &entry.file.path));
         let mut rewrite = PartitionRewrite {
             table: self.table.clone(),
             spec: entries[0].file.spec,
             partition: entries[0].file.partition.clone(),
-            inputs: entries.iter().map(|entry| entry.file.path.clone()).collect(),
+            inputs: entries.iter().map(|entry| (entry.id().into_owned(), InputFile::of(entry))).collect(),
+            concurrent_deletes: ConcurrentDeletes::default(),
+            codec: self.options.codec.clone(),
             removed: HashMap::new(),
             added: Vec::new(),
             converts_deletes: false,
@@ -148,7 +169,8 @@ impl<'a> Rewriter<'a> {
                 break;
             }
 
-            let mut writer = OpenTableWriter::for_compaction(self.table.clone(), &self.options.codec)?;
+            let mut writer =
+                OpenTableWriter::for_compaction(self.table.clone(), self.columns(), &self.options.codec)?;
             for index in group {
                 let file = &mut files[index];
                 self.copy_live_rows(file, &mut writer, &mut rewrite)?;
@@ -158,7 +180,7 @@ impl<'a> Rewriter<'a> {
                 rewrite.remove(&file.own_deletes);
             }
             let closed = writer.close_files();
-            rewrite.added.extend(writer.take_closed());
+            rewrite.added.extend(writer.take_closed().into_iter().map(ManifestEntry::added));
             closed?;
         }
 
@@ -172,13 +194,13 @@ impl<'a> Rewriter<'a> {
     /// `own_deletes`.
     fn resolve_deletes(
         &self,
-        entries: &[&'a Entry],
+        entries: &[&'a ManifestEntry],
         rewrite: &mut PartitionRewrite,
     ) -> OperatorResult<Vec<DataFile<'a>>> {
         let metadata = &self.table.metadata;
         let mut data = Vec::new();
         let mut shared_delete_files = Vec::new();
-        let mut by_data_file: HashMap<&str, Vec<&Entry>> = HashMap::new();
+        let mut by_data_file: HashMap<&str, Vec<&ManifestEntry>> = HashMap::new();
         for &entry in entries {
             match (entry.file.content, referenced_file(&entry.file)) {
                 (Content::Data, _) => data.push(entry),
@@ -194,7 +216,7 @@ impl<'a> Rewriter<'a> {
         let mut files = Vec::new();
         for entry in data {
             let path = entry.file.path.as_str();
-            let (mut own_deletes, stale): (Vec<&Entry>, Vec<&Entry>) = by_data_file
+            let (mut own_deletes, stale): (Vec<&ManifestEntry>, Vec<&ManifestEntry>) = by_data_file
                 .remove(path)
                 .into_iter()
                 .flatten()
@@ -226,7 +248,7 @@ impl<'a> Rewriter<'a> {
                 delete_file_count += 1;
             }
             if !new_positions.is_empty() {
-                new_positions -= self.deleted_positions(entry, &own_deletes)?;
+                new_positions -= self.deleted_positions(entry, &own_deletes, rewrite)?;
             }
 
             files.push(DataFile {
@@ -244,7 +266,7 @@ impl<'a> Rewriter<'a> {
     }
 
     fn stats(&self, file: &DataFile<'_>) -> DataFileStats {
-        let Entry { file: data, file_sequence, sequence, .. } = file.entry;
+        let ManifestEntry { file: data, file_sequence, sequence, .. } = file.entry;
         let own_rows: f64 = file.own_deletes.iter().map(|deletes| deletes.file.records as f64).sum();
         let is_old = file_sequence.unwrap_or(*sequence) <= self.first_sequence;
         let has_old_spec = self.options.is_on_demand && data.spec != self.table.metadata.spec.id;
@@ -259,12 +281,27 @@ impl<'a> Rewriter<'a> {
     }
 
     /// The rows of a data file that these position delete files list.
-    fn deleted_positions(&self, data: &Entry, deletes: &[&Entry]) -> OperatorResult<RoaringTreemap> {
+    fn deleted_positions(
+        &self,
+        data: &ManifestEntry,
+        deletes: &[&ManifestEntry],
+        rewrite: &mut PartitionRewrite,
+    ) -> OperatorResult<RoaringTreemap> {
         let mut positions = RoaringTreemap::new();
         for entry in deletes {
-            positions |= read_positions(self.table, &entry.file)?.remove(&data.file.path).unwrap_or_default();
+            positions |= read_positions(self.table, entry)?.remove(&data.file.path).unwrap_or_default();
         }
+        *rewrite.concurrent_deletes.known_deletes.entry(data.file.path.clone()).or_default() |= &positions;
         Ok(positions)
+    }
+
+    /// The columns of the new files. In format version 3, a row retains its lineage.
+    fn columns(&self) -> Vec<Column> {
+        let mut columns = self.table.metadata.schema.columns.clone();
+        if self.table.metadata.version >= 3 {
+            columns.extend(lineage_columns());
+        }
+        columns
     }
 
     fn copy_live_rows(
@@ -273,19 +310,34 @@ impl<'a> Rewriter<'a> {
         writer: &mut OpenTableWriter,
         rewrite: &mut PartitionRewrite,
     ) -> OperatorResult<()> {
-        let deleted = self.deleted_positions(file.entry, &file.own_deletes)? | &file.new_positions;
-        let columns = lossless_fields(self.table, self.table.metadata.schema.columns.clone())?;
+        let deleted = self.deleted_positions(file.entry, &file.own_deletes, rewrite)? | &file.new_positions;
+        let columns = lossless_fields(self.table, self.columns())?;
+        let mut moves = RowMoves::new();
         let mut reader = DataFileReader::of_entry(self.table, file.entry, &columns)?;
         while let Some(chunk) = reader.next()? {
             check_cancelled(self.is_cancelled)?;
             let positions = (chunk.first..).take(chunk.rows);
             let is_live: Vec<bool> = positions.map(|position| !deleted.contains(position)).collect();
-            let batch = writer.layout().batch(&chunk.columns)?;
+            let live_positions: Vec<u64> = (chunk.first..)
+                .zip(&is_live)
+                .filter(|(_, is_live)| **is_live)
+                .map(|(position, _)| position)
+                .collect();
+            let batch =
+                filter_record_batch(&writer.layout().batch(&chunk.columns)?, &BooleanArray::from(is_live))?;
 
-            writer.write(&filter_record_batch(&batch, &BooleanArray::from(is_live))?)?;
+            writer.copy(&batch, |path, first_new_position, rows| {
+                let moved = moves.entry(path.clone()).or_insert_with(|| MovedRows {
+                    old_positions: RoaringTreemap::new(),
+                    first_new_position,
+                });
+                let old_positions = rows.iter().map(|row| live_positions[*row as usize]);
+                moved.old_positions.append(old_positions).expect("rows are copied in order");
+            })?;
             writer.enforce_memory_limit()?;
-            rewrite.added.extend(writer.take_closed());
+            rewrite.added.extend(writer.take_closed().into_iter().map(ManifestEntry::added));
         }
+        rewrite.concurrent_deletes.moves.insert(file.entry.file.path.clone(), moves);
         Ok(())
     }
 
@@ -296,34 +348,23 @@ impl<'a> Rewriter<'a> {
     ) -> OperatorResult<()> {
         let row_counts: Vec<u64> =
             file.own_deletes.iter().map(|entry| entry.file.records.unsigned_abs()).collect();
-        let merged = &file.own_deletes[..delete_merge_count(&row_counts, file.new_positions.len())];
-        let positions = self.deleted_positions(file.entry, merged)? | &file.new_positions;
-        rewrite.remove(merged);
-        if positions.is_empty() {
+        let mut merge_count = delete_merge_count(&row_counts, file.new_positions.len());
+        if merge_count == 0 && file.new_positions.is_empty() {
             return Ok(());
         }
-
-        check_cancelled(self.is_cancelled)?;
-        let data = &file.entry.file;
-        let layout = Layout::new(Content::PositionDeletes, position_columns(), &self.options.codec)?;
-        let mut output = OpenFile::new(
-            &layout,
-            format!("{}/{:032x}-deletes.parquet", data_directory(self.table), random_uuid()?),
-        );
-        let mut positions = positions.iter().map(|position| position as i64).peekable();
-        while positions.peek().is_some() {
-            let chunk: Vec<i64> = positions.by_ref().take(BATCH_ROWS).collect();
-            let paths = StringArray::from_iter_values(std::iter::repeat_n(&data.path, chunk.len()));
-            output.write(&layout.batch(&[Arc::new(paths), Arc::new(Int64Array::from(chunk))])?)?;
+        if uses_vectors(self.table) {
+            merge_count = row_counts.len();
         }
 
+        let merged = &file.own_deletes[..merge_count];
+        let positions = self.deleted_positions(file.entry, merged, rewrite)? | &file.new_positions;
+        rewrite.remove(merged);
+
+        check_cancelled(self.is_cancelled)?;
+        let deletes = vec![DeletedRows { data: &file.entry.file, positions }];
+        let written = write_deletes(self.table, deletes, &self.options.codec)?;
         rewrite.converts_deletes |= file.has_equality_deletes;
-        rewrite.added.push(ContentFile {
-            spec: data.spec,
-            partition: data.partition.clone(),
-            referenced: Some(data.path.clone()),
-            ..output.close(&self.table.storage)?
-        });
+        rewrite.added.extend(written.into_iter().map(|deletes| deletes.entry));
         Ok(())
     }
 }
