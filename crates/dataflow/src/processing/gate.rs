@@ -39,7 +39,8 @@
 //! # Wide and ordered gates
 //!
 //! A *wide* gate coalesces the small batches that wait in its channels, since an operator has a fixed cost
-//! per batch. It never waits for more, and the elements of each channel stay in order.
+//! per batch. It never waits for more, and the elements of each channel stay in order. It also combines the
+//! waiting watermarks of all channels in one event, because each event costs a pass over the channels.
 //!
 //! An *ordered* gate also blocks each channel whose watermark is ahead of another's. The combined watermark
 //! is then that of the channel being read: a record is late only by its predecessors in its own channel,
@@ -93,6 +94,15 @@ struct InputChannel<B> {
 impl<B> InputChannel<B> {
     fn is_blocked(&self) -> bool {
         self.is_blocked_by_barrier || self.is_at_boundary
+    }
+
+    fn advance_to(&mut self, watermark: Timestamp) {
+        if watermark > self.watermark {
+            self.watermark = watermark;
+            if watermark < MAX_WATERMARK {
+                self.last_finite_watermark = watermark;
+            }
+        }
     }
 
     /// Whether the channel holds the watermark back.
@@ -155,7 +165,7 @@ pub(crate) struct Gate<B> {
     /// The last reported watermark of each operator input. Empty if there is only one input.
     input_watermarks: Vec<Timestamp>,
     idle: bool,
-    /// Idleness and the watermark may have changed together, and only one of them has been reported.
+    /// Idleness or the combined watermark may have changed since they were last reported.
     has_unreported_change: bool,
     barrier: Option<Barrier>,
     /// When the barrier arrived on the first channel.
@@ -308,6 +318,11 @@ impl<B: Rows> Gate<B> {
     /// # Errors
     /// When a channel is broken.
     pub(crate) fn next(&mut self) -> OperatorResult<GateEvent<B>> {
+        while let Some(&(channel, Element::Control(Control::Watermark(watermark)))) = self.received.front() {
+            self.received.pop_front();
+            self.channels[channel].advance_to(watermark);
+            self.has_unreported_change = true;
+        }
         if std::mem::take(&mut self.has_unreported_change) {
             return Ok(self.advance_watermark());
         }
@@ -327,6 +342,7 @@ impl<B: Rows> Gate<B> {
     /// Takes one element from a channel whose watermark is at most `limit`. If `only_input` is set, only that
     /// input's channels are read.
     fn read_up_to(&mut self, limit: Timestamp, only_input: Option<usize>) -> OperatorResult<GateEvent<B>> {
+        let should_coalesce = self.should_coalesce();
         for _ in 0..self.channels.len() {
             let current = self.next_channel;
             self.next_channel = (self.next_channel + 1) % self.channels.len();
@@ -344,14 +360,24 @@ impl<B: Rows> Gate<B> {
                     channel.has_begun = true;
                     self.has_begun = self.channels.iter().all(|c| c.has_begun);
                 }
-                return match element {
-                    Element::Batch(batch) if self.should_coalesce() => {
-                        self.coalesce(current, batch)?;
-                        self.next()
+                if !should_coalesce {
+                    return Ok(self.handle_element(current, element));
+                }
+
+                match element {
+                    Element::Control(Control::Watermark(watermark)) => {
+                        self.channels[current].advance_to(watermark);
+                        self.has_unreported_change = true;
+                        continue;
                     }
-                    element => Ok(self.handle_element(current, element)),
-                };
+                    Element::Batch(batch) => self.coalesce(current, batch)?,
+                    control => self.received.push_back((current, control)),
+                }
+                return self.next();
             }
+        }
+        if self.has_unreported_change {
+            return self.next();
         }
         self.debug_assert_settled();
         Ok(GateEvent::Empty)
@@ -428,10 +454,7 @@ impl<B: Rows> Gate<B> {
         let channel = &mut self.channels[channel_index];
         match control {
             Control::Watermark(watermark) => {
-                channel.watermark = channel.watermark.max(watermark);
-                if channel.watermark < MAX_WATERMARK {
-                    channel.last_finite_watermark = channel.watermark;
-                }
+                channel.advance_to(watermark);
                 self.advance_watermark()
             }
             Control::Idle | Control::Active => {

@@ -8,7 +8,7 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use arrow::array::RecordBatch;
 
@@ -18,6 +18,7 @@ use crate::api::operator::Output;
 use crate::api::side_output::{SideOutput, SideOutputs};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::Subtask;
+use crate::base::monotonic;
 use crate::base::time::{MIN_WATERMARK, Timestamp};
 use crate::data::batch::{Batch, MAX_BATCH_BYTES};
 use crate::data::element::Control;
@@ -32,17 +33,11 @@ const MAX_OVERDRAFT_BYTES: usize = 2 * MAX_BATCH_BYTES;
 /// A batch counts as at least this many bytes, so that batches without columns are bounded too.
 const MIN_BATCH_BYTES: usize = 256;
 
-/// A task that waits this long for input sends its partial batches, without waiting for the buffer timeout.
-/// The pauses of a busy stream are shorter, so its batches still fill.
-const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(5);
-
 /// The outgoing edges of a subtask's main output, or of one side output.
 struct Edges<B> {
     edges: Vec<EdgeOutput<B>>,
     /// Bytes emitted since the last flush: an upper bound on the bytes that are buffered for coalescing.
     unflushed_bytes: usize,
-    /// When the task first waited for input after it emitted the latest batch.
-    idle_since: Option<Instant>,
 }
 
 impl<B: Batch> Edges<B> {
@@ -50,7 +45,7 @@ impl<B: Batch> Edges<B> {
         let edges = edges.into_iter().map(|edge| edge.downcast::<EdgeOutput<B>>().map(|edge| *edge));
         edges
             .collect::<Result<_, _>>()
-            .map(|edges| Self { edges, unflushed_bytes: 0, idle_since: None })
+            .map(|edges| Self { edges, unflushed_bytes: 0 })
             .map_err(|_| OperatorError::fatal("type mismatch between an edge and its producer"))
     }
 
@@ -67,17 +62,16 @@ impl<B: Batch> Edges<B> {
         }
 
         if self.unflushed_bytes + bytes > MAX_BATCH_BYTES {
-            self.flush()?;
+            self.flush_rows()?;
         }
         self.unflushed_bytes += bytes;
-        self.idle_since = None;
 
         if let Some((last, others)) = self.edges.split_last_mut() {
             others.iter_mut().try_for_each(|edge| edge.emit(batch.clone()))?;
             last.emit(batch)?;
         }
         if is_urgent {
-            self.flush()?;
+            self.flush_rows()?;
         }
         Ok(bytes.max(MIN_BATCH_BYTES))
     }
@@ -87,12 +81,21 @@ impl<B: Batch> Edges<B> {
         self.edges.iter_mut().try_for_each(EdgeOutput::flush)
     }
 
+    fn flush_rows(&mut self) -> OperatorResult<()> {
+        self.unflushed_bytes = 0;
+        self.edges.iter_mut().try_for_each(EdgeOutput::flush_rows)
+    }
+
+    fn flush_due(&mut self, now: Instant) -> OperatorResult<()> {
+        self.edges.iter_mut().try_for_each(|edge| edge.flush_due(now))
+    }
+
+    fn on_input_dry(&mut self) {
+        self.edges.iter_mut().for_each(EdgeOutput::on_input_dry);
+    }
+
     fn flush_deadline(&self) -> Option<Instant> {
-        let deadline = self.edges.iter().filter_map(EdgeOutput::flush_deadline).min()?;
-        match self.idle_since {
-            Some(idle_since) if self.unflushed_bytes > 0 => Some(deadline.min(idle_since + IDLE_FLUSH_DELAY)),
-            _ => Some(deadline),
-        }
+        self.edges.iter().filter_map(EdgeOutput::flush_deadline).min()
     }
 
     fn has_room(&self) -> bool {
@@ -122,6 +125,8 @@ pub(crate) trait SidePort {
     /// Sends the emitted batches to the channels.
     fn drain(&mut self, metrics: &TaskMetrics) -> OperatorResult<()>;
     fn flush(&mut self) -> OperatorResult<()>;
+    fn flush_due(&mut self, now: Instant) -> OperatorResult<()>;
+    fn on_input_dry(&mut self);
     fn flush_deadline(&self) -> Option<Instant>;
     fn has_room(&self) -> bool;
     fn block_until_empty(&mut self);
@@ -169,6 +174,14 @@ impl<B: Batch> SidePort for TypedSidePort<B> {
 
     fn flush(&mut self) -> OperatorResult<()> {
         self.edges.flush()
+    }
+
+    fn flush_due(&mut self, now: Instant) -> OperatorResult<()> {
+        self.edges.flush_due(now)
+    }
+
+    fn on_input_dry(&mut self) {
+        self.edges.on_input_dry();
     }
 
     fn flush_deadline(&self) -> Option<Instant> {
@@ -278,8 +291,19 @@ impl<B: Batch> TaskOutput<B> {
     }
 
     /// Records that the task waits for input, which brings the [deadline](Self::flush_deadline) forward.
-    pub(crate) fn on_idle(&mut self, now: Instant) {
-        self.edges.idle_since.get_or_insert(now);
+    pub(crate) fn on_input_dry(&mut self) {
+        self.edges.on_input_dry();
+        self.sides.iter_mut().for_each(|side| side.on_input_dry());
+    }
+
+    /// Sends the rows and watermarks whose [deadline](Self::flush_deadline) has passed.
+    pub(crate) fn flush_due(&mut self) -> OperatorResult<()> {
+        if self.flush_deadline().is_none() {
+            return Ok(());
+        }
+        let now = monotonic::now();
+        self.edges.flush_due(now)?;
+        self.sides.iter_mut().try_for_each(|side| side.flush_due(now))
     }
 
     /// When rows that wait to be coalesced must be sent at the latest.

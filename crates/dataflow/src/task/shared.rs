@@ -267,19 +267,18 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             // deployed after the loss waits on a new connection.
             self.out.check_connections()?;
         }
-        let now = monotonic::now();
-        if reason == WaitFor::Input {
-            self.out.on_idle(now);
+
+        let until_ms = until.map(|due| due.saturating_sub(self.clock.now_ms()));
+        // A source that waits until a past time only yields between two reads.
+        if reason == WaitFor::Input && until_ms.is_none_or(|left_ms| left_ms > 0) {
+            self.out.on_input_dry();
         }
         // Partial batches are flushed under backpressure too, since other channels may have capacity.
-        let flush_at = if reason == WaitFor::Mail { None } else { self.out.flush_deadline() };
-        if flush_at.is_some_and(|at| at <= now) {
-            self.out.flush()?;
-            return Ok(Step::Continue);
-        }
+        self.out.flush_due()?;
+        let flush_at = self.out.flush_deadline();
 
-        let until = if reason == WaitFor::Mail { None } else { until };
-        let until = until.map(|due| due.saturating_sub(self.clock.now_ms()));
+        let now = monotonic::now();
+        let until = if reason == WaitFor::Mail { None } else { until_ms };
         // Timers emit rows, so they fire only while the task could also accept input.
         let timers = match reason {
             WaitFor::Input | WaitFor::Alignment | WaitFor::Response if !self.finished => {
@@ -331,10 +330,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.send_deferred_status()?;
         self.out.drain_sides()?;
         // Flush here too, because a task that never waits must also respect the buffer timeout.
-        if self.out.flush_deadline().is_some_and(|at| at <= monotonic::now()) {
-            self.out.flush()?;
-        }
-        Ok(())
+        self.out.flush_due()
     }
 
     fn on_timers(&mut self) -> OperatorResult<()> {

@@ -1,12 +1,14 @@
 //! Partitions the rows of a producer's subtasks among the consumer's subtasks, and implements one subtask's
 //! end of such an edge.
 //!
-//! Small batches are coalesced. Invariant: a watermark, barrier, idleness or end marker reaches a channel
+//! Small batches are coalesced until the task's input runs dry, or at most for the buffer timeout.
+//!
+//! Invariant: a watermark, barrier, idleness or end marker reaches a channel
 //! only after every row that was emitted before it, and before every row that is emitted after it.
 //!
 //! An edge with many channels per producer (a *wide* edge) also coalesces watermarks, or their number would
-//! grow with the square of the parallelism. A channel without rows then gets only the latest watermark, once
-//! per buffer timeout.
+//! grow with the square of the parallelism. A channel without rows then gets only the latest watermark:
+//! through shared memory within a process, and at intervals from another process.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -14,8 +16,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::channel::{Receiver, Sender, Signal, in_memory};
+use super::flush_budget::FlushBudget;
 use super::network::remote::{RemoteReceiver, RemoteSender};
 use super::network::{ChannelId, EdgeId, Network};
+use super::shared_watermarks::{SharedWatermarks, WakeUp};
 use crate::base::error::{Error, OperatorResult};
 use crate::base::ids::{Subtask, VertexId};
 use crate::base::monotonic;
@@ -32,6 +36,8 @@ const PARTITION_ROWS_PER_CHANNEL: usize = 128;
 const MAX_PARTITION_ROWS: usize = 8192;
 /// An edge is wide if each producer has at least this many channels.
 const WIDE_EDGE_CHANNELS: usize = 8;
+/// On average, a producer sends at most this many watermarks per buffer timeout to remote channels without rows.
+const MAX_REMOTE_WATERMARKS: usize = 32;
 
 /// Assigns each row to one of the consumer's subtasks.
 pub trait Partitioner<B>: Send + Sync {
@@ -129,6 +135,27 @@ impl EdgeSetup<'_> {
         ChannelId { job, generation, edge: index, producer: producer as u32, consumer: consumer as u32 }
     }
 
+    /// The shared watermarks of the edge, if it is wide.
+    fn shared_watermarks<B>(&self, exchange: &Exchange<B>) -> Option<Arc<SharedWatermarks>> {
+        let producers = self.producers.len();
+        let consumers = self.consumers.len();
+        let channels = (0..consumers).filter(|c| exchange.connects((0, producers), (*c, consumers))).count();
+        if !self.may_delay_watermarks || channels < WIDE_EDGE_CHANNELS {
+            return None;
+        }
+
+        let signals = self.consumers.iter().filter_map(|consumer| match consumer {
+            Peer::Local(signal) => Some(signal.clone()),
+            Peer::Remote(_) => None,
+        });
+        Some(Arc::new(SharedWatermarks::new(
+            producers,
+            signals.collect(),
+            self.buffer_timeout,
+            monotonic::now(),
+        )))
+    }
+
     fn network(&self) -> Result<&dyn Network, Error> {
         self.network.ok_or_else(|| {
             Error::InvalidJob("a task is placed in another process, but this one has no network".into())
@@ -154,6 +181,7 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
     let consumers = setup.consumers.len();
     let owner = |group| subtask_of(group, consumers, setup.max_parallelism) as u32;
     let owners: Arc<[u32]> = (0..setup.max_parallelism).map(owner).collect();
+    let shared_watermarks = setup.shared_watermarks(exchange);
 
     let mut receivers: Vec<EdgeInput<B>> = setup.consumers.iter().map(|_| Vec::new()).collect();
     let mut outputs: Vec<EdgeEnd> = Vec::new();
@@ -167,7 +195,10 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
             let capacity = setup.capacity_bytes;
             let sender: Box<dyn Sender<B>> = match (producer, consumer) {
                 (Peer::Local(producer), Peer::Local(consumer)) => {
-                    let (sender, receiver) = in_memory(capacity, producer.clone(), consumer.clone());
+                    let (sender, mut receiver) = in_memory(capacity, producer.clone(), consumer.clone());
+                    if let Some(shared) = &shared_watermarks {
+                        receiver = shared.attach(p, receiver);
+                    }
                     receivers[c].push((p, receiver));
                     sender
                 }
@@ -182,10 +213,10 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
                 }
                 (Peer::Remote(_), Peer::Remote(_)) => continue,
             };
-            let consumer = (setup.consumer_vertex, c);
             channels.push(PendingChannel {
                 sender,
-                consumer,
+                consumer: (setup.consumer_vertex, c),
+                is_remote: matches!(consumer, Peer::Remote(_)),
                 pending: Vec::new(),
                 rows: 0,
                 watermark: None,
@@ -197,17 +228,28 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
             outputs.push(None);
             continue;
         }
+        let remote_channels = channels.iter().filter(|channel| channel.is_remote).count();
         outputs.push(Some(Box::new(EdgeOutput {
             exchange: exchange.clone(),
             next_channel: p % channels.len().max(1),
-            delays_watermarks: setup.may_delay_watermarks && channels.len() >= WIDE_EDGE_CHANNELS,
-            watermark_sent_at: None,
+            delayed_watermarks: shared_watermarks.clone().map(|shared| DelayedWatermarks {
+                shared,
+                producer: p,
+                wake_up: None,
+                remote_interval: (remote_channels > 0)
+                    .then(|| setup.buffer_timeout * remote_channels.div_ceil(MAX_REMOTE_WATERMARKS) as u32),
+                next_remote_send_at: monotonic::now(),
+                has_unsent_remote: false,
+            }),
             channels,
             unpartitioned: Vec::new(),
             unpartitioned_rows: 0,
             key_group_owners: owners.clone(),
             buffer_timeout: setup.buffer_timeout,
             pending_since: None,
+            unflushed_rows: 0,
+            is_input_dry: false,
+            flush_budget: FlushBudget::default(),
             hashes: Vec::new(),
             targets: Vec::new(),
         })));
@@ -222,6 +264,7 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
 struct PendingChannel<B> {
     sender: Box<dyn Sender<B>>,
     consumer: Subtask,
+    is_remote: bool,
     pending: Vec<B>,
     rows: usize,
     /// A delayed watermark. While it is set, the channel has no pending rows.
@@ -248,7 +291,7 @@ impl<B: Batch> PendingChannel<B> {
             self.rows = 0;
             self.send(Element::Batch(batch))?;
         }
-        self.flush_watermark()
+        Ok(())
     }
 
     fn flush_watermark(&mut self) -> OperatorResult<()> {
@@ -269,6 +312,25 @@ impl<B: Batch> PendingChannel<B> {
     }
 }
 
+/// When a producer on a wide edge passes its latest watermark to the channels without rows.
+struct DelayedWatermarks {
+    shared: Arc<SharedWatermarks>,
+    producer: usize,
+    /// The wake-up that makes the local consumers read the published watermark.
+    wake_up: Option<WakeUp>,
+    /// The interval between the watermarks of the remote channels. `None` if all channels are local.
+    remote_interval: Option<Duration>,
+    next_remote_send_at: Instant,
+    has_unsent_remote: bool,
+}
+
+impl DelayedWatermarks {
+    fn deadline(&self) -> Option<Instant> {
+        let remote = self.has_unsent_remote.then_some(self.next_remote_send_at);
+        remote.into_iter().chain(self.wake_up.map(|wake_up| wake_up.due)).min()
+    }
+}
+
 /// One producer's end of an edge.
 pub(crate) struct EdgeOutput<B> {
     exchange: Exchange<B>,
@@ -276,20 +338,28 @@ pub(crate) struct EdgeOutput<B> {
     /// The batches of a hash exchange that wait to be partitioned together.
     unpartitioned: Vec<B>,
     unpartitioned_rows: usize,
-    delays_watermarks: bool,
-    /// When every channel last received a watermark.
-    watermark_sent_at: Option<Instant>,
+    /// Present if the edge is wide.
+    delayed_watermarks: Option<DelayedWatermarks>,
     next_channel: usize,
     /// The subtask that owns each key group.
     key_group_owners: Arc<[u32]>,
     buffer_timeout: Duration,
+    /// When the first row since the last flush was emitted.
     pending_since: Option<Instant>,
+    /// The number of rows that were emitted since the last flush, including those sent in full batches.
+    unflushed_rows: usize,
+    /// Whether the task has waited for input since it emitted the latest batch.
+    is_input_dry: bool,
+    flush_budget: FlushBudget,
     hashes: Vec<u64>,
     targets: Vec<u32>,
 }
 
 impl<B: Batch> EdgeOutput<B> {
     pub(crate) fn emit(&mut self, batch: B) -> OperatorResult<()> {
+        self.unflushed_rows += batch.num_rows();
+        self.is_input_dry = false;
+
         let parallelism = self.channels.len();
         match &self.exchange {
             Exchange::Broadcast => {
@@ -353,20 +423,74 @@ impl<B: Batch> EdgeOutput<B> {
         Ok(())
     }
 
+    /// Sends all pending rows and watermarks.
     pub(crate) fn flush(&mut self) -> OperatorResult<()> {
-        if self.pending_since.take().is_some() {
-            self.partition_by_key()?;
-            if self.channels.iter().any(|channel| channel.watermark.is_some()) {
-                self.watermark_sent_at = Some(monotonic::now());
+        self.flush_rows()?;
+        self.flush_watermarks(|_| true)
+    }
+
+    /// Sends the pending rows and watermarks whose [deadline](Self::flush_deadline) has passed.
+    pub(crate) fn flush_due(&mut self, now: Instant) -> OperatorResult<()> {
+        if self.rows_deadline().is_some_and(|due| due <= now) {
+            self.flush_rows()?;
+        }
+        self.flush_watermarks(|due| due <= now)
+    }
+
+    pub(crate) fn flush_rows(&mut self) -> OperatorResult<()> {
+        if !self.prepare_flush()? {
+            return Ok(());
+        }
+        self.channels.iter_mut().try_for_each(PendingChannel::flush)
+    }
+
+    /// Assigns all pending rows to their channels, which the caller must flush. Returns whether there may be any.
+    fn prepare_flush(&mut self) -> OperatorResult<bool> {
+        if self.pending_since.take().is_none() {
+            return Ok(false);
+        }
+        let rows = std::mem::take(&mut self.unflushed_rows);
+        self.flush_budget.charge(rows, self.channels.len(), monotonic::now());
+
+        self.partition_by_key()?;
+        Ok(true)
+    }
+
+    fn flush_watermarks(&mut self, is_due: impl Fn(Instant) -> bool) -> OperatorResult<()> {
+        let Some(delayed) = &mut self.delayed_watermarks else { return Ok(()) };
+        if let Some(wake_up) = delayed.wake_up.take_if(|wake_up| is_due(wake_up.due)) {
+            delayed.shared.wake(wake_up, monotonic::now());
+        }
+
+        if delayed.has_unsent_remote && is_due(delayed.next_remote_send_at) {
+            delayed.has_unsent_remote = false;
+            delayed.next_remote_send_at = monotonic::now() + delayed.remote_interval.unwrap_or_default();
+            for channel in self.channels.iter_mut().filter(|channel| channel.is_remote) {
+                channel.flush_watermark()?;
             }
-            self.channels.iter_mut().try_for_each(PendingChannel::flush)?;
         }
         Ok(())
     }
 
-    /// When pending rows and watermarks must be sent at the latest.
+    /// Records that the task waits for input, which brings the deadline of the pending rows forward.
+    pub(crate) fn on_input_dry(&mut self) {
+        self.is_input_dry = true;
+    }
+
+    fn rows_deadline(&self) -> Option<Instant> {
+        let pending_since = self.pending_since?;
+        let timeout = pending_since + self.buffer_timeout;
+        Some(if self.is_input_dry {
+            timeout.min(self.flush_budget.next_flush_at(pending_since))
+        } else {
+            timeout
+        })
+    }
+
+    /// When pending rows or watermarks must be sent next.
     pub(crate) fn flush_deadline(&self) -> Option<Instant> {
-        Some(self.pending_since? + self.buffer_timeout)
+        let watermarks = self.delayed_watermarks.as_ref().and_then(DelayedWatermarks::deadline);
+        self.rows_deadline().into_iter().chain(watermarks).min()
     }
 
     pub(crate) fn has_room(&self) -> bool {
@@ -394,29 +518,34 @@ impl<B: Batch> EdgeOutput<B> {
     pub(crate) fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
         if let Control::Watermark(watermark) = *control
             && watermark < MAX_WATERMARK
-            && self.delays_watermarks
+            && self.delayed_watermarks.is_some()
         {
             return self.coalesce_watermark(watermark);
         }
-        self.flush()?;
-        let control = || Element::Control(control.clone());
-        self.channels.iter_mut().try_for_each(|channel| channel.send(control()))
-    }
-
-    /// Sends a watermark to the channels with pending rows. The other channels receive at most one watermark
-    /// per buffer timeout.
-    fn coalesce_watermark(&mut self, watermark: Timestamp) -> OperatorResult<()> {
-        self.partition_by_key()?;
-        let now = monotonic::now();
-        let recently_sent_at = self.watermark_sent_at.filter(|sent_at| now < *sent_at + self.buffer_timeout);
-        (self.pending_since, self.watermark_sent_at) = (recently_sent_at, recently_sent_at.or(Some(now)));
+        self.flush_rows()?;
         for channel in &mut self.channels {
-            channel.watermark = Some(watermark);
-            if recently_sent_at.is_none() || !channel.pending.is_empty() {
-                channel.flush()?;
-            }
+            channel.flush_watermark()?;
+            channel.send(Element::Control(control.clone()))?;
         }
         Ok(())
+    }
+
+    /// Sends a watermark to the channels with pending rows, and delays it for the others.
+    fn coalesce_watermark(&mut self, watermark: Timestamp) -> OperatorResult<()> {
+        self.prepare_flush()?;
+        for channel in &mut self.channels {
+            channel.watermark = Some(watermark);
+            if !channel.pending.is_empty() {
+                channel.flush()?;
+                channel.flush_watermark()?;
+            }
+        }
+
+        if let Some(delayed) = &mut self.delayed_watermarks {
+            delayed.wake_up = Some(delayed.shared.publish(delayed.producer, watermark));
+            delayed.has_unsent_remote = delayed.remote_interval.is_some();
+        }
+        self.flush_due(monotonic::now())
     }
 }
 
@@ -424,176 +553,4 @@ impl<B: Batch> EdgeOutput<B> {
 pub(crate) type MakeEdge = Arc<dyn Fn(EdgeSetup<'_>) -> Result<EdgeEnds, Error> + Send + Sync>;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::data::batch::Records;
-
-    const TIMEOUT: Duration = Duration::from_millis(100);
-
-    /// A key selector that uses each value as its own hash.
-    struct ByValue;
-
-    impl KeySelector<Records<u64>> for ByValue {
-        fn hash(&self, batch: &Records<u64>, hashes: &mut Vec<u64>) -> OperatorResult<()> {
-            hashes.clone_from(&batch.values);
-            Ok(())
-        }
-    }
-
-    /// The input that a consumer has received: each row with its preceding watermark, and the latest
-    /// watermark.
-    #[derive(Debug, Default, Clone, PartialEq)]
-    struct Received {
-        rows: Vec<(u64, Timestamp)>,
-        watermark: Timestamp,
-    }
-
-    /// One producer with a hash exchange, and its consumers.
-    struct Shuffle {
-        output: Box<EdgeOutput<Records<u64>>>,
-        inputs: Vec<EdgeInput<Records<u64>>>,
-        received: Vec<Received>,
-        watermarks: usize,
-    }
-
-    impl Shuffle {
-        fn new(consumers: usize) -> Self {
-            let peers = vec![Peer::Local(Arc::default()); consumers];
-            let setup = EdgeSetup {
-                producers: &peers[..1],
-                consumers: &peers,
-                consumer_vertex: 1,
-                max_parallelism: 128,
-                capacity_bytes: 1 << 20,
-                buffer_timeout: TIMEOUT,
-                may_delay_watermarks: true,
-                edge: EdgeId { job: [0; 16], generation: 0, index: 0 },
-                network: None,
-            };
-            let (mut outputs, inputs) = connect(&Exchange::Hash(Arc::new(ByValue)), &setup).unwrap();
-            Self {
-                output: outputs.remove(0).unwrap().downcast().unwrap(),
-                inputs: inputs.into_iter().map(|input| *input.unwrap().downcast().unwrap()).collect(),
-                received: vec![Received::default(); consumers],
-                watermarks: 0,
-            }
-        }
-
-        /// Flushes if that is due, as a task does, and reads all channels.
-        fn advance_to(&mut self, now: Instant) {
-            monotonic::simulate(Some(now));
-            if self.output.flush_deadline().is_some_and(|at| at <= now) {
-                self.output.flush().unwrap();
-            }
-            for (input, received) in self.inputs.iter_mut().zip(&mut self.received) {
-                while let Some(element) = input[0].1.receive().unwrap() {
-                    match element {
-                        Element::Batch(batch) => {
-                            received.rows.extend(batch.values.iter().map(|row| (*row, received.watermark)));
-                        }
-                        Element::Control(Control::Watermark(watermark)) => {
-                            received.watermark = watermark;
-                            self.watermarks += 1;
-                        }
-                        Element::Control(_) => {}
-                    }
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn coalescing_preserves_row_and_watermark_order_and_flushes_at_the_buffer_timeout() {
-        for seed in 0..30u64 {
-            let mut state = seed;
-            let mut random = move || {
-                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-                state.rotate_left(32)
-            };
-            let consumers = [2, 8, 32][seed as usize % 3];
-            let mut shuffle = Shuffle::new(consumers);
-            let mut now = Instant::now();
-            let mut expected = vec![Received::default(); consumers];
-            for step in 1..=120 {
-                shuffle.advance_to(now);
-                match random() % 16 {
-                    0..7 => {
-                        let rows = [1, 1, 1, 3, 40, 40, 300, 1500][random() as usize % 8];
-                        let values: Vec<u64> = (0..rows).map(|_| random()).collect();
-                        for value in &values {
-                            let received = &mut expected[subtask_of(key_group(*value, 128), consumers, 128)];
-                            received.rows.push((*value, received.watermark));
-                        }
-                        shuffle.output.emit(Records::new(values, vec![0; rows])).unwrap();
-                    }
-                    7..14 => {
-                        expected.iter_mut().for_each(|received| received.watermark = step);
-                        shuffle.output.broadcast(&Control::Watermark(step)).unwrap();
-                    }
-                    last => {
-                        match last {
-                            14 => shuffle.output.broadcast(&Control::Active).unwrap(),
-                            _ => now += TIMEOUT,
-                        }
-                        shuffle.advance_to(now);
-                        assert!(shuffle.received == expected, "seed {seed}, step {step}");
-                    }
-                }
-                now += Duration::from_millis(random() % 20);
-            }
-        }
-        monotonic::simulate(None);
-    }
-
-    #[test]
-    fn wide_edge_sends_each_channel_one_watermark_per_buffer_timeout() {
-        let mut shuffle = Shuffle::new(64);
-        let start = Instant::now();
-        for ms in 0..1000 {
-            shuffle.advance_to(start + Duration::from_millis(ms));
-            shuffle.output.broadcast(&Control::Watermark(ms as Timestamp)).unwrap();
-        }
-        shuffle.advance_to(start + Duration::from_secs(1));
-        monotonic::simulate(None);
-        assert_eq!(shuffle.watermarks, 64 * 11);
-        assert!(shuffle.received.iter().all(|received| received.watermark == 999));
-    }
-
-    #[test]
-    fn rescale_connects_every_subtask_with_the_fewest_channels() {
-        let rescale = Exchange::<Records<u64>>::Rescale;
-        for (producers, consumers) in [(1, 4), (2, 4), (3, 4), (4, 4), (4, 3), (4, 1), (2, 5)] {
-            let pairs: Vec<(usize, usize)> = (0..producers)
-                .flat_map(|p| (0..consumers).map(move |c| (p, c)))
-                .filter(|&(p, c)| rescale.connects((p, producers), (c, consumers)))
-                .collect();
-            assert_eq!(pairs.len(), producers.max(consumers), "{producers} to {consumers}: {pairs:?}");
-            assert!((0..producers).all(|p| pairs.iter().any(|pair| pair.0 == p)));
-            assert!((0..consumers).all(|c| pairs.iter().any(|pair| pair.1 == c)));
-        }
-    }
-
-    #[test]
-    fn channel_to_a_remote_peer_is_rejected_without_a_network() {
-        let peers = [Peer::Local(Arc::default()), Peer::Remote("host:1".into())];
-        let ends = |producers: &[Peer], consumers: &[Peer]| {
-            let setup = EdgeSetup {
-                producers,
-                consumers,
-                consumer_vertex: 1,
-                max_parallelism: 128,
-                capacity_bytes: 1,
-                buffer_timeout: Duration::ZERO,
-                may_delay_watermarks: false,
-                edge: EdgeId { job: [0; 16], generation: 0, index: 0 },
-                network: None,
-            };
-            connect(&Exchange::<Records<u64>>::Forward, &setup)
-        };
-        let is_local = |ends: &[EdgeEnd]| ends.iter().map(Option::is_some).collect::<Vec<_>>();
-        let (outputs, inputs) = ends(&peers, &peers).expect("all channels are local");
-        assert_eq!((is_local(&outputs), is_local(&inputs)), (vec![true, false], vec![true, false]));
-        assert!(matches!(ends(&peers[..1], &peers[1..]), Err(Error::InvalidJob(_))));
-        assert!(matches!(ends(&peers[1..], &peers[..1]), Err(Error::InvalidJob(_))));
-    }
-}
+mod tests;
