@@ -351,6 +351,11 @@ impl SourceReader<RecordBatch> for JarReader {
         Ok([vec![new_split(STATE_SPLIT, encode(&state)?)], mirrors].concat())
     }
 
+    fn needs_idle_checkpoint(&self) -> bool {
+        // A connector may act on any checkpoint, and its snapshot may have side effects.
+        true
+    }
+
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
         self.pending_snapshot_ids.extend(self.snapshot_id.map(|id| (checkpoint, id)));
         if self.pending_snapshot_ids.len() > MAX_PENDING_CHECKPOINTS {

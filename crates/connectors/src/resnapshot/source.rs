@@ -103,6 +103,10 @@ impl SourceReader<RecordBatch> for ResnapshotReader {
         self.inner.snapshot()
     }
 
+    fn needs_idle_checkpoint(&self) -> bool {
+        self.inner.needs_idle_checkpoint()
+    }
+
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
         self.inner.on_checkpoint(checkpoint);
     }

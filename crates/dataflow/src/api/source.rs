@@ -125,6 +125,13 @@ pub trait SourceReader<B> {
         false
     }
 
+    /// Whether an idle job must take a checkpoint even if the reader's snapshot is unchanged. If not, the task
+    /// calls `snapshot` without a checkpoint, to compare it with the previous one.
+    #[doc(hidden)]
+    fn needs_idle_checkpoint(&self) -> bool {
+        false
+    }
+
     /// Returns the splits that are stored under other uids than the source's. Called after `snapshot`.
     ///
     /// # Errors

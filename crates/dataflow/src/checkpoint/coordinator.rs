@@ -26,7 +26,7 @@
 //!   the final checkpoint.
 //! - Every barrier carries the newest configuration. A configuration that is in no completed checkpoint yet
 //!   triggers a checkpoint of its own.
-//! - While the job is idle, periodic checkpoints are `IDLE_CHECKPOINT_INTERVAL_MS` apart.
+//! - While the job is idle, no periodic checkpoint is triggered.
 //! - While tasks replay in-flight rows (see `graph::fence`), checkpoints are at most `REPLAY_INTERVAL_MS`
 //!   apart. Savepoints and new configurations wait.
 //! - User requests take priority over periodic checkpoints.
@@ -89,10 +89,6 @@ const MAX_FIRST_CHECKPOINT_DELAY_MS: i64 = 1_000;
 /// Periodic checkpoints are postponed for this long after a task reports that it is restoring, because the
 /// barrier would block the rows that flow during the restore.
 const RESTORE_CHECKPOINT_DELAY_MS: i64 = 1_000;
-
-/// The checkpoint interval of an idle job. A source's position can advance without rows, and a database
-/// retains its log until a checkpoint confirms that position.
-const IDLE_CHECKPOINT_INTERVAL_MS: i64 = 300_000;
 
 /// After an idle period, the first checkpoint waits for 1/N of the interval, so that a burst of rows shares
 /// one checkpoint. `MAX_WAKE_UP_DELAY_MS` caps that wait.
@@ -243,8 +239,7 @@ impl CheckpointCoordinator {
     }
 
     fn next_periodic_trigger_at(&self) -> Option<Timestamp> {
-        let due =
-            self.next_trigger.map(|due| if self.is_idle { due + IDLE_CHECKPOINT_INTERVAL_MS } else { due });
+        let due = if self.is_idle { None } else { self.next_trigger };
         due.into_iter().chain(self.replay.as_ref().map(|replay| replay.next_trigger)).min()
     }
 

@@ -9,6 +9,7 @@ mod aligned;
 mod backlog;
 mod catch_up;
 pub(crate) mod driver;
+mod idle_position;
 pub(crate) mod inputs;
 pub(crate) mod mailbox;
 mod operator;

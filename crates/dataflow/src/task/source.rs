@@ -26,6 +26,7 @@ use crate::snapshot::state::SnapshotFn;
 use crate::task::aligned::{Progress, SourceAlignment};
 use crate::task::backlog::BacklogGauges;
 use crate::task::catch_up::CatchUpTracker;
+use crate::task::idle_position::CheckpointedPosition;
 use crate::task::shared::{ArrivedBarrier, TaskCore, WaitFor};
 use crate::task::splits::{QUIET_SPLIT_TIMEOUT, SplitWatermarks};
 use crate::task::{BACKLOG, SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
@@ -77,6 +78,8 @@ struct SourceTask<S, B> {
     /// Present for an unbounded source of a job that tracks its activity. Other sources count as backlogged
     /// until their input ends.
     catch_up: Option<CatchUpTracker>,
+    /// Present together with `catch_up`, after the first barrier.
+    checkpointed_position: Option<CheckpointedPosition>,
     records_backlog: bool,
 }
 
@@ -125,6 +128,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         stop_barrier: None,
         is_paused_for_rescale: false,
         paused_at: None,
+        checkpointed_position: None,
         records_backlog: setup.records_backlog,
         catch_up: (setup.tracks_activity && !source.source.is_bounded())
             .then(|| CatchUpTracker::new(monotonic::now())),
@@ -270,6 +274,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     fn on_trigger(&mut self, barrier: Barrier) -> OperatorResult<()> {
         let mut splits = self.reader.snapshot()?;
         self.reader.on_checkpoint(barrier.checkpoint);
+        let tables = self.reader.snapshot_tables()?;
+        if self.catch_up.is_some() {
+            self.checkpointed_position = Some(CheckpointedPosition::new(&splits, &tables, monotonic::now()));
+        }
+
         for split in &mut splits {
             split.watermark = self.splits.watermark_of(&split.id).unwrap_or(split.watermark);
         }
@@ -286,7 +295,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         });
 
         let mut state = vec![(self.uid.clone(), write)];
-        for (uid, split) in self.reader.snapshot_tables()? {
+        for (uid, split) in tables {
             let write: SnapshotFn = Box::new(move |writer| {
                 writer.list(SPLITS.0, SPLITS.1, encode_split(&split)?);
                 Ok(())
@@ -436,6 +445,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         if self.quiet_check_at.is_some() {
             self.check_quiet_splits(monotonic::now());
         }
+        if let Some(position) = &mut self.checkpointed_position
+            && position.needs_checkpoint(&mut *self.reader, monotonic::now())
+        {
+            self.shared.note_change();
+        }
         // Do not advance the watermark while the reader waits for a split (`until` is `None`): the new split
         // may lag in event time.
         if until.is_some() {
@@ -449,6 +463,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         let own_deadline = idle_at
             .into_iter()
             .chain(self.quiet_check_at)
+            .chain(self.checkpointed_position.as_ref().map(|position| position.check_at))
             .chain(self.next_boundary_at())
             .chain(self.report_at())
             .min()

@@ -252,6 +252,10 @@ impl SourceReader<RecordBatch> for RoutingReader {
         Ok(self.routes.iter().map(|route| route.table.uid.clone()).zip(splits).collect())
     }
 
+    fn needs_idle_checkpoint(&self) -> bool {
+        self.inner.needs_idle_checkpoint()
+    }
+
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
         self.inner.on_checkpoint(checkpoint);
     }

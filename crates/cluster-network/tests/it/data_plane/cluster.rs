@@ -20,7 +20,7 @@ use streamkeeper_dataflow::stall::BlockedTasks;
 use streamkeeper_dataflow::time::ManualClock;
 
 use super::probe::INJECTED;
-use super::scenario::Scenario;
+use super::scenario::{IdleTable, Scenario};
 
 const LINEAGE: &str = "0123456789abcdef0123456789abcdef";
 
@@ -28,6 +28,7 @@ const LINEAGE: &str = "0123456789abcdef0123456789abcdef";
 pub(crate) enum Message {
     Report(Report),
     Blocked(BlockedTasks),
+    Idle(Option<CheckpointId>),
 }
 
 /// The simulated control plane: messages in flight, and the job master's assignment and checkpoint decisions.
@@ -44,6 +45,7 @@ pub(crate) struct Control {
     pub(crate) aborted: BTreeSet<CheckpointId>,
     /// Why the master restarted the job although no task had failed.
     pub(crate) restart_reason: Option<String>,
+    has_earlier_release: bool,
 }
 
 #[derive(Clone, Default)]
@@ -99,6 +101,10 @@ impl Workers for MasterView {
             _ => {}
         }
         control.orders[worker.parse::<usize>().expect("an index")].push_back((order, self.graph.clone()));
+    }
+
+    fn supports_shared_files(&self) -> bool {
+        !self.control.get().has_earlier_release
     }
 
     fn restarts(&mut self, reason: &str) {
@@ -160,6 +166,7 @@ impl Cluster {
             storage: Arc::new(CheckpointStorage::in_memory(LINEAGE).expect("a storage")),
             clock,
         };
+        cluster.control.get().has_earlier_release = scenario.table == Some(IdleTable::RollingUpgrade);
         (0..scenario.workers).for_each(|index| cluster.start_process(index));
         cluster.start_master(StartMode::Fresh);
         cluster
@@ -188,6 +195,8 @@ impl Cluster {
             epoch: None,
             reports: Box::new(move |report| send_report(Message::Report(report))),
         });
+        let send_idle = send.clone();
+        handle.on_idle(move |since| send_idle(Message::Idle(since)));
         handle.on_blocked(move |blocked| send(Message::Blocked(blocked)));
 
         for (other, process) in self.processes.iter().enumerate() {

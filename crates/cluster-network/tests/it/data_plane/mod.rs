@@ -86,6 +86,20 @@ fn slow_operators_delay_no_barrier() {
 }
 
 #[test]
+fn idle_table_stores_all_rows_and_positions_and_then_takes_no_checkpoints() {
+    let seeds = streamkeeper_test_rounds::seeds(9, 100);
+    let mut idle_checks = 0;
+    for seed in seeds.clone() {
+        let scenario = Scenario::table_from_seed(seed);
+        match World::new(scenario.clone(), seed).run() {
+            Ok(summary) => idle_checks += summary.idle_checks,
+            Err(violation) => panic!("seed {seed}: {violation}\n{scenario:?}"),
+        }
+    }
+    assert!(idle_checks >= seeds.count() as u64 / 2, "most tables should become idle");
+}
+
+#[test]
 fn watermarks_catch_up_when_all_sources_are_idle() {
     if let Some(seed) = streamkeeper_test_rounds::single_seed() {
         println!("{:?}", Scenario::idle_from_seed(seed));

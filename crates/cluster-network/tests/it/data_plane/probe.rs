@@ -149,6 +149,7 @@ fn inputs(scenario: &Scenario) -> impl Iterator<Item = Input> {
         spec,
         time_unit_ms: scenario.time_unit_ms,
         earliest_end_ms: scenario.earliest_end_ms,
+        table: scenario.table,
     })
 }
 
@@ -182,6 +183,7 @@ pub(crate) fn graph(scenario: &Scenario, ledger: &Ledger) -> JobGraph {
     };
     let stage = |vertex| scenario.costs.get(&vertex).map(|cost| slow_stage::node(vertex, *cost, ledger));
     let mut graph = JobGraph::new(KEY_GROUPS);
+    graph.stays = scenario.table.is_some();
     let mut ports: Vec<Port<Rows>> = Vec::new();
     for input in inputs(scenario).map(Arc::new) {
         let vertex = input.vertex;

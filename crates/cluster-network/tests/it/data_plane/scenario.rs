@@ -25,7 +25,21 @@ pub(crate) struct Scenario {
     pub(crate) is_paced: bool,
     /// No split ends before this time. Until then, a split that has sent all its rows is silent.
     pub(crate) earliest_end_ms: i64,
+    /// Present if the job maintains a materialized table. The simulation then ends at `earliest_end_ms`.
+    pub(crate) table: Option<IdleTable>,
 }
+
+/// The circumstances of a materialized table after its last row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IdleTable {
+    Unchanged,
+    /// The positions of the splits advance once without rows, at [`POSITION_ADVANCE_MS`].
+    PositionAdvances,
+    /// A process of the cluster runs release 0.2.0.
+    RollingUpgrade,
+}
+
+pub(crate) const POSITION_ADVANCE_MS: i64 = 400_000;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RowCost {
@@ -107,6 +121,7 @@ impl Default for Scenario {
             costs: BTreeMap::new(),
             is_paced: false,
             earliest_end_ms: 0,
+            table: None,
         }
     }
 }
@@ -215,6 +230,7 @@ impl Scenario {
             costs: BTreeMap::new(),
             is_paced: false,
             earliest_end_ms: 0,
+            table: None,
             sources,
             operators,
             workers: random.pick(&[1, 1, 2, 3, 4]),
@@ -284,6 +300,20 @@ impl Scenario {
         for operator in &mut scenario.operators {
             operator.pause_after_batch = operator.pause_after_batch.min(2);
         }
+        scenario
+    }
+
+    /// Generates the job of a materialized table, whose input pauses for 20 minutes after its last row.
+    pub(crate) fn table_from_seed(seed: u64) -> Self {
+        let tables = [IdleTable::Unchanged, IdleTable::PositionAdvances, IdleTable::RollingUpgrade];
+        let mut scenario = Self {
+            table: Some(tables[seed as usize % tables.len()]),
+            earliest_end_ms: 1_200_000,
+            checkpoint_interval: Some(Random(seed).pick(&[20, 100, 1_000])),
+            checkpoint_timeout: 600_000,
+            ..Self::idle_from_seed(seed)
+        };
+        scenario.sources.iter_mut().for_each(|source| source.splits = source.splits.max(1));
         scenario
     }
 

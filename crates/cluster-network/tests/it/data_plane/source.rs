@@ -13,7 +13,7 @@ use streamkeeper_dataflow::source::{
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_test_rounds::mix;
 
-use super::scenario::SourceSpec;
+use super::scenario::{IdleTable, POSITION_ADVANCE_MS, SourceSpec};
 
 /// A batch of test rows. Each row holds an id, whether the row was late at its source, and a [sequence
 /// number](super::slow_stage::sequence_number).
@@ -25,6 +25,7 @@ pub(crate) struct Input {
     pub(crate) spec: SourceSpec,
     pub(crate) time_unit_ms: i64,
     pub(crate) earliest_end_ms: i64,
+    pub(crate) table: Option<IdleTable>,
 }
 
 impl Input {
@@ -90,11 +91,11 @@ impl Source<Rows> for Input {
     }
 
     fn reader(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Rows>>> {
-        Ok(Box::new(Reader { input: self.clone(), splits: VecDeque::new() }))
+        Ok(Box::new(Reader { input: self.clone(), splits: VecDeque::new(), has_advanced: false }))
     }
 
     fn is_bounded(&self) -> bool {
-        true
+        self.table.is_none()
     }
 }
 
@@ -125,6 +126,8 @@ struct Position {
 struct Reader {
     input: Input,
     splits: VecDeque<Position>,
+    /// Whether the positions have advanced without rows.
+    has_advanced: bool,
 }
 
 impl SourceReader<Rows> for Reader {
@@ -139,6 +142,8 @@ impl SourceReader<Rows> for Reader {
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Rows>> {
         let input = &self.input;
+        self.has_advanced = input.table == Some(IdleTable::PositionAdvances) && now_ms >= POSITION_ADVANCE_MS;
+
         let ready_at = |position: &mut Position| {
             *position.next_batch_at.get_or_insert(input.available_at(position.split, position.batch, now_ms))
         };
@@ -154,7 +159,12 @@ impl SourceReader<Rows> for Reader {
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
-        Ok(self.splits.iter().map(|position| split(position.split, position.batch)).collect())
+        let mut splits: Vec<_> =
+            self.splits.iter().map(|position| split(position.split, position.batch)).collect();
+        if self.has_advanced {
+            splits.iter_mut().for_each(|split| split.payload.push(1));
+        }
+        Ok(splits)
     }
 }
 

@@ -17,7 +17,7 @@ use streamkeeper_test_rounds::Random;
 
 use super::cluster::{Cluster, Message, cancel_all};
 use super::probe::{INJECTED, Ledger, graph};
-use super::scenario::{Fault, Scenario};
+use super::scenario::{Fault, IdleTable, POSITION_ADVANCE_MS, Scenario};
 
 /// After this many rounds, steps take no simulated time. Otherwise a short timeout could abort the last
 /// checkpoint forever.
@@ -32,6 +32,9 @@ const MAX_SLOW_SLEEP_MS: i64 = 120_000;
 
 /// A job counts as livelocked if it runs for this many rounds without progress.
 const MAX_ROUNDS_WITHOUT_PROGRESS: usize = 200_000;
+
+/// A materialized table has stored all its rows this long after its start, or after a fault.
+const SETTLING_TIME_MS: i64 = 60_000;
 
 /// Event counts of one simulation run.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -74,6 +77,8 @@ pub(crate) struct World {
     /// Receives the outcome of the checkpoint that a pending rescale has triggered.
     rescale: Option<mpsc::Receiver<Result<CheckpointId, String>>>,
     verified_checkpoints: BTreeSet<CheckpointId>,
+    last_checkpoint_ms: i64,
+    last_fault_ms: i64,
     /// Whether the job has finished or was cancelled, so that its tasks must exit.
     is_ending: bool,
     summary: Summary,
@@ -98,6 +103,8 @@ impl World {
             takeover_round: None,
             rescale: None,
             verified_checkpoints: BTreeSet::new(),
+            last_checkpoint_ms: 0,
+            last_fault_ms: 0,
             is_ending: false,
             summary: Summary::default(),
         }
@@ -132,6 +139,10 @@ impl World {
                 } else if ms >= silence_left_ms {
                     self.ledger.check_idle_watermarks(&self.scenario)?;
                     self.summary.idle_checks += 1;
+                    if let Some(table) = self.scenario.table {
+                        self.check_idle_table(table)?;
+                        return Ok(self.summary);
+                    }
                 }
 
                 let is_slow = !self.scenario.costs.is_empty();
@@ -146,6 +157,28 @@ impl World {
                 self.advance_clock(ms);
             }
         }
+    }
+
+    /// Checks that the latest checkpoint has all rows, and that an idle table has taken only necessary checkpoints.
+    fn check_idle_table(&self, table: IdleTable) -> Result<(), String> {
+        let last = self.verified_checkpoints.last().ok_or("the table has no checkpoint")?;
+        self.ledger.check_sources_complete(&self.scenario, *last)?;
+
+        let max_delay_ms = 300_000 + SETTLING_TIME_MS;
+        let end_ms = self.scenario.earliest_end_ms;
+        let (earliest_ms, latest_ms) = match table {
+            IdleTable::Unchanged => (0, 0),
+            IdleTable::PositionAdvances => (POSITION_ADVANCE_MS, POSITION_ADVANCE_MS + max_delay_ms),
+            IdleTable::RollingUpgrade => (end_ms - max_delay_ms, end_ms),
+        };
+        let expected = earliest_ms..=latest_ms.max(self.last_fault_ms + SETTLING_TIME_MS);
+        if !expected.contains(&self.last_checkpoint_ms) {
+            return Err(format!(
+                "{table:?}: the last checkpoint is at {} ms, not in {expected:?}",
+                self.last_checkpoint_ms
+            ));
+        }
+        Ok(())
     }
 
     /// Describes a hang. The simulation continues for a while, because the stall detector may report the wait
@@ -197,6 +230,7 @@ impl World {
     fn inject_faults(&mut self) {
         let due = self.scenario.faults.iter().filter(|(round, _)| *round == self.round);
         for fault in due.map(|(_, fault)| *fault).collect::<Vec<_>>() {
+            self.last_fault_ms = self.clock.now_ms();
             match (fault, &self.cluster.master) {
                 (Fault::TaskFailure, _) => self.ledger.entries().fails_next = true,
                 (Fault::ConnectionLoss, _) if self.cluster.connections.is_empty() => {}
@@ -307,6 +341,7 @@ impl World {
 
     fn check_checkpoint(&mut self, checkpoint: CheckpointId) -> Result<(), String> {
         self.summary.checkpoints += 1;
+        self.last_checkpoint_ms = self.clock.now_ms();
         let (triggered_ms, is_unaligned) =
             self.cluster.checkpoint_info(checkpoint).ok_or("a completed checkpoint has no manifest")?;
         let latency_ms = self.clock.now_ms() - triggered_ms.max(self.ledger.entries().slowdown_end_ms);
@@ -396,6 +431,7 @@ impl World {
         match (&self.cluster.master, message) {
             (Some((job, _)), Message::Report(report)) => job.report(&worker.to_string(), report),
             (Some((job, _)), Message::Blocked(blocked)) => job.report_blocked(&worker.to_string(), blocked),
+            (Some((job, _)), Message::Idle(since)) => job.report_idle(&worker.to_string(), since),
             (None, _) => {}
         }
         Ok(true)

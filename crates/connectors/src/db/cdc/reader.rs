@@ -322,6 +322,12 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
         Ok(self.stored.0.iter().cloned().map(log_split).collect())
     }
 
+    fn needs_idle_checkpoint(&self) -> bool {
+        // A position is confirmed only after further checkpoints.
+        let Some(thread) = &self.thread else { return false };
+        thread.stage.position() != thread.signals.confirmed_position.load(Ordering::Relaxed)
+    }
+
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
         if let Some(position) = self.stage().map(Stage::position)
             && !self.is_catching_up()

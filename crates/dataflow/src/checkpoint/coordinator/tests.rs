@@ -48,7 +48,7 @@ fn idle_job_skips_checkpoints_even_if_idleness_is_reported_during_a_checkpoint()
     c.step(Event::Acknowledged(1, (0, 0)), 102);
     c.step(Event::Acknowledged(1, (1, 0)), 102);
     c.step(Event::Written(1), 103);
-    assert_eq!(c.next_tick(), Some(200 + IDLE_CHECKPOINT_INTERVAL_MS));
+    assert_eq!(c.next_tick(), None);
     assert_eq!(c.step(Event::Tick, 5_000), []);
     c.set_idle(false, 6_000);
     assert_eq!(c.next_tick(), Some(6_000 + 100 / WAKE_UP_DIVISOR));

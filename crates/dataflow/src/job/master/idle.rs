@@ -2,11 +2,16 @@
 //!
 //! Invariant: an idle report is valid until its worker withdraws it, or a region restarts. A later checkpoint
 //! does not invalidate it, because with back-to-back checkpoints each report arrives after the next trigger.
-//! A worker of an earlier release never reports, so its jobs take every checkpoint.
+//! A worker of a release before 0.2.0 never reports, so its jobs take every checkpoint.
+//!
+//! An idle job writes nothing. The master only checks at intervals that its latest checkpoint still exists.
 
 use super::{Master, StopReason};
 use crate::base::ids::{CheckpointId, WorkerId};
 use crate::checkpoint::coordinator::Event;
+use crate::checkpoint::references::ReferenceCheck;
+
+const IDLE_CHECK_INTERVAL_MS: i64 = 300_000;
 
 impl Master {
     /// Handles a worker's report of the checkpoint since which its tasks are unchanged. `None` means that the
@@ -19,7 +24,42 @@ impl Master {
         }
         let is_idle = !self.idle_workers.is_empty()
             && self.tasks.values().all(|task| self.idle_workers.contains(&task.worker));
-        self.coordinator.set_idle(is_idle, self.clock.steady_ms());
+        self.set_idle(is_idle);
         self.step_coordinator(Event::Tick)
+    }
+
+    fn set_idle(&mut self, is_idle: bool) {
+        let now = self.clock.steady_ms();
+        self.coordinator.set_idle(is_idle, now);
+        self.idle_check_at = is_idle.then_some(now + IDLE_CHECK_INTERVAL_MS);
+    }
+
+    /// Ends the idle period if a check is due, and finds that the job needs a checkpoint. The workers report
+    /// again when that checkpoint completes.
+    pub(super) fn check_idle_job(&mut self) {
+        let now = self.clock.steady_ms();
+        if self.idle_check_at.is_none_or(|due| now < due) {
+            return;
+        }
+        self.idle_check_at = Some(now + IDLE_CHECK_INTERVAL_MS);
+
+        // Release 0.2.0, the last without shared files, does not report a position that advances without rows.
+        if !self.workers.supports_shared_files() || !self.has_checkpoint_files() {
+            self.idle_workers.clear();
+            self.set_idle(false);
+        }
+    }
+
+    /// Whether the files of the latest checkpoint exist. A lifecycle rule may have expired them.
+    fn has_checkpoint_files(&mut self) -> bool {
+        let checked = self.check_latest_checkpoint(|storage, latest| {
+            let references =
+                storage.manifest(latest).and_then(|manifest| storage.check_references(&manifest.states));
+            references.and_then(ReferenceCheck::into_total_bytes).map(drop).map_err(|error| error.to_string())
+        });
+        if let Err(reason) = &checked {
+            tracing::warn!("replacing the latest checkpoint of an idle job: {reason}");
+        }
+        checked.is_ok()
     }
 }

@@ -144,6 +144,8 @@ pub(super) struct Master {
     stalls: StallDetector,
     /// The workers whose tasks have not changed since a completed checkpoint.
     idle_workers: BTreeSet<WorkerId>,
+    /// When to check next whether the idle job needs a checkpoint. `None` while the job is active.
+    idle_check_at: Option<Timestamp>,
     /// When each reader last reported that it receives no records.
     quiet_reported_at: BTreeMap<Subtask, Timestamp>,
     restarting: BTreeMap<VertexId, PendingRestart>,
@@ -294,6 +296,7 @@ impl Master {
             alignment: AlignmentGroups::default(),
             stalls: StallDetector::default(),
             idle_workers: BTreeSet::new(),
+            idle_check_at: None,
             quiet_reported_at: BTreeMap::new(),
             pending: None,
             requests: PendingRequests::default(),
@@ -354,19 +357,22 @@ impl Master {
         }
     }
 
-    /// The next deadline of the coordinator or of a pending restart.
+    /// The next deadline of the coordinator, of a pending restart or of the idle check.
     fn next_tick(&self) -> Option<Timestamp> {
         // Skip restarts that were already due at the last check: they wait for an event, not for a deadline.
         let is_upcoming = |r: &&PendingRestart| !r.waits_for_slots && r.restart_at > self.restarts_checked_at;
         let starts = self.restarting.values().filter(is_upcoming).map(|r| r.restart_at);
-        self.coordinator.next_tick().into_iter().chain(starts).min()
+        self.coordinator.next_tick().into_iter().chain(starts).chain(self.idle_check_at).min()
     }
 
     /// Handles an event, or a tick if there is none.
     fn handle_event_or_tick(&mut self, event: Option<MasterEvent>) -> Option<StopReason> {
         let stop = match event {
             Some(event) => self.on_event(event),
-            None => self.step_coordinator(Event::Tick),
+            None => {
+                self.check_idle_job();
+                self.step_coordinator(Event::Tick)
+            }
         };
         stop.or_else(|| self.start_due_regions())
     }
@@ -581,6 +587,7 @@ impl Master {
         }
         self.broadcast(&Order::Cancel(attempts));
         self.idle_workers.clear();
+        self.idle_check_at = None;
         self.set_status(JobStatus::Restarting);
         self.step_coordinator(Event::Suspended)
     }

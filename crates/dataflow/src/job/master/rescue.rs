@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use super::{Master, StopReason};
 use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
 use crate::checkpoint::coordinator::Event;
+use crate::checkpoint::storage::CheckpointStorage;
 use crate::snapshot::increment::FILES_LOST;
 
 /// A checkpoint counts as unreadable if its check takes longer than this.
@@ -58,17 +60,25 @@ impl Master {
 
     /// Checks that a restart could restore and commit the latest checkpoint, if there is one.
     fn check_restore_point(&mut self) -> Result<(), String> {
+        let pointer = self.pointer.clone();
+        self.check_latest_checkpoint(move |storage, latest| {
+            storage.check_readable(latest).map_err(|error| error.to_string())?;
+            pointer.confirm()
+        })
+    }
+
+    /// Runs a check of the latest durable checkpoint, if there is one, for at most [`CHECK_TIMEOUT`].
+    pub(super) fn check_latest_checkpoint(
+        &mut self,
+        check: impl FnOnce(&CheckpointStorage, CheckpointId) -> Result<(), String> + Send + 'static,
+    ) -> Result<(), String> {
         let Some(latest) = self.latest else { return Ok(()) };
         if !self.storage.is_durable() {
             return Ok(());
         }
 
         let storage = self.storage.clone();
-        let pointer = self.pointer.clone();
-        let check = move || {
-            storage.check_readable(latest).map_err(|error| error.to_string())?;
-            pointer.confirm()
-        };
+        let check = move || check(&storage, latest);
         if !self.has_threads {
             return check();
         }
