@@ -9,9 +9,9 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
@@ -23,6 +23,7 @@ use streamkeeper_dataflow::queryable::writes::TableHost;
 
 use crate::job_files::PackedFile;
 use crate::journal::JobJournal;
+use crate::lock::lock;
 use crate::pipeline::PipelineController;
 use crate::planner::{JobPlan, PlanError, Planner, ReplicationSlot};
 use crate::sealed;
@@ -41,6 +42,7 @@ pub(crate) struct IsolatedPlanner {
     planner: Arc<dyn Planner>,
     timeout: Duration,
     abandoned_threads: Arc<AtomicUsize>,
+    opened_catalog: Mutex<sealed::OpenedCatalog>,
 }
 
 impl IsolatedPlanner {
@@ -49,7 +51,7 @@ impl IsolatedPlanner {
     }
 
     fn with_timeout(planner: Arc<dyn Planner>, timeout: Duration) -> Self {
-        Self { planner, timeout, abandoned_threads: Arc::default() }
+        Self { planner, timeout, abandoned_threads: Arc::default(), opened_catalog: Mutex::default() }
     }
 
     fn run<T: Send + 'static>(
@@ -122,7 +124,7 @@ impl Planner for IsolatedPlanner {
     }
 
     fn check_catalog(&self, catalog: &Catalog, complete: bool) -> BTreeMap<ObjectName, String> {
-        let decrypted = sealed::open_catalog(catalog);
+        let decrypted = lock(&self.opened_catalog).update(catalog);
         self.run(move |planner| planner.check_catalog(&decrypted, complete)).unwrap_or_else(|error| {
             let name = |(database, object): (&str, &str)| (database.to_owned(), object.to_owned());
             let all = catalog.objects().map(|(database, object, _)| name((database, object)));

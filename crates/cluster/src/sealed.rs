@@ -145,6 +145,35 @@ pub fn open_catalog(catalog: &Catalog) -> Catalog {
     if changes.is_empty() { catalog.clone() } else { catalog.with(&changes) }
 }
 
+/// A decrypted copy of a catalog, which follows its changes. The versions of its entries are not meaningful.
+#[derive(Default)]
+pub(crate) struct OpenedCatalog {
+    sealed: Catalog,
+    opened: Catalog,
+}
+
+impl OpenedCatalog {
+    /// Like [`open_catalog`], but decrypts only the objects that have changed since the previous call.
+    pub(crate) fn update(&mut self, catalog: &Catalog) -> Catalog {
+        if !catalog.databases().eq(self.sealed.databases()) {
+            self.opened = open_catalog(catalog);
+        } else {
+            let open = |(database, object): &(String, String)| {
+                let mut content = catalog.get(database, object).map(|stored| stored.value.clone());
+                if let Some(content) = &mut content {
+                    content.statement = opened(&content.statement);
+                }
+                Change::Object { database: database.clone(), object: object.clone(), content, version: None }
+            };
+            let changes: Vec<Change> = catalog.changed_objects(&self.sealed).into_iter().map(open).collect();
+            self.opened = self.opened.with(&changes);
+        }
+
+        self.sealed = catalog.clone();
+        self.opened.clone()
+    }
+}
+
 /// Redacts a document's secrets for display, including those in statements that were stored without a key.
 pub(crate) fn redact_document(text: String) -> String {
     let Ok(mut document) = serde_json::from_str::<Value>(&text) else { return text };
@@ -158,6 +187,9 @@ pub fn shown_script(script: &str) -> String {
 
 /// Decrypts a statement's passwords, if this process has their key.
 pub fn opened(statement: &str) -> String {
+    if !statement.contains(CIPHERTEXT_PREFIX) {
+        return statement.to_owned();
+    }
     map_secrets(statement, &|value| decrypt(key(), value))
 }
 

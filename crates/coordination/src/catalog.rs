@@ -14,6 +14,7 @@ use crate::document::{Versioned, decode, encode, read};
 use crate::error::{Error, Result};
 use crate::follow::{SubtreeView, WatchedSubtree, follow};
 use crate::layout::validate_name;
+use crate::persistent_map::PersistentMap;
 
 /// Maximum number of objects in one database.
 pub const MAX_OBJECTS: usize = 10_000;
@@ -325,11 +326,13 @@ impl CatalogStore {
 }
 
 /// All databases, tables and views. If an entry's znode is unreadable, the entry keeps its last valid content
-/// and takes the znode's current version.
+/// and takes the znode's current version. Copies share their tables and views.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Catalog {
     databases: BTreeMap<String, Versioned<DatabaseContent>>,
-    objects: BTreeMap<ObjectName, Arc<Versioned<CatalogObject>>>,
+    objects: PersistentMap<ObjectName, Arc<Versioned<CatalogObject>>>,
+    /// The names of the objects, each preceded by its lower-case form.
+    spellings: PersistentMap<(String, ObjectName), ()>,
     problems: BTreeMap<String, String>,
 }
 
@@ -337,6 +340,29 @@ pub struct Catalog {
 pub type ObjectName = (String, String);
 
 impl Catalog {
+    /// Builds a catalog from its entries, each with its version.
+    #[doc(hidden)]
+    pub fn from_entries(
+        databases: impl Iterator<Item = (String, DatabaseContent, i32)>,
+        objects: impl Iterator<Item = (ObjectName, CatalogObject, i32)>,
+    ) -> Self {
+        let databases =
+            databases.map(|(name, value, version)| (name, Versioned { value, version })).collect();
+        let mut catalog = Self { databases, ..Self::default() };
+        objects.for_each(|(name, value, version)| catalog.insert(name, Versioned { value, version }));
+        catalog
+    }
+
+    fn insert(&mut self, name: ObjectName, object: Versioned<CatalogObject>) {
+        self.spellings.insert((name.1.to_lowercase(), name.clone()), ());
+        self.objects.insert(name, Arc::new(object));
+    }
+
+    fn remove(&mut self, name: ObjectName) {
+        self.objects.remove(&name);
+        self.spellings.remove(&(name.1.to_lowercase(), name));
+    }
+
     /// All databases.
     pub fn databases(&self) -> impl Iterator<Item = (&str, &Versioned<DatabaseContent>)> {
         self.databases.iter().map(|(name, database)| (name.as_str(), database))
@@ -345,6 +371,29 @@ impl Catalog {
     /// All objects, with database and name.
     pub fn objects(&self) -> impl Iterator<Item = (&str, &str, &Arc<Versioned<CatalogObject>>)> {
         self.objects.iter().map(|((database, name), object)| (database.as_str(), name.as_str(), object))
+    }
+
+    /// The objects of one database, with their names.
+    #[doc(hidden)]
+    pub fn objects_in<'a>(&'a self, database: &'a str) -> impl Iterator<Item = (&'a str, &'a CatalogObject)> {
+        let entries = self.objects.iter_from(&(database.to_owned(), String::new()));
+        entries
+            .take_while(move |(name, _)| name.0 == database)
+            .map(|(name, object)| (name.1.as_str(), &object.value))
+    }
+
+    /// The objects of all databases that have this name, ignoring case.
+    #[doc(hidden)]
+    pub fn names_ignoring_case(&self, name: &str) -> Vec<ObjectName> {
+        let start = (name.to_lowercase(), ObjectName::default());
+        let spellings = self.spellings.iter_from(&start).take_while(|(key, ())| key.0 == start.0);
+        spellings.map(|(key, ())| key.1.clone()).collect()
+    }
+
+    /// The objects that were created, altered or dropped between `before` and this catalog.
+    #[doc(hidden)]
+    pub fn changed_objects<'a>(&'a self, before: &'a Self) -> Vec<&'a ObjectName> {
+        self.objects.changed_keys(&before.objects)
     }
 
     /// Looks up a table or view.
@@ -369,10 +418,10 @@ impl Catalog {
                     catalog.databases.remove(&database);
                 }
                 Change::Object { database, object, content: Some(value), .. } => {
-                    catalog.objects.insert((database, object), Arc::new(Versioned { value, version: 0 }));
+                    catalog.insert((database, object), Versioned { value, version: 0 });
                 }
                 Change::Object { database, object, content: None, .. } => {
-                    catalog.objects.remove(&(database, object));
+                    catalog.remove((database, object));
                 }
             }
         }
@@ -423,10 +472,10 @@ impl Catalog {
             match (before.objects.get(&name), self.objects.get(&name)) {
                 (Some(previous), Some(current)) => {
                     let last_valid = Versioned { value: previous.value.clone(), version: current.version };
-                    catalog.objects.insert(name, Arc::new(last_valid));
+                    catalog.insert(name, last_valid);
                 }
                 _ => {
-                    catalog.objects.remove(&name);
+                    catalog.remove(name);
                 }
             }
 
@@ -477,20 +526,20 @@ impl Catalog {
 
     fn observe_object(&mut self, name: ObjectName, found: Option<(&[u8], &Stat)>) -> Option<String> {
         let Some((text, stat)) = found else {
-            self.objects.remove(&name);
+            self.remove(name);
             return None;
         };
 
         let version = stat.version;
         match decode(text) {
             Ok(value) => {
-                self.objects.insert(name, Arc::new(Versioned { value, version }));
+                self.insert(name, Versioned { value, version });
                 None
             }
             Err(reason) => {
                 // Track the znode's version, which a client needs to repair or drop the object.
-                if let Some(existing) = self.objects.get_mut(&name) {
-                    *existing = Arc::new(Versioned { value: existing.value.clone(), version });
+                if let Some(existing) = self.objects.get(&name) {
+                    self.insert(name, Versioned { value: existing.value.clone(), version });
                 }
                 Some(reason)
             }

@@ -9,7 +9,7 @@
 //! - [`membership`]: the registered TaskManagers; `drains`: those that an administrator has drained
 //! - [`jobs`]: job definitions, assignments, status and results
 //! - `intents`: backfills, and replication slots to drop
-//! - [`catalog`]: tables and views
+//! - [`catalog`]: tables and views; `persistent_map`: the map that its versions share
 //! - [`alerts`]: active alerts and their pending notifications
 //! - [`config`]: configuration documents, which running jobs read
 //! - [`tree`]: read-only browsing of the cluster's znodes
@@ -37,6 +37,8 @@ pub mod layout;
 pub mod membership;
 mod name;
 mod packed;
+#[doc(hidden)]
+pub mod persistent_map;
 pub mod tree;
 
 pub use cluster::Cluster;

@@ -122,6 +122,17 @@ impl PreparedQuery {
         session: &dyn Session,
         parameters: &[Option<String>],
     ) -> Result<Vec<Vec<Value>>, Error> {
+        self.run_lazily(&|| catalog, session, parameters)
+    }
+
+    /// Like [`Self::run`], but calls `catalog` only if the query needs it.
+    #[doc(hidden)]
+    pub fn run_lazily<'c>(
+        &self,
+        catalog: &dyn Fn() -> &'c Catalog,
+        session: &dyn Session,
+        parameters: &[Option<String>],
+    ) -> Result<Vec<Vec<Value>>, Error> {
         run::run(self, catalog, session, parameters)
     }
 }

@@ -10,7 +10,9 @@ use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_net::scram::Verifier;
-use streamkeeper_sql::session::{CreatedTable, PlannedJob, PlannedWrite, Session};
+use streamkeeper_sql::session::{
+    CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session, WriteArguments,
+};
 use streamkeeper_types::schema::Field;
 
 use crate::error::{Error, unsupported};
@@ -114,6 +116,22 @@ pub trait Engine: Send {
     #[doc(hidden)]
     fn take_write(&mut self) -> Option<PlannedWrite> {
         None
+    }
+
+    /// Plans a write for repeated execution. Returns `None` if each execution needs [`Engine::execute`].
+    #[doc(hidden)]
+    fn prepare_write(
+        &mut self,
+        _statement: &str,
+        _arguments: &WriteArguments,
+    ) -> Result<Option<PreparedWrite>, Error> {
+        Ok(None)
+    }
+
+    /// Authorizes an execution of a prepared write. The caller must then call [`Engine::finish_write`].
+    #[doc(hidden)]
+    fn begin_prepared_write(&mut self, _write: &PlannedWrite) -> Result<(), Error> {
+        Ok(())
     }
 
     /// Plans `COPY … FROM STDIN`, and returns the write and its columns. The caller must then call

@@ -55,7 +55,7 @@ pub use self::engine::{AuthMethod, Cluster, Engine, StatementOutput};
 pub use self::engine::{Role, StagedDdl};
 pub use self::error::{Error, of_message, of_sql};
 pub use self::server::{Limits, Server};
-pub use self::tables::Tables;
+pub use self::tables::{RelationCache, Tables};
 
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)

@@ -67,11 +67,11 @@ fn parse_column_reference<'a>(tokens: &mut Cursor<'_, 'a>) -> Option<ColumnRefer
 impl Lookup {
     /// Parses the tokens as a point lookup, if they are one. `find` resolves an optional database and a name
     /// to a table.
-    pub(crate) fn parse<'t>(
+    pub(crate) fn parse(
         mut cursor: Cursor<'_, '_>,
         declared_types: &[Type],
-        tables: &'t Tables,
-        mut find: impl FnMut(Option<&str>, &str) -> Option<&'t Table>,
+        tables: &Tables,
+        mut find: impl FnMut(Option<&str>, &str) -> Option<Arc<Table>>,
     ) -> Option<Self> {
         let tokens = &mut cursor;
         if !tokens.take(&["select"]) {

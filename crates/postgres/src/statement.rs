@@ -430,7 +430,7 @@ impl Preparer<'_> {
         let candidates = || {
             self.tables
                 .by_name(&name)
-                .iter()
+                .into_iter()
                 .filter(|table| table.name.database.eq_ignore_ascii_case(&database))
         };
         let table = candidates().find(|table| table.name.name == name).or_else(|| candidates().next())?;
@@ -451,12 +451,7 @@ impl Preparer<'_> {
     }
 
     /// Resolves a name to a cluster table, unless the session's own catalog or a temporary table hides it.
-    fn resolve_table<'t>(
-        &mut self,
-        tables: &'t Tables,
-        database: Option<&str>,
-        name: &str,
-    ) -> Option<&'t Table> {
+    fn resolve_table(&mut self, tables: &Tables, database: Option<&str>, name: &str) -> Option<Arc<Table>> {
         let session_catalog = self.engine.session().catalog();
         let database = database.unwrap_or(&session_catalog.current().database);
         let is_hidden = session_catalog.current().catalog != DEFAULT_CATALOG
@@ -464,7 +459,10 @@ impl Preparer<'_> {
         if is_hidden {
             return None;
         }
-        tables.by_name(name).iter().find(|table| table.name.database == database && table.name.name == name)
+        tables
+            .by_name(name)
+            .into_iter()
+            .find(|table| table.name.database == database && table.name.name == name)
     }
 
     fn with_session_values(&self, text: &str, tokens: &[Token<'_>]) -> String {

@@ -1,17 +1,22 @@
 //! Presents the cluster's tables to PostgreSQL clients: each database is a schema, and `default_database` is
-//! `public`.
+//! `public`. A definition is parsed when a statement first needs it.
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Mutex, OnceLock};
 
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_pg_catalog::{Catalog, Column, Relation};
-use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_DATABASE, DatabasePath};
+use streamkeeper_sql::catalog::{
+    Catalog as SqlCatalog, CatalogObject, DEFAULT_DATABASE, Definition, ObjectPath,
+};
 use streamkeeper_sql::operators::materialized_table::Shape;
 use streamkeeper_sql::parser::postgres_source;
 use streamkeeper_sql::session::Session;
 use streamkeeper_types::schema::Field;
 
+use crate::lock;
 use crate::values::{type_modifier, type_of};
 
 pub(crate) const PUBLIC_SCHEMA: &str = "public";
@@ -29,19 +34,42 @@ pub(crate) struct Table {
     pub(crate) stale_notice: Option<String>,
 }
 
+/// How `pg_catalog` shows a table or view.
+#[derive(Debug)]
+struct CachedRelation {
+    relation: Relation,
+    materialized_query: Option<String>,
+    /// The definitions of the object and of its inputs. `None` for a view whose inputs are missing.
+    sources: Option<Vec<(ObjectPath, Option<Definition>)>>,
+}
+
+/// The relations of the latest `pg_catalog`. The next one parses only the definitions that have changed.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct RelationCache(Mutex<BTreeMap<ObjectPath, CachedRelation>>);
+
 /// A snapshot of all tables and views, shared between connections.
 #[derive(Debug)]
 pub struct Tables {
-    pub(crate) catalog: Catalog,
+    /// The definitions. They never change, so a panic cannot leave them inconsistent.
+    objects: AssertUnwindSafe<SqlCatalog>,
+    pg_catalog: OnceLock<Catalog>,
+    relations: Arc<RelationCache>,
     /// The database name of each schema.
     databases: BTreeMap<String, String>,
-    /// The tables and views, by lower-case name.
-    tables: BTreeMap<String, Vec<Table>>,
+    /// The tables and views that statements have named, by lower-case name.
+    tables: Mutex<BTreeMap<String, Vec<Arc<Table>>>>,
 }
 
 impl Tables {
     /// Takes a snapshot of a session's tables and views. Invalid definitions are omitted.
     pub fn of(session: &Session) -> Self {
+        Self::with_cache(session, Arc::default())
+    }
+
+    /// Like [`Self::of`], with a cache that successive snapshots share.
+    #[doc(hidden)]
+    pub fn with_cache(session: &Session, relations: Arc<RelationCache>) -> Self {
         let session_databases = session.databases();
         // If a database is actually named `public`, it retains that name.
         let schema = |database: &str| {
@@ -59,32 +87,51 @@ impl Tables {
             .map(|name| (schema(name), name.to_owned()))
             .collect();
 
-        let mut relations = Vec::new();
-        let mut tables = BTreeMap::<_, Vec<_>>::new();
-        let mut materialized = BTreeMap::new();
-        for (database, name) in session.definitions().into_keys() {
-            let path = DatabasePath::of_default(&database).object(name.clone());
-            let Some(object) = session.catalog().object(&path) else { continue };
-            let (relation, columns, shape) = to_relation(schema(&database), name.clone(), object);
-            if let CatalogObject::Table(table) = object
-                && let Some(definition) = &table.materialized
-            {
-                let query = hidden(&definition.query.to_string()).into_owned();
-                materialized.insert((relation.schema.clone(), name.clone()), query);
-            }
-            relations.push(relation);
-            let name = TableName { database, name };
-            tables.entry(name.name.to_lowercase()).or_default().push(Table {
-                stale_notice: session.stale_notice(&name),
-                is_plain: matches!(object, CatalogObject::Table(table) if table.is_plain()),
-                name,
-                columns,
-                shape,
-            });
-        }
+        let objects = AssertUnwindSafe(session.catalog().clone());
+        Self { objects, pg_catalog: OnceLock::new(), relations, databases, tables: Mutex::default() }
+    }
 
-        let catalog = Catalog::new(databases.keys().cloned().collect(), relations);
-        Self { catalog: catalog.with_materialized(materialized), databases, tables }
+    /// The system catalogs. The calling thread needs a large stack.
+    pub(crate) fn pg_catalog(&self) -> &Catalog {
+        self.pg_catalog.get_or_init(|| {
+            let mut cache = lock(&self.relations.0);
+            let mut previous = std::mem::take(&mut *cache);
+            let mut relations = Vec::new();
+            let mut materialized = BTreeMap::new();
+            for (path, _) in self.objects.permanent() {
+                let unchanged = previous.remove(&path).filter(|cached| self.is_current(&path, cached));
+                let Some(cached) = unchanged.or_else(|| self.describe(&path)) else { continue };
+                if let Some(query) = &cached.materialized_query {
+                    materialized.insert((cached.relation.schema.clone(), path.object.clone()), query.clone());
+                }
+                relations.push(cached.relation.clone());
+                cache.insert(path, cached);
+            }
+            Catalog::new(self.databases.keys().cloned().collect(), relations).with_materialized(materialized)
+        })
+    }
+
+    fn is_current(&self, path: &ObjectPath, cached: &CachedRelation) -> bool {
+        let Some(sources) = &cached.sources else { return false };
+        cached.relation.schema == self.schema_for_database(&path.database)
+            && sources.iter().all(|(path, definition)| self.objects.definition(path) == *definition)
+    }
+
+    fn describe(&self, path: &ObjectPath) -> Option<CachedRelation> {
+        let parsed = self.objects.read(path)?.as_ref().ok()?;
+        let schema = self.schema_for_database(&path.database).to_owned();
+        let materialized = match &parsed.object {
+            CatalogObject::Table(table) => table.materialized.as_ref(),
+            CatalogObject::View(_) => None,
+        };
+        let sources =
+            parsed.uses.iter().chain([path]).map(|path| (path.clone(), self.objects.definition(path)));
+        Some(CachedRelation {
+            relation: to_relation(schema, path.object.clone(), &parsed.object).0,
+            materialized_query: materialized
+                .map(|definition| hidden(&definition.query.to_string()).into_owned()),
+            sources: parsed.unbound.is_none().then(|| sources.collect()),
+        })
     }
 
     /// Maps a schema name to its database.
@@ -98,8 +145,34 @@ impl Tables {
     }
 
     /// The tables with this name in all databases, ignoring case.
-    pub(crate) fn by_name(&self, name: &str) -> &[Table] {
-        self.tables.get(&name.to_lowercase()).map_or(&[], Vec::as_slice)
+    pub(crate) fn by_name(&self, name: &str) -> Vec<Arc<Table>> {
+        let lower_case = name.to_lowercase();
+        if let Some(tables) = lock(&self.tables).get(&lower_case) {
+            return tables.clone();
+        }
+
+        let paths = self.objects.permanent_ignoring_case(name);
+        let tables: Vec<_> = paths.into_iter().filter_map(|path| self.table(path)).map(Arc::new).collect();
+        // Unknown names are not cached, because clients can send any number of them.
+        if !tables.is_empty() {
+            lock(&self.tables).insert(lower_case, tables.clone());
+        }
+        tables
+    }
+
+    fn table(&self, path: ObjectPath) -> Option<Table> {
+        let object = self.objects.object(&path)?;
+        let schema = self.schema_for_database(&path.database).to_owned();
+        let (_, columns, shape) = to_relation(schema, path.object.clone(), object);
+
+        let name = TableName { database: path.database, name: path.object };
+        Some(Table {
+            stale_notice: self.objects.stale_notice(&name),
+            is_plain: matches!(object, CatalogObject::Table(table) if table.is_plain()),
+            name,
+            columns,
+            shape,
+        })
     }
 }
 

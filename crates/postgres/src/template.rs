@@ -122,8 +122,17 @@ impl Template {
             }
         }
         text += &self.text[copied_up_to..];
-        let Some(spellings) = &self.spellings else { return Ok(canonical_query(&text)) };
-        canonical_statement_in(self.client_database.as_deref(), &text, &|name| {
+        self.canonical(&text)
+    }
+
+    /// The canonical text, in which all parameters stay placeholders.
+    pub(crate) fn with_placeholders(&self) -> Result<String> {
+        self.canonical(&self.text)
+    }
+
+    fn canonical(&self, text: &str) -> Result<String> {
+        let Some(spellings) = &self.spellings else { return Ok(canonical_query(text)) };
+        canonical_statement_in(self.client_database.as_deref(), text, &|name| {
             spellings.get(&name.to_lowercase()).cloned()
         })
         .map_err(|cause| of_sql(&cause))

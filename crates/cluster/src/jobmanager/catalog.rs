@@ -52,6 +52,10 @@ impl CatalogCache {
     /// # Errors
     /// [`Error::CatalogUnknown`] if it is not loaded from ZooKeeper in time.
     pub(super) fn current(&self) -> Result<Arc<Catalog>> {
+        if let Some(snapshot) = &*self.snapshot.borrow() {
+            return Ok(snapshot.valid.clone());
+        }
+
         let mut snapshot = self.snapshot.clone();
         let catalog = block_on(async {
             let snapshot = tokio::time::timeout(SYNC_TIMEOUT, snapshot.wait_for(Option::is_some)).await;
@@ -145,20 +149,14 @@ fn journal_entries(
         }
     };
 
-    for (database, name, object) in now.objects() {
-        let subject = format!("{:?} {database}.{name}", object.value.kind).to_lowercase();
-        match before.get(database, name) {
-            None => record_change(subject, "created".into()),
-            Some(old) if old.version != object.version => {
-                record_change(subject, format!("altered, version {}", object.version));
-            }
-            Some(_) => {}
-        }
-    }
-    for (database, name, object) in
-        before.objects().filter(|(database, name, _)| now.get(database, name).is_none())
-    {
-        record_change(format!("{:?} {database}.{name}", object.value.kind).to_lowercase(), "dropped".into());
+    for (database, name) in now.changed_objects(before) {
+        let (object, description) = match (before.get(database, name), now.get(database, name)) {
+            (None, Some(new)) => (new, "created".to_owned()),
+            (Some(_), Some(new)) => (new, format!("altered, version {}", new.version)),
+            (Some(old), None) => (old, "dropped".to_owned()),
+            (None, None) => continue,
+        };
+        record_change(format!("{:?} {database}.{name}", object.value.kind).to_lowercase(), description);
     }
 
     let has = |catalog: &Catalog, name: &str| catalog.databases().any(|(database, _)| database == name);

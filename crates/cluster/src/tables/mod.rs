@@ -26,7 +26,7 @@ mod wire;
 pub use self::documents::is_materialized;
 pub use self::documents::{RefreshAction, RefreshRequest, TableMarker, job_of};
 pub(crate) use self::documents::{Replacement, Staleness, TableDetails, take_refresh_request};
-pub use self::staleness::stale_tables;
+pub use self::staleness::{stale_reason, stale_tables};
 
 #[deprecated(note = "renamed to `RefreshAction`")]
 #[doc(hidden)]

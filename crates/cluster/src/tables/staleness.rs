@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_coordination::catalog::CatalogObject;
+use streamkeeper_coordination::catalog::{Catalog, CatalogObject};
 use streamkeeper_dataflow::queryable::TableName;
 
 use super::{TableDetails, plain};
@@ -46,6 +46,25 @@ pub fn stale_tables<'a>(
             return stale;
         }
     }
+}
+
+/// The reason why one table is stale, if it is. Reads only that table, and its direct and indirect inputs.
+#[doc(hidden)]
+pub fn stale_reason(catalog: &Catalog, table: &TableName) -> Option<String> {
+    let mut objects = BTreeMap::new();
+    let mut pending = vec![table.clone()];
+    while let Some(name) = pending.pop() {
+        if let Some(object) = catalog.get(&name.database, &name.name)
+            && objects.insert(name, &object.value).is_none()
+        {
+            pending.extend(
+                TableDetails::from_object(&object.value)
+                    .and_then(|details| details.inputs)
+                    .unwrap_or_default(),
+            );
+        }
+    }
+    stale_tables(objects.iter().map(|(name, object)| (&*name.database, &*name.name, *object))).remove(table)
 }
 
 #[cfg(test)]

@@ -1,16 +1,19 @@
 //! Synchronizes a SQL session with the cluster's catalog: loads its tables and views, and computes the
 //! changes that the session's statements made.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde_json::{Value, json};
-use streamkeeper_cluster::tables::{RefreshRequest, job_of, stale_tables};
+use streamkeeper_cluster::tables::{RefreshRequest, is_materialized, job_of, stale_reason};
 use streamkeeper_coordination::catalog::{
     Catalog, CatalogObject, Change, DatabaseContent, ObjectKind, ObjectName,
 };
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_sql::catalog::{DEFAULT_DATABASE, Database};
+use streamkeeper_sql::catalog::{
+    CatalogSnapshot, DEFAULT_DATABASE, Database, DatabasePath, ListedObject, permanent_path,
+};
 use streamkeeper_sql::session::{Definition, MaterializedTableMode, Session};
 
 use super::job_spec;
@@ -20,7 +23,7 @@ use super::job_spec;
 const VIEW_DATABASE_KEY: &str = "database";
 
 /// Converts a catalog object to a session's definition.
-pub(super) fn to_definition(database: &str, object: &CatalogObject) -> Definition {
+fn to_definition(database: &str, object: &CatalogObject) -> Definition {
     let view_database = object.details.get(VIEW_DATABASE_KEY).and_then(Value::as_str);
     Definition {
         is_view: object.kind == ObjectKind::View,
@@ -30,7 +33,7 @@ pub(super) fn to_definition(database: &str, object: &CatalogObject) -> Definitio
 }
 
 /// Converts a stored database to a session's database.
-pub(super) fn to_database(content: &DatabaseContent) -> Database {
+fn to_database(content: &DatabaseContent) -> Database {
     let mut database = Database::default();
     database.comment.clone_from(&content.comment);
     database.options = content.options.clone().into_iter().collect();
@@ -50,22 +53,71 @@ fn to_catalog_object(database: &str, definition: &Definition) -> CatalogObject {
     }
 }
 
+/// A version of the cluster's catalog, as sessions read it.
+struct SharedCatalog {
+    catalog: Catalog,
+    decrypts_passwords: bool,
+}
+
+impl CatalogSnapshot for SharedCatalog {
+    fn definition(&self, database: &str, name: &str) -> Option<Definition> {
+        let mut definition = to_definition(database, &self.catalog.get(database, name)?.value);
+        if self.decrypts_passwords {
+            definition.statement = streamkeeper_cluster::opened(&definition.statement);
+        }
+        Some(definition)
+    }
+
+    fn list<'a>(&'a self, database: &'a str) -> Box<dyn Iterator<Item = ListedObject<'a>> + 'a> {
+        Box::new(self.catalog.objects_in(database).map(|(name, object)| ListedObject {
+            name,
+            is_view: object.kind == ObjectKind::View,
+            is_materialized: is_materialized(object),
+        }))
+    }
+
+    fn names_ignoring_case(&self, name: &str) -> Vec<ObjectName> {
+        self.catalog.names_ignoring_case(name)
+    }
+
+    fn started_tables(&self) -> BTreeSet<TableName> {
+        let started = self.catalog.objects().filter(|(_, _, object)| job_of(&object.value).is_some());
+        started
+            .map(|(database, name, _)| TableName { database: database.to_owned(), name: name.to_owned() })
+            .collect()
+    }
+
+    fn stale_reason(&self, table: &TableName) -> Option<String> {
+        stale_reason(&self.catalog, table)
+    }
+}
+
+impl SharedCatalog {
+    fn attach_to(self, session: &mut Session) {
+        session.forget_definitions();
+        session.set_materializing(MaterializedTableMode::Kept);
+        for (name, stored) in self.catalog.databases() {
+            session.define_database(name, to_database(&stored.value));
+        }
+        session.attach_catalog(Arc::new(self));
+    }
+}
+
 /// The catalog as it was when the session loaded it.
 pub struct LoadedCatalog {
-    database_versions: BTreeMap<String, i32>,
-    object_versions: BTreeMap<ObjectName, i32>,
+    catalog: Catalog,
     databases: BTreeMap<String, Database>,
-    definitions: BTreeMap<ObjectName, Definition>,
 }
 
 /// Replaces a session's databases, tables and views with those of `catalog`.
 pub(super) fn load_from(catalog: &Catalog, session: &mut Session) -> LoadedCatalog {
-    let databases =
-        catalog.databases().map(|(name, stored)| (name.to_owned(), stored.value.clone(), stored.version));
-    let objects = catalog.objects().map(|(database, name, stored)| {
-        ((database.to_owned(), name.to_owned()), stored.value.clone(), stored.version)
-    });
-    define(databases, objects, session)
+    SharedCatalog { catalog: catalog.clone(), decrypts_passwords: false }.attach_to(session);
+    LoadedCatalog { catalog: catalog.clone(), databases: session.databases() }
+}
+
+/// Like [`load_from`], for a query that runs in this process and so needs the tables' passwords.
+pub(super) fn load_decrypted(catalog: &Catalog, session: &mut Session) {
+    SharedCatalog { catalog: catalog.clone(), decrypts_passwords: true }.attach_to(session);
 }
 
 /// Replaces a session's databases, tables and views with `databases` and `objects`. Each item includes the
@@ -75,42 +127,7 @@ pub fn define(
     objects: impl Iterator<Item = (ObjectName, CatalogObject, i32)>,
     session: &mut Session,
 ) -> LoadedCatalog {
-    session.forget_definitions();
-    session.set_materializing(MaterializedTableMode::Kept);
-
-    let mut database_versions = BTreeMap::new();
-    for (name, content, version) in databases {
-        session.define_database(&name, to_database(&content));
-        database_versions.insert(name, version);
-    }
-
-    let objects: Vec<_> = objects.collect();
-    session.set_stale_tables(stale_tables(
-        objects.iter().map(|(name, content, _)| (&*name.0, &*name.1, content)),
-    ));
-    let started = objects.iter().filter(|(_, content, _)| job_of(content).is_some());
-    let name = |((database, name), ..): &(ObjectName, CatalogObject, i32)| TableName {
-        database: database.clone(),
-        name: name.clone(),
-    };
-    session.set_started_tables(started.map(name).collect());
-
-    let mut object_versions = BTreeMap::new();
-    let mut definitions = BTreeMap::new();
-    for (name, content, version) in objects {
-        let definition = to_definition(&name.0, &content);
-        object_versions.insert(name.clone(), version);
-        definitions.insert(name, definition);
-    }
-    let by_name = definitions.iter().map(|(name, definition)| (name.clone(), definition));
-    session.declare(by_name);
-
-    LoadedCatalog {
-        database_versions,
-        object_versions,
-        databases: session.databases(),
-        definitions: session.definitions(),
-    }
+    load_from(&Catalog::from_entries(databases, objects), session)
 }
 
 /// The session's requests to discard or restore the rows of plain (non-materialized) tables.
@@ -123,7 +140,7 @@ impl LoadedCatalog {
     pub fn changes_in(&self, session: &Session) -> Vec<Change> {
         let request = |(name, job): (&ObjectName, _)| (name.clone(), job_spec::refresh_request(name, job));
         let requests = rows_requests(session).chain(session.table_jobs().iter().map(request)).collect();
-        self.changes(&session.databases(), &session.definitions(), &requests)
+        self.changes(session, &requests)
     }
 
     /// Like [`LoadedCatalog::changes_in`], but lets `prepare` complete the spec of each materialized table's
@@ -143,24 +160,51 @@ impl LoadedCatalog {
             prepare(&mut request.spec)?;
             refresh_requests.insert(name.clone(), request);
         }
-        Ok(self.changes(&session.databases(), &session.definitions(), &refresh_requests))
+        Ok(self.changes(session, &refresh_requests))
+    }
+
+    /// The objects that may differ between the loaded catalog and the session, which has `databases`.
+    fn changed_names(
+        &self,
+        session: &Session,
+        databases: &BTreeMap<String, Database>,
+    ) -> BTreeSet<ObjectName> {
+        let mut changed = BTreeSet::new();
+        for database in self.databases.keys().chain(databases.keys()) {
+            let mut add = |name: &str| _ = changed.insert((database.clone(), name.to_owned()));
+            if let Some(names) = session.catalog().changed_names(database) {
+                names.iter().for_each(|name| add(name));
+            } else {
+                self.catalog.objects_in(database).for_each(|(name, _)| add(name));
+                session
+                    .catalog()
+                    .names(&DatabasePath::of_default(database))
+                    .iter()
+                    .for_each(|(name, _)| add(name));
+            }
+        }
+        changed
+    }
+
+    fn database_version(&self, name: &str) -> Option<i32> {
+        self.catalog.databases().find(|(database, _)| *database == name).map(|(_, stored)| stored.version)
     }
 
     /// Lists the differences from the loaded catalog: creations and updates, then drops. A database is
     /// created before its objects and dropped after them.
     fn changes(
         &self,
-        databases: &BTreeMap<String, Database>,
-        definitions: &BTreeMap<ObjectName, Definition>,
+        session: &Session,
         refresh_requests: &BTreeMap<ObjectName, RefreshRequest>,
     ) -> Vec<Change> {
+        let databases = session.databases();
         let mut changes = Vec::new();
-        for (name, content) in databases {
-            let version = self.database_versions.get(name).copied();
+        for (name, content) in &databases {
             // Compare with the loaded databases, so that the unchanged default database gets no znode of its
             // own.
             let stored = self.databases.get(name);
             if stored != Some(content) {
+                let version = self.database_version(name);
                 let content = DatabaseContent {
                     comment: content.comment.clone(),
                     options: content.options.iter().cloned().collect(),
@@ -169,70 +213,82 @@ impl LoadedCatalog {
             }
         }
 
-        for (name, definition) in definitions {
-            if self.definitions.get(name) != Some(definition) || refresh_requests.contains_key(name) {
-                let mut object = to_catalog_object(&name.0, definition);
-                if definition.is_materialized() || refresh_requests.contains_key(name) {
-                    refresh_requests.get(name).unwrap_or(&RefreshRequest::default()).attach(&mut object);
-                }
-                changes.push(Change::Object {
-                    database: name.0.clone(),
-                    object: name.1.clone(),
-                    content: Some(object),
-                    version: self.object_versions.get(name).copied(),
-                });
-            }
-        }
+        let mut names = self.changed_names(session, &databases);
+        names.extend(refresh_requests.keys().cloned());
+        let (drops, writes): (Vec<_>, Vec<_>) = names
+            .iter()
+            .filter_map(|name| self.object_change(session, name, refresh_requests.get(name)))
+            .partition(|change| matches!(change, Change::Object { content: None, .. }));
+        changes.extend(writes.into_iter().chain(drops));
 
-        for name in self.definitions.keys().filter(|name| !definitions.contains_key(*name)) {
-            changes.push(Change::Object {
-                database: name.0.clone(),
-                object: name.1.clone(),
-                content: None,
-                version: self.object_versions.get(name).copied(),
-            });
-        }
         for name in self.databases.keys().filter(|name| !databases.contains_key(*name)) {
-            let version = self.database_versions.get(name).copied();
+            let version = self.database_version(name);
             if version.is_some() || name != DEFAULT_DATABASE {
                 changes.push(Change::Database { database: name.clone(), content: None, version });
             }
         }
         changes
     }
+
+    /// The change of one object, if it differs from the loaded catalog or has a refresh request.
+    fn object_change(
+        &self,
+        session: &Session,
+        (database, name): &ObjectName,
+        request: Option<&RefreshRequest>,
+    ) -> Option<Change> {
+        let stored = self.catalog.get(database, name);
+        let definition = session.catalog().definition(&permanent_path(database, name));
+        let is_unchanged = definition == stored.map(|stored| to_definition(database, &stored.value));
+        if is_unchanged && (request.is_none() || definition.is_none()) {
+            return None;
+        }
+
+        let content = definition.map(|definition| {
+            let mut object = to_catalog_object(database, &definition);
+            if definition.is_materialized() || request.is_some() {
+                request.unwrap_or(&RefreshRequest::default()).attach(&mut object);
+            }
+            object
+        });
+        let version = stored.map(|stored| stored.version);
+        Some(Change::Object { database: database.clone(), object: name.clone(), content, version })
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use streamkeeper_sql::parser::parse_script;
 
-    fn definition(statement: &str) -> Definition {
-        Definition { is_view: false, statement: statement.into(), database: "db".into() }
-    }
+    use super::*;
 
     #[test]
     fn only_changed_objects_are_written_at_the_loaded_version() {
-        let name = |name: &str| ("db".to_owned(), name.to_owned());
-        let database = |name: &str| (name.to_owned(), Database::default());
-        let loaded = LoadedCatalog {
-            database_versions: BTreeMap::from([("db".into(), 0), ("old".into(), 4)]),
-            object_versions: BTreeMap::from([(name("same"), 1), (name("altered"), 2), (name("gone"), 3)]),
-            databases: BTreeMap::from([database("db"), database("old")]),
-            definitions: BTreeMap::from([
-                (name("same"), definition("s")),
-                (name("altered"), definition("before")),
-                (name("gone"), definition("g")),
-            ]),
-        };
-        assert!(loaded.changes(&loaded.databases, &loaded.definitions, &BTreeMap::new()).is_empty());
+        let databases = [("db", 0), ("old", 4), ("again", 8)]
+            .map(|(name, version)| (name.to_owned(), DatabaseContent::default(), version));
+        let tables = [
+            ("db", "same", 1),
+            ("db", "altered", 2),
+            ("db", "gone", 3),
+            ("old", "inside", 5),
+            ("again", "earlier", 6),
+        ];
+        let tables = tables.map(|(database, name, version)| {
+            let statement = format!("CREATE TABLE {name} (n INT) WITH ('connector' = 'datagen')");
+            let object = CatalogObject { kind: ObjectKind::Table, statement, details: Value::Null };
+            ((database.to_owned(), name.to_owned()), object, version)
+        });
+        let mut session = Session::new(streamkeeper_sql::config::new());
+        let loaded = define(databases.into_iter(), tables.into_iter(), &mut session);
+        assert!(loaded.changes_in(&session).is_empty());
 
-        let current = BTreeMap::from([
-            (name("same"), definition("s")),
-            (name("altered"), definition("after")),
-            (name("new"), definition("n")),
-        ]);
-        let changes =
-            loaded.changes(&BTreeMap::from([database("db"), database("fresh")]), &current, &BTreeMap::new());
+        let script = "USE db; DESCRIBE same; ALTER TABLE altered ADD m INT; ALTER TABLE gone RENAME TO `new`;
+            CREATE VIEW brief AS SELECT 1; DROP VIEW brief; CREATE DATABASE fresh; DROP DATABASE `old` CASCADE;
+            DROP DATABASE again CASCADE; CREATE DATABASE again; CREATE VIEW again.later AS SELECT 1";
+        for statement in parse_script(script).unwrap() {
+            session.execute(&statement.node).unwrap();
+        }
+        let changes = loaded.changes_in(&session);
 
         let summaries: Vec<String> = changes
             .iter()
@@ -247,9 +303,12 @@ mod tests {
             .collect();
         let expected = [
             "fresh true None",
+            "later true None",
             "altered true Some(2)",
             "new true None",
+            "earlier false Some(6)",
             "gone false Some(3)",
+            "inside false Some(5)",
             "old false Some(4)",
         ];
         assert_eq!(summaries, expected);

@@ -3,6 +3,7 @@
 //! - [`SqlPlanner`]: plans a job's graph from its spec, identically everywhere; [`job_spec`]: builds specs
 //! - `job_files`: the jars and Python modules that a job carries
 //! - [`catalog`]: loads the cluster's catalog into a session, and computes the session's changes
+//! - `catalog_validation`: checks the definitions that a catalog change affects
 //! - `pipelines`: the jobs that mirror a database
 //! - `scripts`: plans scripts for the web UI
 //! - `session`, `gateway_rows`: SQL Gateway sessions and their results
@@ -12,6 +13,7 @@
 //!   for the gateway and the shell
 
 pub mod catalog;
+mod catalog_validation;
 pub mod completion;
 mod gateway_rows;
 #[doc(hidden)]

@@ -22,7 +22,6 @@ use streamkeeper_connectors::resnapshot::find_gap;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::backfill::{Generations, SourceProgress};
-use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::config::{
     Config, ZOOKEEPER_QUORUM, is_of_zookeeper_client, parse_memory_size, state_memory,
 };
@@ -39,10 +38,11 @@ use streamkeeper_sql::error::ErrorKind;
 use streamkeeper_sql::parser::{parse_script, parse_statement};
 use streamkeeper_sql::planning::{bounded, reserve_stack};
 use streamkeeper_sql::session::{
-    Definition, ExternalChanges, MaterializedTableMode, PlannedJob, Session, StatementResult, write_summary,
+    ExternalChanges, MaterializedTableMode, PlannedJob, Session, StatementResult, write_summary,
 };
 
 use super::Doctor;
+use super::catalog_validation::ValidatedCatalog;
 use super::job_files::{LocalCopies, collect};
 use super::job_spec::DIRECTORY_KEY;
 use super::pipelines::MirrorController;
@@ -61,22 +61,7 @@ pub struct SqlPlanner {
     /// Whether this process is a JobManager, which reads the jobs' configuration documents.
     is_job_manager: bool,
     doctor: Doctor,
-    /// The tables and views that passed the last validation.
-    validated: Mutex<BTreeMap<ObjectName, ValidatedObject>>,
-}
-
-/// A table or view that passed validation, with the definitions that it depends on.
-struct ValidatedObject {
-    definition: Definition,
-    /// The definitions that the object depends on. The object must be validated again if one of them changes.
-    dependencies: Vec<(ObjectName, Definition)>,
-}
-
-impl ValidatedObject {
-    fn is_up_to_date(&self, definition: &Definition, definitions: &BTreeMap<ObjectName, Definition>) -> bool {
-        self.definition == *definition
-            && self.dependencies.iter().all(|(name, used)| definitions.get(name) == Some(used))
-    }
+    validated: Mutex<ValidatedCatalog>,
 }
 
 impl SqlPlanner {
@@ -267,48 +252,10 @@ impl Planner for SqlPlanner {
     }
 
     fn check_catalog(&self, catalog: &Catalog, complete: bool) -> BTreeMap<ObjectName, String> {
-        let mut session = Session::new(self.defaults.clone());
-        for (name, content) in catalog.databases() {
-            session.define_database(name, super::catalog::to_database(&content.value));
-        }
-        let definitions = catalog.objects().map(|(database, name, object)| {
-            ((database.to_owned(), name.to_owned()), super::catalog::to_definition(database, &object.value))
-        });
-        let definitions: BTreeMap<ObjectName, Definition> = definitions.collect();
-        session.declare(definitions.iter().map(|(name, definition)| (name.clone(), definition)));
-
         let lock = || self.validated.lock().unwrap_or_else(PoisonError::into_inner);
-        // Take the cache instead of holding its lock. A concurrent caller finds it empty and validates
-        // everything.
-        let mut validated = std::mem::take(&mut *lock());
-        validated.retain(|name, cached| {
-            definitions.get(name).is_some_and(|current| cached.is_up_to_date(current, &definitions))
-        });
-
-        let mut errors = BTreeMap::new();
-        for (name, definition) in &definitions {
-            if validated.contains_key(name) {
-                continue;
-            }
-            match session.examine(name, true) {
-                Ok(dependencies) => {
-                    let with_definition =
-                        |name: ObjectName| Some((name.clone(), definitions.get(&name)?.clone()));
-                    let dependencies = dependencies.into_iter().filter_map(with_definition).collect();
-                    validated.insert(
-                        name.clone(),
-                        ValidatedObject { definition: definition.clone(), dependencies },
-                    );
-                }
-                Err(error) if complete || session.examine(name, false).is_err() => {
-                    let message = error.told(&definition.statement);
-                    errors.insert(name.clone(), hidden(&message).into_owned());
-                }
-                // Accept the view for now, because its tables may be created later.
-                Err(_) => {}
-            }
-        }
-
+        // Work on a copy, so that a slow definition blocks no other caller.
+        let mut validated = lock().clone();
+        let errors = validated.update(catalog, Session::new(self.defaults.clone()), complete);
         *lock() = validated;
         errors
     }

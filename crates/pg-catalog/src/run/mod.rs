@@ -95,7 +95,7 @@ pub(crate) fn functions() -> impl Iterator<Item = &'static Function> {
 }
 
 struct Executor<'a> {
-    catalog: &'a Catalog,
+    catalog: &'a dyn Fn() -> &'a Catalog,
     session: &'a dyn Session,
     parameters: Vec<Value>,
     registers: Vec<Row>,
@@ -113,9 +113,9 @@ struct Executor<'a> {
     depth: usize,
 }
 
-pub(crate) fn run(
+pub(crate) fn run<'c>(
     prepared: &PreparedQuery,
-    catalog: &Catalog,
+    catalog: &dyn Fn() -> &'c Catalog,
     session: &dyn Session,
     parameters: &[Option<String>],
 ) -> Result<Vec<Vec<Value>>> {
@@ -129,7 +129,7 @@ pub(crate) fn run(
     }
 
     let mut executor = Executor {
-        catalog,
+        catalog: &|| catalog(),
         session,
         parameters: Vec::new(),
         registers: vec![Row::default(); prepared.id_count],

@@ -138,7 +138,7 @@ fn to_zero_based(number: i64) -> Option<usize> {
 /// Accessors for the catalog object that the first argument identifies.
 impl<'b> Call<'_, 'b> {
     fn class_argument(&self) -> Option<&'b Class> {
-        self.executor.catalog.classes.get(&self.get(0).oid())
+        (self.executor.catalog)().classes.get(&self.get(0).oid())
     }
 
     fn index_argument(&self) -> Option<&'b Class> {
@@ -210,13 +210,13 @@ impl Executor<'_> {
     pub(super) fn reg_value(&self, oid: u32, kind: Type) -> Value {
         let name = match kind {
             _ if oid == 0 => Some("-".to_owned()),
-            Type::REGCLASS => self.catalog.classes.get(&oid).map(|class| match self.is_visible(class) {
+            Type::REGCLASS => (self.catalog)().classes.get(&oid).map(|class| match self.is_visible(class) {
                 true => quote(&class.name),
                 false => format!("{}.{}", quote(&class.relation.schema), quote(&class.name)),
             }),
             Type::REGTYPE => Some(Type(oid).name()).filter(|name| *name != "???").map(str::to_owned),
             Type::REGNAMESPACE => {
-                self.catalog.schemas.iter().find(|schema| *schema.1 == oid).map(|schema| quote(schema.0))
+                (self.catalog)().schemas.iter().find(|schema| *schema.1 == oid).map(|schema| quote(schema.0))
             }
             Type::REGROLE if oid == 10 => Some(quote(self.session.user())),
             _ => None,
@@ -240,14 +240,14 @@ impl Executor<'_> {
         let schema = parts.pop();
         let oid = match kind {
             Type::REGCLASS => {
-                let find = |schema: &str| self.catalog.by_name.get(&(schema.to_owned(), name.clone()));
+                let find = |schema: &str| (self.catalog)().by_name.get(&(schema.to_owned(), name.clone()));
                 let found = schema
                     .as_deref()
                     .map_or_else(|| find("pg_catalog").or_else(|| find(self.session.schema())), find);
                 *found.ok_or_else(|| missing("42P01", "relation"))?
             }
             Type::REGNAMESPACE => {
-                *self.catalog.schemas.get(&name).ok_or_else(|| missing("3F000", "schema"))?
+                *(self.catalog)().schemas.get(&name).ok_or_else(|| missing("3F000", "schema"))?
             }
             Type::REGROLE if name == self.session.user() => 10,
             Type::REGROLE => return Err(missing("42704", "role")),

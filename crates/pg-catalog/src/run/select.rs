@@ -121,7 +121,7 @@ impl Executor<'_> {
                 self.charge_bytes(rows.iter().flat_map(|row| row.iter()).map(Value::bytes).sum())?;
                 rows
             }
-            Source::Store(store) => self.catalog.rows(*store),
+            Source::Store(store) => (self.catalog)().rows(*store),
             Source::Query(query) => self.run_query(query)?,
             Source::WorkingTable(id) => self.cached_results[*id].clone().unwrap_or_default(),
             Source::Elements(array) => {

@@ -169,7 +169,7 @@ impl Session {
 impl CatalogQueryContext<'_> {
     fn try_run(&mut self, statement: &Statement, parameters: &[Option<String>]) -> Result<FirstAttempt> {
         let prepared = catalog::prepare(&*catalog::parse(&statement.text)?, &statement.parameters)?;
-        let rows = prepared.run(&self.tables.catalog, self, parameters);
+        let rows = prepared.run_lazily(&|| self.tables.pg_catalog(), self, parameters);
         if self.exceeds_allowance.get() {
             Ok(FirstAttempt::NeedsPermit(prepared))
         } else {
@@ -183,7 +183,7 @@ impl CatalogQueryContext<'_> {
         parameters: &[Option<String>],
     ) -> Result<Vec<Vec<Value>>> {
         self.memory = Some(MemoryShare::new(StateMemory::of_process())).into();
-        query.run(&self.tables.catalog, self, parameters)
+        query.run_lazily(&|| self.tables.pg_catalog(), self, parameters)
     }
 }
 

@@ -66,6 +66,7 @@ impl Session {
                 .set("table.local-time-zone", &settings.flink_time_zone())
                 .map_err(|cause| of_sql(&cause))?;
             self.zone = time_zone(self.engine.session().config());
+            self.generation += 1;
         }
         self.settings = settings;
         Ok(())

@@ -1,7 +1,7 @@
 //! A client session: executes statements, and holds the state between them.
 //!
 //! - `commands`: transactions, settings and cursors; `catalog`: queries on `pg_catalog`; `results`:
-//!   starting queries, and COPY TO; `writes`: writes to plain tables, and COPY FROM
+//!   starting queries, and COPY TO; `writes`: writes to plain tables, and COPY FROM; `write_plans`: their cached plans
 //!
 //! Invariant: a transaction holds only writes to one plain table (a table without a connector), and the DDL that
 //! the engine has [staged](crate::engine::StagedDdl). Each statement reads its own snapshot, and all other
@@ -10,6 +10,7 @@
 mod catalog;
 mod commands;
 mod results;
+mod write_plans;
 mod writes;
 
 use std::cell::Cell;
@@ -23,6 +24,7 @@ use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::Transaction as Writes;
 use streamkeeper_sql::zone::Zone;
 
+use self::write_plans::WritePlans;
 use crate::clients::{ClientState, Clients};
 use crate::column::Column;
 use crate::command::{Command, TransactionModes};
@@ -112,7 +114,7 @@ pub(crate) struct Session {
     /// The settings at connection startup, which RESET restores.
     initial_settings: Settings,
     zone: Zone,
-    /// Incremented by each change that can affect name resolution, to invalidate prepared statements.
+    /// Incremented by each change that can affect names or plans, to invalidate prepared statements.
     generation: u64,
     transaction: Option<Transaction>,
     /// The uncommitted writes of the transaction block, or of the implicit transaction outside a block.
@@ -123,6 +125,9 @@ pub(crate) struct Session {
     in_statement_set: bool,
     statements: BTreeMap<String, Arc<Statement>>,
     statement_bytes: usize,
+    /// The parameter types that the client declared for the unnamed statement.
+    unnamed_types: Vec<Type>,
+    write_plans: WritePlans,
     portals: BTreeMap<String, Portal>,
 }
 
@@ -161,6 +166,8 @@ impl Session {
             in_statement_set: false,
             statements: BTreeMap::new(),
             statement_bytes: 0,
+            unnamed_types: Vec::new(),
+            write_plans: WritePlans::default(),
             portals: BTreeMap::new(),
         };
         session.apply_startup_parameters(startup_parameters)?;
@@ -188,7 +195,9 @@ impl Session {
     }
 
     /// Records that the server is waiting for the next statement.
-    pub(crate) fn set_idle(&self) {
+    pub(crate) fn set_idle(&mut self) {
+        self.write_plans.evict_outdated(self.generation);
+
         let state = match self.has_failed() {
             None => "idle",
             Some(false) => "idle in transaction",
@@ -266,12 +275,23 @@ impl Session {
 
     /// Handles a Parse message: prepares a statement, and stores it under `name`.
     pub(crate) fn parse(&mut self, name: String, text: &str, declared_types: &[Type]) -> Result<()> {
+        let texts = lexer::statements(text);
         if name.is_empty() {
+            // Some drivers send the unnamed statement again for each row. Retain it, and with it its plans.
+            if let Some(previous) = self.statements.get("").cloned()
+                && matches!(previous.action, Action::Write { .. })
+                && texts == [&previous.text]
+                && declared_types == self.unnamed_types
+                && self.is_current(&previous)?
+            {
+                return self.check_transaction(Some(&previous));
+            }
+            self.unnamed_types = declared_types.to_vec();
             self.deallocate("");
         } else if self.statements.contains_key(&name) {
             return Err(error("42P05", format!("prepared statement \"{name}\" already exists")));
         }
-        let statement = match lexer::statements(text)[..] {
+        let statement = match texts[..] {
             [] => self.prepare("", declared_types)?,
             [text] => self.prepare(text, declared_types)?,
             _ => return Err(error("42601", "cannot insert multiple commands into a prepared statement")),
@@ -297,6 +317,13 @@ impl Session {
             .is_some()
     }
 
+    /// Whether neither the tables nor the session have changed since the statement was prepared.
+    fn is_current(&mut self, statement: &Statement) -> Result<bool> {
+        let (tables, generation) = &statement.prepared_for;
+        Ok(std::ptr::eq(tables.as_ptr(), Arc::as_ptr(&self.engine.tables()?))
+            && *generation == self.generation)
+    }
+
     /// Returns a prepared statement. It is prepared again if the tables or the session have changed.
     pub(crate) fn statement(&mut self, name: &str) -> Result<Arc<Statement>> {
         let cached = self
@@ -304,9 +331,7 @@ impl Session {
             .get(name)
             .ok_or_else(|| error("26000", format!("prepared statement \"{name}\" does not exist")))?
             .clone();
-        if std::ptr::eq(cached.prepared_for.0.as_ptr(), Arc::as_ptr(&self.engine.tables()?))
-            && cached.prepared_for.1 == self.generation
-        {
+        if self.is_current(&cached)? {
             return Ok(cached);
         }
 
@@ -392,6 +417,10 @@ impl Session {
         }
 
         self.commit_implicitly(Some(&statement))?;
+        if let Some(write) = self.bind_cached_write(&portal)? {
+            return Ok(ExecuteOutcome::Complete(self.execute_write(write)?));
+        }
+
         let outcome = match &statement.action {
             Action::Empty => ExecuteOutcome::Empty,
             _ if ends_statement_set => self.execute_without_rows(&statement, &statement.text, wire)?,

@@ -113,7 +113,7 @@ impl Catalog {
         let path = self.path(name)?;
         let new_path = self.renamed_path(&path, new)?;
         let Some(database) = self.database_mut(&path.parent()) else { return Ok(()) };
-        if database.objects.contains_key(&new_path.object) {
+        if database.objects.get(&new_path.object).is_some() {
             return Err(SqlError::catalog(
                 SqlState::DuplicateTable.tag(format!("`{new_path}` already exists")),
             )

@@ -1,12 +1,10 @@
 //! Creates, alters, drops and lists the databases of a catalog.
 
-use std::collections::BTreeMap;
-
 use sqlparser::ast::{ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::sql_state::SqlState;
 
-use super::lazy_entry::LazyEntry;
+use super::objects::Objects;
 use super::{Catalog, DatabasePath, ExternalChanges, Result, name_parts, table};
 use crate::error::SqlError;
 use crate::parser::Drop;
@@ -18,7 +16,7 @@ pub struct Database {
     pub comment: Option<String>,
     /// The options of the `WITH` clause.
     pub options: Vec<(String, String)>,
-    pub(super) objects: BTreeMap<String, LazyEntry>,
+    pub(super) objects: Objects,
 }
 
 impl Catalog {

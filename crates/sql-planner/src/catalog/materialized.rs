@@ -99,9 +99,10 @@ impl Catalog {
     pub fn has_materialized(&self) -> bool {
         let databases =
             self.catalogs.get(DEFAULT_CATALOG).into_iter().flat_map(|entry| entry.databases.values());
-        databases
-            .flat_map(|database| database.objects.values())
-            .any(|entry| entry.is_materialized() || entry.has_connector(CONNECTOR))
+        databases.map(|database| &database.objects).any(|objects| {
+            objects.own().values().any(|entry| entry.has_connector(CONNECTOR))
+                || objects.list().any(|object| object.is_materialized)
+        })
     }
 
     /// Looks up a materialized table by name.

@@ -8,7 +8,7 @@
 //! - `alter`: `ALTER TABLE` and `ALTER VIEW`; `partitions`: the partition statements and `ANALYZE TABLE`;
 //! - `show`: `SHOW CREATE …` and `DESCRIBE`, in Flink's format;
 //! - `permanent`: the part of `default_catalog` that a cluster persists; `lazy_entry`: a lazily parsed table
-//!   or view;
+//!   or view; `objects`: a database's objects, which sessions share;
 //! - `temporary`: objects that are registered through the API instead of by statements.
 //!
 //! Invariant: every table in the catalog is valid with respect to its declared types. The types of computed
@@ -25,6 +25,7 @@ mod lazy_entry;
 mod like;
 #[doc(hidden)]
 pub mod materialized;
+mod objects;
 mod partitions;
 mod permanent;
 #[doc(hidden)]
@@ -39,6 +40,7 @@ use std::fmt;
 
 use sqlparser::ast::{ObjectName, Query, Spanned as _};
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::Field;
 
@@ -55,6 +57,9 @@ use self::lazy_entry::LazyEntry;
 #[doc(hidden)]
 pub use self::lazy_entry::{DefinitionParser, ParsedDefinition};
 pub use self::materialized::MaterializedTableDefinition;
+use self::objects::AttachedSnapshot;
+#[doc(hidden)]
+pub use self::objects::{CatalogSnapshot, ListedObject};
 #[doc(hidden)]
 pub use self::permanent::permanent_path;
 use crate::error::SqlError;
@@ -166,6 +171,10 @@ pub struct Catalog {
     temporary: BTreeMap<ObjectPath, CatalogObject>,
     current: DatabasePath,
     external_changes: ExternalChanges,
+    /// The cluster's catalog, while it is loaded.
+    attached: Option<AttachedSnapshot>,
+    /// The tables that were declared stale apart from the attached catalog, each with the reason.
+    stale_tables: BTreeMap<TableName, String>,
 }
 
 impl Default for Catalog {
@@ -182,6 +191,8 @@ impl Catalog {
             temporary: BTreeMap::new(),
             current: DatabasePath::of_default(DEFAULT_DATABASE),
             external_changes: ExternalChanges::default(),
+            attached: None,
+            stale_tables: BTreeMap::new(),
         }
     }
 
@@ -305,7 +316,7 @@ impl Catalog {
         let mut names: BTreeMap<String, bool> = BTreeMap::new();
         let is_view = |object: &CatalogObject| matches!(object, CatalogObject::View(_));
         if let Some(database) = self.database(database) {
-            names.extend(database.objects.iter().map(|(name, entry)| (name.clone(), entry.is_view())));
+            names.extend(database.objects.list().map(|object| (object.name.to_owned(), object.is_view)));
         }
         for (path, object) in self.temporary.iter().filter(|(path, _)| path.parent() == *database) {
             names.insert(path.object.clone(), is_view(object));

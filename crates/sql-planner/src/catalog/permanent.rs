@@ -1,12 +1,14 @@
 //! Loads and exports the part of `default_catalog` that a cluster persists: databases, and permanent tables
 //! and views.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_types::schema::Field;
 
 use super::lazy_entry::{Definition, DefinitionParser, LazyEntry};
+use super::objects::{AttachedSnapshot, CatalogSnapshot, ListedObject};
 use super::{
     Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath,
     ObjectPath, show,
@@ -81,43 +83,115 @@ impl Catalog {
     /// this session.
     #[doc(hidden)]
     pub fn forget(&mut self) {
+        self.attached = None;
         let databases = self.default_databases_mut();
-        databases.values_mut().for_each(|database| database.objects.retain(|_, entry| entry.needs_session()));
+        databases.values_mut().for_each(|database| database.objects.retain_session_views());
         databases.retain(|_, database| !database.objects.is_empty());
         databases.entry(DEFAULT_DATABASE.to_owned()).or_default();
     }
 
+    /// Adds the tables and views of a snapshot to the existing databases, without copying them.
+    #[doc(hidden)]
+    pub fn attach(&mut self, snapshot: Arc<dyn CatalogSnapshot>, parser: Arc<dyn DefinitionParser>) {
+        let attached = AttachedSnapshot { snapshot, parser };
+        for (name, database) in self.default_databases_mut() {
+            database.objects.attach(attached.clone(), name);
+        }
+        self.attached = Some(attached);
+    }
+
+    /// The [attached](Self::attach) snapshot, without the session's changes.
+    #[doc(hidden)]
+    pub fn snapshot(&self) -> Option<&dyn CatalogSnapshot> {
+        self.attached.as_ref().map(|attached| &*attached.snapshot)
+    }
+
+    #[doc(hidden)]
+    pub fn set_stale_tables(&mut self, tables: BTreeMap<TableName, String>) {
+        self.stale_tables = tables;
+    }
+
+    /// The warning for a read of this table, if it is a stale materialized table.
+    #[doc(hidden)]
+    pub fn stale_notice(&self, table: &TableName) -> Option<String> {
+        let reason =
+            self.stale_tables.get(table).cloned().or_else(|| self.snapshot()?.stale_reason(table))?;
+        Some(format!("materialized table `{table}` is stale: {reason}"))
+    }
+
+    /// The objects of a database that the session may have created, altered or dropped since it attached a snapshot.
+    /// `None` if it has created or dropped the database itself.
+    #[doc(hidden)]
+    pub fn changed_names(&self, database: &str) -> Option<&BTreeSet<String>> {
+        self.database(&DatabasePath::of_default(database))?.objects.changed_names()
+    }
+
+    /// Whether a permanent table or view exists, valid or not.
+    #[doc(hidden)]
+    pub fn has_permanent(&self, path: &ObjectPath) -> bool {
+        self.permanent_entry(path).is_some()
+    }
+
+    /// The permanent tables and views of all databases that have this name, ignoring case.
+    #[doc(hidden)]
+    pub fn permanent_ignoring_case(&self, name: &str) -> BTreeSet<ObjectPath> {
+        let stored = self.snapshot().map(|snapshot| snapshot.names_ignoring_case(name)).unwrap_or_default();
+        let mut paths: BTreeSet<_> =
+            stored.iter().map(|(database, name)| permanent_path(database, name)).collect();
+        paths.retain(|path| self.has_permanent(path));
+
+        let lower_case = name.to_lowercase();
+        for (database, content) in self.default_databases() {
+            let own = content.objects.own().keys().filter(|own| own.to_lowercase() == lower_case);
+            paths.extend(own.map(|own| permanent_path(database, own)));
+        }
+        paths
+    }
+
     /// The definitions of the permanent tables and views. Invalid objects are omitted.
     pub fn permanent(&self) -> impl Iterator<Item = (ObjectPath, Definition)> {
-        let export = |database: &String, object: &String, entry: &LazyEntry| {
-            let path = permanent_path(database, object);
-            if let Some(definition) = entry.definition() {
-                return Some((path, definition.clone()));
-            }
-            if entry.needs_session() {
-                return None;
-            }
+        self.permanent_where(|_| true)
+    }
 
-            let object = &entry.read(self, &path)?.as_ref().ok()?.object;
-            let (is_view, database) = match object {
-                CatalogObject::Table(table) => (
-                    false,
-                    table
-                        .materialized
-                        .as_ref()
-                        .map_or(&path.database, |materialized| &materialized.database.database)
-                        .clone(),
-                ),
-                CatalogObject::View(view) => (true, view.database.database.clone()),
-            };
+    /// Like [`Self::permanent`], for the selected objects.
+    #[doc(hidden)]
+    pub fn permanent_where(
+        &self,
+        is_selected: fn(&ListedObject<'_>) -> bool,
+    ) -> impl Iterator<Item = (ObjectPath, Definition)> {
+        let paths = self.default_databases().flat_map(move |(database, content)| {
+            let names: BTreeSet<&str> =
+                content.objects.list().filter(is_selected).map(|object| object.name).collect();
+            names.into_iter().map(move |name| permanent_path(database, name))
+        });
+        paths.filter_map(|path| self.definition(&path).map(|definition| (path, definition)))
+    }
 
-            let statement = object.show_create(&path, false);
-            Some((path, Definition { is_view, statement, database }))
+    /// The definition of a permanent table or view, unless a cluster cannot store it.
+    #[doc(hidden)]
+    pub fn definition(&self, path: &ObjectPath) -> Option<Definition> {
+        let entry = self.permanent_entry(path)?;
+        if let Some(definition) = entry.definition() {
+            return Some(definition.clone());
+        }
+        if entry.needs_session() {
+            return None;
+        }
+
+        let object = &entry.read(self, path)?.as_ref().ok()?.object;
+        let (is_view, database) = match object {
+            CatalogObject::Table(table) => (
+                false,
+                table
+                    .materialized
+                    .as_ref()
+                    .map_or(&path.database, |materialized| &materialized.database.database)
+                    .clone(),
+            ),
+            CatalogObject::View(view) => (true, view.database.database.clone()),
         };
 
-        self.default_databases().flat_map(move |(database, content)| {
-            content.objects.iter().filter_map(move |(object, entry)| export(database, object, entry))
-        })
+        Some(Definition { is_view, statement: object.show_create(path, false), database })
     }
 
     /// Registers the stored definition of a permanent table or view, which `parser` parses on first access.

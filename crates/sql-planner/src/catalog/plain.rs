@@ -74,7 +74,10 @@ impl Catalog {
         let is_plain =
             |object: &CatalogObject| matches!(object, CatalogObject::Table(table) if table.is_plain());
         self.temporary.values().any(is_plain)
-            || databases.flat_map(|database| database.objects.values()).any(LazyEntry::may_be_plain)
+            || databases.map(|database| &database.objects).any(|objects| {
+                objects.own().values().any(LazyEntry::may_be_plain)
+                    || objects.list_stored().any(|object| !object.is_view)
+            })
     }
 
     /// The paths of the objects that are not in an external catalog, each with whether it is temporary.
@@ -83,12 +86,12 @@ impl Catalog {
         let mut paths: Vec<_> = self.temporary.keys().map(|path| (path.clone(), true)).collect();
         for (catalog, entry) in &self.catalogs {
             for (database, content) in &entry.databases {
-                let path = |object: &String| ObjectPath {
+                let path = |object: &str| ObjectPath {
                     catalog: catalog.clone(),
                     database: database.clone(),
-                    object: object.clone(),
+                    object: object.to_owned(),
                 };
-                paths.extend(content.objects.keys().map(|object| (path(object), false)));
+                paths.extend(content.objects.list().map(|object| (path(object.name), false)));
             }
         }
         paths

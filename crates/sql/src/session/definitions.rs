@@ -18,8 +18,8 @@ use super::tables::CatalogResolver;
 use super::{Result, Session, materialized, tables};
 use crate::binder::settings::QuerySettings;
 use crate::catalog::{
-    Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath,
-    Definition, DefinitionParser, ObjectPath, ParsedDefinition, permanent_path, stand_in,
+    Catalog, CatalogObject, CatalogSnapshot, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database,
+    DatabasePath, Definition, DefinitionParser, ObjectPath, ParsedDefinition, permanent_path, stand_in,
 };
 use crate::config::query_settings;
 use crate::error::SqlError;
@@ -56,15 +56,25 @@ impl Session {
     /// Declares permanent tables and views, in any order. Each definition is parsed when a statement first
     /// uses it, and an invalid one fails only then.
     pub fn declare<'a>(&mut self, definitions: impl IntoIterator<Item = ((String, String), &'a Definition)>) {
-        let parser: Arc<dyn DefinitionParser> = Arc::new(DefinitionReader {
+        let parser = self.definition_parser();
+        for ((database, object), definition) in definitions {
+            self.catalog.tell((&database, &object), definition.clone(), parser.clone());
+        }
+    }
+
+    /// Like [`Self::declare`], for all tables and views of a snapshot. The cost does not depend on their number.
+    #[doc(hidden)]
+    pub fn attach_catalog(&mut self, snapshot: Arc<dyn CatalogSnapshot>) {
+        self.catalog.attach(snapshot, self.definition_parser());
+    }
+
+    fn definition_parser(&self) -> Arc<dyn DefinitionParser> {
+        Arc::new(DefinitionReader {
             ctx: self.context(),
             jars: self.jar_connectors(),
             settings: query_settings(&self.config, self.features()),
             base_dir: self.base_dir.clone(),
-        });
-        for ((database, object), definition) in definitions {
-            self.catalog.tell((&database, &object), definition.clone(), parser.clone());
-        }
+        })
     }
 
     /// Like [`Self::declare`], but parses all definitions at once. Returns the invalid definitions with their

@@ -4,7 +4,7 @@
 //! rejected without CASCADE, as in PostgreSQL. A change that affects only materialized tables is allowed with
 //! a warning, as in earlier releases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use sqlparser::ast::{ObjectName, Query, Spanned};
@@ -56,30 +56,27 @@ pub fn materialized_inputs(statements: &[String]) -> Vec<TableName> {
 }
 
 impl Session {
-    /// Sets the materialized tables that are stale, each with the reason. A statement that reads a stale
-    /// table gets a warning.
+    /// Sets the materialized tables that are stale, each with the reason.
+    #[deprecated(note = "an attached catalog reports its stale tables")]
     #[doc(hidden)]
     pub fn set_stale_tables(&mut self, tables: BTreeMap<TableName, String>) {
-        self.stale_tables = tables;
+        self.catalog.set_stale_tables(tables);
     }
 
-    /// The warning for a read of this table, if it is stale.
+    #[deprecated(note = "moved to `Catalog::stale_notice`")]
     #[doc(hidden)]
     pub fn stale_notice(&self, table: &TableName) -> Option<String> {
-        self.stale_tables.get(table).map(|reason| format!("materialized table `{table}` is stale: {reason}"))
+        self.catalog.stale_notice(table)
     }
 
     /// Warns of the stale tables that the current statement reads.
     pub(super) fn warn_of_stale_tables(&mut self) {
-        let is_read = |table: &&TableName| {
-            let lookups = super::lock_lookups(&self.lookups);
-            let is_same_table =
-                |path: &&ObjectPath| path.database == table.database && path.object == table.name;
-            lookups.object_paths.iter().filter(is_same_table).any(|path| self.catalog.is_materialized(path))
-        };
-        let notices = self.stale_tables.keys().filter(is_read).filter_map(|table| self.stale_notice(table));
-        let notices: Vec<String> = notices.collect();
-        self.warnings.extend(notices);
+        let lookups = super::lock_lookups(&self.lookups);
+        let paths = lookups.object_paths.iter().filter(|path| self.catalog.is_materialized(path));
+        let tables: BTreeSet<_> = paths
+            .map(|path| TableName { database: path.database.clone(), name: path.object.clone() })
+            .collect();
+        self.warnings.extend(tables.iter().filter_map(|table| self.catalog.stale_notice(table)));
     }
 
     /// Executes DROP of an object in the catalog.
@@ -194,8 +191,8 @@ impl Session {
     fn dependents(&self, root: &ObjectPath) -> Vec<Dependent> {
         let mut candidates: Vec<(ObjectPath, String)> = self
             .catalog
-            .permanent()
-            .filter(|(path, definition)| path != root && (definition.is_view || definition.is_materialized()))
+            .permanent_where(|object| object.is_view || object.is_materialized)
+            .filter(|(path, _)| path != root)
             .map(|(path, definition)| (path, definition.statement.to_lowercase()))
             .collect();
         let mut dependents = Vec::new();

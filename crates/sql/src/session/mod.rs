@@ -52,7 +52,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sqlparser::ast::Query;
 use streamkeeper_connectors::collect::{CollectSink, RowConsumer};
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::{configure, is_setting};
 use streamkeeper_flink_connectors::JarConnectors;
@@ -65,8 +64,8 @@ pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::plain::PlainTables;
 #[doc(hidden)]
 pub use self::plain::{
-    CopyError, CreatedTable, PlannedWrite, RowsRequest, SessionObjects, StagedNames, Transaction,
-    write_summary,
+    CopyError, CreatedTable, PlannedWrite, PreparedWrite, RowsRequest, SessionObjects, StagedNames,
+    Transaction, WriteArguments, write_summary,
 };
 use self::plan_choice::PlanChoice;
 use self::streams::RegisteredStream;
@@ -140,8 +139,6 @@ pub struct Session {
     collect: Option<ResultDestination>,
     materialized_table_mode: MaterializedTableMode,
     table_jobs: BTreeMap<(String, String), TableJob>,
-    /// The cluster's stale materialized tables, each with the reason.
-    stale_tables: BTreeMap<TableName, String>,
     /// Whether queries may read only materialized tables.
     is_confined: bool,
     /// Whether queries read materialized tables as changelogs.
@@ -197,7 +194,6 @@ impl Session {
             collect: None,
             materialized_table_mode: MaterializedTableMode::default(),
             table_jobs: BTreeMap::new(),
-            stale_tables: BTreeMap::new(),
             is_confined: false,
             follows_tables: false,
             has_postgres_client: false,

@@ -125,7 +125,7 @@ impl Session {
             })
         };
 
-        if (self.catalog.has_materialized() || self.catalog.may_have_plain())
+        if (self.catalog.may_have_plain() || self.catalog.has_materialized())
             && let Some(plan) = plan_batch_if(self, reads_only_table_snapshots)
         {
             return plan;

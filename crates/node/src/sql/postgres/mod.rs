@@ -27,13 +27,15 @@ use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_postgres::{
-    AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, Server, ServerConfig,
-    StagedDdl, StatementOutput, Tables, Verifier, of_message, of_sql,
+    AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, RelationCache, Server,
+    ServerConfig, StagedDdl, StatementOutput, Tables, Verifier, of_message, of_sql,
 };
 use streamkeeper_sql::config::time_zone;
 use streamkeeper_sql::parser::{Effect, parse_statement};
 use streamkeeper_sql::planning::bounded;
-use streamkeeper_sql::session::{CreatedTable, PlannedJob, PlannedWrite, Session};
+use streamkeeper_sql::session::{
+    CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session, WriteArguments,
+};
 use streamkeeper_types::schema::Field;
 
 use self::transaction::DdlTransaction;
@@ -84,6 +86,7 @@ pub fn serve(
         security: security.clone(),
         config: config.clone(),
         cached_tables: Mutex::default(),
+        relations: Arc::default(),
     };
     Server::start(listener, Arc::new(PostgresBackend(Arc::new(shared))), Limits { connections, queries })
         .map(Some)
@@ -96,6 +99,7 @@ struct PostgresState {
     config: Config,
     /// The cached tables of the most recently requested catalog.
     cached_tables: Mutex<Option<(Arc<Catalog>, Arc<Tables>)>>,
+    relations: Arc<RelationCache>,
 }
 
 fn system_error(reason: impl ToString) -> Error {
@@ -112,18 +116,15 @@ impl PostgresState {
             return Ok(tables.clone());
         }
 
-        let tables = self.tables_of(&catalog)?;
+        let tables = self.tables_of(&catalog);
         *cached_tables = Some((catalog, tables.clone()));
         Ok(tables)
     }
 
-    fn tables_of(&self, catalog: &Catalog) -> Result<Arc<Tables>, Error> {
-        let read = || {
-            let mut session = Session::new(self.config.clone());
-            catalog::load_from(catalog, &mut session);
-            Tables::of(&session)
-        };
-        bounded(read).map(Arc::new).map_err(|error| of_sql(&error))
+    fn tables_of(&self, catalog: &Catalog) -> Arc<Tables> {
+        let mut session = Session::new(self.config.clone());
+        catalog::load_from(catalog, &mut session);
+        Arc::new(Tables::with_cache(&session, self.relations.clone()))
     }
 
     /// The user's current role, or `None` if the user has been removed.
@@ -414,10 +415,7 @@ impl Engine for PostgresClient {
 
     fn with_tables(&mut self, work: &mut dyn FnMut(&mut Session)) -> Result<(), Error> {
         self.refresh_role()?;
-        catalog::load_from(
-            &streamkeeper_cluster::open_catalog(&*self.visible_catalog()?),
-            self.session.session(),
-        );
+        catalog::load_decrypted(&*self.visible_catalog()?, self.session.session());
         work(self.session.session());
         self.session.session().forget_definitions();
         Ok(())
@@ -494,6 +492,33 @@ impl Engine for PostgresClient {
             None => write.summary(),
         });
         Some(write)
+    }
+
+    fn prepare_write(
+        &mut self,
+        text: &str,
+        arguments: &WriteArguments,
+    ) -> Result<Option<PreparedWrite>, Error> {
+        let mut prepared = Ok(None);
+        self.with_tables(&mut |session| {
+            prepared = bounded(|| session.prepare_write(&parse_statement(text).ok()?.node, arguments));
+        })?;
+
+        let prepared = prepared.map_err(|error| of_sql(&error))?;
+        if prepared.is_some() {
+            self.check_tables_available()?;
+        }
+        Ok(prepared)
+    }
+
+    fn begin_prepared_write(&mut self, write: &PlannedWrite) -> Result<(), Error> {
+        let summary = write.summary();
+        if self.refresh_role()? < Role::Operate {
+            return Err(self.permission_denied(&summary));
+        }
+        self.is_statement_staged = false;
+        self.pending_audit = Some(summary);
+        Ok(())
     }
 
     fn plan_copy(

@@ -71,7 +71,7 @@ impl PostgresClient {
             return Ok(tables.clone());
         }
 
-        let tables = self.shared.tables_of(&self.ddl.staged.overlay(&committed))?;
+        let tables = self.shared.tables_of(&self.ddl.staged.overlay(&committed));
         self.ddl.cached_tables = Some((committed, tables.clone()));
         Ok(tables)
     }

@@ -277,7 +277,10 @@ impl Expressions<'_> {
                 let index = index.ok_or_else(|| {
                     invalid(SqlState::UndefinedParameter.tag(format!("there is no parameter {name}")))
                 })?;
-                Some(typed_call(PARAMETER, vec![literal_int(index.into())], DataType::string()))
+                let argument = self.ctx.parameters.as_ref().and_then(|parameters| parameters.argument(index));
+                argument.or_else(|| {
+                    Some(typed_call(PARAMETER, vec![literal_int(index.into())], DataType::string()))
+                })
             }
             _ => None,
         })

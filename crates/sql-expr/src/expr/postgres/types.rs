@@ -201,7 +201,7 @@ pub enum Target {
 
 impl Target {
     /// The type of `kind` without its modifiers.
-    pub(super) fn without_modifiers(kind: &TypeKind) -> Self {
+    pub fn without_modifiers(kind: &TypeKind) -> Self {
         match (PgType::of(kind), kind) {
             (_, TypeKind::Array(element)) => Self::Array(Box::new(Self::without_modifiers(&element.kind))),
             (PgType::Other, _) => Self::Exact(kind.clone()),

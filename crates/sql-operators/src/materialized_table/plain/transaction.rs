@@ -9,7 +9,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use arrow::array::{Array, AsArray, RecordBatch, UInt32Array};
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{concat_batches, take_record_batch};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::queryable::writes::{
@@ -215,6 +215,15 @@ impl TableTransaction {
         lock(&self.changes).truncate()
     }
 
+    /// The rows that have these keys, including the transaction's own changes.
+    ///
+    /// # Errors
+    /// When the table cannot be read.
+    pub fn look_up(&self, keys: Vec<ArrayRef>) -> OperatorResult<RecordBatch> {
+        let reader = self.reader.clone().with_uncommitted(&self.shape, self.uncommitted());
+        Ok(concat_batches(&self.schema, &reader.look_up(keys, &|| true)?)?)
+    }
+
     /// Looks up the key of each row, including the transaction's own changes. Returns NULLs for a key that
     /// has no row.
     ///
@@ -222,8 +231,7 @@ impl TableTransaction {
     /// When the table cannot be read.
     pub fn find(&self, rows: &RecordBatch) -> OperatorResult<RecordBatch> {
         let keys = key_columns(rows, &self.shape.key)?;
-        let reader = self.reader.clone().with_uncommitted(&self.shape, self.uncommitted());
-        let found = concat_batches(&self.schema, &reader.look_up(keys.clone(), &|| true)?)?;
+        let found = self.look_up(keys.clone())?;
 
         // The found rows have distinct keys, so each key id maps to exactly one row position.
         let mut found_keys = KeySet::new(&self.shape)?;
@@ -262,6 +270,10 @@ impl TableTransaction {
     /// When there is such a key, or the table cannot be read.
     pub fn check_keys_are_new(&self, rows: &RecordBatch) -> OperatorResult<()> {
         let Some(key) = self.shape.key.first() else { return Ok(()) };
+        if self.look_up(key_columns(rows, &self.shape.key)?)?.num_rows() == 0 {
+            return Ok(());
+        }
+
         let found = self.find(rows)?;
         match (0..found.num_rows()).find(|row| found.column(*key).is_valid(*row)) {
             Some(row) => Err(self.write_error(&duplicate_key_message(&self.shape, rows, row))),

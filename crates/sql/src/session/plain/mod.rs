@@ -3,6 +3,8 @@
 //! - `scope`: where a table's rows are stored; `binding`: binds a write
 //! - `planning`: turns INSERT, UPDATE, DELETE, TRUNCATE and COPY into a [`PlannedWrite`]; `table_as`: CREATE TABLE
 //!   … AS; `created_table`: the table to drop if that fails
+//! - `prepared`: writes that are planned once for many executions; `direct_query`: their rows; `projection`:
+//!   their expressions
 //! - `write`: runs a planned write; `transaction`: commits one or more writes
 //! - `staging`: the tables that a transaction has dropped or replaced
 //!
@@ -13,7 +15,10 @@
 
 mod binding;
 mod created_table;
+mod direct_query;
 mod planning;
+mod prepared;
+mod projection;
 mod scope;
 mod staging;
 mod table_as;
@@ -36,13 +41,14 @@ use streamkeeper_dataflow::sql_state::SqlState;
 
 pub(super) use self::binding::bind_write;
 pub use self::created_table::CreatedTable;
+pub use self::prepared::{PreparedWrite, WriteArguments};
 pub(super) use self::scope::PlainScope;
 pub use self::staging::SessionObjects;
 pub use self::transaction::Transaction;
 pub use self::write::{CopyError, PlannedWrite, write_summary};
 use super::{MaterializedTableMode, PlannedJob, Result, Session, StatementResult, tables};
 use crate::catalog::plain::Storage;
-use crate::catalog::{CatalogObject, ObjectPath, permanent_path};
+use crate::catalog::{CatalogObject, CatalogSnapshot, ObjectPath, permanent_path};
 use crate::error::{ErrorKind, SqlError};
 pub use crate::local_tables::StagedNames;
 use crate::local_tables::{TableKey, configure_memory};
@@ -75,8 +81,6 @@ pub(super) struct PlainTables {
     defers_writes: bool,
     /// Cancels a write that the session runs.
     interrupt: Arc<AtomicBool>,
-    /// The cluster's tables that have a job.
-    started: BTreeSet<TableName>,
     /// The cluster's tables for which writes were planned since its catalog was loaded.
     written: BTreeSet<TableName>,
     requests: BTreeMap<(String, String), RowsRequest>,
@@ -87,7 +91,6 @@ pub(super) struct PlainTables {
 impl PlainTables {
     /// Clears the cached state of the cluster's plain tables, and the pending requests.
     pub(super) fn clear_cluster_state(&mut self) {
-        self.started.clear();
         self.written.clear();
         self.requests.clear();
     }
@@ -157,10 +160,17 @@ impl Session {
         self.plain.rows.local.store_in(directory);
     }
 
-    /// Records which of the cluster's tables, plain or materialized, have a job.
-    #[doc(hidden)]
-    pub fn set_started_tables(&mut self, tables: BTreeSet<TableName>) {
-        self.plain.started = tables;
+    /// The cluster's tables, plain or materialized, that have a job once the session's requests are carried out.
+    fn started_tables(&self) -> BTreeSet<TableName> {
+        let mut started = self.catalog.snapshot().map(CatalogSnapshot::started_tables).unwrap_or_default();
+        for ((database, name), request) in &self.plain.requests {
+            let table = TableName { database: database.clone(), name: name.clone() };
+            match request {
+                RowsRequest::Discard => started.remove(&table),
+                RowsRequest::Restore(_) => started.insert(table),
+            };
+        }
+        started
     }
 
     /// The row actions requested since the definitions were last [cleared](Session::forget_definitions), by
@@ -221,7 +231,7 @@ impl Session {
 
     fn may_have_rows(&self, key: &TableKey) -> bool {
         let name = table_name(key);
-        let is_in_cluster = self.plain.started.contains(&name) || self.plain.written.contains(&name);
+        let is_in_cluster = self.started_tables().contains(&name) || self.plain.written.contains(&name);
         key.1 == Storage::Cluster && is_in_cluster
             || self.plain.rows.local.has_rows(key)
             || self.uncommitted_table() == Some(key)
@@ -260,7 +270,7 @@ impl Session {
             let path = object_path(&key);
             let remains = match key.1 {
                 Storage::Temporary => self.catalog.is_temporary(&path),
-                Storage::Cluster | Storage::Session => self.catalog.read(&path).is_some(),
+                Storage::Cluster | Storage::Session => self.catalog.has_permanent(&path),
             };
             if !remains {
                 self.discard_rows(&key)?;
@@ -271,11 +281,9 @@ impl Session {
 
     /// The keys of the plain tables that may have rows. The cluster's materialized tables are excluded.
     fn tables_with_rows(&self) -> Vec<TableKey> {
-        let in_cluster = self
-            .plain
-            .started
-            .union(&self.plain.written)
-            .map(|name| permanent_path(&name.database, &name.name));
+        let started = self.started_tables();
+        let in_cluster =
+            started.union(&self.plain.written).map(|name| permanent_path(&name.database, &name.name));
         let in_cluster = in_cluster.filter(|path| !self.catalog.is_materialized(path));
         let mut keys: Vec<TableKey> = in_cluster.map(|path| key_of(&path, Storage::Cluster)).collect();
 
@@ -305,7 +313,6 @@ impl Session {
                  in a separate script"
             )));
         }
-        self.plain.started.remove(&name);
         self.plain.requests.insert((name.database, name.name), RowsRequest::Discard);
         Ok(())
     }
@@ -329,7 +336,6 @@ impl Session {
                 if key.1 == Storage::Cluster
                     && matches!(&options[..], [(key, _)] if key == RECOVERY_PATH) =>
             {
-                self.plain.started.insert(table_name(&key));
                 self.plain
                     .requests
                     .insert((path.database, path.object), RowsRequest::Restore(options[0].1.clone()));

@@ -13,7 +13,8 @@ use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::binding::bind_write;
-use super::write::{BatchSender, Change, Conflict, PlannedWrite, Projection, Query, Rows, Target};
+use super::projection::{Projection, compile_over};
+use super::write::{BatchSender, Change, Conflict, PlannedWrite, Query, Rows, Target};
 use super::{table_name, to_validation_error};
 use crate::analysis::table_keys::shape as table_shape;
 use crate::binder::Binder;
@@ -21,7 +22,7 @@ use crate::binder::write::{BoundWrite, ConflictAction, postgres_statement};
 use crate::catalog::plain::Storage;
 use crate::config;
 use crate::error::SqlError;
-use crate::expr::{EvalContext, ScalarExpr, compile};
+use crate::expr::{EvalContext, ScalarExpr};
 use crate::local_tables::configure_memory;
 use crate::optimizer::Purpose;
 use crate::parser::Statement;
@@ -33,12 +34,6 @@ use crate::session::{PlannedJob, Result, Session, StatementResult, tables};
 
 /// Maximum number of batches that are queued between a statement's query job and its table write.
 const MAX_QUEUED_BATCHES: usize = 4;
-
-fn compile_projection(exprs: &[ScalarExpr], table: &Table, ctx: &EvalContext) -> Result<Projection> {
-    let exprs =
-        exprs.iter().map(|expr| compile(expr, ctx).map_err(to_validation_error)).collect::<Result<_>>()?;
-    Ok(Projection { exprs, schema: to_arrow_schema(&table.physical) })
-}
 
 /// The rows of a plan that is a list of literals, and so needs no job. `None` for any other plan.
 fn literal_batch(plan: &Plan) -> Option<RecordBatch> {
@@ -168,13 +163,18 @@ impl Session {
     }
 
     fn planned_write(&self, bound: &BoundWrite, rows: Rows) -> Result<PlannedWrite> {
+        Ok(PlannedWrite::new(self.compile_change(bound, &self.context())?, rows))
+    }
+
+    pub(super) fn compile_change(&self, bound: &BoundWrite, ctx: &EvalContext) -> Result<Arc<Change>> {
         let table = &*bound.table;
         if self.is_confined {
             return Err(tables::permission_denied(&table.path[2], Span::empty()));
         }
 
-        let ctx = self.context();
-        let project = |exprs: &Vec<ScalarExpr>| compile_projection(exprs, table, &ctx);
+        // Only the conflict action reads arguments. Its input is the existing row and the inserted one.
+        let width = 2 * table.physical.len();
+        let project = |exprs: &Vec<ScalarExpr>| Projection::new(exprs, &table.physical, width, ctx);
         let on_conflict = match &bound.on_conflict {
             ConflictAction::Fail => Conflict::Fail,
             ConflictAction::Skip => Conflict::Skip,
@@ -183,24 +183,21 @@ impl Session {
                 columns: project(columns)?,
                 condition: condition
                     .as_ref()
-                    .map(|condition| compile(condition, &ctx))
-                    .transpose()
-                    .map_err(to_validation_error)?,
+                    .map(|condition| compile_over(condition, width, ctx))
+                    .transpose()?,
             },
         };
 
         let scans_table =
             |plan: &&Plan| matches!(&plan.node, Node::Scan { table: read, .. } if read.path == table.path);
         let reads_table = bound.query.iter().any(|query| query.nodes_with_lookups().iter().any(scans_table));
-        Ok(PlannedWrite::new(Change {
+        Ok(Arc::new(Change {
             target: self.write_target(table)?,
-            rows,
             needs_lock: reads_table || !matches!(on_conflict, Conflict::Fail),
             truncates: bound.truncates,
             deleted: bound.deleted.as_ref().map(project).transpose()?,
             inserted: bound.inserted.as_ref().map(project).transpose()?,
             on_conflict,
-            creates_table: false,
         }))
     }
 

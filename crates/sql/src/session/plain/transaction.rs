@@ -68,10 +68,10 @@ impl Transaction {
         host: &dyn TableHost,
         checks_keys: bool,
     ) -> Result<u64, String> {
-        match write.0 {
+        match write.change {
             Some(change) => {
                 let changes = self.table_transaction(&change.target)?;
-                change.stage(changes, host, checks_keys).map_err(|error| error.to_string())
+                change.stage(write.rows, changes, host, checks_keys).map_err(|error| error.to_string())
             }
             None if self.is_open() => {
                 let message = "FLUSH in a transaction with uncommitted writes is not supported: COMMIT first";
@@ -83,7 +83,7 @@ impl Transaction {
 
     /// Adds a batch of COPY rows. `texts` has one text column for each column that the COPY lists.
     pub fn copy(&mut self, write: &PlannedWrite, texts: &RecordBatch) -> Result<(), CopyError> {
-        let Some(change) = &write.0 else { return Ok(()) };
+        let Some(change) = &write.change else { return Ok(()) };
         let changes =
             self.table_transaction(&change.target).map_err(|message| CopyError { row: None, message })?;
         change.copy(texts, changes)

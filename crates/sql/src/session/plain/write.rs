@@ -7,9 +7,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use arrow::array::{ArrayRef, AsArray, BooleanArray, RecordBatch};
+use arrow::array::{AsArray, BooleanArray, RecordBatch};
 use arrow::compute::{concat_batches, filter_record_batch, is_not_null, not, take_record_batch};
-use arrow::datatypes::{Schema, SchemaRef};
 use streamkeeper_connectors::collect::RowConsumer;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::graph::JobGraph;
@@ -17,8 +16,10 @@ use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{Error, OperatorError, OperatorResult};
 
+use super::direct_query::DirectQuery;
+use super::projection::{Projection, evaluate, side_by_side, with_arguments};
 use super::{CreatedTable, TableHost, Transaction, table_name};
-use crate::expr::ExprRef;
+use crate::expr::{ExprRef, clock};
 use crate::local_tables::{LocalTables, TableKey};
 use crate::operators::materialized_table::{LocalTable, Shape, TableTransaction};
 
@@ -37,24 +38,6 @@ pub(super) struct Target {
 impl Target {
     pub(super) fn begin(&self) -> OperatorResult<TableTransaction> {
         TableTransaction::new(table_name(&self.key), self.shape.clone(), self.local.clone(), self.max_bytes)
-    }
-}
-
-/// Computes rows with the table's columns.
-pub(super) struct Projection {
-    pub(super) exprs: Vec<ExprRef>,
-    pub(super) schema: SchemaRef,
-}
-
-fn evaluate(expr: &ExprRef, rows: &RecordBatch) -> OperatorResult<ArrayRef> {
-    let value = expr.eval(rows).and_then(|value| value.into_array(rows.num_rows()));
-    value.map_err(|error| OperatorError::fatal(error.0))
-}
-
-impl Projection {
-    fn apply(&self, rows: &RecordBatch) -> OperatorResult<RecordBatch> {
-        let columns = self.exprs.iter().map(|expr| evaluate(expr, rows)).collect::<OperatorResult<_>>()?;
-        Ok(RecordBatch::try_new(self.schema.clone(), columns)?)
     }
 }
 
@@ -150,27 +133,31 @@ fn collect(
 pub(super) enum Rows {
     None,
     Literal(RecordBatch),
+    /// The query of a prepared write, with one row of parameter values.
+    Direct {
+        query: Arc<DirectQuery>,
+        arguments: RecordBatch,
+    },
     Query(Box<Query>),
 }
 
-/// A statement that changes a table.
+/// How a statement changes a table with the [`Rows`] of an execution.
 pub(super) struct Change {
     pub(super) target: Target,
-    pub(super) rows: Rows,
     /// Whether the table must be locked, because the changes depend on its current rows.
     pub(super) needs_lock: bool,
     pub(super) truncates: bool,
     pub(super) deleted: Option<Projection>,
     pub(super) inserted: Option<Projection>,
     pub(super) on_conflict: Conflict,
-    pub(super) creates_table: bool,
 }
 
 impl Change {
     /// Adds the statement's changes to a transaction, and returns the number of affected rows. With `checks_keys`,
     /// a duplicate key is reported now, and not only by the commit.
     pub(super) fn stage(
-        mut self,
+        &self,
+        rows: Rows,
         transaction: &mut TableTransaction,
         host: &dyn TableHost,
         checks_keys: bool,
@@ -178,9 +165,19 @@ impl Change {
         if self.needs_lock {
             transaction.lock_for_reading(host)?;
         }
-        let batches = match std::mem::replace(&mut self.rows, Rows::None) {
+
+        let _statement_time = clock::hold();
+        let mut direct_arguments = None;
+        let batches = match rows {
             Rows::None => Vec::new(),
             Rows::Literal(rows) => transaction.reserve(&rows).map(|()| vec![rows])?,
+            Rows::Direct { query, arguments } => {
+                let Some(rows) = query.run(direct_arguments.insert(arguments), transaction)? else {
+                    return Ok(0);
+                };
+                transaction.reserve(&rows)?;
+                vec![rows]
+            }
             Rows::Query(query) => query.run(transaction, host)?,
         };
 
@@ -188,7 +185,7 @@ impl Change {
             transaction.truncate(host)?;
         }
         if !matches!(self.on_conflict, Conflict::Fail) {
-            return self.upsert(&batches, transaction);
+            return self.upsert(&batches, direct_arguments.as_ref(), transaction);
         }
         let batches = self.delete(batches, transaction)?;
 
@@ -230,7 +227,12 @@ impl Change {
 
     /// Inserts rows whose keys may already exist in the table. Returns the number of inserted and updated
     /// rows.
-    fn upsert(&self, batches: &[RecordBatch], transaction: &mut TableTransaction) -> OperatorResult<u64> {
+    fn upsert(
+        &self,
+        batches: &[RecordBatch],
+        arguments: Option<&RecordBatch>,
+        transaction: &mut TableTransaction,
+    ) -> OperatorResult<u64> {
         let (Some(inserted), Some(mut seen)) = (&self.inserted, transaction.key_set()?) else { return Ok(0) };
         let mut count = 0;
         for rows in batches {
@@ -253,7 +255,7 @@ impl Change {
             let conflicting =
                 [filter_record_batch(&old, &has_conflict)?, filter_record_batch(&new, &has_conflict)?];
             let added = filter_record_batch(&new, &not(&has_conflict)?)?;
-            let [replaced, replacements] = self.resolve(conflicting)?;
+            let [replaced, replacements] = self.resolve(conflicting, arguments)?;
 
             transaction.delete(&replaced)?;
             transaction.insert(&concat_batches(&inserted.schema, [&replacements, &added])?)?;
@@ -264,16 +266,21 @@ impl Change {
 
     /// Applies the conflict action to existing rows and the inserted rows that conflict with them. Returns
     /// the rows to replace, and their replacements.
-    fn resolve(&self, [old, new]: [RecordBatch; 2]) -> OperatorResult<[RecordBatch; 2]> {
+    fn resolve(
+        &self,
+        [old, new]: [RecordBatch; 2],
+        arguments: Option<&RecordBatch>,
+    ) -> OperatorResult<[RecordBatch; 2]> {
         let (columns, condition) = match &self.on_conflict {
             Conflict::Update { columns, condition } if old.num_rows() > 0 => (columns, condition),
             Conflict::Replace => return Ok([old, new]),
             _ => return Ok([old.slice(0, 0), new.slice(0, 0)]),
         };
 
-        let fields = [old.schema(), new.schema()].map(|schema| schema.fields().to_vec()).concat();
-        let pairs =
-            RecordBatch::try_new(Arc::new(Schema::new(fields)), [old.columns(), new.columns()].concat())?;
+        let mut pairs = side_by_side(&old, &new)?;
+        if let Some(arguments) = arguments {
+            pairs = with_arguments(&pairs, arguments)?;
+        }
         let is_updated = match condition {
             Some(condition) => evaluate(condition, &pairs)?.as_boolean().clone(),
             None => BooleanArray::from(vec![true; pairs.num_rows()]),
@@ -321,42 +328,46 @@ pub struct CopyError {
 
 /// A planned statement that writes to a plain table, or a FLUSH.
 #[doc(hidden)]
-pub struct PlannedWrite(pub(super) Option<Box<Change>>);
+pub struct PlannedWrite {
+    /// `None` for a FLUSH.
+    pub(super) change: Option<Arc<Change>>,
+    pub(super) rows: Rows,
+    creates_table: bool,
+}
 
 impl PlannedWrite {
-    pub(super) const FLUSH: Self = Self(None);
+    pub(super) const FLUSH: Self = Self { change: None, rows: Rows::None, creates_table: false };
 
-    pub(super) fn new(change: Change) -> Self {
-        Self(Some(Box::new(change)))
+    pub(super) fn new(change: Arc<Change>, rows: Rows) -> Self {
+        Self { change: Some(change), rows, creates_table: false }
     }
 
     /// The target table, or `None` for a FLUSH.
     pub(super) fn table(&self) -> Option<&TableKey> {
-        self.0.as_ref().map(|change| &change.target.key)
+        self.change.as_ref().map(|change| &change.target.key)
     }
 
     pub(super) fn set_creates_table(&mut self, creates_table: bool) {
-        self.0.iter_mut().for_each(|change| change.creates_table = creates_table);
+        self.creates_table = creates_table;
     }
 
     /// The table of a `CREATE TABLE … AS`, which must be dropped if the write fails.
     pub fn created_table(&self) -> Option<CreatedTable> {
-        let change = self.0.as_ref().filter(|change| change.creates_table)?;
-        Some(CreatedTable(change.target.key.clone()))
+        if self.creates_table { self.table().cloned().map(CreatedTable) } else { None }
     }
 
     pub fn is_flush(&self) -> bool {
-        self.0.is_none()
+        self.change.is_none()
     }
 
     /// Whether the write runs a job.
     pub fn has_query(&self) -> bool {
-        self.0.as_ref().is_some_and(|change| matches!(change.rows, Rows::Query(_)))
+        matches!(self.rows, Rows::Query(_))
     }
 
     /// The statement's keyword: `INSERT`, `UPDATE`, `DELETE`, `TRUNCATE` or `FLUSH`.
     pub fn verb(&self) -> &'static str {
-        match self.0.as_ref().map(|change| (change.deleted.is_some(), change.inserted.is_some())) {
+        match self.change.as_ref().map(|change| (change.deleted.is_some(), change.inserted.is_some())) {
             Some((false, true)) => "INSERT",
             Some((true, true)) => "UPDATE",
             Some((true, false)) => "DELETE",
