@@ -128,6 +128,9 @@ pub struct Capabilities {
     /// The option and value with which `INSERT OVERWRITE` fails after a concurrent write.
     #[doc(hidden)]
     pub serializable_option: Option<(&'static str, &'static str)>,
+    /// The flag with which the connector converts values as 0.2.0 did. Older plan versions set it by default.
+    #[doc(hidden)]
+    pub legacy_conversions_option: Option<&'static str>,
     /// The remedy in the error that rejects a resnapshot into a sink without [`Self::contents`].
     #[doc(hidden)]
     pub resnapshot_remedy: &'static str,
@@ -167,6 +170,7 @@ impl Capabilities {
             moves_rows: |_| false,
             name_option: None,
             serializable_option: None,
+            legacy_conversions_option: None,
             resnapshot_remedy: "Empty the target, or choose a new one",
         }
     }

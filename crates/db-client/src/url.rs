@@ -49,6 +49,13 @@ impl JdbcUrl {
     }
 }
 
+/// Whether a list has a parameter with this value, in any case.
+pub(crate) fn is_listed(parameters: &[(&str, &str)], name: &str, value: &str) -> bool {
+    parameters
+        .iter()
+        .any(|(listed_name, listed_value)| *listed_name == name && listed_value.eq_ignore_ascii_case(value))
+}
+
 fn parse_host(text: &str, default_port: u16) -> Result<(String, u16), String> {
     let (name, port) = match text.rsplit_once(':') {
         // A colon within brackets belongs to an IPv6 address, and does not start the port.

@@ -7,50 +7,120 @@ use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
 use streamkeeper_tls::{Secret, Store};
 
 use crate::JdbcUrl;
+use crate::url::is_listed;
 
 /// The default connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Parameters that are silently ignored: JDBC driver tuning, and behavior that is always enabled here.
 const SILENTLY_IGNORED_PARAMETERS: &[&str] = &[
+    "allowLoadLocalInfile",
+    "allowLocalInfile",
     "allowMultiQueries",
+    "allowUrlInLocalInfile",
     "alwaysSendSetIsolation",
+    "autoDeserialize",
     "autoReconnect",
+    "autoReconnectForPools",
+    "cacheCallableStmts",
     "cachePrepStmts",
     "cacheResultSetMetadata",
     "cacheServerConfiguration",
+    "callableStmtCacheSize",
     "characterEncoding",
+    "characterSet",
     "characterSetResults",
+    "charset",
+    "connectionAttributes",
+    "continueBatchOnError",
+    "databaseTerm",
     "defaultFetchSize",
+    "disableMariaDbDriver",
+    "dontTrackOpenResources",
+    "dumpQueriesOnException",
     "elideSetAutoCommits",
+    "emulateUnsupportedPstmts",
+    "enableQueryTimeouts",
+    "initialTimeout",
     "logger",
     "maintainTimeStats",
+    "maxAllowedPacket",
     "maxReconnects",
+    "metadataCacheSize",
     "netTimeoutForStreamingResults",
+    "noAccessToProcedureBodies",
     "nullCatalogMeansCurrent",
+    "nullDatabaseMeansCurrent",
+    "nullNamePatternMatchesAll",
+    "permitMysqlScheme",
+    "pinGlobalTxToPhysicalConnection",
     "prepStmtCacheSize",
     "prepStmtCacheSqlLimit",
+    "remarks",
     "rewriteBatchedStatements",
+    "tcpNoDelay",
+    "tcpRcvBuf",
+    "tcpSndBuf",
+    "transformedBitIsBoolean",
+    "useAffectedRows",
+    "useBulkStmts",
+    "useBulkStmtsForInserts",
+    "useConfigs",
     "useCursorFetch",
     "useInformationSchema",
+    "useJDBCCompliantTimezoneShift",
     "useLegacyDatetimeCode",
     "useLocalSessionState",
+    "useLocalTransactionState",
+    "useMysqlMetadata",
+    "useOldAliasMetadataBehavior",
+    "useReadAheadInput",
     "useServerPrepStmts",
+    "useTimezone",
+    "useUnbufferedInput",
     "useUnicode",
+    "yearIsDateType",
 ];
 
 /// Parameters that have no effect and cause a warning, because users may rely on them.
 const INEFFECTIVE_PARAMETERS: &[&str] = &[
     "connectionCollation",
     "connectionTimeZone",
+    "createDatabaseIfNotExist",
+    "enabledTLSProtocols",
     "failOverReadOnly",
     "forceConnectionTimeZoneToSession",
+    "interactiveClient",
     "jdbcCompliantTruncation",
+    "logSlowQueries",
+    "noDatetimeStringSync",
     "preserveInstants",
+    "profileSQL",
+    "queriesBeforeRetrySource",
+    "retriesAllDown",
+    "secondsBeforeRetrySource",
     "serverTimezone",
+    "slowQueryThresholdMillis",
     "tcpKeepAlive",
+    "timezone",
     "tinyInt1isBit",
+    "tlsVersions",
     "useCompression",
+];
+
+/// Parameters with the value that asks for what happens anyway.
+const DEFAULT_PARAMETERS: &[(&str, &str)] = &[
+    ("autocommit", "true"),
+    ("createDatabaseIfNotExist", "false"),
+    ("emptyStringsConvertToZero", "false"),
+    ("failOverReadOnly", "false"),
+    ("forceConnectionTimeZoneToSession", "false"),
+    ("jdbcCompliantTruncation", "true"),
+    ("padCharsWithSpace", "false"),
+    ("preserveInstants", "true"),
+    ("sendFractionalSeconds", "true"),
+    ("tinyInt1isBit", "false"),
+    ("useCompression", "false"),
 ];
 
 /// The hosts, credentials and connection settings of a database.
@@ -82,6 +152,15 @@ pub struct Address {
 }
 
 impl Address {
+    /// The name and value of the parameter that sets the time zone, in a URL for [`Self::of_url`]. A connection
+    /// does not apply it, so it is among the [ignored](Self::ignored) parameters.
+    #[doc(hidden)]
+    pub fn time_zone_parameter(rest: &str) -> Option<(String, String)> {
+        let mut parameters = JdbcUrl::parse(rest, 0).ok()?.parameters.into_iter();
+        parameters
+            .rfind(|(name, _)| matches!(name.as_str(), "serverTimezone" | "connectionTimeZone" | "timezone"))
+    }
+
     /// Parses the part of a URL after `jdbc:mysql:` or `jdbc:mariadb:`.
     ///
     /// # Errors
@@ -167,6 +246,7 @@ impl Address {
                     }
                 }
                 _ if SILENTLY_IGNORED_PARAMETERS.contains(&name.as_str()) => {}
+                _ if is_listed(DEFAULT_PARAMETERS, &name, &value) => {}
                 _ if INEFFECTIVE_PARAMETERS.contains(&name.as_str()) => address.ignored.push(name),
                 _ => return Err(format!("{form}: the parameter '{name}' is not supported")),
             }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::Tls;
+use crate::url::is_listed;
 use crate::{JdbcUrl, TargetServerType};
 
 /// The default connect timeout.
@@ -12,31 +13,74 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// JDBC driver tuning parameters, which are silently ignored.
 const SILENTLY_IGNORED_PARAMETERS: &[&str] = &[
     "adaptiveFetch",
+    "adaptiveFetchMaximum",
+    "adaptiveFetchMinimum",
     "allowEncodingChanges",
+    "allowMultiQueries",
     "assumeMinServerVersion",
+    "autoReconnect",
     "binaryTransfer",
+    "binaryTransferDisable",
+    "binaryTransferEnable",
     "cancelSignalTimeout",
+    "characterEncoding",
+    "charSet",
     "cleanupSavepoints",
     "databaseMetadataCacheFields",
     "databaseMetadataCacheFieldsMiB",
     "defaultRowFetchSize",
     "disableColumnSanitiser",
+    "escapeSyntaxCallMode",
+    "groupStartupParameters",
+    "hideUnprivilegedObjects",
     "hostRecheckSeconds",
     "loggerFile",
     "loggerLevel",
+    "logServerErrorDetail",
     "logUnclosedConnections",
+    "maxSendBufferSize",
     "preferQueryMode",
     "preparedStatementCacheQueries",
     "preparedStatementCacheSizeMiB",
     "prepareThreshold",
+    "quoteReturningIdentifiers",
+    "readOnlyMode",
     "receiveBufferSize",
     "reWriteBatchedInserts",
+    "rewriteBatchedStatements",
     "sendBufferSize",
     "stringtype",
+    "tcpNoDelay",
+    "unknownLength",
+    "useAffectedRows",
+    "useUnicode",
 ];
 
 /// Parameters that have no effect and cause a warning, because users may rely on them.
-const INEFFECTIVE_PARAMETERS: &[&str] = &["autosave", "loadBalanceHosts", "maxResultBuffer", "tcpKeepAlive"];
+const INEFFECTIVE_PARAMETERS: &[&str] = &[
+    "autosave",
+    "loadBalanceHosts",
+    "maxResultBuffer",
+    "serverTimezone",
+    "tcpKeepAlive",
+    "TimeZone",
+    "zeroDateTimeBehavior",
+];
+
+/// Parameters with the value that asks for what happens anyway.
+const DEFAULT_PARAMETERS: &[(&str, &str)] = &[
+    ("channelBinding", "disable"),
+    ("channelBinding", "prefer"),
+    ("gssEncMode", "allow"),
+    ("gssEncMode", "disable"),
+    ("gssEncMode", "prefer"),
+    ("loadBalanceHosts", "false"),
+    ("protocolVersion", "3"),
+    ("readOnly", "false"),
+    ("serverTimezone", "UTC"),
+    ("TimeZone", "UTC"),
+    ("useSSL", "false"),
+];
 
 /// The hosts, credentials and connection settings of a database.
 #[derive(Clone)]
@@ -112,6 +156,7 @@ impl Address {
                 "targetServerType" => address.role = TargetServerType::of(&value)?,
                 _ if name.starts_with("ssl") => tls.push((name, value)),
                 _ if SILENTLY_IGNORED_PARAMETERS.contains(&name.as_str()) => {}
+                _ if is_listed(DEFAULT_PARAMETERS, &name, &value) => {}
                 _ if INEFFECTIVE_PARAMETERS.contains(&name.as_str()) => address.ignored.push(name),
                 _ => return Err(format!("{form}: the parameter '{name}' is not supported")),
             }

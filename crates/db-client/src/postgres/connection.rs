@@ -309,12 +309,16 @@ impl Connection {
         }
     }
 
-    /// Starts a `COPY … TO STDOUT`. [`Connection::copied`] returns its rows.
+    /// Starts a `COPY … TO STDOUT`, which statements without rows may precede.
+    /// [`Connection::copied`] returns its rows.
     pub fn copy_out(&mut self, statement: &str) -> Result<(), DatabaseError> {
         self.send(|out| frontend::query(statement, out))?;
-        match self.receive()? {
-            Message::CopyOutResponse(_) => Ok(()),
-            _ => Err(protocol_error("did not start the COPY")),
+        loop {
+            match self.receive()? {
+                Message::CopyOutResponse(_) => return Ok(()),
+                Message::CommandComplete(_) => {}
+                _ => return Err(protocol_error("did not start the COPY")),
+            }
         }
     }
 

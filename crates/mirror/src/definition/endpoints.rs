@@ -198,6 +198,9 @@ impl Sink {
         if self.kind == SinkKind::Database(Engine::MySql) {
             let path_end = url.find('?').unwrap_or(url.len());
             url.insert_str(path_end, &utf8_percent_encode(schema, URL_ESCAPES).to_string());
+            // Instants are stored in `datetime` columns, where only UTC is unambiguous. A later parameter wins.
+            let (location, parameters) = url.split_once('?').unwrap_or((&url, ""));
+            url = format!("{location}?serverTimezone=UTC&{parameters}").trim_end_matches('&').to_owned();
         }
         url
     }

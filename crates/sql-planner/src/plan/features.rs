@@ -75,6 +75,7 @@ features! {
     LazySubqueryErrors since 4: "subqueries that fail only for the outer rows that use their value",
     PostgresFloatKeys since 4: "keys in which -0 equals 0, in the PostgreSQL dialect",
     PositionDeletes since 4: "Iceberg upserts without equality deletes, which all engines can read",
+    DatabaseConversions since 4: "equal values through CDC and JDBC, serverTimezone, and errors for values that do not fit",
     SharedReaders since 4: "one reader for the CDC tables of a database, with checkpoints between its transactions",
 
     Disjunctions since 3 as "disjunctions": "join keys and filters that are extracted from an OR",

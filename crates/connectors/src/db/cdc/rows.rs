@@ -11,13 +11,13 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_formats::codec::{BATCH_ROWS, shorten};
 use streamkeeper_formats::column::Column;
-use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::bad_rows::{Failures, attach_failures};
 use crate::api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
+use crate::db::values::{Fit, ReadRules, ReadWarning, remedy};
 
 /// A metadata column of a CDC table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,8 +68,9 @@ pub(crate) struct CdcProjection {
     pub(crate) has_kinds: bool,
     /// Whether the output has [`UNCHANGED_COLUMN`]. The consumer must then know each key's previous row.
     pub(crate) marks_unchanged: bool,
-    /// How to handle dates and timestamps outside a column's range.
-    pub(crate) infinity: InfinityMode,
+    pub(crate) rules: ReadRules,
+    /// The SQL table's name, for messages.
+    table: String,
 }
 
 impl CdcProjection {
@@ -106,11 +107,21 @@ impl CdcProjection {
         let output = positions.into_iter().map(output_index).collect();
         let database = database.map(str::to_owned);
         let marks_unchanged = false;
-        let infinity = InfinityMode::default();
+        let rules = ReadRules::STRICT;
         let key = (0..request.projection.len())
             .filter(|at| table.primary_key.contains(&request.projection[*at]))
             .collect();
-        Ok(Self { columns, metadata, output, key, database, has_kinds, marks_unchanged, infinity })
+        Ok(Self {
+            columns,
+            metadata,
+            output,
+            key,
+            database,
+            has_kinds,
+            marks_unchanged,
+            rules,
+            table: table.name.clone(),
+        })
     }
 }
 
@@ -127,6 +138,7 @@ pub(crate) struct ChangeBatchBuilder {
     /// The rows with values omitted as unchanged, each with a bitmap of those output columns.
     unchanged_masks: Vec<(usize, Vec<u8>)>,
     failures: Failures,
+    warnings: Vec<ReadWarning>,
     schema: SchemaRef,
 }
 
@@ -153,6 +165,11 @@ impl ChangeBatchBuilder {
             table_names: Vec::new(),
             unchanged_masks: Vec::new(),
             failures: Failures::new(),
+            warnings: projection
+                .columns
+                .iter()
+                .map(|column| ReadWarning::new(&projection.table, column))
+                .collect(),
             schema: Arc::new(Schema::new(fields)),
             projection,
         }
@@ -178,9 +195,18 @@ impl ChangeBatchBuilder {
         (&mut self.columns[column], &self.projection.columns[column])
     }
 
+    /// Records the outcome of converting `text` for a column.
+    #[inline]
+    pub(crate) fn check_value(&mut self, column: usize, text: &[u8], fit: Option<Fit>) {
+        match fit {
+            Some(fit) => self.warnings[column].observe(fit),
+            None => self.reject_value(column, text),
+        }
+    }
+
     /// Makes the current row a [bad row](super::bad_rows), because `text` does not fit its column.
     #[cold]
-    pub(crate) fn reject_value(&mut self, column: usize, text: &[u8]) {
+    fn reject_value(&mut self, column: usize, text: &[u8]) {
         let row = self.len();
         self.columns[column].truncate(row);
         self.columns[column].push_null();
@@ -188,8 +214,11 @@ impl ChangeBatchBuilder {
         let failure = self.failures.entry(row).or_default();
         if failure.texts.is_empty() {
             let Field { name, data_type } = &self.projection.columns[column];
-            failure.reason =
-                format!("column `{name}` of type {data_type}: cannot convert the value {}", shorten(text));
+            failure.reason = format!(
+                "column `{name}` of type {data_type}: cannot convert the value {}; {}",
+                shorten(text),
+                remedy(&data_type.kind, text)
+            );
         }
         failure.texts.insert(column, String::from_utf8_lossy(text).into_owned());
     }

@@ -11,6 +11,7 @@ use crate::api::catalog::{Change, ExternalCatalog, ExternalTable, only_options};
 use crate::api::connector::OptionMap;
 use crate::db::mysql::client as mysql;
 use crate::db::postgres::client as postgres;
+use crate::db::values::split_type_parameters;
 use crate::db::{DatabaseError, TargetServerType};
 
 type Rows = Vec<Vec<Option<String>>>;
@@ -206,18 +207,6 @@ impl ExternalCatalog for JdbcCatalog {
     }
 }
 
-/// Splits a type into its name and parameters: `numeric(10,2) unsigned` into `numeric unsigned`, 10 and 2.
-fn split_type_parameters(database_type: &str) -> (String, Vec<u32>) {
-    let parenthesized =
-        database_type.split_once('(').and_then(|(name, rest)| Some((name, rest.rsplit_once(')')?)));
-    match parenthesized {
-        Some((name, (numbers, rest))) => {
-            (format!("{name}{rest}"), numbers.split(',').filter_map(|n| n.trim().parse().ok()).collect())
-        }
-        None => (database_type.to_owned(), Vec::new()),
-    }
-}
-
 fn decimal_type(precision: u32, scale: u32) -> Option<TypeKind> {
     let precision = u8::try_from(precision).ok()?;
     let scale = u8::try_from(scale).ok()?;
@@ -228,7 +217,7 @@ fn postgres_type(database_type: &str) -> Option<TypeKind> {
     if let Some(element) = database_type.strip_suffix("[]") {
         return Some(TypeKind::Array(Box::new(postgres_type(element)?.into())));
     }
-    let (name, numbers) = split_type_parameters(database_type);
+    let (name, numbers) = split_type_parameters::<u32>(database_type);
     let digits = u8::try_from(numbers.first().copied().unwrap_or(6)).ok();
     Some(match (name.as_str(), numbers.as_slice()) {
         ("boolean", _) => TypeKind::Boolean,
@@ -256,7 +245,7 @@ fn postgres_type(database_type: &str) -> Option<TypeKind> {
 }
 
 fn mysql_type(database_type: &str) -> Option<TypeKind> {
-    let (name, numbers) = split_type_parameters(database_type);
+    let (name, numbers) = split_type_parameters::<u32>(database_type);
     let digits = u8::try_from(numbers.first().copied().unwrap_or(0)).ok();
     let is_unsigned = name.contains("unsigned");
     Some(match (name.split(' ').next()?, numbers.as_slice()) {

@@ -46,12 +46,6 @@ pub(super) struct Condition {
     pub(super) constant: Constant,
 }
 
-/// A column's type and collation in the database.
-pub(super) struct DatabaseColumnType<'a> {
-    pub(super) data_type: &'a str,
-    pub(super) collation: Option<&'a str>,
-}
-
 /// SQL expressions for a column, and for the lower and upper bound of the values that may equal a constant.
 pub(super) struct SqlBounds {
     /// The column expression to compare.
@@ -182,7 +176,9 @@ pub(super) mod tests {
     use streamkeeper_types::schema::DataType;
 
     use super::super::dialect::Dialect;
+    use super::super::stored::StoredTable;
     use super::*;
+    use crate::db::values::StoredType;
 
     /// The SQL that is pushed down for `c = value` and `c < value`, if `c` has this database type.
     pub(in super::super) fn pushed_down_sql(
@@ -193,10 +189,10 @@ pub(super) mod tests {
         let columns = [Field::new("c", DataType::string())];
         [Comparison::Equal, Comparison::Less].map(|comparison| {
             let filter = Filter { column: 0, comparison, value: value.clone() };
-            let stored = DatabaseColumnType { data_type, collation: Some("utf8mb4_general_ci") };
+            let stored = StoredTable::of(&[("c", data_type)], |_| StoredType::Other);
             let condition = Condition::of(&filter, &columns);
             let sql = condition.and_then(|condition| {
-                Some(condition.sql(dialect.bounds_for(&condition.column, &stored, &condition.constant)?))
+                Some(condition.sql(dialect.bounds_for(&stored, &stored.columns[0], &condition.constant)?))
             });
             sql.unwrap_or_default()
         })

@@ -18,14 +18,8 @@ static STAGING_TABLE_COUNT: AtomicU64 = AtomicU64::new(0);
 
 impl TableContents for JdbcTable {
     fn has_rows(&self) -> OperatorResult<bool> {
-        let mut has_rows = false;
-        let selected =
-            self.connect()?.select(&format!("SELECT 1 FROM {} LIMIT 1", self.table), &[], &mut |_| {
-                has_rows = true;
-                true
-            });
-        selected.map_err(|error| self.operation_error("cannot read", error))?;
-        Ok(has_rows)
+        let rows = self.connect()?.query(&format!("SELECT 1 FROM {} LIMIT 1", self.table));
+        Ok(!rows.map_err(|error| self.operation_error("cannot read", error))?.is_empty())
     }
 
     fn truncate(&self) -> OperatorResult<()> {

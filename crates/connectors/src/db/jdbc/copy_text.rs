@@ -8,10 +8,10 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::cells::{Column, TypedArray};
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::Field;
-use streamkeeper_types::text::number::{
-    strip_trailing_zeros, write_decimal_plain, write_f32, write_f64, write_i64,
-};
-use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, write_timestamp};
+
+use super::stored::{StoredTable, WrittenColumn};
+use crate::db::postgres::values::write_scalar;
+use crate::db::values::{Fit, StoredType};
 
 const NULL: &[u8] = b"\\N";
 /// Maximum length of a row quoted in an error message.
@@ -20,19 +20,24 @@ const MAX_QUOTED_ROW_LENGTH: usize = 300;
 /// Encoder for the `COPY` text format.
 pub(super) struct CopyTextEncoder {
     names: Vec<String>,
+    targets: Vec<WrittenColumn>,
     /// Whether the rows are lookup keys. A key that PostgreSQL cannot store then matches nothing instead of
     /// failing.
     is_for_lookup: bool,
 }
 
 impl CopyTextEncoder {
-    pub(super) fn new(columns: &[Field]) -> Self {
-        Self { names: columns.iter().map(|column| column.name.clone()).collect(), is_for_lookup: false }
+    pub(super) fn new(table: &StoredTable, columns: &[Field]) -> Self {
+        Self {
+            names: columns.iter().map(|column| column.name.clone()).collect(),
+            targets: table.written_columns(columns),
+            is_for_lookup: false,
+        }
     }
 
     /// An encoder for lookup keys.
-    pub(super) fn for_lookup_keys(columns: &[Field]) -> Self {
-        Self { is_for_lookup: true, ..Self::new(columns) }
+    pub(super) fn for_lookup_keys(table: &StoredTable, columns: &[Field]) -> Self {
+        Self { is_for_lookup: true, ..Self::new(table, columns) }
     }
 }
 
@@ -45,16 +50,23 @@ impl Encoder for CopyTextEncoder {
     ) -> OperatorResult<()> {
         let columns = batch.columns().iter().take(self.names.len()).map(|array| Column::new(array.as_ref()));
         let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
+        let mut scratch = Vec::new();
         for row in 0..batch.num_rows() {
             let begin = out.len();
-            for (at, column) in columns.iter().enumerate() {
+            for (at, (column, target)) in columns.iter().zip(&mut self.targets).enumerate() {
                 if at > 0 {
                     out.push(b'\t');
                 }
                 if column.is_null(row) {
                     out.extend_from_slice(NULL);
-                } else {
-                    write_value(&column.cells, row, out)?;
+                    continue;
+                }
+
+                let fit = write_value(&column.cells, row, &target.stored_type, &mut scratch, out);
+                if !self.is_for_lookup {
+                    target.check(fit, &column.cells, row)?;
+                } else if fit.is_none() {
+                    out.extend_from_slice(NULL);
                 }
             }
             if memchr::memchr(0, &out[begin..]).is_some() {
@@ -91,53 +103,38 @@ pub(super) fn describe_row(names: &[String], line: &[u8]) -> String {
     format!("({}) = ({text}{more})", names.join(", "))
 }
 
-/// Appends a value that is not NULL.
-fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
-    match cells {
-        TypedArray::Text(c) => write_text(c.value(row).as_bytes(), out),
-        TypedArray::Binary(c) => {
-            out.extend_from_slice(b"\\\\x");
-            super::append_hex(c.value(row), out);
+/// Appends a value that is not NULL, or nothing if it does not fit.
+fn write_value(
+    cells: &TypedArray<'_>,
+    row: usize,
+    stored: &StoredType,
+    scratch: &mut Vec<u8>,
+    out: &mut Vec<u8>,
+) -> Option<Fit> {
+    let TypedArray::List(list, items) = cells else {
+        let fit = write_scalar(cells, row, stored, scratch)?;
+        write_text(scratch, out);
+        return Some(fit);
+    };
+
+    let element = if let StoredType::Array(element) = stored { element } else { &StoredType::Other };
+    let offsets = list.value_offsets();
+    let mut fit = Fit::Exact;
+    let mut array = vec![b'{'];
+    let mut item = Vec::new();
+    for at in offsets[row] as usize..offsets[row + 1] as usize {
+        item.clear();
+        if list.values().is_null(at) {
+            item.extend_from_slice(NULL);
+        } else {
+            fit = fit.max(write_value(items, at, element, scratch, &mut item)?);
         }
-        // Write `true` and `false` in full, so that the value can also be read back from a text column.
-        TypedArray::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
-        TypedArray::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
-        TypedArray::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
-        TypedArray::Int(c) => write_i64(i64::from(c.value(row)), out),
-        TypedArray::BigInt(c) => write_i64(c.value(row), out),
-        TypedArray::Float(c) => write_f32(c.value(row), out),
-        TypedArray::Double(c) => write_f64(c.value(row), out),
-        TypedArray::Decimal(c, scale) => {
-            let (unscaled, scale) = strip_trailing_zeros(c.value(row), *scale);
-            write_decimal_plain(unscaled, scale, out);
-        }
-        TypedArray::Date(c) => write_date(i64::from(c.value(row)), out),
-        TypedArray::Time(c) => write_time(i64::from(c.value(row)) * 1_000_000, out),
-        TypedArray::Timestamp(values, per_second, zoned) => {
-            write_timestamp(values[row], *per_second, TimestampFormat::Sql, *zoned, out);
-        }
-        TypedArray::List(list, items) => {
-            let offsets = list.value_offsets();
-            let mut array = vec![b'{'];
-            let mut item = Vec::new();
-            for at in offsets[row] as usize..offsets[row + 1] as usize {
-                item.clear();
-                if list.values().is_null(at) {
-                    item.extend_from_slice(NULL);
-                } else {
-                    write_value(items, at, &mut item)?;
-                }
-                array.extend((array.len() > 1).then_some(b','));
-                write_item(&item, &mut array);
-            }
-            array.push(b'}');
-            write_text(&array, out);
-        }
-        TypedArray::Map(..) | TypedArray::Row(..) | TypedArray::Null => {
-            return Err(OperatorError::fatal("cannot write a value of this type to PostgreSQL"));
-        }
+        array.extend((array.len() > 1).then_some(b','));
+        write_item(&item, &mut array);
     }
-    Ok(())
+    array.push(b'}');
+    write_text(&array, out);
+    Some(fit)
 }
 
 fn write_text(text: &[u8], out: &mut Vec<u8>) {
@@ -233,7 +230,11 @@ mod tests {
             data_type: DataType { kind: TypeKind::BigInt, nullable: true },
         });
         let mut out = Vec::new();
-        CopyTextEncoder::new(&columns).encode_rows(&batch, &mut out, &mut Vec::new())?;
+        CopyTextEncoder::new(&StoredTable::default(), &columns).encode_rows(
+            &batch,
+            &mut out,
+            &mut Vec::new(),
+        )?;
         Ok(out)
     }
 

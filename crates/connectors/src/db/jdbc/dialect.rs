@@ -7,8 +7,11 @@ use streamkeeper_db_client::AbortHandle;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::Field;
 
-use super::condition::{Constant, DatabaseColumnType, SqlBounds};
+use super::condition::{Constant, SqlBounds};
+use super::decoder::SelectedColumn;
+use super::stored::{StoredColumn, StoredTable};
 use crate::db::DatabaseError;
+use crate::db::values::Row;
 
 /// The SQL dialect of a database, together with the address of one server.
 pub(super) trait Dialect: Send + Sync {
@@ -25,22 +28,21 @@ pub(super) trait Dialect: Send + Sync {
     /// Quotes and escapes an identifier.
     fn quoted(&self, name: &str) -> String;
 
-    /// The SELECT expression that formats a column as the CSV decoder expects.
-    fn select_sql(&self, column: &Field) -> String;
+    /// How a query reads a column of this table.
+    fn select(&self, table: &StoredTable, field: &Field) -> SelectedColumn;
 
     /// The clause that skips the first `rows` rows and returns at most `limit`.
     fn offset_clause(&self, rows: u64, limit: Option<u64>) -> String;
 
-    /// The query that describes a table's columns. Each row has the name, type, collation, an unused field,
-    /// and `PRI` for primary key columns.
-    fn columns_query(&self, table: &str) -> String;
+    /// Queries the real columns of the quoted `table`.
+    fn describe(&self, session: &mut dyn Session, table: &str) -> Result<StoredTable, DatabaseError>;
 
     /// The bounds of the stored values that are read as `constant`. `None` if the database might compare them
     /// differently than the query does.
     fn bounds_for(
         &self,
-        column: &str,
-        stored: &DatabaseColumnType<'_>,
+        table: &StoredTable,
+        column: &StoredColumn,
         constant: &Constant,
     ) -> Option<SqlBounds>;
 
@@ -62,24 +64,30 @@ pub(super) trait Dialect: Send + Sync {
     fn update_from_sql(&self, target: &str, source: &str, columns: &[&String], condition: &str) -> String;
 
     /// An encoder that produces one line per row for [`Session::write`].
-    fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder>;
+    fn encoder(&self, table: &StoredTable, columns: &[Field]) -> Box<dyn Encoder>;
 }
 
 /// A database connection. It must be discarded after an error, unless it is [rolled back](Session::roll_back).
 pub(super) trait Session: Send {
-    /// Runs a query and passes each row to `on_row` as a CSV line. If `on_row` returns false, reading stops
+    /// Runs a query and passes each row to `on_row`. If `on_row` returns false, reading stops
     /// and the connection becomes unusable.
-    fn select(
-        &mut self,
-        query: &str,
-        columns: &[Field],
-        on_row: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<(), DatabaseError>;
+    fn select(&mut self, query: &str, on_row: &mut dyn FnMut(Row<'_>) -> bool) -> Result<(), DatabaseError>;
+
+    /// Runs a query with a small result.
+    fn query(&mut self, query: &str) -> Result<Vec<Vec<Option<String>>>, DatabaseError> {
+        let to_string = |text: &[u8]| String::from_utf8_lossy(text).into_owned();
+        let mut rows = Vec::new();
+        self.select(query, &mut |row| {
+            rows.push(row.values(0).map(|value| value.map(to_string)).collect());
+            true
+        })?;
+        Ok(rows)
+    }
 
     /// Builds the query that looks up a batch of keys. `keys` has the key columns, and one row per key.
     fn lookup_query(
         &mut self,
-        table: &str,
+        table: &StoredTable,
         selected: &str,
         keys: (&[Field], &RecordBatch),
     ) -> Result<LookupQuery, DatabaseError>;

@@ -15,8 +15,10 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::database::{JdbcTable, MalformedRow, Scanned};
+use super::decoder::{RowDecoder, select_list};
 use super::dialect::{LookupQuery, Session};
 use super::sink::RETRY_DELAY;
+use super::stored::StoredTable;
 use crate::api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable, Matches};
 use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::full_cache::{RELOAD_INTERVAL_OPTION, ReloadingLookupSource, is_full_cache_option};
@@ -78,8 +80,36 @@ struct KeyLookupConfig {
 struct KeyLookupClient {
     key_lookup: KeyLookupConfig,
     keys: Vec<Field>,
-    session: Option<Box<dyn Session>>,
+    connection: Option<LookupConnection>,
     bad_rows: BadRows,
+}
+
+/// A session, and the table as it was when the session was opened.
+struct LookupConnection {
+    session: Box<dyn Session>,
+    stored: StoredTable,
+    /// The SELECT list.
+    selected: String,
+    /// Created for the first query, which shows whether the rows have key indices.
+    decoder: Option<RowDecoder>,
+}
+
+impl KeyLookupConfig {
+    fn connect(&self) -> OperatorResult<LookupConnection> {
+        let mut session = self.database.connect()?;
+        let stored = self.database.describe(session.as_mut())?;
+        let selected = select_list(&self.database.select(&stored, &self.columns));
+        Ok(LookupConnection { session, stored, selected, decoder: None })
+    }
+
+    fn decoder(&self, stored: &StoredTable, has_key_indices: bool) -> RowDecoder {
+        let mut columns = self.database.select(stored, &self.columns[..self.output_width]);
+        if has_key_indices {
+            let key_index = Field::new("key index", TypeKind::BigInt.into());
+            columns.insert(0, self.database.dialect.select(&StoredTable::default(), &key_index));
+        }
+        self.database.decoder(columns)
+    }
 }
 
 pub(super) fn table_lookup(
@@ -162,7 +192,7 @@ impl LookupSource for JdbcLookup {
             Box::new(KeyLookupClient {
                 key_lookup: key_lookup.clone(),
                 keys,
-                session: None,
+                connection: None,
                 bad_rows: BadRows::default(),
             }),
             cache.clone(),
@@ -172,25 +202,22 @@ impl LookupSource for JdbcLookup {
 
 impl KeyLookupClient {
     fn query_once(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<Matches>> {
-        let KeyLookupConfig { database, columns, output_width, .. } = &self.key_lookup;
-        let mut session = match self.session.take() {
-            Some(session) => session,
-            None => database.connect()?,
+        let database = &self.key_lookup.database;
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => self.key_lookup.connect()?,
         };
-        let selected = database.select_sql(columns);
+        let LookupConnection { session, stored, selected, decoder } = &mut connection;
         let mut matches = Vec::new();
         let mut offset = 0;
         while offset < keys.num_rows() {
             let rest = keys.slice(offset, keys.num_rows() - offset);
-            let built = session.lookup_query(&database.table, &selected, (&self.keys, &rest));
+            let built = session.lookup_query(stored, selected, (&self.keys, &rest));
             let LookupQuery { query, has_key_indices, keys } =
                 built.map_err(|e| database.operation_error("cannot read", e))?;
-            let key_index = Field::new("place", TypeKind::BigInt.into());
-            let columns: Vec<Field> =
-                has_key_indices.then_some(key_index).into_iter().chain(columns.iter().cloned()).collect();
-            let output_width = output_width + usize::from(has_key_indices);
+            let decoder = decoder.get_or_insert_with(|| self.key_lookup.decoder(stored, has_key_indices));
             let mut found = Vec::new();
-            database.scan(session.as_mut(), &query, (&columns, output_width), &mut |scanned| {
+            database.scan(session.as_mut(), &query, decoder, &mut |scanned| {
                 match scanned {
                     Scanned::Rows(batch) => found.push(batch),
                     Scanned::Malformed(MalformedRow { mut text, error }) => {
@@ -218,7 +245,7 @@ impl KeyLookupClient {
             }
             offset += keys.max(1);
         }
-        self.session = Some(session);
+        self.connection = Some(connection);
         Ok(matches)
     }
 }

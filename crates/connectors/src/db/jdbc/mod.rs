@@ -1,14 +1,11 @@
 //! The `jdbc` connector for database tables. It takes the options of Flink's JDBC connector.
 //!
-//! Rows are fetched as CSV, so that the CSV decoder can be reused.
-//!
 //! - `catalog`: a server's tables as a catalog
 //! - `clause`: predicate pushdown; `condition`: one pushed-down comparison
 //! - `contents`: truncates a table, and replaces its rows
-//! - `database`: a table, and the decoding of its rows
+//! - `database`: a table; `stored`: its real columns; `decoder`: converts its rows
 //! - `dialect`: the differences between databases, implemented by `postgres` and `mysql`
 //! - `postgres_writer`, `mysql_writer`: write rows; `copy_text`: PostgreSQL's `COPY` text format
-//! - `postgres_arrays`: reads arrays
 //! - `source`: scans a table; `scan_partitions`: partitioned scans
 //! - `lookup`: lookups by key; `postgres_lookup`, `mysql_lookup`: their queries
 //! - `sink`: writes rows, as upserts if there is a primary key; `pool`: the connections that sinks share
@@ -19,6 +16,7 @@ mod condition;
 mod contents;
 mod copy_text;
 mod database;
+mod decoder;
 mod dialect;
 mod lookup;
 mod mysql;
@@ -26,19 +24,18 @@ mod mysql_lookup;
 mod mysql_writer;
 mod pool;
 mod postgres;
-mod postgres_arrays;
 mod postgres_lookup;
 mod postgres_swap;
 mod postgres_writer;
 mod scan_partitions;
 mod sink;
 mod source;
+mod stored;
 
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_formats::csv::CsvOptions;
 use streamkeeper_formats::declared::{OptionSpec, ignored, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
 use streamkeeper_formats::options::Options;
@@ -55,6 +52,7 @@ use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
 use crate::api::contents::ContentsSupport;
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use crate::db::values::LEGACY_CONVERSIONS;
 use crate::flush_size::FlushInterval;
 use crate::upsert::merging_updates;
 
@@ -80,6 +78,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.url_option = Some("url");
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
+    capabilities.legacy_conversions_option = Some(LEGACY_CONVERSIONS.name);
     capabilities.needs_every_change = false;
     capabilities.ignores_insert_order = true;
     capabilities.contents = Some(CONTENTS);
@@ -94,21 +93,6 @@ const CONTENTS: ContentsSupport = ContentsSupport {
 
 /// Maximum number of partitions in a scan. Each is one query.
 const MAX_SCAN_PARTITIONS: u32 = 10_000;
-
-/// The CSV representation of NULL, chosen not to collide with a string value.
-const NULL: &str = "\u{1}";
-
-/// The CSV options that match the output of `COPY`.
-fn csv_options() -> CsvOptions {
-    CsvOptions { null_literal: Some(NULL.into()), scientific: false, ..CsvOptions::default() }
-}
-
-/// Appends two lowercase hex digits for each byte.
-fn append_hex(bytes: &[u8], out: &mut Vec<u8>) {
-    let start = out.len();
-    out.resize(start + 2 * bytes.len(), 0);
-    hex::encode_to_slice(bytes, &mut out[start..]).expect("there is room for two digits per byte");
-}
 
 const OPTIONS: &[OptionSpec] = &[
     text(
@@ -130,6 +114,7 @@ const OPTIONS: &[OptionSpec] = &[
     text("scan.partition.lower-bound", "none", ""),
     text("scan.partition.upper-bound", "none", ""),
     INFINITY,
+    LEGACY_CONVERSIONS,
     text("sink.buffer-flush.max-rows", "5000", "flushes when this many rows are buffered"),
     text(
         "sink.buffer-flush.interval",

@@ -1,38 +1,84 @@
 //! The JDBC dialect for MySQL and MariaDB. Rows are transferred as text in both directions.
 
-use arrow::array::RecordBatch;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_db_client::AbortHandle;
-use streamkeeper_formats::cells::{Column, TypedArray};
-use streamkeeper_formats::codec::Encoder;
-use streamkeeper_text::base64;
-use streamkeeper_types::schema::{Field, TypeKind};
-use streamkeeper_types::text::number::{parse_f64, write_decimal_plain, write_f32, write_f64, write_i64};
-use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, write_timestamp};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::condition::{Constant, DatabaseColumnType, SqlBounds};
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_db_client::AbortHandle;
+use streamkeeper_formats::cells::Column;
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::zone::Zone;
+
+use super::condition::{Constant, SqlBounds};
+use super::decoder::{Conversion, SelectedColumn};
 use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
-use super::mysql_lookup::{Collations, lookup_query, query_collations};
-use super::{NULL, append_hex, mysql_writer};
+use super::mysql_lookup::lookup_query;
+use super::mysql_writer;
+use super::stored::{StoredColumn, StoredTable, WrittenColumn};
 use crate::db::mysql::client::{Address, Connection, Value};
+use crate::db::mysql::values::zone::{ServerZone, TimeRules, ZONE_VARIABLE};
+use crate::db::mysql::values::{
+    Charset, Kind, LiteralWriter, ValueReader, ZeroDates, stored_type, write_text_literal,
+};
+use crate::db::values::{Moment, Row, StoredType, TextRows};
 use crate::db::{DatabaseError, TargetServerType};
 
-/// The MySQL dialect. Like the JDBC drivers, it reads a `timestamp` in the server's time zone. If any column
-/// is TIMESTAMP_LTZ, the session uses UTC, so that every instant has an unambiguous text.
-pub(super) struct MySql(Address);
+/// Returns a row if the server rounds excess fractional digits of times.
+const ROUNDING_QUERY: &str = "SELECT 1 FROM DUAL WHERE SECOND(CAST('2000-01-01 00:00:00.9' AS DATETIME)) = 1";
+
+pub(super) struct MySql {
+    address: Address,
+    /// The zone of `serverTimezone`.
+    zone: Option<Zone>,
+    /// Whether the sessions may send instants, for which they need a [fixed offset](crate::db::mysql::values::zone).
+    fixes_offset: bool,
+    is_legacy: bool,
+}
 
 impl MySql {
-    pub(super) fn new(mut address: Address, columns: &[Field]) -> Self {
-        if columns.iter().any(|column| matches!(column.data_type.kind, TypeKind::TimestampLtz(_))) {
+    pub(super) fn new(mut address: Address, zone: Option<Zone>, columns: &[Field], is_legacy: bool) -> Self {
+        let has_instants =
+            columns.iter().any(|column| matches!(column.data_type.kind, TypeKind::TimestampLtz(_)));
+        let fixes_offset = !is_legacy && (has_instants || zone.is_some());
+        if is_legacy && has_instants {
             address.settings.push("time_zone = '+00:00'".into());
         }
-        Self(address)
+        if fixes_offset {
+            // This is assigned once the URL's variables apply. It also keeps these sessions in a pool of their own.
+            address.settings.push(format!("{ZONE_VARIABLE} = NULL"));
+        }
+        Self { address, zone, fixes_offset, is_legacy }
     }
 
-    fn open(&self, role: TargetServerType) -> Result<Box<dyn Session>, DatabaseError> {
-        let connection = Connection::open(&self.0, role)?;
-        Ok(Box::new(MySqlSession { connection, zero_is_null: self.0.zero_is_null, collations: None }))
+    fn open(&self, role: TargetServerType) -> Result<MySqlSession, DatabaseError> {
+        let connection = Connection::open(&self.address, role)?;
+        let mut session = MySqlSession { connection, fixes_offset: self.fixes_offset, offset_minute: None };
+        if self.fixes_offset {
+            session.execute(&format!("SET {ZONE_VARIABLE} = @@time_zone"))?;
+        }
+        Ok(session)
     }
+
+    /// The variable with the zone in which the sessions start.
+    fn zone_variable(&self) -> &'static str {
+        if self.fixes_offset { ZONE_VARIABLE } else { "@@time_zone" }
+    }
+}
+
+fn query_zone(session: &mut dyn Session, variable: &str) -> Result<ServerZone, DatabaseError> {
+    let rows = session.query(&ServerZone::query(variable))?;
+    let row = Vec::from_iter(rows.into_iter().flatten().map(Option::unwrap_or_default));
+    ServerZone::parse(&row)
+        .ok_or_else(|| DatabaseError::settings(format!("unknown server time zone {row:?}")))
+}
+
+/// The kind of a field's column. Warns if its times depend on a doubtful zone.
+fn checked_kind(table: &StoredTable, field: &Field) -> Kind {
+    let kind =
+        table.column(&field.name).map_or(Kind::Bytes, |column| Kind::of_column_type(&column.data_type));
+    table.times.check_column(&table.name, field, &kind);
+    kind
 }
 
 pub(super) fn quoted(name: &str) -> String {
@@ -41,44 +87,82 @@ pub(super) fn quoted(name: &str) -> String {
 
 impl Dialect for MySql {
     fn connect(&self) -> Result<Box<dyn Session>, DatabaseError> {
-        self.open(TargetServerType::Any)
+        Ok(Box::new(self.open(TargetServerType::Any)?))
     }
 
     fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError> {
-        self.open(TargetServerType::PreferPrimary)
+        let mut session = self.open(TargetServerType::PreferPrimary)?;
+        session.fix_offset()?;
+        Ok(Box::new(session))
     }
 
     fn session_variables(&self) -> &[String] {
-        &self.0.settings
+        &self.address.settings
     }
 
     fn quoted(&self, name: &str) -> String {
         quoted(name)
     }
 
-    fn select_sql(&self, column: &Field) -> String {
-        let name = quoted(&column.name);
-        // The server prints a FLOAT with only six digits, so convert it to DOUBLE.
-        if column.data_type.kind == TypeKind::Float { format!("{name} + 0e0") } else { name }
+    fn select(&self, table: &StoredTable, field: &Field) -> SelectedColumn {
+        let name = quoted(&field.name);
+        let mut reader = ValueReader {
+            kind: checked_kind(table, field),
+            charset: Charset::Utf8,
+            zone: table.times.zone(),
+            zero_dates: if self.address.zero_is_null { ZeroDates::Null } else { ZeroDates::Reject },
+        };
+
+        let sql = match (&reader.kind, &field.data_type.kind) {
+            (kind, declared) if self.is_legacy && !matches!(kind, Kind::Bits(_)) => {
+                reader.kind = Kind::Bytes;
+                if *declared == TypeKind::Float { Kind::Float.select_sql(name) } else { name }
+            }
+            (Kind::Timestamp, declared) => {
+                // Unlike the column's text, its epoch seconds are unambiguous in any session zone.
+                let mut time =
+                    format!("TIMESTAMP '1970-01-01 00:00:00' + INTERVAL UNIX_TIMESTAMP({name}) SECOND");
+                if table.times.is_approximate() && !matches!(declared, TypeKind::TimestampLtz(_)) {
+                    time = format!("CONVERT_TZ({time}, '+00:00', {})", self.zone_variable());
+                    reader.zone = Zone::UTC;
+                }
+                format!("IF(UNIX_TIMESTAMP({name}) > 0, {time}, CAST({name} AS CHAR))")
+            }
+            // Read a string's bytes in its own character set, as the binlog has them.
+            (Kind::Other(type_name), TypeKind::Binary(_) | TypeKind::Varbinary(_))
+                if !matches!(type_name.as_str(), "enum" | "set") =>
+            {
+                format!("CAST({name} AS BINARY)")
+            }
+            (kind, _) => kind.select_sql(name),
+        };
+        SelectedColumn { field: field.clone(), sql, conversion: Conversion::MySql(reader) }
     }
 
     fn offset_clause(&self, rows: u64, limit: Option<u64>) -> String {
         format!("LIMIT {} OFFSET {rows}", limit.unwrap_or(u64::MAX))
     }
 
-    fn columns_query(&self, table: &str) -> String {
-        format!("SHOW FULL COLUMNS FROM {table}")
+    fn describe(&self, session: &mut dyn Session, table: &str) -> Result<StoredTable, DatabaseError> {
+        let rows = session.query(&format!("SHOW FULL COLUMNS FROM {table}"))?;
+        let times = TimeRules {
+            configured: self.zone,
+            server: query_zone(session, self.zone_variable())?,
+            fixes_offset: self.fixes_offset,
+            rounds: !session.query(ROUNDING_QUERY)?.is_empty(),
+        };
+        Ok(StoredTable { ignores_case: true, times, ..StoredTable::parse(table, &rows, stored_type) })
     }
 
     fn bounds_for(
         &self,
-        column: &str,
-        stored: &DatabaseColumnType<'_>,
+        table: &StoredTable,
+        column: &StoredColumn,
         constant: &Constant,
     ) -> Option<SqlBounds> {
-        let has_type = |types: &[&str]| types.iter().any(|name| stored.data_type.starts_with(name));
+        let has_type = |types: &[&str]| types.iter().any(|name| column.data_type.starts_with(name));
         let is_number = has_type(&["tinyint", "smallint", "mediumint", "int", "bigint", "decimal"]);
-        let name = quoted(column);
+        let name = quoted(&column.name);
         Some(match constant {
             Constant::Integer(value) if is_number => SqlBounds::exact(name, value.to_string()),
             Constant::Decimal(value, next) if is_number => SqlBounds {
@@ -86,20 +170,22 @@ impl Dialect for MySql {
                 low: format!("{value} - {next}"),
                 high: format!("{value} + {next}"),
             },
-            Constant::Date(value) if stored.data_type == "date" => {
+            Constant::Date(value) if column.data_type == "date" => {
                 SqlBounds::exact(name, format!("DATE '{value}'"))
             }
-            // Push down only for `datetime`: other types depend on the server's time zone, which is unknown.
+            // Push down only for `datetime`: other types depend on a time zone.
             Constant::Timestamp(value) if has_type(&["datetime"]) => millisecond_bounds(name, value),
             Constant::Instant(value) if has_type(&["datetime", "timestamp"]) => {
-                millisecond_bounds(name, value)
+                let kind = Kind::of_column_type(&column.data_type);
+                let [low, high] = table.times.local_bounds(&kind, Moment::parse(value.as_bytes())?);
+                SqlBounds { column: name, low: timestamp_literal(low)?, high: timestamp_literal(high)? }
             }
             Constant::Text(value)
                 if has_type(&["varchar", "char", "text", "tinytext", "mediumtext", "longtext"]) =>
             {
                 // Do not push down a string that the column's character set may be unable to hold, because
                 // the server would reject the comparison.
-                let max_character = match stored.collation.unwrap_or_default() {
+                let max_character = match column.collation.as_deref().unwrap_or_default() {
                     collation if collation.starts_with("utf8mb4") => char::MAX,
                     collation if collation.starts_with("utf8") => '\u{ffff}',
                     _ => '\x7f',
@@ -116,7 +202,7 @@ impl Dialect for MySql {
     }
 
     fn reads_zero_dates_as_null(&self) -> bool {
-        self.0.zero_is_null
+        self.address.zero_is_null
     }
 
     fn create_staging_sql(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String> {
@@ -135,9 +221,20 @@ impl Dialect for MySql {
         format!("UPDATE {target} JOIN {source} ON {condition} SET {}", assignments.join(", "))
     }
 
-    fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder> {
-        Box::new(SqlTupleEncoder(columns.len()))
+    fn encoder(&self, table: &StoredTable, columns: &[Field]) -> Box<dyn Encoder> {
+        for field in columns {
+            checked_kind(table, field);
+        }
+        let literals = LiteralWriter::new(table.times, self.is_legacy);
+        Box::new(SqlTupleEncoder { targets: table.written_columns(columns), literals })
     }
+}
+
+/// `None` unless the year has four digits.
+fn timestamp_literal(moment: Moment) -> Option<String> {
+    let mut text = Vec::new();
+    moment.write(&mut text);
+    text[0].is_ascii_digit().then(|| format!("TIMESTAMP '{}'", String::from_utf8_lossy(&text)))
 }
 
 /// The bounds from the timestamp `from` to one millisecond later.
@@ -148,44 +245,51 @@ fn millisecond_bounds(column: String, from: &str) -> SqlBounds {
 
 struct MySqlSession {
     connection: Connection,
-    zero_is_null: bool,
-    /// The collations of the lookup table, loaded on first use.
-    collations: Option<Collations>,
+    fixes_offset: bool,
+    /// The minute since 1970 in which the offset was last fixed.
+    offset_minute: Option<u64>,
+}
+
+impl MySqlSession {
+    /// Sets the session to its zone's current offset, if it needs a fixed one. Offsets change at full minutes.
+    fn fix_offset(&mut self) -> Result<(), DatabaseError> {
+        let minute = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
+        if self.fixes_offset && self.offset_minute != Some(minute) {
+            let zone = query_zone(self, ZONE_VARIABLE)?;
+            self.execute(&zone.fix_offset_sql())?;
+            self.offset_minute = Some(minute);
+        }
+        Ok(())
+    }
 }
 
 impl Session for MySqlSession {
-    fn select(
-        &mut self,
-        query: &str,
-        columns: &[Field],
-        on_row: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<(), DatabaseError> {
-        let mut line = Vec::new();
-        let zero_is_null = self.zero_is_null;
+    fn select(&mut self, query: &str, on_row: &mut dyn FnMut(Row<'_>) -> bool) -> Result<(), DatabaseError> {
+        let mut texts = TextRows::default();
         self.connection.run(query.as_bytes(), &mut |row| {
-            line.clear();
-            for (value, column) in row.zip(columns) {
-                write_value(value, &column.data_type.kind, zero_is_null, &mut line);
-                line.push(b',');
+            texts.clear();
+            for value in row {
+                match value {
+                    None => texts.push(None),
+                    Some(Value::Text(text)) => texts.push(Some(text)),
+                    Some(Value::Bits(number)) => texts.push(Some(number.to_string().as_bytes())),
+                }
             }
-            line.pop();
-            line.push(b'\n');
-            on_row(&line)
+            on_row(texts.row())
         })
     }
 
     fn lookup_query(
         &mut self,
-        table: &str,
+        table: &StoredTable,
         selected: &str,
         keys: (&[Field], &RecordBatch),
     ) -> Result<LookupQuery, DatabaseError> {
-        let collations = match &mut self.collations {
-            Some(collations) => collations,
-            none => none.insert(query_collations(&mut self.connection, table)?),
-        };
-        lookup_query(collations, (table, selected), keys)
-            .map_err(|error| DatabaseError::settings(error.to_string()))
+        let mut key_columns = keys.0.iter().filter_map(|key| table.column(&key.name));
+        if key_columns.any(|column| matches!(column.stored_type, StoredType::Instant(_))) {
+            self.fix_offset()?;
+        }
+        lookup_query(table, selected, keys).map_err(|error| DatabaseError::settings(error.to_string()))
     }
 
     fn execute(&mut self, statement: &str) -> Result<(), DatabaseError> {
@@ -197,66 +301,16 @@ impl Session for MySqlSession {
     }
 
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
+        self.fix_offset()?;
         mysql_writer::write(&mut self.connection, table, rows)
     }
 }
 
-/// Appends a value in the CSV form that the decoder expects for this type.
-fn write_value(value: Option<Value<'_>>, kind: &TypeKind, zero_is_null: bool, line: &mut Vec<u8>) {
-    let text = match value {
-        None => return line.extend_from_slice(NULL.as_bytes()),
-        Some(Value::Bits(number)) if *kind == TypeKind::Boolean => {
-            return line.extend_from_slice(if number == 0 { b"false" } else { b"true" });
-        }
-        Some(Value::Bits(number)) => return line.extend_from_slice(number.to_string().as_bytes()),
-        Some(Value::Text(text)) => text,
-    };
-    match kind {
-        TypeKind::Binary(_) | TypeKind::Varbinary(_) => {
-            line.push(b'"');
-            base64::encode(text, line);
-            line.push(b'"');
-        }
-        TypeKind::Boolean => match parse_f64(text) {
-            Some(number) => line.extend_from_slice(if number == 0.0 { b"false" } else { b"true" }),
-            None => write_text(text, line),
-        },
-        TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)
-            if zero_is_null && is_zero_date(text) =>
-        {
-            line.extend_from_slice(NULL.as_bytes());
-        }
-        TypeKind::TimestampLtz(_) => {
-            write_text(text, line);
-            line.push(b'Z');
-        }
-        _ => write_text(text, line),
-    }
+/// Encodes rows as SQL tuples, such as `(1,'a')`.
+struct SqlTupleEncoder {
+    targets: Vec<WrittenColumn>,
+    literals: LiteralWriter,
 }
-
-/// Whether the date has a zero month or day, which only MySQL allows.
-fn is_zero_date(date: &[u8]) -> bool {
-    [5..7, 8..10].into_iter().any(|part| date.get(part) == Some(b"00"))
-}
-
-/// Appends a string as a CSV field, quoted where needed so that it is never read as NULL.
-fn write_text(text: &[u8], line: &mut Vec<u8>) {
-    if !text.is_empty() && !text.iter().any(|byte| matches!(byte, b',' | b'"' | b'\n' | b'\r' | 1)) {
-        line.extend_from_slice(text);
-        return;
-    }
-    line.push(b'"');
-    for byte in text {
-        if *byte == b'"' {
-            line.push(b'"');
-        }
-        line.push(*byte);
-    }
-    line.push(b'"');
-}
-
-/// Encodes rows as SQL tuples, such as `(1,'a')`. The field is the number of leading columns to encode.
-pub(super) struct SqlTupleEncoder(pub(super) usize);
 
 impl Encoder for SqlTupleEncoder {
     fn encode_rows(
@@ -265,18 +319,20 @@ impl Encoder for SqlTupleEncoder {
         out: &mut Vec<u8>,
         ends: &mut Vec<usize>,
     ) -> OperatorResult<()> {
-        let columns = batch.columns().iter().take(self.0).map(|array| Column::new(array.as_ref()));
+        let columns =
+            batch.columns().iter().take(self.targets.len()).map(|array| Column::new(array.as_ref()));
         let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
         for row in 0..batch.num_rows() {
             out.push(b'(');
-            for (at, column) in columns.iter().enumerate() {
+            for (at, (column, target)) in columns.iter().zip(&mut self.targets).enumerate() {
                 if at > 0 {
                     out.push(b',');
                 }
                 if column.is_null(row) {
                     out.extend_from_slice(b"NULL");
                 } else {
-                    write_literal(&column.cells, row, out)?;
+                    let fit = self.literals.write(&column.cells, row, &target.stored_type, out);
+                    target.check(fit, &column.cells, row)?;
                 }
             }
             out.push(b')');
@@ -285,61 +341,6 @@ impl Encoder for SqlTupleEncoder {
         }
         Ok(())
     }
-}
-
-pub(super) fn write_literal(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
-    let mut quote = |write: &dyn Fn(&mut Vec<u8>)| {
-        out.push(b'\'');
-        write(out);
-        out.push(b'\'');
-    };
-    match cells {
-        TypedArray::Date(c) => quote(&|out| write_date(i64::from(c.value(row)), out)),
-        TypedArray::Time(c) => quote(&|out| write_time(i64::from(c.value(row)) * 1_000_000, out)),
-        TypedArray::Timestamp(values, per_second, _) => {
-            quote(&|out| write_timestamp(values[row], *per_second, TimestampFormat::Sql, false, out));
-        }
-        TypedArray::Text(c) => write_text_literal(c.value(row).as_bytes(), out),
-        TypedArray::Binary(c) => write_hex(c.value(row), out),
-        TypedArray::Boolean(c) => out.push(if c.value(row) { b'1' } else { b'0' }),
-        TypedArray::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
-        TypedArray::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
-        TypedArray::Int(c) => write_i64(i64::from(c.value(row)), out),
-        TypedArray::BigInt(c) => write_i64(c.value(row), out),
-        TypedArray::Decimal(c, scale) => write_decimal_plain(c.value(row), *scale, out),
-        TypedArray::Float(c) if c.value(row).is_finite() => write_f32(c.value(row), out),
-        TypedArray::Double(c) if c.value(row).is_finite() => write_f64(c.value(row), out),
-        TypedArray::Float(_) | TypedArray::Double(_) => {
-            return Err(OperatorError::fatal("MySQL does not support NaN or infinity"));
-        }
-        TypedArray::List(..) | TypedArray::Map(..) | TypedArray::Row(..) | TypedArray::Null => {
-            return Err(OperatorError::fatal("cannot write a value of this type to MySQL"));
-        }
-    }
-    Ok(())
-}
-
-fn write_text_literal(text: &[u8], out: &mut Vec<u8>) {
-    // Write text with a backslash or newline as hex: a backslash's meaning depends on server settings, and a
-    // newline would end the encoded row.
-    if text.iter().any(|byte| matches!(byte, b'\\' | b'\n')) {
-        out.extend_from_slice(b"_utf8mb4 ");
-        return write_hex(text, out);
-    }
-    out.push(b'\'');
-    for byte in text {
-        if *byte == b'\'' {
-            out.push(b'\'');
-        }
-        out.push(*byte);
-    }
-    out.push(b'\'');
-}
-
-fn write_hex(bytes: &[u8], out: &mut Vec<u8>) {
-    out.extend_from_slice(b"x'");
-    append_hex(bytes, out);
-    out.push(b'\'');
 }
 
 #[cfg(test)]
@@ -351,6 +352,10 @@ mod tests {
     use super::super::condition::tests::{pushed_down_sql, values};
     use super::*;
 
+    fn server() -> MySql {
+        MySql::new(Address::of_url("//h/d").expect("a URL"), None, &[], false)
+    }
+
     #[test]
     fn special_characters_are_escaped_in_sql_literals() {
         let columns: [(&str, ArrayRef); 3] = [
@@ -361,13 +366,18 @@ mod tests {
         let batch = RecordBatch::try_from_iter(columns).expect("a valid batch");
         let mut out = Vec::new();
         let mut ends = Vec::new();
-        SqlTupleEncoder(3).encode_rows(&batch, &mut out, &mut ends).expect("the values can be encoded");
+        let table = StoredTable::of(&[("a", "int"), ("b", "text"), ("c", "blob")], stored_type);
+        let fields = ["a", "b", "c"].map(|name| Field::new(name, TypeKind::Null.into()));
+        server()
+            .encoder(&table, &fields)
+            .encode_rows(&batch, &mut out, &mut ends)
+            .expect("the values can be encoded");
         assert_eq!(String::from_utf8_lossy(&out), "(-1,'it''s',x'00ff')\n(NULL,_utf8mb4 x'5c0a',x'')\n");
     }
 
     #[test]
     fn filters_are_pushed_down_only_for_compatible_column_types() {
-        let server = MySql(Address::of_url("//h/d").expect("a URL"));
+        let server = server();
         let types = ["int(11)", "decimal(10,2)", "double", "tinyint(1)", "date", "datetime(6)", "varchar(9)"];
         let found =
             types.into_iter().zip(values()).map(|(stored, value)| pushed_down_sql(&server, stored, value));
@@ -384,24 +394,5 @@ mod tests {
             ["`c` = 'it''s'", ""],
         ];
         assert_eq!(found.collect::<Vec<_>>(), expected);
-    }
-
-    #[test]
-    fn values_are_converted_to_the_declared_column_type() {
-        let as_csv = |value: Value<'_>, kind: TypeKind| {
-            let mut line = Vec::new();
-            write_value(Some(value), &kind, true, &mut line);
-            String::from_utf8_lossy(&line).into_owned()
-        };
-        assert_eq!(as_csv(Value::Text(b"-1"), TypeKind::Boolean), "true");
-        assert_eq!(as_csv(Value::Bits(0), TypeKind::Boolean), "false");
-        assert_eq!(as_csv(Value::Bits(513), TypeKind::Int), "513");
-        assert_eq!(as_csv(Value::Text(b"0000-00-00"), TypeKind::Date), NULL);
-        assert_eq!(as_csv(Value::Text(b"2024-02-00 00:00:00"), TypeKind::Timestamp(0)), NULL);
-        assert_eq!(
-            as_csv(Value::Text(b"2024-02-10 00:00:00"), TypeKind::Timestamp(0)),
-            "2024-02-10 00:00:00"
-        );
-        assert_eq!(as_csv(Value::Text(NULL.as_bytes()), TypeKind::Varchar(9)), format!("\"{NULL}\""));
     }
 }

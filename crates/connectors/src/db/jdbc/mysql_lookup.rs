@@ -1,60 +1,58 @@
 //! Builds lookup queries for MySQL and MariaDB. Strings are compared with their column's collation, so the
 //! keys are converted to that collation.
 
-use std::collections::BTreeMap;
-
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_formats::cells::{Column, TypedArray};
-use streamkeeper_formats::codec::Encoder;
-use streamkeeper_types::schema::Field;
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::dialect::LookupQuery;
-use super::mysql::{SqlTupleEncoder, quoted, write_literal};
-use crate::db::DatabaseError;
-use crate::db::mysql::client::{Connection, Value};
+use super::mysql::quoted;
+use super::stored::StoredTable;
+use crate::db::mysql::values::LiteralWriter;
+use crate::db::values::StoredType;
 
 /// Maximum number of SELECTs in one query. MySQL 8 processes them recursively, with a stack of only 280 KB in
 /// some distributions.
 const MAX_SELECTS: usize = 200;
 
-/// The collations of a table's string columns, by lower-case column name.
-pub(super) type Collations = BTreeMap<String, String>;
-
-pub(super) fn query_collations(
-    connection: &mut Connection,
-    table: &str,
-) -> Result<Collations, DatabaseError> {
-    let mut collations = Collations::new();
-    connection.run(format!("SHOW FULL COLUMNS FROM {table}").as_bytes(), &mut |row| {
-        let mut texts = row.map(|value| match value {
-            Some(Value::Text(text)) => String::from_utf8(text.to_vec()).ok(),
-            _ => None,
-        });
-        // Skip the type, which is between the name and the collation.
-        if let (Some(Some(name)), Some(Some(collation))) = (texts.next(), texts.nth(1)) {
-            collations.insert(name.to_lowercase(), collation);
-        }
-        true
-    })?;
-    Ok(collations)
+/// The type in which a column and a key are compared.
+fn comparison_type(table: &StoredTable, key: &Field) -> StoredType {
+    let stored = table.column(&key.name).map_or(&StoredType::Other, |column| &column.stored_type);
+    if !matches!(stored, StoredType::Text(_) | StoredType::Other) {
+        return stored.clone();
+    }
+    // Several strings are read as the same number.
+    match key.data_type.kind {
+        TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt => StoredType::Integer,
+        TypeKind::Decimal { .. } | TypeKind::Float | TypeKind::Double => StoredType::Double(None),
+        _ => StoredType::Other,
+    }
 }
 
 pub(super) fn lookup_query(
-    collations: &Collations,
-    (table, selected): (&str, &str),
+    stored: &StoredTable,
+    selected: &str,
     (fields, rows): (&[Field], &RecordBatch),
 ) -> OperatorResult<LookupQuery> {
     let columns: Vec<Column<'_>> =
         rows.columns().iter().map(|array| Column::new(array.as_ref())).collect::<Result<_, _>>()?;
+    let types = Vec::from_iter(fields.iter().map(|field| comparison_type(stored, field)));
+    let mut literals = LiteralWriter::new(stored.times, false);
+    let mut write_key = |at: usize, row: usize, out: &mut Vec<u8>| {
+        // A key that its column cannot store matches nothing.
+        if columns[at].is_null(row) || literals.write(&columns[at].cells, row, &types[at], out).is_none() {
+            out.extend_from_slice(b"NULL");
+        }
+    };
+
+    let table = &stored.name;
     // The collation of each string key. Integer keys have none.
     let key_collations: Option<Vec<Option<&str>>> = fields
         .iter()
         .zip(&columns)
         .map(|(field, column)| match &column.cells {
-            TypedArray::Text(_) => {
-                collations.get(&field.name.to_lowercase()).map(|collation| Some(collation.as_str()))
-            }
+            TypedArray::Text(_) => stored.column(&field.name)?.collation.as_deref().map(Some),
             TypedArray::TinyInt(_) | TypedArray::SmallInt(_) | TypedArray::Int(_) | TypedArray::BigInt(_) => {
                 Some(None)
             }
@@ -62,7 +60,10 @@ pub(super) fn lookup_query(
         })
         .collect();
     let Some(key_collations) = key_collations.filter(|keys| keys.iter().any(Option::is_some)) else {
-        let query = format!("SELECT {selected} FROM {table} WHERE {}", in_list_condition(fields, rows)?);
+        let query = format!(
+            "SELECT {selected} FROM {table} WHERE {}",
+            in_list_condition(fields, rows.num_rows(), write_key)
+        );
         return Ok(LookupQuery { query, has_key_indices: false, keys: rows.num_rows() });
     };
 
@@ -76,13 +77,13 @@ pub(super) fn lookup_query(
         if row == 0 {
             selects.extend_from_slice(b" AS `streamkeeper's place`");
         }
-        for ((column, collation), name) in columns.iter().zip(&key_collations).zip(&names) {
+        for (at, (collation, name)) in key_collations.iter().zip(&names).enumerate() {
             selects.push(b',');
             let mut value = Vec::new();
-            write_literal(&column.cells, row, &mut value)?;
+            write_key(at, row, &mut value);
             match collation {
-                Some(collation) => write_collated(&value, collation, &mut selects),
-                None => selects.extend_from_slice(&value),
+                Some(collation) if value != b"NULL" => write_collated(&value, collation, &mut selects),
+                _ => selects.extend_from_slice(&value),
             }
             if row == 0 {
                 selects.extend_from_slice(format!(" AS {name}").as_bytes());
@@ -117,14 +118,23 @@ fn write_collated(text: &[u8], collation: &str, out: &mut Vec<u8>) {
 }
 
 /// A SQL condition that matches if the columns in `fields` equal one of the given key rows.
-fn in_list_condition(fields: &[Field], rows: &RecordBatch) -> OperatorResult<String> {
-    let mut lines = Vec::new();
-    let mut ends = Vec::new();
-    SqlTupleEncoder(fields.len()).encode_rows(rows, &mut lines, &mut ends)?;
-    ends.iter().for_each(|end| lines[*end] = b',');
-    lines.pop();
+fn in_list_condition(
+    fields: &[Field],
+    row_count: usize,
+    mut write_key: impl FnMut(usize, usize, &mut Vec<u8>),
+) -> String {
+    let mut tuples = Vec::new();
+    for row in 0..row_count {
+        for at in 0..fields.len() {
+            tuples.push(if at == 0 { b'(' } else { b',' });
+            write_key(at, row, &mut tuples);
+        }
+        tuples.extend_from_slice(b"),");
+    }
+    tuples.pop();
+
     let names: Vec<String> = fields.iter().map(|field| quoted(&field.name)).collect();
-    Ok(format!("({}) IN ({})", names.join(", "), String::from_utf8_lossy(&lines)))
+    format!("({}) IN ({})", names.join(", "), String::from_utf8_lossy(&tuples))
 }
 
 #[cfg(test)]
@@ -132,7 +142,7 @@ mod tests {
     use std::sync::Arc;
 
     use arrow::array::{ArrayRef, Int64Array, StringArray};
-    use streamkeeper_types::schema::{DataType, TypeKind};
+    use streamkeeper_types::schema::DataType;
 
     use super::*;
 
@@ -145,8 +155,10 @@ mod tests {
         let rows = RecordBatch::try_from_iter([("id", ids), ("Name", texts)]).expect("a valid batch");
 
         let query_for = |collation: &str| {
-            let collations = Collations::from([("name".into(), collation.into())]);
-            lookup_query(&collations, ("t", "v"), (&fields, &rows)).expect("the values can be encoded").query
+            let mut table = StoredTable::of(&[("name", "text")], |_| StoredType::Other);
+            table.ignores_case = true;
+            table.columns[0].collation = Some(collation.to_owned());
+            lookup_query(&table, "v", (&fields, &rows)).expect("the values can be encoded").query
         };
 
         let query = query_for("utf8mb4_general_ci");
@@ -158,8 +170,8 @@ mod tests {
             "{query}"
         );
 
-        let plain = lookup_query(&Collations::new(), ("t", "v"), (&fields, &rows))
-            .expect("the values can be encoded");
+        let plain =
+            lookup_query(&StoredTable::default(), "v", (&fields, &rows)).expect("the values can be encoded");
         assert!(!plain.has_key_indices && plain.query.ends_with("WHERE (`id`, `Name`) IN ((1,'a'),(2,'é'))"));
     }
 }

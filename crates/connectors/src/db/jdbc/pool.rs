@@ -17,7 +17,9 @@ use streamkeeper_types::schema::Field;
 
 use super::database::JdbcTable;
 use super::dialect::{Change, Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
+use super::stored::StoredTable;
 use crate::db::DatabaseError;
+use crate::db::values::Row;
 
 /// The size of a pool, unless a sink's parallelism is higher.
 const MAX_CONNECTIONS: usize = 8;
@@ -188,16 +190,11 @@ struct PooledSession {
 }
 
 impl Session for PooledSession {
-    fn select(
-        &mut self,
-        query: &str,
-        columns: &[Field],
-        on_row: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<(), DatabaseError> {
+    fn select(&mut self, query: &str, on_row: &mut dyn FnMut(Row<'_>) -> bool) -> Result<(), DatabaseError> {
         // Skip the unwanted rows instead of stopping, which would make the connection unusable.
         let mut wants_more = true;
         self.connection.run(|session| {
-            session.select(query, columns, &mut |row| {
+            session.select(query, &mut |row| {
                 wants_more = wants_more && on_row(row);
                 true
             })
@@ -206,7 +203,7 @@ impl Session for PooledSession {
 
     fn lookup_query(
         &mut self,
-        table: &str,
+        table: &StoredTable,
         selected: &str,
         keys: (&[Field], &RecordBatch),
     ) -> Result<LookupQuery, DatabaseError> {

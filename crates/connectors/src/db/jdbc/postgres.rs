@@ -1,52 +1,110 @@
-//! The JDBC dialect for PostgreSQL. Rows are read as CSV with `COPY`.
+//! The JDBC dialect for PostgreSQL. Rows are read with `COPY`.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::notice;
 use streamkeeper_db_client::AbortHandle;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::condition::{Constant, DatabaseColumnType, SqlBounds};
+use super::condition::{Constant, SqlBounds};
 use super::copy_text::CopyTextEncoder;
+use super::decoder::{Conversion, SelectedColumn};
 use super::dialect::{Change, Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
-use super::postgres_lookup::{ColumnTypes, lookup_query, query_column_types};
-use super::{NULL, postgres_arrays, postgres_writer};
+use super::postgres_lookup::lookup_query;
+use super::postgres_writer;
+use super::stored::{StoredColumn, StoredTable};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Address, Connection, literal, quoted};
+use crate::db::postgres::values::{for_each_copy_value, output_settings, stored_type};
+use crate::db::values::{ReadRules, Row, StoredType, TextRows, split_type_parameters};
 
-impl Dialect for Address {
+pub(super) struct Postgres {
+    pub(super) address: Address,
+    pub(super) rules: ReadRules,
+}
+
+impl Postgres {
+    fn session(&self, connection: Connection) -> Box<dyn Session> {
+        let output_settings = output_settings("LOCAL", self.rules);
+        Box::new(PostgresSession { connection, output_settings, tables_without_copy: Vec::new() })
+    }
+
+    fn text_bounds(&self, table: &StoredTable, column: &StoredColumn, value: &str) -> Option<SqlBounds> {
+        let name = quoted(&column.name);
+        let (type_name, lengths) = split_type_parameters::<usize>(&column.data_type);
+        Some(match type_name.as_str() {
+            "text" | "character varying" => SqlBounds::exact(name, literal(value)),
+            // Compare as `uuid` where possible, because a comparison as text cannot use an index.
+            "uuid" if is_uuid(value) => SqlBounds::exact(name, format!("{}::uuid", literal(value))),
+            "character" | "bpchar" if !self.rules.is_legacy => {
+                // An empty text stands for a NULL test, and a final `%` for a prefix.
+                let is_short =
+                    lengths.first().is_some_and(|length| (1..*length).contains(&value.chars().count()));
+                if is_short && !value.ends_with('%') {
+                    notice::warn(format_args!(
+                        "table {}: column `{}` of type {} is padded with spaces, so it equals no shorter string: \
+                         compare its RTRIM instead",
+                        table.name, column.name, column.data_type
+                    ));
+                }
+                SqlBounds::exact(name, literal(value))
+            }
+            // The cast of these types differs from the text that is read.
+            "boolean" | "inet" | "xml" if !self.rules.is_legacy => return None,
+            _ => SqlBounds::exact(format!("{name}::text"), literal(value)),
+        })
+    }
+}
+
+/// The type to which 0.2.0 cast a column on the server.
+fn legacy_cast(kind: &TypeKind) -> Option<String> {
+    let name = match kind {
+        TypeKind::Char(_) | TypeKind::Varchar(_) => "text",
+        TypeKind::Binary(_) | TypeKind::Varbinary(_) => "bytea",
+        TypeKind::Date => "date",
+        TypeKind::Time(_) => "time",
+        TypeKind::Timestamp(_) => "timestamp",
+        TypeKind::TimestampLtz(_) => "timestamptz",
+        TypeKind::Array(element) => return Some(legacy_cast(&element.kind)? + "[]"),
+        _ => return None,
+    };
+    Some(name.to_owned())
+}
+
+/// Queries how `money` parses numbers, which depends on `lc_monetary`.
+fn money_type(session: &mut dyn Session) -> Result<StoredType, DatabaseError> {
+    let rows = session.query("SELECT 0::money::text, scale(0::money::numeric)")?;
+    let values = Vec::from_iter(rows.into_iter().flatten().flatten());
+    Ok(match &values[..] {
+        [zero, scale] if !zero.contains("0,0") => StoredType::Decimal(scale.parse().ok()),
+        _ => StoredType::LocalizedMoney,
+    })
+}
+
+impl Dialect for Postgres {
     fn connect(&self) -> Result<Box<dyn Session>, DatabaseError> {
-        Ok(Box::new(PostgresSession::from(Connection::open(self)?)))
+        Ok(self.session(Connection::open(&self.address)?))
     }
 
     fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError> {
-        Ok(Box::new(PostgresSession::from(Connection::open_to_write(self)?)))
+        Ok(self.session(Connection::open_to_write(&self.address)?))
     }
 
     fn quoted(&self, name: &str) -> String {
         quoted(name)
     }
 
-    fn select_sql(&self, column: &Field) -> String {
-        let name = quoted(&column.name);
-        match &column.data_type.kind {
-            TypeKind::Boolean | TypeKind::Char(_) | TypeKind::Varchar(_) => format!("{name}::text"),
-            TypeKind::Timestamp(_) => format!("{name}::timestamp"),
-            TypeKind::TimestampLtz(_) => {
-                format!("({name}::timestamptz AT TIME ZONE 'UTC')::text || 'Z'")
-            }
-            TypeKind::Date => format!("{name}::date"),
-            TypeKind::Time(_) => format!("{name}::time"),
-            TypeKind::Binary(_) | TypeKind::Varbinary(_) => {
-                format!("translate(encode({name}::bytea, 'base64'), E'\\n', '')")
-            }
-            TypeKind::Array(element) => {
-                let element = Field::new(postgres_arrays::ELEMENT, (**element).clone());
-                postgres_arrays::select_sql(&name, &self.select_sql(&element))
-            }
-            _ => name,
+    fn select(&self, _: &StoredTable, field: &Field) -> SelectedColumn {
+        let mut sql = quoted(&field.name);
+        if self.rules.is_legacy
+            && let Some(cast) = legacy_cast(&field.data_type.kind)
+        {
+            sql = format!("{sql}::{cast}");
         }
+        SelectedColumn { field: field.clone(), sql, conversion: Conversion::Postgres }
     }
 
     fn offset_clause(&self, rows: u64, limit: Option<u64>) -> String {
@@ -54,24 +112,35 @@ impl Dialect for Address {
         format!("{limit}OFFSET {rows}")
     }
 
-    fn columns_query(&self, table: &str) -> String {
-        format!(
-            "SELECT attname::text, format_type(atttypid, atttypmod), NULL::text, NULL::text, (SELECT 'PRI' FROM pg_catalog.pg_constraint \
-             JOIN pg_catalog.pg_class AS t ON t.oid = conrelid WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey) \
-             AND (t.relkind = 'p' OR NOT t.relhassubclass)) FROM pg_catalog.pg_attribute \
-             WHERE attrelid = {}::regclass AND attnum > 0 AND NOT attisdropped",
+    fn describe(&self, session: &mut dyn Session, table: &str) -> Result<StoredTable, DatabaseError> {
+        let rows = session.query(&format!(
+            "WITH RECURSIVE typed AS (SELECT attrelid, attnum, attname, atttypid AS type, atttypmod AS modifier \
+             FROM pg_catalog.pg_attribute WHERE attrelid = {}::regclass AND attnum > 0 AND NOT attisdropped \
+             UNION ALL SELECT attrelid, attnum, attname, typbasetype, typtypmod \
+             FROM typed JOIN pg_catalog.pg_type AS y ON y.oid = type AND typtype = 'd') \
+             SELECT attname, format_type(type, modifier), NULL::text, NULL::text, \
+             (SELECT 'PRI' FROM pg_catalog.pg_constraint JOIN pg_catalog.pg_class AS t ON t.oid = conrelid \
+             WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey) \
+             AND (t.relkind = 'p' OR NOT t.relhassubclass)) \
+             FROM typed JOIN pg_catalog.pg_type AS y ON y.oid = type AND typtype <> 'd' ORDER BY attnum",
             literal(table)
-        )
+        ))?;
+
+        let mut stored = StoredTable::parse(table, &rows, stored_type);
+        for column in stored.columns.iter_mut().filter(|column| column.data_type == "money") {
+            column.stored_type = money_type(session)?;
+        }
+        Ok(stored)
     }
 
     fn bounds_for(
         &self,
-        column: &str,
-        stored: &DatabaseColumnType<'_>,
+        table: &StoredTable,
+        column: &StoredColumn,
         constant: &Constant,
     ) -> Option<SqlBounds> {
-        let name = quoted(column);
-        let stored = stored.data_type;
+        let name = quoted(&column.name);
+        let stored = column.data_type.as_str();
         let is_number = matches!(stored, "smallint" | "integer" | "bigint") || stored.starts_with("numeric");
         let is_time = |zone| stored.starts_with("timestamp") && stored.ends_with(zone);
         let millisecond = "INTERVAL '1 millisecond'";
@@ -96,13 +165,7 @@ impl Dialect for Address {
                 let low = format!("TIMESTAMPTZ '{value}+00'");
                 SqlBounds { column: name, high: format!("{low} + {millisecond}"), low }
             }
-            Constant::Text(value) => match stored {
-                "text" => SqlBounds::exact(name, literal(value)),
-                _ if stored.starts_with("character varying") => SqlBounds::exact(name, literal(value)),
-                // Compare as `uuid` where possible, because a comparison as text cannot use an index.
-                "uuid" if is_uuid(value) => SqlBounds::exact(name, format!("{}::uuid", literal(value))),
-                _ => SqlBounds::exact(format!("{name}::text"), literal(value)),
-            },
+            Constant::Text(value) => self.text_bounds(table, column, value)?,
             _ => return None,
         })
     }
@@ -130,8 +193,8 @@ impl Dialect for Address {
         format!("UPDATE {target} SET {} FROM {source} WHERE {condition}", assignments.join(", "))
     }
 
-    fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder> {
-        Box::new(CopyTextEncoder::new(columns))
+    fn encoder(&self, table: &StoredTable, columns: &[Field]) -> Box<dyn Encoder> {
+        Box::new(CopyTextEncoder::new(table, columns))
     }
 }
 
@@ -144,16 +207,10 @@ fn is_uuid(text: &str) -> bool {
 
 struct PostgresSession {
     connection: Connection,
-    /// The column types of the lookup table, loaded on first use.
-    types: Option<ColumnTypes>,
+    /// The statements that precede each query, in its transaction.
+    output_settings: String,
     /// The tables that have rejected `COPY`, so their rows are written with `INSERT`.
     tables_without_copy: Vec<String>,
-}
-
-impl From<Connection> for PostgresSession {
-    fn from(connection: Connection) -> Self {
-        Self { connection, types: None, tables_without_copy: Vec::new() }
-    }
 }
 
 impl Session for PostgresSession {
@@ -176,15 +233,17 @@ impl Session for PostgresSession {
             .map(drop)
     }
 
-    fn select(
-        &mut self,
-        query: &str,
-        _: &[Field],
-        on_row: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<(), DatabaseError> {
-        self.connection.copy_out(&format!("COPY ({query}) TO STDOUT (FORMAT csv, NULL '{NULL}')"))?;
-        while let Some(row) = self.connection.copied()? {
-            if !on_row(&row) {
+    fn select(&mut self, query: &str, on_row: &mut dyn FnMut(Row<'_>) -> bool) -> Result<(), DatabaseError> {
+        self.connection.copy_out(&format!("{}; COPY ({query}) TO STDOUT", self.output_settings))?;
+        let mut texts = TextRows::default();
+        let mut unescaped = Vec::new();
+        while let Some(line) = self.connection.copied()? {
+            texts.clear();
+            let Ok(()) = for_each_copy_value::<Infallible>(&line, &mut unescaped, |_, value| {
+                texts.push(value);
+                Ok(())
+            });
+            if !on_row(texts.row()) {
                 break;
             }
         }
@@ -193,15 +252,11 @@ impl Session for PostgresSession {
 
     fn lookup_query(
         &mut self,
-        table: &str,
+        table: &StoredTable,
         selected: &str,
         keys: (&[Field], &RecordBatch),
     ) -> Result<LookupQuery, DatabaseError> {
-        let types = match &mut self.types {
-            Some(types) => types,
-            none => none.insert(query_column_types(&mut self.connection, table)?),
-        };
-        lookup_query(types, (table, selected), keys)
+        lookup_query(table, selected, keys)
     }
 
     fn execute(&mut self, statement: &str) -> Result<(), DatabaseError> {
@@ -251,7 +306,7 @@ mod tests {
 
     #[test]
     fn filters_are_pushed_down_only_for_compatible_column_types() {
-        let address = Address::new("h", 1, "d");
+        let server = Postgres { address: Address::new("h", 1, "d"), rules: ReadRules::STRICT };
         let types = [
             "bigint",
             "numeric(9,3)",
@@ -263,7 +318,7 @@ mod tests {
         ];
 
         let found =
-            types.into_iter().zip(values()).map(|(stored, value)| pushed_down_sql(&address, stored, value));
+            types.into_iter().zip(values()).map(|(stored, value)| pushed_down_sql(&server, stored, value));
         let expected = [
             ["\"c\" = 17", "\"c\" <= 17"],
             ["\"c\" BETWEEN -12.50 - 0.01 AND -12.50 + 0.01", "\"c\" <= -12.50 + 0.01"],
@@ -280,12 +335,12 @@ mod tests {
 
         let incompatible_types = ["text", "text", "real", "integer", "timestamp with time zone", "date"];
         for (stored, value) in incompatible_types.into_iter().zip(values()) {
-            assert_eq!(pushed_down_sql(&address, stored, value), ["", ""], "{stored}");
+            assert_eq!(pushed_down_sql(&server, stored, value), ["", ""], "{stored}");
         }
 
         let text = |text: &str| -> ArrayRef { Arc::new(StringArray::from(vec![text])) };
-        assert_eq!(pushed_down_sql(&address, "uuid", text("x"))[0], "\"c\"::text = 'x'");
+        assert_eq!(pushed_down_sql(&server, "uuid", text("x"))[0], "\"c\"::text = 'x'");
         let uuid = "0f8fad5b-d9cb-469f-a165-70867728950e";
-        assert_eq!(pushed_down_sql(&address, "uuid", text(uuid))[0], format!("\"c\" = '{uuid}'::uuid"));
+        assert_eq!(pushed_down_sql(&server, "uuid", text(uuid))[0], format!("\"c\" = '{uuid}'::uuid"));
     }
 }

@@ -1,53 +1,26 @@
 //! Builds lookup queries for PostgreSQL. The keys are cast to the columns' types and joined with the table,
 //! so they are compared as in any other query.
 
-use std::collections::BTreeMap;
-
 use arrow::array::RecordBatch;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::copy_text::{CopyTextEncoder, write_item};
 use super::dialect::LookupQuery;
+use super::stored::StoredTable;
 use crate::db::DatabaseError;
-use crate::db::postgres::client::{Connection, literal, quoted};
-
-/// A table's column types by column name, without length or scale: a key that is too long for a column
-/// matches no row instead of raising an error.
-pub(super) type ColumnTypes = BTreeMap<String, String>;
-
-pub(super) fn query_column_types(
-    connection: &mut Connection,
-    table: &str,
-) -> Result<ColumnTypes, DatabaseError> {
-    // A domain resolves to its base type. Integers of all sizes are compared as `bigint`.
-    let query = format!(
-        "SELECT a.attname, CASE WHEN t.oid IN (21, 23) THEN 'bigint' ELSE format_type(t.oid, -1) END FROM pg_attribute AS a JOIN pg_type AS d ON \
-         d.oid = a.atttypid JOIN pg_type AS t ON t.oid = COALESCE(NULLIF(d.typbasetype, 0), d.oid) WHERE a.attrelid = {}::regclass AND a.attnum > 0 \
-         AND NOT a.attisdropped",
-        literal(table)
-    );
-    let pair = |row: Vec<Option<String>>| {
-        let mut row = row.into_iter().flatten();
-        row.next().zip(row.next())
-    };
-    Ok(connection.query(&query)?.into_iter().filter_map(pair).collect())
-}
+use crate::db::postgres::client::{literal, quoted};
+use crate::db::values::split_type_parameters;
 
 pub(super) fn lookup_query(
-    types: &ColumnTypes,
-    (table, selected): (&str, &str),
+    table: &StoredTable,
+    selected: &str,
     (fields, rows): (&[Field], &RecordBatch),
 ) -> Result<LookupQuery, DatabaseError> {
     let mut lines = Vec::new();
-    let encoded = CopyTextEncoder::for_lookup_keys(fields).encode(rows, &mut lines);
+    let encoded = CopyTextEncoder::for_lookup_keys(table, fields).encode(rows, &mut lines);
     encoded.map_err(|error| DatabaseError::settings(error.to_string()))?;
-    let types: Vec<&str> = fields
-        .iter()
-        .map(|field| {
-            comparison_type(types.get(&field.name).map_or("text", String::as_str), &field.data_type.kind)
-        })
-        .collect();
+    let types = Vec::from_iter(fields.iter().map(|field| comparison_type(table, field)));
 
     let mut arrays = vec![vec![b'{']; fields.len()];
     for line in lines.strip_suffix(b"\n").unwrap_or(&lines).split(|byte| *byte == b'\n') {
@@ -70,6 +43,7 @@ pub(super) fn lookup_query(
     let same = fields.iter().zip(&names).map(|(field, name)| format!("{} = {name}", quoted(&field.name)));
     let same = same.collect::<Vec<_>>().join(" AND ");
     let names = names.join(", ");
+    let table = &table.name;
     let query = format!(
         "SELECT \"streamkeeper's place\" - 1, {selected} FROM {table} JOIN unnest({arrays}) WITH ORDINALITY AS \"streamkeeper's keys\" \
          ({names}, \"streamkeeper's place\") ON {same}"
@@ -77,13 +51,23 @@ pub(super) fn lookup_query(
     Ok(LookupQuery { query, has_key_indices: true, keys: rows.num_rows() })
 }
 
-/// The type in which a stored column and a key of type `kind` are compared.
-fn comparison_type<'a>(stored: &'a str, kind: &TypeKind) -> &'a str {
-    match (stored, kind) {
-        ("bigint", TypeKind::Decimal { precision, scale }) if *scale > 0 || *precision > 18 => "numeric",
-        ("bigint", TypeKind::Float | TypeKind::Double) => "double precision",
-        _ => stored,
-    }
+/// The type in which a column and a key are compared. It has no length or scale, so that a key that is too long
+/// matches no row instead of raising an error.
+fn comparison_type(table: &StoredTable, key: &Field) -> String {
+    let data_type = table.column(&key.name).map_or("text", |column| &column.data_type);
+    let (name, _) = split_type_parameters::<u32>(data_type);
+    let unbounded = match name.as_str() {
+        "smallint" | "integer" | "bigint" => match key.data_type.kind {
+            TypeKind::Decimal { precision, scale } if scale > 0 || precision > 18 => "numeric",
+            TypeKind::Float | TypeKind::Double => "double precision",
+            _ => "bigint",
+        },
+        // Without a length, these names would mean a length of 1.
+        "character" => "bpchar",
+        "bit" => "\"bit\"",
+        name => name,
+    };
+    unbounded.to_owned()
 }
 
 /// Whether `value` may be valid for the PostgreSQL type `stored`. An invalid key is sent as NULL, so that it
@@ -104,24 +88,23 @@ mod tests {
     use streamkeeper_types::schema::DataType;
 
     use super::*;
+    use crate::db::postgres::values::stored_type;
 
     #[test]
     fn lookup_keys_are_cast_to_the_column_types() {
-        let types = ColumnTypes::from([("id".into(), "bigint".into()), ("u".into(), "uuid".into())]);
+        let types = StoredTable::of(&[("id", "bigint"), ("u", "uuid")], stored_type);
         let fields = [("id", TypeKind::BigInt), ("u", TypeKind::Varchar(40))]
             .map(|(name, kind)| Field::new(name, DataType { kind, nullable: true }));
         let ids: ArrayRef = Arc::new(Int64Array::from(vec![1, 2]));
         let texts: ArrayRef =
             Arc::new(StringArray::from(vec!["no \"'\\", "00000000-0000-0000-0000-000000000001"]));
         let rows = RecordBatch::try_from_iter([("id", ids), ("u", texts)]).expect("a valid batch");
-        let query =
-            lookup_query(&types, ("t", "\"v\""), (&fields, &rows)).expect("the values can be encoded").query;
+        let query = lookup_query(&types, "\"v\"", (&fields, &rows)).expect("the values can be encoded").query;
         let keys =
             "unnest('{\"1\",\"2\"}'::bigint[], '{NULL,\"00000000-0000-0000-0000-000000000001\"}'::uuid[])";
         assert!(query.contains(keys), "{query}");
-        let types = ColumnTypes::from([("id".into(), "bigint".into()), ("u".into(), "text".into())]);
-        let query =
-            lookup_query(&types, ("t", "\"v\""), (&fields, &rows)).expect("the values can be encoded").query;
+        let types = StoredTable::of(&[("id", "bigint"), ("u", "text")], stored_type);
+        let query = lookup_query(&types, "\"v\"", (&fields, &rows)).expect("the values can be encoded").query;
         assert!(query.contains("E'{\"no \\\\\"''\\\\\\\\\",\""), "{query}");
     }
 }

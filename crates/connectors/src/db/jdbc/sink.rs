@@ -110,6 +110,7 @@ impl Sink<RecordBatch> for JdbcSink {
         let mut session = pool
             .session(if is_staged { Purpose::Staging } else { Purpose::Writing })
             .map_err(|e| self.database.operation_error("cannot connect", e))?;
+        let stored = self.database.describe_target(&mut *session, &self.fields(&self.written))?;
         let mut staging = None;
         if is_staged {
             let created = create_staging(&*self.database.dialect, &mut *session, &self.target);
@@ -122,8 +123,8 @@ impl Sink<RecordBatch> for JdbcSink {
             pool,
             session: Some(session),
             staging,
-            row_encoder: self.database.dialect.encoder(&self.fields(&self.written)),
-            key_encoder: self.database.dialect.encoder(&self.fields(&self.keys)),
+            row_encoder: self.database.dialect.encoder(&stored, &self.fields(&self.written)),
+            key_encoder: self.database.dialect.encoder(&stored, &self.fields(&self.keys)),
             sink: self.clone(),
             appended_rows: Vec::new(),
             appended_row_count: 0,

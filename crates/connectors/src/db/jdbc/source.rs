@@ -5,12 +5,12 @@
 //! read. That requires a stable order: primary key order if the table declares a key, otherwise storage
 //! order.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::Duration;
 
-use arrow::array::{Array, AsArray, RecordBatch};
+use arrow::array::{Array, RecordBatch};
 use streamkeeper_dataflow::bad_rows::BadRow;
 use streamkeeper_dataflow::notice::{self, Notices};
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -22,10 +22,12 @@ use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::clause::Clause;
-use super::condition::{Constant, DatabaseColumnType};
+use super::condition::Constant;
 use super::database::{JdbcTable, MalformedRow, Scanned};
+use super::decoder::SelectedColumn;
 use super::dialect::Session;
 use super::scan_partitions::{ScanPartition, ScanPartitioning, SharedSnapshotEnumerator};
+use super::stored::StoredTable;
 use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::split_queue::SplitQueue;
 
@@ -34,21 +36,6 @@ const SNAPSHOT_EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum length in bytes of a string key from which a scan can resume.
 const MAX_KEY_BYTES: usize = 100;
-
-/// A table's columns, as reported by the database.
-type Columns = HashMap<String, StoredColumn>;
-
-struct StoredColumn {
-    data_type: String,
-    collation: Option<String>,
-    is_primary_key: bool,
-}
-
-impl StoredColumn {
-    fn column_type(&self) -> DatabaseColumnType<'_> {
-        DatabaseColumnType { data_type: &self.data_type, collation: self.collation.as_deref() }
-    }
-}
 
 /// Whether values of this type are read exactly as stored. A scan can resume only after a key of such types.
 fn is_comparable(kind: &TypeKind) -> bool {
@@ -66,8 +53,6 @@ pub(super) struct JdbcSource {
     output_width: usize,
     /// The indices of the primary key in `columns`, if the scan can resume by key.
     keys: Vec<usize>,
-    /// The `SELECT … FROM …` part of the query.
-    select_sql: String,
     /// The query's ORDER BY clause; empty if the table has no primary key.
     order: String,
     /// The SQL condition of each scan partition.
@@ -96,11 +81,6 @@ impl JdbcSource {
         let mut columns: Vec<Field> = read.iter().map(|at| table.columns[*at].clone()).collect();
 
         let quoted = |name: &String| database.dialect.quoted(name);
-        let mut selected: Vec<String> = Vec::new();
-        if !columns.is_empty() {
-            selected.push(database.select_sql(&columns));
-        }
-
         let mut key_indices = Vec::new();
         if has_keys {
             for at in &table.primary_key {
@@ -108,10 +88,6 @@ impl JdbcSource {
                 let index = columns.iter().position(|column| column.name == key.name);
                 key_indices.push(index.unwrap_or(columns.len()));
                 if index.is_none() {
-                    // Use an alias: otherwise ORDER BY would refer to the selected expression instead of the
-                    // column.
-                    let name = quoted(&format!("key {}", key.name));
-                    selected.push(format!("{} AS {name}", database.dialect.select_sql(key)));
                     // The query does not use this column, so decode it leniently: widened and nullable.
                     let kind = match &key.data_type.kind {
                         TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int => TypeKind::BigInt,
@@ -130,7 +106,6 @@ impl JdbcSource {
             Some(partitions) => partitions.conditions(&quoted(&partitions.column)),
         };
         Ok(Self {
-            select_sql: format!("SELECT {} FROM {}", selected.join(", "), database.table),
             database,
             columns,
             output_width: projection.len(),
@@ -173,21 +148,22 @@ impl JdbcSource {
     /// The condition that selects the rows after the last key read. Returns `None` if the database may
     /// compare the key differently from how it sorts it. Also returns `None` if the key is not the table's
     /// real primary key, because its values may then be duplicated or NULL.
-    fn after_key_condition(&self, last: &[(String, Constant)], stored: &Columns) -> Option<String> {
+    fn after_key_condition(&self, last: &[(String, Constant)], stored: &StoredTable) -> Option<String> {
         let is_key = |((name, _), at): (&(String, Constant), &usize)| *name == self.columns[*at].name;
         if last.is_empty() || last.len() != self.keys.len() || !last.iter().zip(&self.keys).all(is_key) {
             return None;
         }
-        if stored.values().filter(|column| column.is_primary_key).count() != last.len() {
+        if stored.columns.iter().filter(|column| column.is_primary_key).count() != last.len() {
             return None;
         }
         let dialect = &self.database.dialect;
         let value = |(name, constant): &(String, Constant)| {
-            let column = stored.get(name).filter(|column| column.is_primary_key)?;
-            let range = dialect.bounds_for(name, &column.column_type(), constant)?;
+            let column = stored.column(name).filter(|column| column.is_primary_key)?;
+            let range = dialect.bounds_for(stored, column, constant)?;
             // Do not resume by a `uuid` key, because it may sort differently from its text form.
-            let is_exact =
-                range.column == dialect.quoted(name) && range.low == range.high && column.data_type != "uuid";
+            let is_exact = range.column == dialect.quoted(&column.name)
+                && range.low == range.high
+                && column.data_type != "uuid";
             is_exact.then_some((range.column, range.low))
         };
         let (columns, values): (Vec<_>, Vec<_>) =
@@ -195,11 +171,28 @@ impl JdbcSource {
         Some(format!("({}) > ({})", columns.join(", "), values.join(", ")))
     }
 
-    /// The query for a partition's remaining rows, and whether it resumes by row count instead of by key.
-    fn build_query(&self, partition: &ScanPartition, stored: &Columns, clause: &Clause) -> (String, bool) {
+    /// The `SELECT … FROM …` part of the query.
+    fn select_sql(&self, columns: &[SelectedColumn]) -> String {
+        let mut list = Vec::from_iter(columns.iter().map(|column| column.sql.clone()));
+        for &key in self.keys.iter().filter(|key| **key >= self.output_width) {
+            // Use an alias: otherwise ORDER BY would refer to the selected expression instead of the column.
+            let alias = self.database.dialect.quoted(&format!("key {}", columns[key].field.name));
+            list[key].push_str(&format!(" AS {alias}"));
+        }
+        format!("SELECT {} FROM {}", list.join(", "), self.database.table)
+    }
+
+    /// The clauses that select a partition's remaining rows, and whether they resume by row count instead of by
+    /// key.
+    fn remaining_rows_sql(
+        &self,
+        partition: &ScanPartition,
+        stored: &StoredTable,
+        clause: &Clause,
+    ) -> (String, bool) {
         let dialect = &self.database.dialect;
-        let bounds = |column: &str, constant: &Constant| {
-            dialect.bounds_for(column, &stored.get(column)?.column_type(), constant)
+        let bounds = |name: &str, constant: &Constant| {
+            dialect.bounds_for(stored, stored.columns.iter().find(|column| column.name == name)?, constant)
         };
         let after_key = self.after_key_condition(&partition.last, stored);
         let skipped = if after_key.is_some() { 0 } else { partition.read };
@@ -208,7 +201,7 @@ impl JdbcSource {
         conditions.extend(after_key);
         let rest =
             dialect.offset_clause(skipped, self.limit.map(|limit| limit.saturating_sub(partition.read)));
-        (format!("{} WHERE {}{} {rest}", self.select_sql, conditions.join(" AND "), self.order), skipped > 0)
+        (format!("WHERE {}{} {rest}", conditions.join(" AND "), self.order), skipped > 0)
     }
 }
 
@@ -371,11 +364,8 @@ impl JdbcSource {
         };
 
         let mut session = self.open_session(partition)?;
-        let stored = match partition.wanted.is_empty() && partition.last.is_empty() {
-            true => Columns::new(),
-            false => self.query_columns(session.as_mut())?,
-        };
-        let (query, resumes_by_row_count) = self.build_query(partition, &stored, clause);
+        let stored = self.database.describe(session.as_mut())?;
+        let (remaining, resumes_by_row_count) = self.remaining_rows_sql(partition, &stored, clause);
         if resumes_by_row_count {
             notice::warn(format_args!(
                 "{}, table {}: the scan resumes by row count instead of by key. Resuming by key \
@@ -386,9 +376,13 @@ impl JdbcSource {
             ));
         }
 
+        let mut columns = self.database.select(&stored, &self.columns);
+        let query = format!("{} {remaining}", self.select_sql(&columns));
         // Without a resumable key, only the projected columns need decoding.
-        let decoded_width = if self.keys.is_empty() { self.output_width } else { self.columns.len() };
-        self.database.scan(session.as_mut(), &query, (&self.columns, decoded_width), &mut |scanned| {
+        if self.keys.is_empty() {
+            columns.truncate(self.output_width);
+        }
+        self.database.scan(session.as_mut(), &query, &mut self.database.decoder(columns), &mut |scanned| {
             let is_sent = batches.send(Ok(scanned)).is_ok();
             wake();
             Ok(is_sent)
@@ -455,34 +449,6 @@ impl JdbcSource {
         }
         Ok(session)
     }
-
-    /// Queries the table's column definitions.
-    fn query_columns(&self, session: &mut dyn Session) -> OperatorResult<Columns> {
-        let JdbcTable { dialect, table, .. } = &self.database;
-        let fields =
-            ["name", "type", "collation", "null", "key"].map(|name| Field::new(name, DataType::string()));
-        let mut stored = Columns::new();
-        self.database.read(
-            session,
-            &dialect.columns_query(table),
-            (&fields, fields.len()),
-            &mut |batch| {
-                let text = |column: usize, row: usize| {
-                    let column = batch.column(column).as_string::<i32>();
-                    column.is_valid(row).then(|| column.value(row).to_owned())
-                };
-                let column = |row| {
-                    let data_type = text(1, row)?;
-                    let collation = text(2, row);
-                    let is_primary_key = text(4, row).is_some_and(|key| key == "PRI");
-                    Some((text(0, row)?, StoredColumn { data_type, collation, is_primary_key }))
-                };
-                stored.extend((0..batch.num_rows()).filter_map(column));
-                true
-            },
-        )?;
-        Ok(stored)
-    }
 }
 
 #[cfg(test)]
@@ -492,6 +458,7 @@ mod tests {
     use streamkeeper_formats::options::Options;
 
     use super::*;
+    use crate::db::postgres::values::stored_type;
 
     #[test]
     fn restored_partition_resumes_after_its_last_key() {
@@ -526,45 +493,36 @@ mod tests {
             serde_json::from_slice(&serde_json::to_vec(&partition).expect("the partition serializes"))
                 .expect("a valid partition state");
 
-        let stored = |name: &str| -> Columns {
-            let column = |(name, data_type): (&str, &str)| {
-                let is_primary_key = name != "v";
-                (
-                    name.to_owned(),
-                    StoredColumn { data_type: data_type.to_owned(), collation: None, is_primary_key },
-                )
-            };
-            [("id", "bigint"), ("name", name), ("v", "text")].map(column).into()
+        let stored = |name: &str| {
+            let mut stored = StoredTable::of(&[("id", "bigint"), ("name", name), ("v", "text")], stored_type);
+            stored.columns.iter_mut().for_each(|column| column.is_primary_key = column.name != "v");
+            stored
         };
 
-        let select = "SELECT \"name\"::text, \"id\" AS \"key id\" FROM \"t\" WHERE TRUE";
         let order = "ORDER BY \"id\", \"name\" OFFSET";
-        let after_key = format!("{select} AND (\"id\", \"name\") > (7, 'it''s') {order} 0");
-        assert_eq!(source.build_query(&partition, &stored("text"), &Clause::TRUE), (after_key, false));
-        let by_row_count = (format!("{select} {order} 2"), true);
+        let after_key = format!("WHERE TRUE AND (\"id\", \"name\") > (7, 'it''s') {order} 0");
+        assert_eq!(source.remaining_rows_sql(&partition, &stored("text"), &Clause::TRUE), (after_key, false));
+        let by_row_count = (format!("WHERE TRUE {order} 2"), true);
         assert_eq!(
-            source.build_query(&partition, &stored("mood"), &Clause::TRUE),
+            source.remaining_rows_sql(&partition, &stored("mood"), &Clause::TRUE),
             by_row_count,
             "an enum does not sort like its text"
         );
 
         let mut other = stored("text");
-        other.values_mut().for_each(|column| column.is_primary_key = column.data_type == "bigint");
+        other.columns.iter_mut().for_each(|column| column.is_primary_key = column.data_type == "bigint");
         assert_eq!(
-            source.build_query(&partition, &other, &Clause::TRUE),
+            source.remaining_rows_sql(&partition, &other, &Clause::TRUE),
             by_row_count,
             "the declared key is not the real primary key"
         );
 
         let earlier = ScanPartition { last: Vec::new(), ..partition.clone() };
-        assert_eq!(source.build_query(&earlier, &stored("text"), &Clause::TRUE), by_row_count);
+        assert_eq!(source.remaining_rows_sql(&earlier, &stored("text"), &Clause::TRUE), by_row_count);
 
         let count = JdbcSource::new(source.database.clone(), &table, &ScanRequest::default(), None)
             .expect("a valid table definition");
-        let (query, _) = count.build_query(&partition, &stored("text"), &Clause::TRUE);
-        assert!(
-            query.starts_with("SELECT \"id\" AS \"key id\", \"name\"::text AS \"key name\" FROM"),
-            "{query}"
-        );
+        let query = count.select_sql(&count.database.select(&stored("text"), &count.columns));
+        assert!(query.starts_with("SELECT \"id\" AS \"key id\", \"name\" AS \"key name\" FROM"), "{query}");
     }
 }

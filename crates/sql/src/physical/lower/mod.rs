@@ -375,6 +375,13 @@ impl<'a> Lowering<'a> {
         if let Some(quorum) = &self.config.zookeeper_quorum {
             streamkeeper_connectors::table::default_to_quorum(&mut descriptor.options, quorum);
         }
+        // A retraction must repeat the values that the job's state and sinks already have.
+        if let Some(option) = table.capabilities().legacy_conversions_option
+            && table.jar.is_none()
+            && !self.config.features.has(Feature::DatabaseConversions)
+        {
+            descriptor.options.entry(option.to_owned()).or_insert_with(|| "true".to_owned());
+        }
         TableDescriptor { warnings, time_zone: self.ctx.time_zone, ..descriptor }
     }
 

@@ -223,9 +223,8 @@ impl Writer {
 
         self.deletes_rejected_keys = true;
         let fields = self.sink.fields(&self.sink.written);
-        let query = format!("SELECT {} FROM {staging}", database.select_sql(&fields));
         let mut written = Ok(());
-        database.read(session, &query, (&fields, fields.len()), &mut |staged| {
+        database.read_all(session, staging, &fields, &mut |staged| {
             written = self.as_input(&staged).and_then(|rows| self.write(rows));
             written.is_ok()
         })?;

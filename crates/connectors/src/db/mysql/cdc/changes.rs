@@ -12,7 +12,6 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_formats::codec::BATCH_ROWS;
 
 use super::binlog_position::{Gtid, Offset};
-use super::charset::Charset;
 use super::emitter::ChangeEmitter;
 use super::events::{Body, Query, RowsEvent};
 use super::failure::{ReadResult, for_each_output};
@@ -23,6 +22,7 @@ use super::statements::{Catalog, Statement};
 use super::tokenizer::{Syntax, Token, tokenize};
 use super::transactions::{Step, Transactions};
 use super::window::KeyComparator;
+use crate::db::mysql::values::Charset;
 
 /// Maximum size of the row events that are buffered for all outputs together.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
@@ -293,11 +293,11 @@ mod tests {
     use super::super::pattern::{NamePattern, Pattern};
     use super::super::progress::{KeyColumn, SnapshotProgress};
     use super::super::statements::tests::MockCatalog;
-    use super::super::text_rows::TextRows;
     use super::super::transactions::tests::log;
     use super::*;
     use crate::api::table::{ScanRequest, TableDescriptor};
     use crate::db::cdc::{CdcProjection, DivergenceMode};
+    use crate::db::values::TextRows;
 
     impl KeyComparator for MockCatalog {
         fn are_at_most(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>> {

@@ -10,8 +10,8 @@ use streamkeeper_types::row_kind::INSERT;
 
 use super::projection::TableProjection;
 use super::server::Server;
-use super::text_rows::TextRows;
 use crate::db::cdc::{CdcProjection, ChangeBatchBuilder};
+use crate::db::values::TextRows;
 
 /// Maximum size of a chunk, however few rows it has.
 pub(super) const MAX_CHUNK_BYTES: usize = 8 << 20;

@@ -21,8 +21,8 @@ use super::failure::{ReadFailure, ReadResult};
 use super::follow::{Session, reader_closed_error};
 use super::progress::{KeyColumn, SnapshotProgress};
 use super::server::Server;
-use super::text_rows::TextRows;
 use crate::db::cdc::RESNAPSHOT;
+use crate::db::values::TextRows;
 
 const MAX_SNAPSHOT_CONNECTIONS: usize = 16;
 /// After this many attempts, a warning explains why a table has not been read.

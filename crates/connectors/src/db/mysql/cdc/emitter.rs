@@ -23,10 +23,10 @@ use super::progress::{Name, Progress, SnapshotProgress, Table, Tables};
 use super::projection::TableProjection;
 use super::statements::{Catalog, DdlApplier, Statement};
 use super::table_map::{self, LoggedColumn};
-use super::text_rows::TextRows;
 use super::window::{Change, ChunkWindow, KeyComparator};
 use crate::db::cdc::{CdcProjection, ChangeBatchBuilder, DivergenceMode, RESNAPSHOT};
 use crate::db::mysql::client::Reader;
+use crate::db::values::TextRows;
 
 /// Maximum number of outdated table maps. The server assigns a new table id whenever it opens a table.
 const MAX_STALE_TABLE_MAPS: usize = 16;
@@ -227,7 +227,7 @@ impl ChangeEmitter {
         let mut columns: Vec<_> = logged.iter().map(|column| (column.stored, None)).collect();
         for source in projection.iter().flat_map(|projection| &projection.source_columns) {
             if let Some(at) = source.at {
-                columns[at].1 = Some(source.kind.clone());
+                columns[at].1 = Some(source.reader.kind.clone());
             }
         }
 

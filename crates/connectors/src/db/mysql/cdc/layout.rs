@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_types::schema::Field;
 
 use super::tokenizer::{Token, TokenCursor};
+pub(super) use crate::db::mysql::values::Kind;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TableLayout {
@@ -19,34 +20,6 @@ pub(super) struct TableLayout {
 pub(super) struct Column {
     pub(super) name: String,
     pub(super) kind: Kind,
-}
-
-/// The logical type of a column.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Kind {
-    Signed,
-    Unsigned,
-    Decimal,
-    Float,
-    /// A BIT column with this many bits.
-    Bits(u8),
-    Year,
-    Date,
-    Time,
-    DateTime,
-    Timestamp,
-    /// A string in this character set.
-    Text(String),
-    Bytes,
-    Enum(Vec<String>),
-    Set(Vec<String>),
-    Json,
-    Geometry,
-    Uuid,
-    Inet4,
-    Inet6,
-    /// An unsupported type, with its name.
-    Other(String),
 }
 
 /// A placeholder for the database's character set, until a layout is
@@ -367,38 +340,15 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
     }
 
     let kind = match type_name.as_str() {
-        "serial" => Kind::Unsigned,
-        "tinyint" | "smallint" | "mediumint" | "middleint" | "int" | "integer" | "bigint" | "int1"
-        | "int2" | "int3" | "int4" | "int8" | "bool" | "boolean" => {
-            if is_unsigned {
-                Kind::Unsigned
-            } else {
-                Kind::Signed
-            }
-        }
-        "decimal" | "dec" | "numeric" | "fixed" => Kind::Decimal,
-        "float" | "double" | "real" | "float4" | "float8" => Kind::Float,
         "bit" => Kind::Bits(labels()?.first().map_or(Some(1), |bits| bits.parse().ok())?),
-        "year" => Kind::Year,
-        "date" => Kind::Date,
-        "time" => Kind::Time,
-        "datetime" => Kind::DateTime,
-        "timestamp" => Kind::Timestamp,
         "nchar" | "nvarchar" => text_kind("utf8"),
         "char" | "character" | "varchar" if is_national => text_kind("utf8"),
         "char" | "character" | "varchar" | "tinytext" | "text" | "mediumtext" | "longtext" | "long" => {
             text_kind(charset.as_deref().unwrap_or(table_charset))
         }
-        "binary" | "varbinary" | "tinyblob" | "blob" | "mediumblob" | "longblob" | "vector" => Kind::Bytes,
         "enum" => Kind::Enum(labels()?),
         "set" => Kind::Set(labels()?),
-        "json" => Kind::Json,
-        "geometry" | "point" | "linestring" | "polygon" | "multipoint" | "multilinestring"
-        | "multipolygon" | "geometrycollection" | "geomcollection" => Kind::Geometry,
-        "uuid" => Kind::Uuid,
-        "inet4" => Kind::Inet4,
-        "inet6" => Kind::Inet6,
-        _ => Kind::Other(type_name),
+        _ => Kind::of_name(&type_name, is_unsigned),
     };
     Some((Column { name, kind }, position))
 }

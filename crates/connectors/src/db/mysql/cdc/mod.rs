@@ -12,8 +12,7 @@
 //! - `table_map`: a table's columns as the binlog records them; `statements`: DDL statements; `layout`: the
 //!   columns that DDL defines; `tokenizer`: the SQL tokenizer; `added_columns`: columns that a job starts to
 //!   read
-//! - `binlog_values`, `packed`, `json`: decode binlog values into `text_rows`; `projection`: converts those
-//!   to batches, with `charset` and `geometry`
+//! - `binlog_values`, `packed`, `json`: decode binlog values into text; `projection`: converts that to batches
 //! - `offline`: decodes a binlog without a server
 
 mod added_columns;
@@ -21,7 +20,6 @@ mod binlog_position;
 mod binlog_values;
 mod change_counter;
 mod changes;
-mod charset;
 mod chunk_reader;
 mod chunks;
 mod compression;
@@ -29,7 +27,6 @@ mod emitter;
 mod events;
 mod failure;
 mod follow;
-mod geometry;
 mod json;
 mod layout;
 pub(crate) mod offline;
@@ -45,7 +42,6 @@ mod setup;
 mod spool;
 mod statements;
 mod table_map;
-mod text_rows;
 mod tokenizer;
 mod transactions;
 mod window;
@@ -79,6 +75,8 @@ use crate::db::cdc::{
     metadata_type, takes_snapshot,
 };
 use crate::db::mysql::client::Address;
+use crate::db::mysql::values::zone;
+use crate::db::values::LEGACY_CONVERSIONS;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
@@ -109,6 +107,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.rereading = Some(Rereading { is_possible: is_rereadable, ..Rereading::ALWAYS });
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
+    capabilities.legacy_conversions_option = Some(LEGACY_CONVERSIONS.name);
     capabilities.is_cdc = true;
     capabilities.read_back = cdc::observe;
     capabilities.sharing =
@@ -183,8 +182,20 @@ fn parse_settings(
     };
 
     let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
+    let mut projection = CdcProjection::new(table, request, None, has_kinds)?;
+    projection.rules.is_legacy = options.bool(LEGACY_CONVERSIONS.name, false)?;
+
+    let mut address = address(&table.name, options)?;
+    let mut zone = zone.transpose()?;
+    if zone.is_none() && !projection.rules.is_legacy {
+        zone = zone::take_from_url(&parameters_url(options), &mut address, table.time_zone);
+    }
+    for name in &address.ignored {
+        options.warn_ignored(&format!("jdbc.properties.{name}"));
+    }
+
     let settings = Settings {
-        address: address(&table.name, options)?,
+        address,
         names: format!("{}.{}", options.required("database-name")?, options.required("table-name")?),
         startup_mode: startup_mode(options)?,
         spec: BinlogCaptureSpec {
@@ -197,12 +208,12 @@ fn parse_settings(
                     options,
                 )?,
             },
-            projection: Arc::new(CdcProjection::new(table, request, None, has_kinds)?),
+            projection: Arc::new(projection),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
             divergence: DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Fail),
             ddl_divergence: DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Warn),
         },
-        zone: zone.transpose()?,
+        zone,
         chunk_rows,
         adds_tables: options.bool("scan.newly-added-table.enabled", false)?,
         retries: options.number("connect.max-retries")?.unwrap_or(3),
@@ -283,19 +294,20 @@ fn specific_position(options: &Options<'_>) -> Result<BinlogPosition, ConnectorE
     Ok(BinlogPosition { offset: Offset { file, bytes }, ..BinlogPosition::default() })
 }
 
-/// Parses the server's address and credentials.
-fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError> {
+/// A URL with the table's connection parameters.
+fn parameters_url(options: &Options<'_>) -> String {
     let mode = options.get("debezium.database.ssl.mode").map(|mode| ("sslMode".to_owned(), mode.to_owned()));
     let parameters = mode.into_iter().chain(options.within("jdbc.properties.").rest());
     let parameters: Vec<String> =
         parameters.map(|(name, value)| format!("{name}={}", encode_component(&value))).collect();
+    format!("///?{}", parameters.join("&"))
+}
 
-    let mut address = Address::of_url(&format!("///?{}", parameters.join("&"))).map_err(|expected| {
+/// Parses the server's address and credentials.
+fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError> {
+    let mut address = Address::of_url(&parameters_url(options)).map_err(|expected| {
         ConnectorError::invalid(format!("table `{table}`: 'jdbc.properties.*' is not {expected}"))
     })?;
-    for name in &address.ignored {
-        options.warn_ignored(&format!("jdbc.properties.{name}"));
-    }
 
     address.hosts = vec![(options.required("hostname")?.to_owned(), options.number("port")?.unwrap_or(3306))];
     options.required("username")?.clone_into(&mut address.user);

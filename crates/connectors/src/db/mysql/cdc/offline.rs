@@ -10,7 +10,6 @@ use streamkeeper_types::zone::Zone;
 
 use super::binlog_position::Offset;
 use super::changes::Changes;
-use super::charset::Charset;
 use super::emitter::{BinlogCaptureSpec, ChangeEmitter};
 use super::failure::ReadFailure;
 use super::layout::TableLayout;
@@ -20,6 +19,7 @@ use super::statements::Catalog;
 use super::window::KeyComparator;
 use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::db::cdc::{CdcProjection, DivergenceMode};
+use crate::db::mysql::values::Charset;
 
 static ALL_TABLES: LazyLock<Pattern> = LazyLock::new(|| {
     let any = NamePattern::parse("(?s).*").expect("the pattern is valid");

@@ -3,6 +3,7 @@
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, only, secret, text};
 
 use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
+use crate::db::values::LEGACY_CONVERSIONS;
 
 /// The option that names the tables which RENAME TABLE may swap in for a captured one.
 pub(super) const IDENTICAL_COPIES: &str = "scan.table-swap.identical-copies";
@@ -71,6 +72,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     ),
     SNAPSHOT_ID,
     APPEND_ONLY,
+    LEGACY_CONVERSIONS,
     MAX_CHECKPOINT_DELAY,
     text("connect.timeout", "30 s", ""),
     text("connect.max-retries", "3", "retries after a lost connection"),

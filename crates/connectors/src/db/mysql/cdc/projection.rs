@@ -5,27 +5,23 @@ use std::collections::BTreeSet;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::shorten;
-use streamkeeper_formats::column::Column;
 use streamkeeper_types::schema::Field;
 use streamkeeper_types::text::number::{parse_f64, write_f64};
-use streamkeeper_types::text::time::{self, TimestampFormat};
 use streamkeeper_types::zone::Zone;
 
-use super::charset::Charset;
-use super::geometry;
 use super::layout::Kind;
 use super::progress::{KeyColumn, Name, SnapshotProgress, Table, quoted};
 use super::statements::Catalog;
-use super::text_rows::Row;
 use crate::db::cdc::ChangeBatchBuilder;
+use crate::db::mysql::values::{Charset, ValueReader, ZeroDates};
+use crate::db::values::Row;
 
 /// A source column that the job reads.
 pub(super) struct ProjectedColumn {
     name: String,
     /// The column's position in the table. `None` if the column is added later; until then it reads as NULL.
     pub(super) at: Option<usize>,
-    pub(super) kind: Kind,
-    charset: Charset,
+    pub(super) reader: ValueReader,
 }
 
 pub(super) struct TableProjection {
@@ -37,7 +33,6 @@ pub(super) struct TableProjection {
     /// The index in `source_columns` at which the snapshot's order key starts.
     pub(super) order_key_start: usize,
     pub(super) order: Vec<KeyColumn>,
-    zone: Zone,
 }
 
 impl TableProjection {
@@ -56,14 +51,14 @@ impl TableProjection {
         let order =
             if let SnapshotProgress::UpTo { key, .. } = &table.read { key.clone() } else { Vec::new() };
 
-        let source = |name: &String| ProjectedColumn::new(table, name, awaited_columns, catalog);
+        let source = |name: &String| ProjectedColumn::new(table, name, awaited_columns, zone, catalog);
         let names =
             fields.iter().map(|field| &field.name).chain(key).chain(order.iter().map(|column| &column.name));
         let source_columns = names.map(source).collect::<OperatorResult<_>>()?;
 
         let key_start = fields.len();
         let order_key_start = fields.len() + key.len();
-        Ok(Self { name: table.name.clone(), source_columns, key_start, order_key_start, order, zone })
+        Ok(Self { name: table.name.clone(), source_columns, key_start, order_key_start, order })
     }
 
     /// Converts a row and appends it to `builder`. `time` is in milliseconds since the epoch.
@@ -75,6 +70,7 @@ impl TableProjection {
         builder: &mut ChangeBatchBuilder,
         scratch: &mut Vec<u8>,
     ) -> OperatorResult<()> {
+        let rules = builder.projection.rules;
         for (at, (source, text)) in
             self.source_columns[..self.key_start].iter().zip(row.values(0)).enumerate()
         {
@@ -83,11 +79,10 @@ impl TableProjection {
                 column.push_null();
                 continue;
             };
-            if source.push(text, column, field.data_type.nullable, self.zone, scratch).is_none() {
-                builder.reject_value(at, text);
-                builder.name_bad_row(|| format!("table {}{}", self.name, self.describe_key(row)));
-            }
+            let fit = source.reader.push(column, field, text, rules, scratch);
+            builder.check_value(at, text, fit);
         }
+        builder.name_bad_row(|| format!("table {}{}", self.name, self.describe_key(row)));
         builder.end_row(kind, time, (&self.name.database, &self.name.table));
         Ok(())
     }
@@ -158,15 +153,16 @@ impl ProjectedColumn {
         table: &Table,
         name: &str,
         awaited_columns: &BTreeSet<(Name, String)>,
+        zone: Zone,
         catalog: &mut dyn Catalog,
     ) -> OperatorResult<Self> {
+        let reader = |kind, charset| ValueReader { kind, charset, zone, zero_dates: ZeroDates::Replace };
         let Some(at) = table.layout.find(name) else {
             if awaited_columns.contains(&(table.name.clone(), name.to_lowercase())) {
                 return Ok(Self {
                     name: name.to_owned(),
                     at: None,
-                    kind: Kind::Bytes,
-                    charset: Charset::Utf8,
+                    reader: reader(Kind::Bytes, Charset::Utf8),
                 });
             }
             let available: Vec<String> =
@@ -192,27 +188,19 @@ impl ProjectedColumn {
                 table.name
             ))
         })?;
-        Ok(Self { name: name.to_owned(), at: Some(at), kind, charset })
+        Ok(Self { name: name.to_owned(), at: Some(at), reader: reader(kind, charset) })
     }
 
     fn select_sql(&self) -> String {
         if self.at.is_none() {
             return "NULL".to_owned();
         }
-        let name = quoted(&self.name);
-        match self.kind {
-            // The server prints a FLOAT with only six digits, so convert it to DOUBLE.
-            Kind::Float => format!("{name} + 0e0"),
-            Kind::Enum(_) | Kind::Set(_) | Kind::Bits(_) | Kind::Year => format!("CAST({name} AS UNSIGNED)"),
-            // Adding 0 removes the padding of ZEROFILL.
-            Kind::Unsigned | Kind::Decimal => format!("{name} + 0"),
-            _ => name,
-        }
+        self.reader.kind.select_sql(quoted(&self.name))
     }
 
     /// Appends a value from a query, normalized to the text that the binlog decoder produces.
     pub(super) fn append(&self, text: &[u8], out: &mut Vec<u8>) {
-        let float = if self.kind == Kind::Float { parse_f64(text) } else { None };
+        let float = if self.reader.kind == Kind::Float { parse_f64(text) } else { None };
         match float {
             Some(number) => write_f64(number, out),
             None => out.extend_from_slice(text),
@@ -224,7 +212,7 @@ impl ProjectedColumn {
         // Keep only the characters of numbers, temporal values and addresses, so that no escaping is needed.
         let is_plain = |byte: &&u8| byte.is_ascii_hexdigit() || b" +-.:".contains(byte);
         let plain: String = text.iter().filter(is_plain).map(|byte| char::from(*byte)).collect();
-        match (&self.kind, collation) {
+        match (&self.reader.kind, collation) {
             (Kind::Text(charset), Some(collation)) => {
                 format!("_{charset} x'{}' COLLATE {}", hex(), quoted(collation))
             }
@@ -239,120 +227,4 @@ impl ProjectedColumn {
             _ => plain,
         }
     }
-
-    /// Appends a non-NULL value. Returns `None` if it cannot be converted to the column's type.
-    fn push(
-        &self,
-        text: &[u8],
-        into: &mut Column,
-        is_nullable: bool,
-        zone: Zone,
-        scratch: &mut Vec<u8>,
-    ) -> Option<()> {
-        scratch.clear();
-        let text = match (&self.kind, &mut *into) {
-            (Kind::Date | Kind::DateTime | Kind::Timestamp, Column::Date(_) | Column::Timestamp { .. }) => {
-                return self.push_datetime(text, into, is_nullable, zone);
-            }
-            (Kind::Timestamp, Column::Text(_)) if !is_zero_date(text) => {
-                let (days, nanos) = parse_datetime(text)?;
-                let micros = time::to_epoch(days, nanos, 1_000_000)?;
-                let local_micros = micros + zone.offset_ms(micros.div_euclid(1000)) * 1000;
-                time::write_timestamp(local_micros, 1_000_000, TimestampFormat::Sql, false, scratch);
-                &scratch[..]
-            }
-            (Kind::Bits(bits), Column::Binary(_)) => {
-                scratch
-                    .extend(parse_text::<u64>(text)?.to_le_bytes().into_iter().take(bits.div_ceil(8).into()));
-                &scratch[..]
-            }
-            // The server stores an invalid ENUM value as index 0, which reads as the empty string.
-            (Kind::Enum(labels), _) => match parse_text::<usize>(text)?.checked_sub(1) {
-                Some(at) => labels.get(at)?.as_bytes(),
-                None => b"",
-            },
-            (Kind::Set(labels), Column::List { item, .. }) => {
-                let Column::Text(items) = &mut **item else { return None };
-                labels_in_set(labels, parse_text(text)?).for_each(|label| items.push(label));
-                into.close_row();
-                return Some(());
-            }
-            (Kind::Set(labels), _) => {
-                for (at, label) in labels_in_set(labels, parse_text(text)?).enumerate() {
-                    scratch.extend((at > 0).then_some(b','));
-                    scratch.extend_from_slice(label);
-                }
-                &scratch[..]
-            }
-            (Kind::Geometry, Column::Text(_)) => {
-                geometry::write(text, scratch)?;
-                &scratch[..]
-            }
-            (_, Column::Binary(_)) => text,
-            _ => self.charset.decode(text, scratch),
-        };
-        match into {
-            Column::Text(column) => std::str::from_utf8(text).ok().map(|_| column.push(text)),
-            Column::Binary(column) => {
-                column.push(text);
-                Some(())
-            }
-            Column::Boolean(column) => parse_f64(text).map(|number| column.values.push(number != 0.0)),
-            Column::Date(_) | Column::Time(_) | Column::Timestamp { .. } => {
-                into.push_time(text, TimestampFormat::Sql).then_some(())
-            }
-            _ => into.push_number(text).then_some(()),
-        }
-    }
-
-    fn push_datetime(&self, text: &[u8], into: &mut Column, is_nullable: bool, zone: Zone) -> Option<()> {
-        if is_zero_date(text) && is_nullable {
-            into.push_null();
-            return Some(());
-        }
-
-        let wants_instant = matches!(into, Column::Timestamp { zoned: true, .. });
-        let mut seconds = 0;
-        let mut nanos = 0;
-        if !is_zero_date(text) {
-            let (days, nanos_of_day) = parse_datetime(text)?;
-            (seconds, nanos) = (days * 86_400 + nanos_of_day / 1_000_000_000, nanos_of_day % 1_000_000_000);
-            seconds += match (self.kind == Kind::Timestamp, wants_instant) {
-                (true, false) => zone.offset_ms(seconds * 1000) / 1000,
-                (false, true) => zone.first_instant(seconds * 1000) / 1000 - seconds,
-                _ => 0,
-            };
-        }
-
-        let days = seconds.div_euclid(86_400);
-        let nanos = seconds.rem_euclid(86_400) * 1_000_000_000 + nanos;
-        match into {
-            Column::Date(column) => column.values.push(days as i32),
-            Column::Timestamp { values, per_second, .. } => {
-                values.values.push(time::to_epoch(days, nanos, *per_second)?)
-            }
-            _ => return None,
-        }
-        Some(())
-    }
-}
-
-fn parse_text<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
-    std::str::from_utf8(text).ok()?.parse().ok()
-}
-
-fn labels_in_set(labels: &[String], bits: u64) -> impl Iterator<Item = &[u8]> {
-    labels.iter().zip(0..64).filter(move |(_, at)| bits >> at & 1 == 1).map(|(label, _)| label.as_bytes())
-}
-
-/// Parses a date or timestamp into epoch days and nanoseconds of the day.
-fn parse_datetime(text: &[u8]) -> Option<(i64, i64)> {
-    time::parse_date(text)
-        .map(|days| (days, 0))
-        .or_else(|| time::parse_timestamp(text, TimestampFormat::Sql, false))
-}
-
-/// Whether the date has a zero month or day, which only MySQL allows.
-fn is_zero_date(date: &[u8]) -> bool {
-    [5..7, 8..10].into_iter().any(|part| date.get(part) == Some(b"00"))
 }

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::binlog_position::Offset;
-use super::charset::{Charset, CodeTable};
 use super::layout::TableLayout;
 use super::progress::{KeyColumn, Name};
 use super::projection::ProjectedColumn;
 use super::statements::Catalog;
-use super::text_rows::TextRows;
 use super::tokenizer::{Syntax, TokenCursor, tokenize};
 use super::window::KeyComparator;
 use crate::db::mysql::client::{Address, Connection, Value};
+use crate::db::mysql::values::{Charset, CodeTable};
+use crate::db::values::TextRows;
 use crate::db::{DatabaseError, TargetServerType};
 
 /// The SQLSTATE for a table that does not exist.
@@ -24,7 +24,7 @@ const MAX_QUERY_BYTES: usize = 256 << 10;
 
 const VARIABLES: &str = "'binlog_format', 'binlog_row_image', 'binlog_row_value_options', 'gtid_mode', 'log_bin', \
     'log_slave_updates', 'log_replica_updates', 'lower_case_table_names', 'read_only', 'server_id', 'server_uuid', \
-    'system_time_zone', 'time_zone', 'version'";
+    'version'";
 /// The server variable that makes SHOW CREATE TABLE include MySQL's generated invisible primary key, which
 /// the binlog always has.
 const SHOW_GENERATED_KEY: &str = "show_gipk_in_create_table_and_information_schema";

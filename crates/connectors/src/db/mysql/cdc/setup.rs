@@ -18,6 +18,7 @@ use super::server::{Server, literal};
 use super::statements::Catalog;
 use super::{MySqlStartupMode, Settings};
 use crate::db::cdc::RESNAPSHOT;
+use crate::db::mysql::values::zone::ServerZone;
 
 /// Maximum attempts to read all table schemas without a concurrent schema change.
 const MAX_SCHEMA_ATTEMPTS: u32 = 100;
@@ -232,34 +233,19 @@ impl Settings {
                 TableProjection::new(table, columns, &self.spec.key, &BTreeSet::new(), Zone::UTC, server)?;
             needs_zone |= projection.source_columns.iter().zip(columns).any(|(source, column)| {
                 let is_instant = matches!(column.data_type.kind, TypeKind::TimestampLtz(_));
-                source.kind == if is_instant { Kind::DateTime } else { Kind::Timestamp }
+                source.reader.kind == if is_instant { Kind::DateTime } else { Kind::Timestamp }
             });
         }
 
         tables.iter().for_each(warn_of_lossy_labels);
-        let zone = server.variable("time_zone").to_owned();
-        if zone.parse::<Zone>().is_ok() {
-            return Ok(zone);
+        let row: [String; 3] =
+            server.query_row("cannot query the time zone", &ServerZone::query("@@global.time_zone"))?;
+        let server_zone = ServerZone::parse(&row)
+            .ok_or_else(|| server.fatal_error(format!("unknown server time zone {}", row[0])))?;
+        if needs_zone && self.zone.is_none() {
+            server_zone.warn_if_approximate(&self.names, "'server-time-zone'");
         }
-
-        let query = "SELECT TIMESTAMPDIFF(MINUTE, NOW(), CONVERT_TZ(NOW(), '+00:00', @@global.time_zone))";
-        let [minutes] = server.query_row("cannot query the time zone", query)?;
-        let minutes: i32 =
-            minutes.parse().map_err(|_| server.fatal_error(format!("unknown server time zone {zone}")))?;
-        let zone = format!(
-            "{}{:02}:{:02}",
-            if minutes < 0 { '-' } else { '+' },
-            minutes.abs() / 60,
-            minutes.abs() % 60
-        );
-        if needs_zone && self.zone.is_none() && server.variable("system_time_zone") != "UTC" {
-            notice::warn(format_args!(
-                "timestamps of {} are read with the server's current offset {zone}, ignoring \
-                 daylight saving time: set 'server-time-zone' to the server's zone",
-                self.names
-            ));
-        }
-        Ok(zone)
+        Ok(server_zone.zone.to_string())
     }
 
     /// Updates `progress` to match the server, the patterns and the columns.

@@ -6,13 +6,13 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::schema::Field;
 
 use super::binlog_position::Offset;
-use super::charset::Charset;
 use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, find_charset, redefines_rows};
 use super::options::IDENTICAL_COPIES;
 use super::pattern::Pattern;
 use super::progress::{AssumedLayout, Name, SnapshotProgress, Table, Tables};
 use super::tokenizer::{Syntax, Token, TokenCursor, tokenize};
 use crate::db::cdc::{DivergenceMode, RESNAPSHOT};
+use crate::db::mysql::values::Charset;
 
 /// Maximum number of uncaptured tables whose layout is tracked.
 const MAX_UNCAPTURED_LAYOUTS: usize = 16;

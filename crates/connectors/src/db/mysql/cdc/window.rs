@@ -13,7 +13,7 @@ use arrow::compute::filter_record_batch;
 use streamkeeper_dataflow::OperatorResult;
 
 use super::projection::TableProjection;
-use super::text_rows::{Row, TextRows};
+use crate::db::values::{Row, TextRows};
 
 /// If the buffered changes exceed this size, the chunk is read again.
 const MAX_WINDOW_BYTES: usize = 64 << 20;

@@ -245,6 +245,7 @@ impl Settings {
         }
 
         let query = range_scan::row_query(table, catalog, &self.spec, key);
+        let query = format!("{}; {query}", self.output_settings("LOCAL"));
         // The cached connection may have been closed while idle, so retry on a new one and report that error.
         if let Some(Ok(rows)) = fetch_connection.as_mut().map(|cached| cached.query(&query)) {
             return Ok(rows.into_iter().next());

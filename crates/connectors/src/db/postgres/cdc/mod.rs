@@ -13,7 +13,7 @@
 //! - `snapshot`: reads tables in parallel as of the start LSN; `range_scan`: reads a key range; `rewind`:
 //!   undoes later changes of the transactions that are visible according to `visibility`
 //! - `stream`: the replication stream; `pgoutput`: its messages; `router`, `relations`: map them to members;
-//!   `changes`: converts them to rows; `deferred`: reorders those of deferrable keys; `rows`, `arrays`: build
+//!   `changes`: converts them to rows; `deferred`: reorders those of deferrable keys; `rows`: builds
 //!   batches
 //! - `orphaned_slots`: orphaned replication slots; `job_slot`: the slot of a materialized table's job
 //!
@@ -21,7 +21,6 @@
 //! can be confirmed to the server.
 
 mod added_columns;
-mod arrays;
 mod attempt;
 mod catalog;
 mod catalog_query;
@@ -60,7 +59,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
@@ -79,6 +77,7 @@ use crate::db::cdc::{
     is_rereadable, metadata_type, takes_snapshot,
 };
 use crate::db::postgres::client::{Address, Connection, Tls};
+use crate::db::values::{LEGACY_CONVERSIONS, ReadRules};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
@@ -113,6 +112,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     });
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
+    capabilities.legacy_conversions_option = Some(LEGACY_CONVERSIONS.name);
     capabilities.is_cdc = true;
     capabilities.reset_position = resnapshot::drop_slot;
     capabilities.resumes_without_old_rows = true;
@@ -204,6 +204,11 @@ impl Settings {
         self.address.place()
     }
 
+    /// The statements that must precede reading values. `scope` is `LOCAL` or `SESSION`.
+    fn output_settings(&self, scope: &str) -> String {
+        super::values::output_settings(scope, self.spec.projection.rules)
+    }
+
     /// Whether an error of this table suspends it, instead of failing the job.
     fn suspends(&self) -> bool {
         self.spec.divergence == DivergenceMode::Suspend
@@ -221,6 +226,7 @@ fn sharing_key(options: &OptionMap) -> Option<String> {
         "debezium.publication.*",
         "debezium.slot.failover",
         TEMPORARY_OPTION,
+        LEGACY_CONVERSIONS.name,
     ];
     if options.get("scan.startup.mode").is_some_and(|mode| mode.eq_ignore_ascii_case("committed-offset")) {
         names.push("slot.name");
@@ -301,7 +307,7 @@ fn parse_settings(
     let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
     let mut projection = CdcProjection::new(table, request, Some(&address.database), has_kinds)?;
     projection.marks_unchanged = mode == Mode::Upsert && has_kinds;
-    projection.infinity = InfinityMode::of(options)?;
+    projection.rules = ReadRules::from_options(options)?;
     let settings = Settings {
         schema: options.required("schema-name")?.to_owned(),
         table: options.required("table-name")?.to_owned(),

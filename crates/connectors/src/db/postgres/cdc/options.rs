@@ -6,6 +6,7 @@ use streamkeeper_formats::infinity::INFINITY;
 use super::job_slot::SUFFIX_OPTION;
 use super::temporary_slot::TEMPORARY_OPTION;
 use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
+use crate::db::values::LEGACY_CONVERSIONS;
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
     text("hostname", "required", ""),
@@ -41,6 +42,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
          for them",
     ),
     APPEND_ONLY,
+    LEGACY_CONVERSIONS,
     MAX_CHECKPOINT_DELAY,
     SNAPSHOT_ID,
     INFINITY,

@@ -17,6 +17,7 @@ use super::setup::first_value;
 use crate::db::DatabaseError;
 use crate::db::cdc::ChangeBatchBuilder;
 use crate::db::postgres::client::{Connection, literal, quoted};
+use crate::db::postgres::values::for_each_copy_value;
 
 /// The OIDs of `text` and `varchar`.
 const TEXT_TYPE_OIDS: [u32; 2] = [25, 1043];
@@ -85,50 +86,6 @@ pub(super) fn row_query(table: &Table, catalog: &Catalog, spec: &WalCaptureSpec,
         .map(|(name, text)| format!("{} = {}", quoted(name), literal(&String::from_utf8_lossy(text))));
     let condition = comparisons.collect::<Vec<_>>().join(" AND ");
     format!("SELECT {} FROM {} WHERE {condition}", names.join(", "), scan_target(table, catalog))
-}
-
-/// Calls `take` with each value of a line of `COPY`'s text format.
-fn for_each_copy_value(
-    line: &[u8],
-    text: &mut Vec<u8>,
-    mut take: impl FnMut(usize, Cell<'_>) -> OperatorResult<()>,
-) -> OperatorResult<()> {
-    let line = line.strip_suffix(b"\n").unwrap_or(line);
-    let has_escapes = memchr::memchr(b'\\', line).is_some();
-    let mut start = 0;
-    for (at, end) in memchr::memchr_iter(b'\t', line).chain([line.len()]).enumerate() {
-        let field = &line[start..end];
-        start = end + 1;
-        if field == b"\\N" {
-            take(at, Cell::Null)?;
-        } else if !has_escapes || !field.contains(&b'\\') {
-            take(at, Cell::Text(field))?;
-        } else {
-            unescape_copy_value(field, text);
-            take(at, Cell::Text(text))?;
-        }
-    }
-    Ok(())
-}
-
-/// Replaces the contents of `text` with the unescaped form of a `COPY` value.
-fn unescape_copy_value(field: &[u8], text: &mut Vec<u8>) {
-    text.clear();
-    let mut bytes = field.iter().copied();
-    while let Some(byte) = bytes.next() {
-        text.push(match byte {
-            b'\\' => match bytes.next().unwrap_or(b'\\') {
-                b'b' => 8,
-                b'f' => 12,
-                b'n' => b'\n',
-                b'r' => b'\r',
-                b't' => b'\t',
-                b'v' => 11,
-                other => other,
-            },
-            byte => byte,
-        });
-    }
 }
 
 impl RangeScan<'_> {
@@ -221,7 +178,8 @@ impl RangeScan<'_> {
         while let Some(line) = connection.copied().map_err(&failed)? {
             let mut is_emitted = false;
             let mut row = RowValues::new();
-            let split = for_each_copy_value(&line, &mut unescaped, |at, cell| {
+            let split = for_each_copy_value(&line, &mut unescaped, |at, value| -> OperatorResult<()> {
+                let cell = value.map_or(Cell::Null, Cell::Text);
                 if let (Some(key), Cell::Text(text)) = (key.get_mut(at), cell) {
                     text.clone_into(key);
                 }
@@ -319,31 +277,5 @@ fn emit_original(
         OriginalRow::Deleted(row) => {
             push_row(rows, row, INSERT, name).and_then(|()| push_row(rows, row, DELETE, name))
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn copy_line_is_split_and_unescaped() {
-        let mut found = Vec::new();
-        let mut text = Vec::new();
-        let line = b"1\t\\N\ta\\tb\\\\\t\n";
-        let take = |at, cell: Cell<'_>| {
-            found.push((
-                at,
-                if let Cell::Text(text) = cell {
-                    Some(String::from_utf8_lossy(text).into_owned())
-                } else {
-                    None
-                },
-            ));
-            Ok(())
-        };
-        for_each_copy_value(line, &mut text, take).expect("a valid COPY line");
-        let expected = [(0, Some("1")), (1, None), (2, Some("a\tb\\")), (3, Some(""))];
-        assert_eq!(found, expected.map(|(at, text)| (at, text.map(str::to_owned))));
     }
 }

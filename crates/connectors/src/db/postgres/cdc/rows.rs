@@ -1,13 +1,12 @@
-//! Parses PostgreSQL's text representation of values into Arrow columns.
+//! Appends the values of PostgreSQL's rows to a batch of changes.
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::column::Column;
 use streamkeeper_types::schema::Field;
-use streamkeeper_types::text::time::{self, TimestampFormat};
 
-use super::arrays::push_array;
 use super::pgoutput::Cell;
 use crate::db::cdc::ChangeBatchBuilder;
+use crate::db::postgres::values;
 
 impl ChangeBatchBuilder {
     /// Appends a value to the current row, which [`ChangeBatchBuilder::end_row`] completes.
@@ -17,23 +16,14 @@ impl ChangeBatchBuilder {
     pub(super) fn push(&mut self, column: usize, cell: Cell<'_>) -> OperatorResult<()> {
         let into = &mut self.columns[column];
         let Field { name, data_type } = &self.projection.columns[column];
-        let push_scalar = |into: &mut Column, text: &[u8]| {
-            push_text(into, text) || self.projection.infinity.push(into, name, text)
-        };
-        let push_value = |into: &mut Column, text: &[u8]| match into {
-            Column::List { .. } => push_array(into, text, &push_scalar),
-            _ => push_scalar(into, text),
-        };
         let reason = match cell {
             Cell::Null => {
                 into.push_null();
                 return Ok(());
             }
-            Cell::Text(text) if push_value(into, text) => {
-                return Ok(());
-            }
             Cell::Text(text) => {
-                self.reject_value(column, text);
+                let fit = values::push(into, name, text, self.projection.rules);
+                self.check_value(column, text, fit);
                 return Ok(());
             }
             Cell::Unchanged if self.projection.marks_unchanged => {
@@ -74,39 +64,6 @@ impl ChangeBatchBuilder {
         }
         Ok(())
     }
-}
-
-/// Appends a value in PostgreSQL's text format. Returns false if it cannot be converted to the column's type.
-fn push_text(column: &mut Column, text: &[u8]) -> bool {
-    match column {
-        Column::Text(column) => column.push(text),
-        Column::Boolean(column) => match text {
-            b"t" => column.values.push(true),
-            b"f" => column.values.push(false),
-            _ => return false,
-        },
-        Column::Binary(column) => {
-            let Some(digits) = text.strip_prefix(b"\\x") else { return false };
-            let start = column.values.len();
-            column.values.resize(start + digits.len() / 2, 0);
-            if hex::decode_to_slice(digits, &mut column.values[start..]).is_err() {
-                column.values.truncate(start);
-                return false;
-            }
-            column.close();
-        }
-        Column::Timestamp { values, per_second, .. } => {
-            // Strip the offset, which is always +00 because the session's time zone is UTC.
-            let text = text.strip_suffix(b"+00").unwrap_or(text);
-            let value = time::parse_timestamp(text, TimestampFormat::Sql, false)
-                .and_then(|(days, nanos)| time::to_epoch(days, nanos, *per_second));
-            let Some(value) = value else { return false };
-            values.values.push(value);
-        }
-        Column::Date(_) | Column::Time(_) => return column.push_time(text, TimestampFormat::Sql),
-        _ => return column.push_number(text),
-    }
-    true
 }
 
 #[cfg(test)]

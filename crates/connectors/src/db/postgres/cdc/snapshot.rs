@@ -67,8 +67,9 @@ impl Attempt<'_> {
         let failed = database.operation_error("cannot read the tables");
         let exported = connection.query(&format!("{BEGIN}; SELECT pg_export_snapshot()")).map_err(&failed)?;
         let mut begin = format!(
-            "{BEGIN}; SET TRANSACTION SNAPSHOT {}",
-            literal(first_value(&exported).unwrap_or_default())
+            "{BEGIN}; SET TRANSACTION SNAPSHOT {}; {}",
+            literal(first_value(&exported).unwrap_or_default()),
+            database.output_settings("LOCAL")
         );
         let mut undos = Undos::new();
         if database.start != PostgresStartupMode::Snapshot {

@@ -94,7 +94,8 @@ impl<'a> Stream<'a> {
                 Some(owner) => owner,
                 None => settings.open_replication()?,
             };
-            let sender_pid = connection.query("SELECT pg_backend_pid()");
+            let sender_pid = connection
+                .query(&format!("SELECT pg_backend_pid(); {}", settings.output_settings("SESSION")));
             let sender_pid = sender_pid.map_err(settings.operation_error("cannot stream the WAL"))?;
             match connection.follow(&command, POLL_TIMEOUT) {
                 Ok(()) => {

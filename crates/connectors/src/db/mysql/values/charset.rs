@@ -14,7 +14,7 @@ const UNMAPPED: char = '?';
 const THREE_BYTE_PREFIX: u8 = 0x8f;
 
 #[derive(Clone)]
-pub(super) enum Charset {
+pub(crate) enum Charset {
     Utf8,
     Utf16(&'static Encoding),
     Utf32,
@@ -22,7 +22,7 @@ pub(super) enum Charset {
 }
 
 /// Maps the byte sequences of a legacy character set to Unicode characters.
-pub(super) struct CodeTable {
+pub(crate) struct CodeTable {
     single: [char; 256],
     /// The characters of the two-byte codes. Like `triple`, it is indexed by a code's last two bytes, and is
     /// empty if the character set has no codes of that length.
@@ -36,7 +36,7 @@ pub(super) struct CodeTable {
 impl CodeTable {
     /// A query for the codes of the set `name` and their Unicode code points, both in hexadecimal.
     /// `max_bytes` is the length of its longest code.
-    pub(super) fn query(name: &str, max_bytes: u64) -> String {
+    pub(crate) fn query(name: &str, max_bytes: u64) -> String {
         let digits: Vec<String> = (0..16).map(|digit| format!("SELECT {digit} AS n")).collect();
         let digits = digits.join(" UNION ALL ");
         let bytes = format!("SELECT h.n * 16 + l.n AS n FROM ({digits}) AS h, ({digits}) AS l");
@@ -59,7 +59,7 @@ impl CodeTable {
 
     /// Builds the table from the result of [`CodeTable::query`]. Returns `None` if the result is incomplete
     /// or malformed.
-    pub(super) fn new(name: &str, max_bytes: u64, rows: &[[String; 2]]) -> Option<Self> {
+    pub(crate) fn new(name: &str, max_bytes: u64, rows: &[[String; 2]]) -> Option<Self> {
         let mut single = [UNMAPPED; 256];
         let mut double = Vec::new();
         let mut triple = Vec::new();
@@ -107,7 +107,7 @@ fn push_utf8(character: char, out: &mut Vec<u8>) {
 
 impl Charset {
     /// The character set with this name, if it needs no code table.
-    pub(super) fn unicode(name: &str) -> Option<Self> {
+    pub(crate) fn unicode(name: &str) -> Option<Self> {
         Some(match name {
             "utf8" | "utf8mb3" | "utf8mb4" | "binary" => Self::Utf8,
             "ucs2" | "utf16" => Self::Utf16(UTF_16BE),
@@ -118,7 +118,7 @@ impl Charset {
     }
 
     /// Converts a string to UTF-8, using `scratch` if necessary.
-    pub(super) fn decode<'a>(&self, text: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
+    pub(crate) fn decode<'a>(&self, text: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
         scratch.clear();
         match self {
             Self::Utf8 => return text,

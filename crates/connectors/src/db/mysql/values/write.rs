@@ -1,0 +1,256 @@
+//! Converts SQL values to MySQL literals.
+//!
+//! Invariant: a literal has its column's type, and equals the value that the column stores for it. A condition on
+//! a key therefore matches exactly the row that was written, and can use an index.
+
+use std::io::Write as _;
+
+use streamkeeper_formats::cells::TypedArray;
+use streamkeeper_types::text::time::{civil_from_days, write_date, write_time};
+
+use super::kind::Kind;
+use super::read::is_zero_date;
+use super::zone::{OFFSET_VARIABLE, TimeRules, ZONE_VARIABLE};
+use crate::db::values::{
+    Fit, Moment, Number, StoredType, split_type_parameters, time_of_day, write_hex, write_text,
+};
+
+/// Classifies a type as `SHOW COLUMNS` prints it.
+pub(crate) fn stored_type(data_type: &str) -> StoredType {
+    let (name, numbers) = split_type_parameters::<u32>(data_type);
+    let size = numbers.first().copied().unwrap_or_default();
+    let scale = numbers.get(1).copied().map(i64::from);
+    match (Kind::of_column_type(data_type), name.split(' ').next().unwrap_or_default()) {
+        (Kind::Signed | Kind::Unsigned, _) => StoredType::Integer,
+        (Kind::Decimal, _) => StoredType::Decimal(scale),
+        (Kind::Float, "float") => StoredType::Float(scale),
+        (Kind::Float, _) => StoredType::Double(scale),
+        (Kind::Bits(_), _) => StoredType::Bits,
+        (Kind::Year, _) => StoredType::Year,
+        (Kind::Date, _) => StoredType::Date,
+        (Kind::Time, _) => StoredType::Time(size),
+        (Kind::DateTime, _) => StoredType::Timestamp(size),
+        (Kind::Timestamp, _) => StoredType::Instant(size),
+        (Kind::Geometry, _) => StoredType::Geometry,
+        // A `char` loses all trailing spaces.
+        (_, "char") => StoredType::Text(0),
+        (_, "varchar") => StoredType::Text(size as usize),
+        (_, "binary") => StoredType::FixedBytes(size as usize),
+        (_, "enum" | "set") => StoredType::Labels(data_type.to_owned()),
+        _ => StoredType::Other,
+    }
+}
+
+/// Writes the literals of one session.
+pub(crate) struct LiteralWriter {
+    times: TimeRules,
+    is_legacy: bool,
+    /// The text of the current value.
+    text: Vec<u8>,
+}
+
+impl LiteralWriter {
+    pub(crate) fn new(times: TimeRules, is_legacy: bool) -> Self {
+        Self { times, is_legacy, text: Vec::new() }
+    }
+
+    /// Appends the literal of a value that is not NULL, or nothing if it does not fit. The server checks its
+    /// range and length.
+    pub(crate) fn write(
+        &mut self,
+        cells: &TypedArray<'_>,
+        row: usize,
+        stored: &StoredType,
+        out: &mut Vec<u8>,
+    ) -> Option<Fit> {
+        self.text.clear();
+        match cells {
+            TypedArray::Boolean(c) => self.text.push(b'0' + u8::from(c.value(row))),
+            _ => write_text(cells, row, &mut self.text)?,
+        }
+
+        match stored {
+            StoredType::Bits if matches!(cells, TypedArray::Binary(_)) => {
+                // The bytes are little-endian, as they are read.
+                if !self.is_legacy {
+                    self.text.reverse();
+                }
+                let number = self
+                    .text
+                    .iter()
+                    .try_fold(0_u64, |number, byte| Some(number.checked_mul(256)? + u64::from(*byte)))?;
+                write!(out, "{number}").ok().and(Some(Fit::Exact))
+            }
+            StoredType::Integer
+            | StoredType::Decimal(_)
+            | StoredType::Float(_)
+            | StoredType::Double(_)
+            | StoredType::Bits
+            | StoredType::Year => write_number(Number::parse(&self.text)?, stored, out),
+            StoredType::Date | StoredType::Timestamp(_) | StoredType::Instant(_) => {
+                self.write_datetime(cells, stored, out)
+            }
+            StoredType::Time(digits) => self.write_time(cells, *digits, out),
+            _ => Some(self.write_string(cells, stored, out)),
+        }
+    }
+
+    fn write_string(&mut self, cells: &TypedArray<'_>, stored: &StoredType, out: &mut Vec<u8>) -> Fit {
+        let text = &mut self.text;
+        if let TypedArray::Timestamp(.., true) = cells {
+            // Remove the `Z`, which MySQL's functions cannot parse.
+            text.pop();
+        }
+
+        let length = text.len();
+        let fit = match stored {
+            StoredType::FixedBytes(size) => {
+                text.resize(length.max(*size), 0);
+                Fit::exact_if(text.len() == length)
+            }
+            StoredType::Text(max_length) => {
+                text.truncate(length - StoredType::excess_spaces(text, *max_length));
+                Fit::exact_if(text.len() == length)
+            }
+            // The server takes a number that is no label for an index.
+            StoredType::Labels(labels) if Number::parse(text).is_some() => {
+                Fit::exact_if(labels.split('\'').any(|label| label.as_bytes() == *text))
+            }
+            _ => Fit::Exact,
+        };
+
+        if matches!(cells, TypedArray::Binary(_)) || matches!(stored, StoredType::FixedBytes(_)) {
+            write_hex_literal(text, out);
+        } else {
+            write_text_literal(text, out);
+        }
+        fit
+    }
+
+    /// Drops excess fractional digits as the server would.
+    fn shorten(&self, moment: Moment, digits: u32) -> Moment {
+        if self.times.rounds { moment.rounded(digits) } else { moment.truncated(digits) }
+    }
+
+    fn write_time(&self, cells: &TypedArray<'_>, digits: u32, out: &mut Vec<u8>) -> Option<Fit> {
+        let Some((mut time, fit)) = time_of_day(&self.text) else {
+            // A `time` can also be a duration, such as `-838:59:59`.
+            let seconds = self.text.split(|byte| *byte == b':').nth(2).and_then(Number::parse);
+            write_text_literal(str::from_utf8(&self.text).ok()?.as_bytes(), out);
+            return Some(seconds.map_or(Fit::Rounded, |seconds| seconds.fit_at_scale(digits.into())));
+        };
+        if let TypedArray::Timestamp(.., true) = cells {
+            time = Moment { days: 0, ..Moment::parse(&self.text)?.to_local(self.times.zone()) };
+        }
+
+        let shortened = self.shorten(time, digits);
+        if shortened.days > 0 {
+            out.extend_from_slice(b"'24:00:00'");
+        } else {
+            quote(out, |out| write_time(shortened.nanos, out));
+        }
+        Some(fit.max(time.fit_as_local()).max(time.fit_at_digits(digits)))
+    }
+
+    fn write_datetime(&self, cells: &TypedArray<'_>, stored: &StoredType, out: &mut Vec<u8>) -> Option<Fit> {
+        let Some(mut moment) = Moment::parse(&self.text) else {
+            // The server has further notations, in which it guesses the century, for example.
+            write_text_literal(str::from_utf8(&self.text).ok()?.as_bytes(), out);
+            return Some(Fit::exact_if(is_zero_date(&self.text)));
+        };
+
+        let has_offset = moment.offset_ms.is_some();
+        if has_offset && !matches!(stored, StoredType::Instant(_)) {
+            moment = moment.to_local(self.times.zone());
+        }
+        let (StoredType::Timestamp(digits) | StoredType::Instant(digits)) = *stored else {
+            let days = within_range(moment)?.days;
+            quote(out, |out| write_date(days, out));
+            return Some(Fit::exact_if(moment.nanos == 0));
+        };
+
+        let shortened = within_range(self.shorten(moment, digits))?;
+        if matches!(stored, StoredType::Timestamp(_)) {
+            quote(out, |out| shortened.write(out));
+        } else if has_offset && !matches!(cells, TypedArray::Timestamp(..)) {
+            // The session may have no fixed offset. MySQL applies the offset of a string, and MariaDB rejects it.
+            write_text_literal(&self.text, out);
+        } else {
+            self.write_instant(shortened, out)?;
+        }
+        Some(moment.fit_at_digits(digits))
+    }
+
+    /// Appends the value of a `timestamp` column, in the session's [zone](super::zone).
+    fn write_instant(&self, moment: Moment, out: &mut Vec<u8>) -> Option<()> {
+        let zone = self.times.zone();
+        // Beyond these years, the server's arithmetic could overflow, and its error would name no column.
+        if moment.is_in_gap(zone) || !(1969..=2106).contains(&civil_from_days(moment.days).0) {
+            return None;
+        }
+
+        if !self.times.fixes_offset {
+            quote(out, |out| moment.write(out));
+            Some(())
+        } else if moment.offset_ms.is_none() && self.times.is_approximate() {
+            out.extend_from_slice(b"CONVERT_TZ(");
+            quote(out, |out| moment.write(out));
+            write!(out, ",{ZONE_VARIABLE},@@time_zone)").ok()
+        } else {
+            out.extend_from_slice(b"TIMESTAMP ");
+            quote(out, |out| moment.to_utc(zone).write(out));
+            write!(out, " + INTERVAL {OFFSET_VARIABLE} MINUTE").ok()
+        }
+    }
+}
+
+fn within_range(moment: Moment) -> Option<Moment> {
+    (0..=9999).contains(&civil_from_days(moment.days).0).then_some(moment)
+}
+
+fn write_number(number: Number<'_>, stored: &StoredType, out: &mut Vec<u8>) -> Option<Fit> {
+    let (double, fit) = match *stored {
+        StoredType::Decimal(Some(scale)) => return number.write_rounded(scale, out),
+        StoredType::Float(_) => number.to_float().map(|(float, fit)| (float.into(), fit))?,
+        StoredType::Double(_) => number.to_double()?,
+        // The server would add a century, or wrap a negative number.
+        StoredType::Year if !matches!(number.to_integer()?, 0 | 1901..=2155) => return None,
+        StoredType::Bits if u64::try_from(number.to_integer()?).is_err() => return None,
+        _ => return number.write_rounded(0, out),
+    };
+
+    if let StoredType::Float(Some(scale)) | StoredType::Double(Some(scale)) = *stored {
+        // The server compares such a column with a decimal at that scale.
+        return Some(fit.max(number.write_rounded(scale, out)?));
+    }
+    write!(out, "{double:e}").ok()?;
+    Some(fit)
+}
+
+fn quote(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    out.push(b'\'');
+    write(out);
+    out.push(b'\'');
+}
+
+pub(crate) fn write_text_literal(text: &[u8], out: &mut Vec<u8>) {
+    // Write text with a backslash or newline as hex: a backslash's meaning depends on server settings, and a
+    // newline would end the encoded row.
+    if text.iter().any(|byte| matches!(byte, b'\\' | b'\n')) {
+        out.extend_from_slice(b"_utf8mb4 ");
+        return write_hex_literal(text, out);
+    }
+    quote(out, |out| {
+        for byte in text {
+            if *byte == b'\'' {
+                out.push(b'\'');
+            }
+            out.push(*byte);
+        }
+    });
+}
+
+fn write_hex_literal(bytes: &[u8], out: &mut Vec<u8>) {
+    out.push(b'x');
+    quote(out, |out| write_hex(bytes, out));
+}

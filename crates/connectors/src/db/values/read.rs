@@ -1,0 +1,146 @@
+//! Converts a database's text of a value to a SQL type.
+
+use streamkeeper_formats::column::Column;
+use streamkeeper_formats::infinity::InfinityMode;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::text::number::parse_i64;
+use streamkeeper_types::text::time::{TimestampFormat, to_epoch};
+use streamkeeper_types::zone::Zone;
+
+use super::moment::{Moment, time_of_day};
+use super::number::Number;
+use super::{Fit, LEGACY_CONVERSIONS};
+
+/// A table's options for values that do not fit their columns.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReadRules {
+    /// How to handle dates and timestamps outside a column's range.
+    pub(crate) infinity: InfinityMode,
+    /// Whether [`LEGACY_CONVERSIONS`] is set.
+    pub(crate) is_legacy: bool,
+}
+
+impl ReadRules {
+    pub(crate) const STRICT: Self = Self { infinity: InfinityMode::Fail, is_legacy: false };
+
+    pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
+        Ok(Self {
+            infinity: InfinityMode::of(options)?,
+            is_legacy: options.bool(LEGACY_CONVERSIONS.name, false)?,
+        })
+    }
+
+    /// Appends a scalar to the column `name`. A timestamp without an offset is in UTC.
+    #[inline]
+    pub(crate) fn push(self, column: &mut Column, name: &str, text: &[u8]) -> Option<Fit> {
+        push_scalar(column, text).or_else(|| self.push_substitute(column, name, text))
+    }
+
+    /// Appends the substitute for a value that does not fit, if the rules have one.
+    #[cold]
+    pub(crate) fn push_substitute(self, column: &mut Column, name: &str, text: &[u8]) -> Option<Fit> {
+        let is_out_of_range = match column {
+            Column::Time(_) => text == b"24:00:00",
+            Column::Date(_) | Column::Timestamp { .. } => {
+                text.ends_with(b"infinity") || Moment::parse(text).is_some()
+            }
+            _ => false,
+        };
+        if is_out_of_range {
+            // The mode has its own warning.
+            return self.infinity.push(column, name, text).then_some(Fit::Exact);
+        }
+        if !self.is_legacy {
+            return None;
+        }
+
+        if let Column::Boolean(column) = column {
+            column.values.push(false);
+            return Some(Fit::Replaced);
+        }
+        (column.push_number(text) || column.push_time(text, TimestampFormat::Sql)).then_some(Fit::Replaced)
+    }
+}
+
+fn push_scalar(column: &mut Column, text: &[u8]) -> Option<Fit> {
+    fn push<T>(values: &mut Vec<T>, (value, fit): (T, Fit)) -> Fit {
+        values.push(value);
+        fit
+    }
+
+    Some(match column {
+        Column::Text(_) if !text.is_ascii() && str::from_utf8(text).is_err() => return None,
+        Column::Text(column) | Column::Binary(column) => {
+            column.push(text);
+            Fit::Exact
+        }
+        Column::Boolean(column) => push(&mut column.values, parse_boolean(text)?),
+        Column::TinyInt(_) | Column::SmallInt(_) | Column::Int(_) | Column::BigInt(_) => {
+            let integer = parse_i64(text).or_else(|| Number::parse(text)?.to_integer()?.try_into().ok())?;
+            column.push_integer(integer).then_some(Fit::Exact)?
+        }
+        Column::Float(_) | Column::Double(_) if is_non_finite(text) => {
+            column.push_number(text).then_some(Fit::Exact)?
+        }
+        Column::Float(column) => push(&mut column.values, Number::parse(text)?.to_float()?),
+        Column::Double(column) => push(&mut column.values, Number::parse(text)?.to_double()?),
+        Column::Decimal { values, precision, scale } => {
+            push(&mut values.values, Number::parse(text)?.to_decimal(*precision, *scale)?)
+        }
+        Column::Time(column) => {
+            let (time, fit) = time_of_day(text)?;
+            column.values.push(time.millis() as i32);
+            fit.max(time.fit_as_local()).max(time.fit_at_digits(3))
+        }
+        Column::Date(_) | Column::Timestamp { .. } => push_moment(column, Moment::parse(text)?)?,
+        Column::List { .. } | Column::Map { .. } | Column::Row { .. } | Column::Null(_) => return None,
+    })
+}
+
+/// Appends to a DATE or timestamp column.
+pub(crate) fn push_moment(column: &mut Column, moment: Moment) -> Option<Fit> {
+    match column {
+        Column::Date(column) => {
+            column.values.push(moment.days.try_into().ok()?);
+            Some(Fit::exact_if(moment.nanos == 0))
+        }
+        Column::Timestamp { values, per_second, zoned } => {
+            let moment = if *zoned { moment.to_utc(Zone::UTC) } else { moment };
+            values.values.push(to_epoch(moment.days, moment.nanos, *per_second)?);
+            Some(moment.fit_as_local().max(moment.fit_at_digits(per_second.ilog10())))
+        }
+        _ => None,
+    }
+}
+
+fn is_non_finite(text: &[u8]) -> bool {
+    matches!(text, b"NaN" | b"Infinity" | b"-Infinity")
+}
+
+fn parse_boolean(text: &[u8]) -> Option<(bool, Fit)> {
+    let is_any =
+        |words: [&str; 3]| words.iter().any(|word| text.trim_ascii().eq_ignore_ascii_case(word.as_bytes()));
+    if is_any(["t", "1", "true"]) {
+        return Some((true, Fit::Exact));
+    }
+    if is_any(["f", "0", "false"]) {
+        return Some((false, Fit::Exact));
+    }
+
+    let number = Number::parse(text)?;
+    Some((!number.is_zero(), Fit::exact_if(matches!(number.to_integer(), Some(0 | 1)))))
+}
+
+/// The remedy for a value that does not fit a column of this type.
+pub(crate) fn remedy(kind: &TypeKind, text: &[u8]) -> &'static str {
+    match kind {
+        _ if str::from_utf8(text).is_err() => "declare the column as BYTES to read it",
+        _ if is_non_finite(text) => "declare the column as DOUBLE to read it",
+        TypeKind::Array(_) => {
+            "declare the array's dimensions and a wider element type, or STRING, to read it"
+        }
+        _ => "declare a wider type or STRING to read it",
+    }
+}
