@@ -1,20 +1,23 @@
 //! Decodes legacy encodings such as Windows-1252 and Shift_JIS.
 //!
-//! Invariant: UTF-8 input is unchanged, whatever encoding was declared. All these encodings are
-//! ASCII-compatible, so the first non-ASCII character decides between UTF-8 and the declared encoding.
+//! Invariant: the declared charset decides wherever the bytes are ambiguous. Only text that is unmistakably
+//! UTF-8 stays unchanged, because a directory may have both kinds of files.
 
 use std::fmt;
 use std::io::{self, Read};
 
-use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
 use encoding_rs::{CoderResult, Decoder, Encoding, UTF_8};
+
+use crate::guess::CharsetGuess;
 
 /// The number of bytes read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
+/// Maximum number of bytes that are held back until the encoding is determined.
+const MAX_UNDECIDED_BYTES: usize = 256;
 
 /// The encoding of a text.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Charset(&'static Encoding);
+pub struct Charset(pub(crate) &'static Encoding);
 
 impl Charset {
     /// The charset of Unicode text. UTF-16 is detected from its first bytes.
@@ -22,7 +25,7 @@ impl Charset {
 
     /// Looks up an encoding by its WHATWG or Java name.
     pub fn named(name: &str) -> Option<Self> {
-        let found = Encoding::for_label(name.trim().as_bytes())?;
+        let found = Encoding::for_label(name.trim().as_bytes()).or_else(|| for_java_name(name.trim()))?;
         if found.name().starts_with("UTF-16") {
             return Some(Self::UTF_8);
         }
@@ -31,16 +34,56 @@ impl Charset {
 
     /// Guesses a text's encoding from its content. A truncated last character is ignored.
     pub fn guess(text: &[u8]) -> Self {
-        if is_utf8(text) {
-            return Self::UTF_8;
+        CharsetGuess::of(text).charset
+    }
+
+    /// Whether a byte is a whole character in every charset. Digits and letters can also continue a character.
+    #[doc(hidden)]
+    pub fn is_boundary(byte: u8) -> bool {
+        byte < b'0'
+    }
+
+    /// Appends the decoded bytes, and returns whether they were valid. An invalid sequence becomes U+FFFD.
+    #[doc(hidden)]
+    pub fn decode(self, mut bytes: &[u8], out: &mut String) -> bool {
+        let mut decoder = self.0.new_decoder_without_bom_handling();
+        let mut buffer = [0; 256];
+        let mut is_valid = true;
+        loop {
+            let (result, read, written, has_errors) = decoder.decode_to_utf8(bytes, &mut buffer, true);
+            out.push_str(&String::from_utf8_lossy(&buffer[..written]));
+            is_valid &= !has_errors;
+            bytes = &bytes[read..];
+            if result == CoderResult::InputEmpty {
+                return is_valid;
+            }
         }
-        let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
-        // ASCII lines carry no information about the encoding.
-        for line in text.split_inclusive(|byte| *byte == b'\n').filter(|line| !line.is_ascii()) {
-            detector.feed(line, false);
+    }
+
+    /// Whether the bytes are UTF-8, and cannot be meaningful text in this charset.
+    #[doc(hidden)]
+    pub fn is_contradicted_by(self, bytes: &[u8]) -> bool {
+        let Ok(text) = std::str::from_utf8(bytes) else { return false };
+        if text.chars().any(|character| character.len_utf8() > 2) {
+            return true;
         }
-        detector.feed(b"", true);
-        Self(detector.guess(None, Utf8Detection::Deny))
+        if !self.0.is_single_byte() {
+            // A double-byte character is often valid UTF-8 by chance: `元` in GBK is `Ԫ`.
+            return self.0.decode_without_bom_handling_and_without_replacement(bytes).is_none();
+        }
+        // Two letters that are valid by chance yield a rare character, such as `ͳ` for the Ukrainian `Ні`.
+        text.chars()
+            .any(|character| matches!(character, '\u{80}'..'\u{330}' | '\u{386}'..'\u{500}' | '\u{531}'..))
+    }
+
+    /// The name under which `iconv` knows the same characters.
+    pub(crate) fn iconv_name(self) -> String {
+        match self.name() {
+            "GBK" => "GB18030".to_owned(),
+            "Shift_JIS" => "CP932".to_owned(),
+            "EUC-KR" => "CP949".to_owned(),
+            name => name.to_ascii_uppercase(),
+        }
     }
 
     /// The encoding's WHATWG name.
@@ -55,8 +98,25 @@ impl fmt::Debug for Charset {
     }
 }
 
+/// Looks up a name that only Java and Windows use, such as `MS936` or `EUC_KR`.
+fn for_java_name(name: &str) -> Option<&'static Encoding> {
+    let name = name.to_ascii_lowercase().replace('_', "-");
+    let code_page =
+        ["cp", "ms", "windows-", "x-windows-"].iter().find_map(|prefix| name.strip_prefix(prefix));
+    let label = match code_page.unwrap_or(&name) {
+        "874" | "tis620" => "windows-874",
+        "932" => "shift_jis",
+        "936" | "euc-cn" => "gbk",
+        "949" | "euckr" => "euc-kr",
+        "950" => "big5",
+        "eucjp" => "euc-jp",
+        _ => &name,
+    };
+    Encoding::for_label(label.as_bytes())
+}
+
 /// Whether the bytes are valid UTF-8, allowing a truncated last character.
-fn is_utf8(text: &[u8]) -> bool {
+pub(crate) fn is_utf8(text: &[u8]) -> bool {
     std::str::from_utf8(text).err().is_none_or(|error| error.error_len().is_none())
 }
 
@@ -106,14 +166,20 @@ impl<R: Read> CharsetReader<R> {
             let ascii_len = Encoding::ascii_valid_up_to(bytes);
             if ascii_len < filled {
                 let rest = &bytes[ascii_len..];
-                if !is_end && rest.len() < 4 {
+                // Wait for the rest of the line, since a few bytes can be valid UTF-8 by chance.
+                if !is_end
+                    && rest.len() < MAX_UNDECIDED_BYTES
+                    && !rest.iter().any(|byte| b"\r\n".contains(byte))
+                {
                     self.text.extend_from_slice(&bytes[..ascii_len]);
                     self.raw.copy_within(ascii_len..filled, 0);
                     self.pending_bytes = filled - ascii_len;
                     return;
                 }
-                let is_valid_utf8 = std::str::from_utf8(rest).is_ok();
-                let is_utf8 = is_valid_utf8 || (!is_end && is_utf8(rest));
+                let is_truncated = !is_end && is_utf8(rest);
+                let complete = if is_truncated { Encoding::utf8_valid_up_to(rest) } else { rest.len() };
+                let is_utf8 = self.charset == Charset::UTF_8 && is_utf8(rest)
+                    || self.charset.is_contradicted_by(&rest[..complete]);
                 let decoder = || Box::new(self.charset.0.new_decoder_without_bom_handling());
                 self.state = if is_utf8 { State::Utf8 } else { State::Other(decoder()) };
             }
@@ -181,6 +247,10 @@ mod tests {
             "valid UTF-8 must override the declared charset"
         );
         assert_eq!(read(b"\x93\x8c\x8b\x9e", "Shift_JIS"), "東京");
+        assert_eq!(read(b"5,\xd4\xaa\n", "GBK"), "5,元\n");
+        assert_eq!(read(b"\xc3\xa9\xcc\xa8", "MS936"), "茅台");
+        assert_eq!(read(b"1,\xcd\xb3\n", "windows-1251"), "1,Ні\n");
+        assert_eq!(read("姓名\n".as_bytes(), "GBK"), "姓名\n");
         assert_eq!(Charset::named("UTF-8"), Some(Charset::UTF_8));
         assert_eq!(Charset::named("latin"), None);
     }

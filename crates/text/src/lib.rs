@@ -14,6 +14,9 @@
 pub mod base64;
 pub mod calendar;
 mod charset;
+mod codec;
+mod frequent;
+mod guess;
 mod spelling;
 mod utf16;
 mod visible;
@@ -23,6 +26,10 @@ use std::io::{self, Read};
 use std::path::Path;
 
 pub use charset::{Charset, CharsetReader};
+#[doc(hidden)]
+pub use codec::Codec;
+#[doc(hidden)]
+pub use guess::CharsetGuess;
 #[doc(hidden)]
 pub use spelling::nearest;
 pub use utf16::Utf16Reader;
@@ -122,16 +129,33 @@ pub struct NotUtf8 {
     pub line: u64,
     /// The invalid byte.
     found: u8,
+    /// The likely charset of the invalid lines.
+    guess: CharsetGuess,
+    /// Whether other lines are UTF-8, which a conversion would garble.
+    is_mixed: bool,
 }
+
+/// Maximum number of invalid lines from which [`NotUtf8`] guesses a charset.
+const MAX_GUESSED_LINES: usize = 200;
 
 impl NotUtf8 {
     /// Creates the error for the invalid byte at offset `at` of `text`.
     pub fn new(text: &[u8], at: usize) -> Self {
         let before = &text[..at.min(text.len())];
+        let lines = || text.split(|byte| *byte == b'\n');
+        let mut invalid_lines = Vec::new();
+        for line in lines().filter(|line| std::str::from_utf8(line).is_err()).take(MAX_GUESSED_LINES) {
+            invalid_lines.extend_from_slice(line);
+            invalid_lines.push(b'\n');
+        }
+
+        let guess = CharsetGuess::of(&invalid_lines);
         Self {
             byte: before.len() as u64,
             line: 1 + before.iter().filter(|byte| **byte == b'\n').count() as u64,
             found: text.get(at).copied().unwrap_or_default(),
+            guess,
+            is_mixed: lines().any(|line| guess.charset.is_contradicted_by(line)),
         }
     }
 
@@ -143,15 +167,28 @@ impl NotUtf8 {
 
 impl fmt::Display for NotUtf8 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { byte, line, found } = self;
+        let Self { byte, line, found, guess, is_mixed } = self;
         write!(f, "the text is not UTF-8: byte {byte}, in line {line}, is 0x{found:02X}")?;
-        if let Some(character) = windows_1252(*found) {
+        if let Some(character) = windows_1252(*found)
+            && guess.charset.0.is_single_byte()
+        {
             write!(f, " ('{character}' in Windows-1252)")?;
         }
-        write!(
-            f,
-            "; save it as UTF-8, or convert it from the encoding that it has, as in: iconv -f WINDOWS-1252 -t UTF-8 FILE > NEW"
-        )
+
+        let charset = guess.charset.iconv_name();
+        if *is_mixed || guess.charset == Charset::UTF_8 {
+            write!(f, "; correct that line, since the text has UTF-8 elsewhere")
+        } else if guess.is_certain {
+            write!(
+                f,
+                "; save it as UTF-8, or convert it from the encoding that it has, as in: iconv -f {charset} -t UTF-8 FILE > NEW"
+            )
+        } else {
+            write!(
+                f,
+                "; save it as UTF-8. Its encoding may be {charset}, but there is too little text to be sure"
+            )
+        }
     }
 }
 

@@ -73,3 +73,30 @@ fn text_over_the_size_limit_is_rejected() {
         "it is larger than 3 bytes"
     );
 }
+
+#[test]
+fn conversion_is_advised_only_from_a_certain_charset() {
+    let error = |before: &str, text: &str| {
+        let mut bytes = before.as_bytes().to_vec();
+        Codec::named("GBK").unwrap().encode(text, &mut bytes);
+        decode(bytes).unwrap_err().to_string()
+    };
+    assert!(error("", "-- 按月统计订单金额\n").contains("iconv -f GB18030 "));
+    assert!(!error("", "-- 男\n").contains("iconv"));
+    assert!(!error("-- 订单\n", "-- 按月统计订单金额\n").contains("iconv"));
+}
+
+#[test]
+fn latin1_lacks_the_letters_of_its_windows_code_page() {
+    for (name, expected, decoded) in [("ISO-8859-1", b"\xe4?", "ä\u{80}"), ("Cp1252", b"\xe4\x80", "ä€")]
+    {
+        let codec = Codec::named(name).unwrap();
+        let mut bytes = Vec::new();
+        codec.encode("ä€", &mut bytes);
+        assert_eq!(bytes, expected);
+
+        let mut text = String::new();
+        assert!(codec.decode(b"\xe4\x80", &mut text));
+        assert_eq!(text, decoded);
+    }
+}
