@@ -93,6 +93,7 @@ impl Connection {
     fn send_ready_for_query(&mut self) -> io::Result<()> {
         self.session.close_unheld_portals();
         self.session.set_idle();
+        self.wire.encoding = self.session.settings().client_encoding();
         if self.reported_settings.as_ref() != Some(self.session.settings()) {
             for (name, value) in self.session.settings().changes_to_report(self.reported_settings.as_ref()) {
                 self.wire.put(&ParameterStatus::new(name, value))?;
@@ -135,6 +136,7 @@ impl Connection {
     }
 
     fn send_outcome(&mut self, outcome: ExecuteOutcome) -> Result<(), Failure> {
+        self.wire.encoding = self.session.settings().client_encoding();
         Ok(match outcome {
             ExecuteOutcome::Empty => self.wire.put(&EmptyQueryResponse::new()),
             ExecuteOutcome::Complete(tag) => self.wire.put(&CommandComplete::new(tag)),
@@ -215,7 +217,7 @@ impl Connection {
         let values = values.map(|(index, (value, data_type))| {
             value
                 .as_ref()
-                .map(|value| decode_as_text(value, *data_type, formats.is_binary(index)))
+                .map(|value| decode_as_text(value, *data_type, formats.is_binary(index), self.wire.encoding))
                 .transpose()
         });
         let portal = Portal::new(

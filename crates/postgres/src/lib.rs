@@ -15,8 +15,9 @@
 //!   statement early
 //! - `tables`: the catalog as PostgreSQL clients see it; `engine`: the interfaces to the cluster
 //! - `wire`: message framing
-//! - `column`, `command`, `copy`, `explain`, `lexer`, `settings`, `values`, `error`: no I/O
+//! - `client_encoding`, `column`, `command`, `copy`, `explain`, `lexer`, `settings`, `values`, `error`: no I/O
 
+mod client_encoding;
 mod clients;
 mod column;
 mod command;

@@ -9,6 +9,7 @@ use streamkeeper_pg_catalog::{Type, Value};
 use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::{DataType, Field, to_arrow_schema};
 
+use crate::client_encoding::TextLayout;
 use crate::copy::CopyEncoder;
 use crate::engine::Role;
 use crate::error::{Error, Result, error};
@@ -16,7 +17,7 @@ use crate::interrupt::Interrupt;
 use crate::preview::Preview;
 use crate::query::{Poll, RunningQuery};
 use crate::subscribe::Subscription;
-use crate::values::{Writer, write_length_prefixed};
+use crate::values::{Writer, type_of, write_length_prefixed};
 use crate::wire::MessageStream;
 
 /// How long to wait for a job's rows before checking whether the statement must end.
@@ -129,8 +130,9 @@ pub(crate) enum Encoding<'a> {
 struct RowWriter<'a> {
     context: SendContext<'a>,
     rows_sent: u64,
-    /// The fields of one row of a COPY.
+    /// Buffers for a row that is part of a COPY, or is converted to another encoding.
     scratch: Vec<u8>,
+    converted: Vec<u8>,
 }
 
 impl RowWriter<'_> {
@@ -142,18 +144,48 @@ impl RowWriter<'_> {
         }
     }
 
-    /// Writes a row of `width` length-prefixed values, which the callback `fields` appends.
-    fn write_row(&mut self, width: usize, fields: impl FnOnce(&mut Vec<u8>)) -> std::io::Result<()> {
+    fn text_layouts(&self, types: impl Iterator<Item = Type>) -> Vec<TextLayout> {
+        types.enumerate().map(|(index, data_type)| TextLayout::of(data_type, self.is_binary(index))).collect()
+    }
+
+    /// Writes a row with one length-prefixed value per layout, which the callback `fields` appends.
+    fn write_row(
+        &mut self,
+        layouts: &[TextLayout],
+        fields: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<(), Failure> {
         self.rows_sent += 1;
-        match self.context.encoding {
-            Encoding::DataRows(_) => self.context.wire.put_row(width, fields),
-            Encoding::Copy(copy) => {
-                self.scratch.clear();
-                fields(&mut self.scratch);
-                self.context.wire.put_copy_data(|out| copy.write_row(&self.scratch, self.rows_sent == 1, out))
+        let is_first = self.rows_sent == 1;
+        let Self { context: SendContext { wire, encoding, .. }, scratch, converted, .. } = self;
+        scratch.clear();
+        converted.clear();
+
+        match encoding {
+            Encoding::DataRows(_) if wire.encoding.is_utf8() => wire.put_row(layouts.len(), fields)?,
+            Encoding::DataRows(_) => {
+                fields(scratch);
+                wire.encoding.encode_fields(scratch, layouts, converted)?;
+                wire.put_row(layouts.len(), |out| out.extend_from_slice(converted))?;
             }
-            Encoding::Discard => Ok(()),
+            Encoding::Copy(copy) if copy.encoding(wire.encoding).is_utf8() => {
+                fields(scratch);
+                wire.put_copy_data(|out| copy.write_row(scratch, is_first, out))?;
+            }
+            Encoding::Copy(copy) if copy.is_binary() => {
+                fields(scratch);
+                wire.encoding.encode_fields(scratch, layouts, converted)?;
+                wire.put_copy_data(|out| copy.write_row(converted, is_first, out))?;
+            }
+            Encoding::Copy(copy) => {
+                fields(scratch);
+                copy.write_row(scratch, is_first, converted);
+                scratch.clear();
+                copy.encoding(wire.encoding).encode(converted, scratch)?;
+                wire.put_copy_data(|out| out.extend_from_slice(scratch))?;
+            }
+            Encoding::Discard => {}
         }
+        Ok(())
     }
 
     fn write_batch(&mut self, fields: &[Field], batch: &RecordBatch) -> Result<(), Failure> {
@@ -161,10 +193,10 @@ impl RowWriter<'_> {
             Writer::new(&field.data_type.kind, array, self.is_binary(index), self.context.zone)
         });
         let writers = writers.collect::<Result<Vec<_>>>()?;
+        let layouts =
+            self.text_layouts(fields.iter().take(writers.len()).map(|field| type_of(&field.data_type.kind)));
         for row in 0..batch.num_rows() {
-            self.write_row(writers.len(), |out| {
-                writers.iter().for_each(|writer| writer.write_field(row, out))
-            })?;
+            self.write_row(&layouts, |out| writers.iter().for_each(|writer| writer.write_field(row, out)))?;
         }
         Ok(())
     }
@@ -175,8 +207,9 @@ impl RowWriter<'_> {
         rows: impl Iterator<Item = Vec<Value>>,
     ) -> Result<(), Failure> {
         let is_binary: Vec<bool> = (0..types.len()).map(|index| self.is_binary(index)).collect();
+        let layouts = self.text_layouts(types.iter().copied());
         for row in rows {
-            self.write_row(types.len(), |out| {
+            self.write_row(&layouts, |out| {
                 for ((value, data_type), is_binary) in row.iter().zip(types).zip(&is_binary) {
                     match value {
                         Value::Null => out.extend((-1i32).to_be_bytes()),
@@ -249,7 +282,7 @@ impl Rows {
     pub(crate) fn send(&mut self, max_rows: u64, context: SendContext<'_>) -> Result<u64, Failure> {
         context.interrupt.require_role(self.planned_as)?;
         self.notices.drain(..).try_for_each(|notice| context.wire.put_notice(&notice))?;
-        let mut writer = RowWriter { context, rows_sent: 0, scratch: Vec::new() };
+        let mut writer = RowWriter { context, rows_sent: 0, scratch: Vec::new(), converted: Vec::new() };
         match &mut self.source {
             RowSource::Values { types, rows, .. } => {
                 writer.write_values(types, rows.take(usize::try_from(max_rows).unwrap_or(usize::MAX)))?

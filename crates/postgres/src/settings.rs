@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use streamkeeper_sql::zone::Zone;
 
+use crate::client_encoding::ClientEncoding;
 use crate::error::{Result, error};
 
+const CLIENT_ENCODING: &str = "client_encoding";
 pub(crate) const TIME_ZONE: &str = "timezone";
 pub(crate) const SEARCH_PATH: &str = "search_path";
 /// How long a query with LIMIT waits for the rows of an unbounded source.
@@ -34,7 +36,7 @@ use AllowedValues::{Anything, DefaultOnly};
 const BUILT_IN_SETTINGS: &[(&str, &str, AllowedValues, bool)] = &[
     ("application_name", "", Anything, true),
     ("bytea_output", "hex", DefaultOnly, false),
-    ("client_encoding", "UTF8", DefaultOnly, true),
+    (CLIENT_ENCODING, "UTF8", Anything, true),
     ("client_min_messages", "notice", Anything, false),
     ("DateStyle", "ISO, MDY", DefaultOnly, true),
     ("default_transaction_isolation", "read committed", Anything, false),
@@ -179,8 +181,10 @@ impl Settings {
                 return Err(error("42704", format!("unrecognized configuration parameter \"{name}\"")));
             }
             ("datestyle", _) if normalized(value).contains("iso") => return Ok(()),
-            // UNICODE is an alias of UTF8, and a SQL_ASCII client accepts bytes without conversion.
-            ("client_encoding", _) if ["unicode", "sqlascii"].contains(&&*normalized(value)) => return Ok(()),
+            (CLIENT_ENCODING, _) => match ClientEncoding::named(value) {
+                Some(encoding) => encoding.name,
+                None => return invalid("; use UTF8, or an encoding such as WIN1252, GBK, BIG5, SJIS or UHC"),
+            },
             (_, Some((_, default_value, DefaultOnly, _))) => {
                 return if normalized(value) == normalized(default_value) {
                     Ok(())
@@ -203,6 +207,13 @@ impl Settings {
     pub(crate) fn reset(&mut self, name: &str, defaults: &Self) {
         self.0.remove(name);
         self.0.extend(defaults.0.get_key_value(name).map(|(name, value)| (name.clone(), value.clone())));
+    }
+
+    pub(crate) fn client_encoding(&self) -> ClientEncoding {
+        self.0
+            .get(CLIENT_ENCODING)
+            .and_then(|name| ClientEncoding::named(name))
+            .unwrap_or(ClientEncoding::UTF8)
     }
 
     pub(crate) fn statement_timeout(&self) -> Option<Duration> {

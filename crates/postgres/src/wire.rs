@@ -12,6 +12,7 @@ use pgwire::messages::response::{ErrorResponse, NoticeResponse};
 use pgwire::messages::{DecodeContext, Message, PgWireFrontendMessage, ProtocolVersion};
 use rustls::{ServerConnection, StreamOwned};
 
+use crate::client_encoding::ClientEncoding;
 use crate::error::Error;
 
 /// The output buffer is flushed when it reaches this size.
@@ -86,6 +87,8 @@ pub(crate) struct MessageStream {
     context: DecodeContext,
     unsent: Vec<u8>,
     scratch: BytesMut,
+    /// The encoding of the strings in messages. The caller converts the values of rows and parameters.
+    pub(crate) encoding: ClientEncoding,
 }
 
 impl MessageStream {
@@ -93,7 +96,13 @@ impl MessageStream {
     pub(crate) fn new(stream: Stream) -> Self {
         let mut context = DecodeContext::new(ProtocolVersion::PROTOCOL3_0);
         (context.awaiting_frontend_ssl, context.awaiting_frontend_startup) = (false, false);
-        Self { stream: BufReader::new(stream), context, unsent: Vec::new(), scratch: BytesMut::new() }
+        Self {
+            stream: BufReader::new(stream),
+            context,
+            unsent: Vec::new(),
+            scratch: BytesMut::new(),
+            encoding: ClientEncoding::UTF8,
+        }
     }
 
     /// Removes the authentication deadline: an authenticated client may be idle indefinitely.
@@ -123,6 +132,13 @@ impl MessageStream {
         let mut frame = BytesMut::zeroed(5 + length);
         frame[..5].copy_from_slice(&header);
         self.stream.read_exact(&mut frame[5..])?;
+        if !self.encoding.is_utf8() {
+            match decode_strings(self.encoding, kind, &frame[5..]) {
+                Ok(decoded) => frame = decoded,
+                Err(rejection) => return Ok(IncomingMessage::Rejected(kind, rejection)),
+            }
+        }
+
         // Validate the statement text here, because the decoder would silently replace invalid UTF-8.
         let text = frame[5..].split(|byte| *byte == 0).nth(usize::from(kind == b'P'));
         if matches!(kind, b'P' | b'Q') && text.is_some_and(|text| std::str::from_utf8(text).is_err()) {
@@ -136,7 +152,15 @@ impl MessageStream {
     pub(crate) fn put(&mut self, message: &impl Message) -> io::Result<()> {
         self.scratch.clear();
         message.encode(&mut self.scratch).map_err(protocol_error)?;
-        self.unsent.extend_from_slice(&self.scratch);
+        if self.encoding.is_utf8() {
+            self.unsent.extend_from_slice(&self.scratch);
+        } else {
+            let kind = self.scratch[0];
+            self.unsent.push(kind);
+            crate::values::write_length_prefixed(&mut self.unsent, 4, |out| {
+                encode_strings(self.encoding, kind, &self.scratch[5..], out)
+            });
+        }
         self.flush_if_full()
     }
 
@@ -176,6 +200,42 @@ impl MessageStream {
         self.unsent.clear();
         self.unsent.shrink_to(2 * FLUSH_THRESHOLD_BYTES);
         sent
+    }
+}
+
+/// Builds the frame of a client's message, with the strings at the start of its `body` in UTF-8.
+fn decode_strings(encoding: ClientEncoding, kind: u8, body: &[u8]) -> Result<BytesMut, Error> {
+    let count = match kind {
+        b'P' | b'B' => 2,
+        b'Q' | b'D' | b'E' | b'C' | b'f' => 1,
+        _ => 0,
+    };
+    let length = body.split_inclusive(|byte| *byte == 0).take(count).map(<[u8]>::len).sum();
+    let (strings, rest) = body.split_at(length);
+    let strings = encoding.decode(strings)?;
+
+    let length = (4 + strings.len() + rest.len()) as u32;
+    Ok([&[kind][..], &length.to_be_bytes(), &strings, rest].concat().as_slice().into())
+}
+
+/// Appends the `body` of a server's message, with its strings in the client's encoding.
+fn encode_strings(encoding: ClientEncoding, kind: u8, body: &[u8], out: &mut Vec<u8>) {
+    /// The size of a column's description after its name, including the name's terminator.
+    const COLUMN_ATTRIBUTE_BYTES: usize = 19;
+
+    // Ignore errors: a message or a name is still useful with `?` for the characters that the encoding lacks.
+    match kind {
+        b'E' | b'N' | b'S' => _ = encoding.encode(body, out),
+        b'T' => {
+            let (count, mut columns) = body.split_at(2);
+            out.extend_from_slice(count);
+            while let Some(end) = columns.iter().position(|byte| *byte == 0) {
+                _ = encoding.encode(&columns[..end], out);
+                out.extend_from_slice(&columns[end..end + COLUMN_ATTRIBUTE_BYTES]);
+                columns = &columns[end + COLUMN_ATTRIBUTE_BYTES..];
+            }
+        }
+        _ => out.extend_from_slice(body),
     }
 }
 

@@ -50,7 +50,8 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("pg_my_temp_schema", &[], T::OID, |_| Ok(0.into())),
     function("pg_is_other_temp_schema pg_relation_is_publishable", &[T::OID], T::BOOL, |_| Ok(false.into())),
     function("pg_advisory_unlock_all", &[], T::VOID, |_| Ok("".into())),
-    function("pg_client_encoding getdatabaseencoding", &[], T::NAME, |_| Ok("UTF8".into())),
+    function("pg_client_encoding", &[], T::NAME, |c| Ok(c.executor.setting("client_encoding").map_or("UTF8".into(), Value::from))),
+    function("getdatabaseencoding", &[], T::NAME, |_| Ok("UTF8".into())),
     function("pg_encoding_to_char", &[T::INT4], T::NAME, |c| Ok((if c.int(0) == 6 { "UTF8" } else { "" }).into())),
     function("current_setting", &[T::TEXT, T::BOOL], T::TEXT, |c| match c.executor.setting(c.str(0)) {
         None if !c.get(1).is_true() => Err(error("42704", format!("unrecognized configuration parameter \"{}\"", c.str(0)))),

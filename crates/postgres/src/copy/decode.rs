@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, StringBuilder};
 use streamkeeper_pg_catalog::Type;
+use streamkeeper_text::Charset;
 
 use super::{BINARY_HEADER, CopyFormat, Format};
+use crate::client_encoding::ClientEncoding;
 use crate::error::{Error, Result, error};
 use crate::values::{decode_as_text, invalid_utf8_error};
 
@@ -42,6 +44,9 @@ struct RecordScan {
 
 pub(crate) struct CopyDecoder {
     format: CopyFormat,
+    encoding: ClientEncoding,
+    /// The last word of the input, which is not converted yet because it may end within a character.
+    unconverted: Vec<u8>,
     /// The name and type of each column.
     columns: Vec<(String, Type)>,
     /// The undecoded input, from the start of the current record.
@@ -71,6 +76,8 @@ pub(crate) fn error_at_line(line: u64, cause: Error) -> Error {
 impl CopyDecoder {
     pub(crate) fn new(format: CopyFormat, columns: Vec<(String, Type)>) -> Self {
         Self {
+            encoding: format.encoding(ClientEncoding::UTF8),
+            unconverted: Vec::new(),
             format,
             values: columns.iter().map(|_| StringBuilder::new()).collect(),
             columns,
@@ -86,8 +93,36 @@ impl CopyDecoder {
         }
     }
 
+    pub(crate) fn with_client_encoding(self, client: ClientEncoding) -> Self {
+        Self { encoding: self.format.encoding(client), ..self }
+    }
+
     /// Decodes more data, and returns the batches that it completes.
     pub(crate) fn push(&mut self, data: &[u8]) -> Result<Vec<DecodedBatch>> {
+        if self.encoding.is_utf8() || self.format.is_binary() {
+            self.decode_records(data)?;
+        } else {
+            // Convert one line at a time, so that an error has its line number.
+            for line in data.split_inclusive(|byte| *byte == b'\n') {
+                let complete =
+                    line.iter().rposition(|byte| Charset::is_boundary(*byte)).map_or(0, |at| at + 1);
+                self.unconverted.extend_from_slice(&line[..complete]);
+                if complete > 0 || self.unconverted.len() > MAX_RECORD_BYTES {
+                    self.convert_input()?;
+                }
+                self.unconverted.extend_from_slice(&line[complete..]);
+            }
+        }
+        Ok(std::mem::take(&mut self.batches))
+    }
+
+    fn convert_input(&mut self) -> Result<()> {
+        let input = std::mem::take(&mut self.unconverted);
+        let text = self.encoding.decode(&input).map_err(|cause| error_at_line(self.line_number, cause))?;
+        self.decode_records(&text)
+    }
+
+    fn decode_records(&mut self, data: &[u8]) -> Result<()> {
         let mut pending = std::mem::take(&mut self.pending_input);
         pending.extend_from_slice(data);
 
@@ -111,11 +146,12 @@ impl CopyDecoder {
         }
         pending.drain(..pending.len() - retained_bytes);
         self.pending_input = pending;
-        Ok(std::mem::take(&mut self.batches))
+        Ok(())
     }
 
     /// Handles the end of the input, and returns the remaining batches.
     pub(crate) fn finish(mut self) -> Result<Vec<DecodedBatch>> {
+        self.convert_input()?;
         let last = std::mem::take(&mut self.pending_input);
         let decoded = match self.format.format {
             _ if self.has_ended => Ok(()),
@@ -229,7 +265,9 @@ impl CopyDecoder {
         rest = tuple;
         for ((_, data_type), values) in self.columns.iter().zip(&mut self.values) {
             let value = read_binary_field(&mut rest).flatten();
-            values.append_option(value.map(|bytes| decode_as_text(bytes, *data_type, true)).transpose()?);
+            values.append_option(
+                value.map(|bytes| decode_as_text(bytes, *data_type, true, self.encoding)).transpose()?,
+            );
         }
         self.end_row(length)?;
         self.line_number += 1;

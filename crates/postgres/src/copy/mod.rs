@@ -6,6 +6,7 @@ mod decode;
 use sqlparser::ast::{Ident, ObjectName};
 
 pub(crate) use self::decode::{CopyDecoder, DecodedBatch, error_at_line};
+use crate::client_encoding::ClientEncoding;
 use crate::column::Column;
 use crate::error::{Error, Result, error, syntax_error, unsupported};
 use crate::lexer::{self, Cursor, Token, TokenKind};
@@ -30,6 +31,7 @@ struct Options {
     null: Option<String>,
     quote: Option<u8>,
     escape: Option<u8>,
+    encoding: Option<ClientEncoding>,
     /// The columns that are always quoted. An empty list stands for `*`.
     force_quote: Option<Vec<String>>,
 }
@@ -57,6 +59,7 @@ pub(crate) struct CopyFormat {
     null: String,
     quote: u8,
     escape: u8,
+    encoding: Option<ClientEncoding>,
 }
 
 /// Encodes the rows of one COPY.
@@ -156,10 +159,10 @@ impl Options {
             "force_quote" => self.force_quote = Some(parse_column_list(cursor)?),
             "force" if cursor.take(&["quote"]) => self.force_quote = Some(parse_column_list(cursor)?),
             "encoding" => {
-                let encoding = parse_string(cursor)?;
-                if !["utf8", "utf-8", "unicode"].contains(&&*encoding.to_lowercase()) {
-                    return Err(unsupported(format_args!("COPY with the encoding {encoding}")));
-                }
+                let name = parse_string(cursor)?;
+                let encoding = ClientEncoding::named(&name);
+                self.encoding =
+                    Some(encoding.ok_or_else(|| unsupported(format_args!("COPY with the encoding {name}")))?);
             }
             _ => return Err(error("42601", format!("option \"{name}\" not recognized"))),
         }
@@ -225,7 +228,7 @@ fn parse_column_list(cursor: &mut Cursor<'_, '_>) -> Result<Vec<String>> {
 impl CopyCommand {
     /// Validates the options, and returns them with their defaults filled in.
     pub(crate) fn format(&self) -> Result<CopyFormat> {
-        let Options { format, has_header, delimiter, ref null, quote, escape, ref force_quote } =
+        let Options { format, has_header, delimiter, ref null, quote, escape, encoding, ref force_quote } =
             self.options;
         let is_csv = format == Format::Csv;
         if format == Format::Binary && (has_header || delimiter.is_some() || null.is_some()) {
@@ -251,7 +254,15 @@ impl CopyCommand {
                 "COPY NULL must not contain the delimiter, the quote or a line break",
             ));
         }
-        Ok(CopyFormat { format, has_header, delimiter, null, quote, escape: escape.unwrap_or(quote) })
+        Ok(CopyFormat {
+            format,
+            has_header,
+            delimiter,
+            null,
+            quote,
+            escape: escape.unwrap_or(quote),
+            encoding,
+        })
     }
 
     /// Validates the options for a result with these columns, and creates its encoder.
@@ -271,12 +282,21 @@ impl CopyCommand {
 }
 
 impl CopyFormat {
+    /// The encoding of the data. As in PostgreSQL, the option ENCODING does not apply to the binary format.
+    fn encoding(&self, client: ClientEncoding) -> ClientEncoding {
+        self.encoding.filter(|_| !self.is_binary()).unwrap_or(client)
+    }
+
     pub(crate) fn is_binary(&self) -> bool {
         self.format == Format::Binary
     }
 }
 
 impl CopyEncoder {
+    pub(crate) fn encoding(&self, client: ClientEncoding) -> ClientEncoding {
+        self.options.encoding(client)
+    }
+
     pub(crate) fn is_binary(&self) -> bool {
         self.options.is_binary()
     }

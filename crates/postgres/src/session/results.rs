@@ -160,7 +160,9 @@ impl Session {
         wire.put(&CopyOutResponse::new(is_binary.into(), columns.len() as i16, formats))?;
 
         if let Some(header) = encoder.header_line(columns) {
-            wire.put_copy_data(|out| out.extend(header))?;
+            let mut encoded = Vec::new();
+            encoder.encoding(wire.encoding).encode(&header, &mut encoded)?;
+            wire.put_copy_data(|out| out.extend(encoded))?;
         }
 
         let sent = rows.send(u64::MAX, self.send_context(wire, Encoding::Copy(encoder), Wait::Forever))?;

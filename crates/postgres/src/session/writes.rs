@@ -235,7 +235,8 @@ impl Session {
         wire.send()?;
 
         let columns = fields.into_iter().map(|field| (field.name, type_of(&field.data_type.kind))).collect();
-        let copied = self.receive_rows(&write, CopyDecoder::new(format.clone(), columns), wire);
+        let decoder = CopyDecoder::new(format.clone(), columns).with_client_encoding(wire.encoding);
+        let copied = self.receive_rows(&write, decoder, wire);
         self.engine.session().read_within(&self.writes);
 
         let lost = error("08006", "connection to client lost");

@@ -7,9 +7,16 @@ use streamkeeper_pg_catalog::Type;
 
 use super::time::{put, write_date, write_time, write_timestamp};
 use super::{DAY_MICROS, POSTGRES_EPOCH_DAYS, invalid_utf8_error};
+use crate::client_encoding::{ClientEncoding, TextLayout};
 use crate::error::{Result, error};
 
-pub(crate) fn decode_as_text(bytes: &[u8], data_type: Type, is_binary: bool) -> Result<String> {
+pub(crate) fn decode_as_text(
+    bytes: &[u8],
+    data_type: Type,
+    is_binary: bool,
+    encoding: ClientEncoding,
+) -> Result<String> {
+    let bytes = &*encoding.decode_value(bytes, TextLayout::of(data_type, is_binary))?;
     let mut text = Vec::new();
     if !is_binary {
         text.extend(bytes);
