@@ -9,7 +9,7 @@ use md5::Md5;
 use sha1::Sha1;
 use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use streamkeeper_net::form;
-use streamkeeper_text::base64;
+use streamkeeper_text::{Codec, base64};
 use streamkeeper_types::schema::TypeKind;
 
 use super::signature::ResultNullability::{Always, OfArguments};
@@ -247,7 +247,9 @@ fn from_base64(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     }
 }
 
+#[derive(Clone, Copy)]
 enum Charset {
+    Legacy(Codec),
     Ascii,
     Latin1,
     Utf8,
@@ -262,18 +264,33 @@ fn parse_charset(name: &str) -> Result<Charset, EvalError> {
         "UTF-16" => Charset::Utf16 { big_endian: true, has_bom: true },
         "UTF-16BE" => Charset::Utf16 { big_endian: true, has_bom: false },
         "UTF-16LE" => Charset::Utf16 { big_endian: false, has_bom: false },
-        _ => {
-            return Err(EvalError(format!(
-                "unknown character set '{name}'; expected US-ASCII, ISO-8859-1, UTF-8, UTF-16, \
-                 UTF-16BE or UTF-16LE"
-            )));
-        }
+        _ => Charset::Legacy(Codec::named(name).ok_or_else(|| {
+            EvalError(format!(
+                "unknown character set '{name}'; expected a name such as UTF-8, UTF-16, ISO-8859-1, \
+                 windows-1252, GBK, Big5, Shift_JIS or EUC-KR"
+            ))
+        })?),
     })
+}
+
+/// The most recently parsed charset. Nearly all calls have the same name in each row.
+#[derive(Default)]
+struct CharsetCache<'a>(Option<(&'a str, Charset)>);
+
+impl<'a> CharsetCache<'a> {
+    fn parse(&mut self, name: &'a str) -> Result<Charset, EvalError> {
+        match self.0 {
+            Some((cached, charset)) if cached == name => Ok(charset),
+            _ => Ok(self.0.insert((name, parse_charset(name)?)).1),
+        }
+    }
 }
 
 fn encode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = a.str(0);
     let name = a.str(1);
+    let mut charsets = CharsetCache::default();
+    let mut encoded = Vec::new();
     let mut result = BinaryBuilder::new();
     for row in 0..a.rows {
         let (Some(text), Some(name)) = (text.get(row), name.get(row)) else {
@@ -281,7 +298,12 @@ fn encode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             continue;
         };
         let narrow = |limit: u32| text.chars().map(move |c| if (c as u32) < limit { c as u8 } else { b'?' });
-        match parse_charset(name)? {
+        match charsets.parse(name)? {
+            Charset::Legacy(codec) => {
+                encoded.clear();
+                codec.encode(text, &mut encoded);
+                result.append_value(&encoded);
+            }
             Charset::Utf8 => result.append_value(text),
             Charset::Ascii => result.append_value(narrow(0x80).collect::<Vec<u8>>()),
             Charset::Latin1 => result.append_value(narrow(0x100).collect::<Vec<u8>>()),
@@ -299,11 +321,13 @@ fn encode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 fn decode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let bytes = a.bin(0);
     let name = a.str(1);
+    let mut charsets = CharsetCache::default();
     let mut failed = None;
     let result = string_column(a, |i, out| {
         let bytes = bytes.get(i)?;
         let name = name.get(i)?;
-        match parse_charset(name) {
+        match charsets.parse(name) {
+            Ok(Charset::Legacy(codec)) => _ = codec.decode(bytes, out),
             Ok(Charset::Utf8) => out.push_str(&String::from_utf8_lossy(bytes)),
             Ok(Charset::Latin1) => out.extend(bytes.iter().map(|b| char::from(*b))),
             Ok(Charset::Ascii) => {

@@ -85,6 +85,7 @@ pub(super) fn bind(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Resu
 
 fn is_charset(name: &str) -> bool {
     ["utf", "iso", "us-", "windows"].iter().any(|start| name.to_ascii_lowercase().starts_with(start))
+        || streamkeeper_text::Codec::named(name).is_some()
 }
 
 /// Binds `greatest` or `least`, which ignore NULLs.
