@@ -9,12 +9,14 @@ use std::ffi::OsString;
 use crate::pipeline::is_pipeline_file;
 
 /// Flink's spellings of options, each with its Streamkeeper equivalent.
-const ALIASES: [(&str, &str); 7] = [
+const ALIASES: [(&str, &str); 9] = [
     ("-py", "--python"),
     ("-pyfs", "--python-files"),
     ("--pyFiles", "--python-files"),
     ("-pyarch", "--python-archives"),
     ("--pyArchives", "--python-archives"),
+    ("-pyreq", "--python-requirements"),
+    ("--pyRequirements", "--python-requirements"),
     ("-pyexec", "--python-executable"),
     ("-pyclientexec", "--python-client-executable"),
 ];
@@ -24,7 +26,7 @@ const PROGRAM_OPTIONS: [&str; 3] = ["-j", "--jarfile", "--python"];
 
 /// The options, besides [`PROGRAM_OPTIONS`], that take a value and apply to programs. They may also follow
 /// the program on the command line.
-const VALUE_OPTIONS: [&str; 15] = [
+const VALUE_OPTIONS: [&str; 16] = [
     "--engine",
     "-c",
     "--class",
@@ -38,6 +40,7 @@ const VALUE_OPTIONS: [&str; 15] = [
     "--set",
     "--python-files",
     "--python-archives",
+    "--python-requirements",
     "--python-executable",
     "--python-client-executable",
 ];

@@ -160,12 +160,13 @@ pub(super) fn translate_setting(key: &str, value: &str, directory: &Path) -> Opt
         OptionTranslation::Dropped
     } else if DIRECTORY_KEYS.contains(&key) && !value.contains("://") && !value.starts_with("file:") {
         translation_for(format!("file://{}", absolute_path(value, directory)))
-    } else if key == "python.files" || key == "python.archives" {
+    } else if matches!(key, "python.files" | "python.archives" | "python.requirements") {
+        let separator = if key == "python.requirements" { "#" } else { "," };
         let file = |file: &str| match file.trim() {
             file if file.is_empty() || file.contains("://") => file.to_owned(),
             file => absolute_path(file, directory),
         };
-        translation_for(value.split(',').map(file).collect::<Vec<_>>().join(","))
+        translation_for(value.split(separator).map(file).collect::<Vec<_>>().join(separator))
     } else {
         OptionTranslation::Unchanged
     }

@@ -24,6 +24,7 @@ const PYTHON_CLIENT_EXECUTABLE: &str = "python.client.executable";
 pub(super) const PYTHON_PATH: &str = "python.pythonpath";
 pub(super) const PYTHON_FILES: &str = "python.files";
 pub(super) const PYTHON_ARCHIVES: &str = "python.archives";
+pub(super) const PYTHON_REQUIREMENTS: &str = "python.requirements";
 pub(super) const PYTHON_TIMEOUT: &str = "python.fn-execution.timeout";
 pub(super) const JAVA_EXECUTABLE: &str = "java.executable";
 pub(super) const JAVA_OPTIONS: &str = "java.options";
@@ -292,6 +293,12 @@ setting(
         "",
         "comma-separated ZIP or tar files, as `FILE` or `FILE#DIRECTORY`, to unpack in the working directory of Python UDFs",
     ),
+    setting(
+        PYTHON_REQUIREMENTS,
+        Kind::Text,
+        "",
+        "a requirements file that pip installs for Python UDFs; `FILE#DIRECTORY` installs offline from that directory",
+    ),
     setting(PYTHON_TIMEOUT, Kind::Duration, "5 min", "timeout of one call of a Python UDF"),
     ignored("python.execution-mode"),
     ignored("python.fn-execution.arrow.batch.size"),
@@ -306,7 +313,6 @@ setting(
     ignored("python.metric.enabled"),
     ignored("python.operator-chaining.enabled"),
     ignored("python.profile.enabled"),
-    ignored("python.requirements"),
     ignored("python.state.cache-size"),
     ignored("python.systemenv.enabled"),
     setting(JAVA_EXECUTABLE, Kind::Text, "", "JVM executable for [Java UDFs](../sql/functions.md#java)")

@@ -20,8 +20,8 @@ use self::keys::{
 pub(crate) use self::keys::{CDC_EVENTS_DUPLICATE, was_unvalidated_in_earlier_release};
 pub use self::keys::{MAX_RESULT_ROWS, RESNAPSHOT, RESULT_MODE, RUNTIME_MODE, SETTINGS};
 pub(crate) use self::runtimes::{
-    jar_catalog_types, jar_connectors, java_settings, predict_options, python_archives, python_settings,
-    temporary_directory,
+    jar_catalog_types, jar_connectors, java_settings, predict_options, python_archives, python_requirements,
+    python_settings, temporary_directory,
 };
 use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
 use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};

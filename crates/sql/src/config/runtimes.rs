@@ -12,7 +12,7 @@ use super::keys::{
     ASYNC_CONCURRENCY, ASYNC_RETRIES, ASYNC_RETRY_DELAY, ASYNC_RETRY_STRATEGY, ASYNC_TIMEOUT, JARS,
     JAVA_CATALOGS, JAVA_CONNECTORS, JAVA_EXECUTABLE, JAVA_FLINK_JARS, JAVA_OPTIONS, JAVA_TIMEOUT,
     JOB_PARAMETERS, PREDICT_CONCURRENCY, PREDICT_TIMEOUT, PYTHON_ARCHIVES, PYTHON_EXECUTABLE, PYTHON_FILES,
-    PYTHON_PATH, PYTHON_TIMEOUT,
+    PYTHON_PATH, PYTHON_REQUIREMENTS, PYTHON_TIMEOUT,
 };
 use super::separated;
 use crate::models::PredictOptions;
@@ -46,6 +46,11 @@ pub(crate) fn python_settings(config: &Config, base_dir: &Path) -> python::Setti
 /// The entries of `python.archives`.
 pub(crate) fn python_archives(config: &Config, base_dir: &Path) -> Vec<python::Archive> {
     python::Archive::parse_list(config.get(PYTHON_ARCHIVES).unwrap_or_default(), base_dir)
+}
+
+/// The value of `python.requirements`.
+pub(crate) fn python_requirements(config: &Config, base_dir: &Path) -> Option<python::Requirements> {
+    python::Requirements::parse(config.get(PYTHON_REQUIREMENTS)?, base_dir)
 }
 
 /// The directory for temporary files. This call does not initialize the process's memory settings, so the

@@ -347,12 +347,14 @@ impl Session {
         let mut python = config::python_settings(&self.config, &self.base_dir);
         python.paths.extend(self.script_dir.clone());
         let archives = config::python_archives(&self.config, &self.base_dir);
+        let requirements = config::python_requirements(&self.config, &self.base_dir);
         let java = config::java_settings(&self.config, &self.base_dir);
         let has_tuple_rows = !self.features().has(Feature::PyFlinkRows);
 
         let mut languages = self.languages.lock().unwrap_or_else(PoisonError::into_inner);
         if languages.python.settings != python
             || languages.python.archives() != archives
+            || languages.python.requirements() != requirements.as_ref()
             || languages.python.has_tuple_rows != has_tuple_rows
         {
             let mut runtime = if archives.is_empty() {
@@ -360,6 +362,9 @@ impl Session {
             } else {
                 PythonRuntime::with_archives(python, archives, config::temporary_directory(&self.config))
             };
+            if let Some(requirements) = requirements {
+                runtime.require(requirements, config::temporary_directory(&self.config));
+            }
             runtime.has_tuple_rows = has_tuple_rows;
             languages.python = Arc::new(runtime);
         }

@@ -1,6 +1,7 @@
 //! Finds the files that a job's UDFs need on this host, and reads them.
 //!
-//! Jars, `python.archives` and the entries of `python.files` are read whole. From the working directory and
+//! Jars, `python.archives`, `python.requirements` and `python.files` are read whole.
+//! From the working directory and
 //! the script's directory, only the modules and packages that the UDFs import are read. A file that does not
 //! exist on this host is skipped, because it may exist on the cluster's hosts. Invariant: no more than the
 //! size limit is read.
@@ -15,7 +16,7 @@ use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::planning::bounded;
 
 use super::imports::{imported_modules, is_module_name};
-use super::{PYTHON_FILES_KEY, configured_archives, configured_jars, resolve_path};
+use super::{PYTHON_FILES_KEY, configured_archives, configured_jars, configured_requirements, resolve_path};
 
 /// The minimum size that each file or directory counts against the size limit. This bounds the number of
 /// entries.
@@ -106,6 +107,7 @@ pub fn collect(spec: &JobSpec, max_bytes: u64) -> Result<Vec<PackedFile>, String
             let content = reader.read(&archive.path)?;
             files.push(PackedFile::new(FileKind::PythonArchive, archive.path, content));
         }
+        files.extend(read_requirements(spec, &mut reader)?);
 
         let mut modules = ModulePath { entries: Vec::new(), pending_imports: python_modules, reader };
         modules.load(spec)?;
@@ -116,6 +118,32 @@ pub fn collect(spec: &JobSpec, max_bytes: u64) -> Result<Vec<PackedFile>, String
                 PathEntry::Directory(path, contents) => files.push(PackedFile::modules(path, &contents)?),
             }
         }
+    }
+    Ok(files)
+}
+
+/// Reads the file of `python.requirements`, and the packages in its cache directory.
+fn read_requirements(spec: &JobSpec, reader: &mut BoundedReader) -> Result<Vec<PackedFile>, String> {
+    let Some(requirements) = configured_requirements(spec).filter(|requirements| requirements.file.is_file())
+    else {
+        return Ok(Vec::new());
+    };
+    let content = reader.read(&requirements.file)?;
+    let mut files = vec![PackedFile::new(FileKind::PythonArchive, requirements.file, content)];
+
+    if let Some(cache) = requirements.cache.filter(|cache| cache.is_dir()) {
+        let mut packages = BTreeMap::new();
+        for entry in std::fs::read_dir(&cache).map_err(|error| read_error(&cache, &error))? {
+            let entry = entry.map_err(|error| read_error(&cache, &error))?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if [".whl", ".tar.gz", ".tar.bz2", ".tgz", ".zip"]
+                .iter()
+                .any(|extension| name.ends_with(extension))
+            {
+                packages.insert(name, reader.read(&entry.path())?);
+            }
+        }
+        files.push(PackedFile::modules(cache, &packages)?);
     }
     Ok(files)
 }

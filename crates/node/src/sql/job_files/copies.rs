@@ -16,9 +16,11 @@ use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql::parser::Statement;
 use streamkeeper_sql::udf::ScratchDirectory;
+use streamkeeper_sql::udf::python::Requirements;
 
 use super::{
-    JARS_KEY, PYTHON_ARCHIVES_KEY, PYTHON_FILES_KEY, configured_archives, configured_jars, resolve_path,
+    JARS_KEY, PYTHON_ARCHIVES_KEY, PYTHON_FILES_KEY, PYTHON_REQUIREMENTS_KEY, configured_archives,
+    configured_jars, configured_requirements, resolve_path,
 };
 
 const DIRECTORY_PREFIX: &str = "streamkeeper-job-files-";
@@ -98,20 +100,28 @@ impl LocalCopies {
     }
 
     /// Configures the job to use the local copies. They are prepended to Python's module path, and they
-    /// replace the configured archives and JARs.
+    /// replace the configured archives, requirements and JARs.
     pub(in crate::sql) fn configure(&self, spec: &JobSpec, config: &mut Config) -> Result<(), String> {
         if self.0.is_empty() {
             return Ok(());
         }
 
         let mut python: Vec<_> = self.0.iter().filter(|copy| copy.file.kind != FileKind::Jar).collect();
+        let mut take_copy = |path: PathBuf| {
+            let position = python.iter().position(|copy| copy.file.path == path);
+            position.map_or(path, |position| python.remove(position).path.clone())
+        };
+
         let mut archives = Vec::new();
         for archive in configured_archives(spec) {
-            let position = python.iter().position(|copy| copy.file.path == archive.path);
-            let path = position.map_or(archive.path, |position| python.remove(position).path.clone());
-            archives.push(format!("{}#{}", path.display(), archive.target));
+            archives.push(format!("{}#{}", take_copy(archive.path).display(), archive.target));
         }
         config.set(PYTHON_ARCHIVES_KEY, &archives.join(","))?;
+
+        if let Some(Requirements { file, cache }) = configured_requirements(spec) {
+            let copied = Requirements { file: take_copy(file), cache: cache.map(take_copy) };
+            config.set(PYTHON_REQUIREMENTS_KEY, &copied.to_string())?;
+        }
 
         let python = python.iter().map(|copy| copy.path.to_string_lossy().into_owned());
         let python: Vec<String> = python.chain(spec.configuration.get(PYTHON_FILES_KEY).cloned()).collect();

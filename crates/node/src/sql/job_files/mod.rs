@@ -10,7 +10,7 @@ mod imports;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_sql::udf::python::Archive;
+use streamkeeper_sql::udf::python::{Archive, Requirements};
 
 pub use self::collect::{collect, set_script_directory, uses_files};
 pub(super) use self::copies::LocalCopies;
@@ -18,6 +18,7 @@ use super::job_spec::DIRECTORY_KEY;
 
 const PYTHON_FILES_KEY: &str = "python.files";
 const PYTHON_ARCHIVES_KEY: &str = "python.archives";
+const PYTHON_REQUIREMENTS_KEY: &str = "python.requirements";
 const JARS_KEY: &str = "pipeline.jars";
 
 /// The directory to which the paths in a spec are relative.
@@ -42,6 +43,11 @@ fn configured_archives(spec: &JobSpec) -> Vec<Archive> {
         }
     }
     archives
+}
+
+/// The value of `python.requirements`, with absolute paths.
+fn configured_requirements(spec: &JobSpec) -> Option<Requirements> {
+    Requirements::parse(spec.configuration.get(PYTHON_REQUIREMENTS_KEY)?, base_directory(spec))
 }
 
 /// The entries of `pipeline.jars`.

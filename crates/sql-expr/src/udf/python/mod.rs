@@ -1,6 +1,7 @@
 //! Python UDFs, which run in [worker processes](super::worker) that execute `worker.py`.
 
 mod archives;
+mod requirements;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,6 +19,9 @@ use streamkeeper_types::schema::DataType;
 #[doc(hidden)]
 pub use self::archives::Archive;
 use self::archives::WorkingDirectory;
+use self::requirements::Installation;
+#[doc(hidden)]
+pub use self::requirements::Requirements;
 use super::worker::{Language, RequestPurpose, Worker, WorkerPool, length_prefix, lock_ignoring_poison};
 use super::{Evaluate, Signature, UdfKind, UserFunction, task, type_of};
 use crate::expr::EvalError;
@@ -60,6 +64,7 @@ pub struct PythonRuntime {
     /// The workers' working directory. The field follows `workers`, so that the workers exit before the
     /// directory is deleted.
     working_directory: WorkingDirectory,
+    installation: Option<Installation>,
     loaded_functions: Mutex<BTreeMap<String, PythonUdfMetadata>>,
 }
 
@@ -87,6 +92,17 @@ impl PythonRuntime {
     #[doc(hidden)]
     pub fn archives(&self) -> &[Archive] {
         self.working_directory.archives()
+    }
+
+    /// Installs `requirements` for the workers, in a directory that is created below `parent`.
+    #[doc(hidden)]
+    pub fn require(&mut self, requirements: Requirements, parent: PathBuf) {
+        self.installation = Some(Installation::new(requirements, parent));
+    }
+
+    #[doc(hidden)]
+    pub fn requirements(&self) -> Option<&Requirements> {
+        self.installation.as_ref().map(|installation| &installation.requirements)
     }
 
     /// Whether a statement has loaded this function.
@@ -135,6 +151,18 @@ impl PythonRuntime {
         let Settings { executable, paths, timeout, parameters } = &self.settings;
         let mut command = Command::new(executable);
         command.args(["-u", "-c", LOADER]).args(paths);
+        if let Some(packages) =
+            self.installation.as_ref().and_then(|installation| installation.directory(executable))
+        {
+            command.arg(&packages);
+            // The worker imports pyarrow and NumPy before it applies `paths`, and both may be required.
+            let mut search_path = packages.into_os_string();
+            if let Some(inherited) = std::env::var_os("PYTHONPATH") {
+                search_path.extend([":".into(), inherited]);
+            }
+            command.env("PYTHONPATH", search_path);
+        }
+
         let started = length_prefix(PROGRAM.len())
             .and_then(|length| Worker::start(&mut command, &[&length, PROGRAM.as_bytes()], PYTHON, *timeout));
         let mut worker = started.map_err(|error| {

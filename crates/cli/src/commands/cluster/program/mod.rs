@@ -60,6 +60,9 @@ pub(crate) struct ProgramArgs {
     /// The archives to unpack for UDFs. Also -pyarch. Short for --set python.archives=FILES.
     #[arg(long, value_name = "FILE,FILE", requires = "program")]
     python_archives: Option<String>,
+    /// The packages to install for UDFs. Also -pyreq. Short for --set python.requirements=FILE.
+    #[arg(long, value_name = "FILE[#DIR]", requires = "program")]
+    python_requirements: Option<String>,
     /// The interpreter for UDFs. Also -pyexec. Short for --set python.executable=PATH.
     #[arg(long, value_name = "PATH", requires = "program")]
     python_executable: Option<String>,
@@ -96,6 +99,7 @@ impl ProgramArgs {
         let options = [
             ("python.files", &self.python_files),
             ("python.archives", &self.python_archives),
+            ("python.requirements", &self.python_requirements),
             ("python.executable", &self.python_executable),
         ];
         options.into_iter().filter_map(|(key, value)| Some((key, value.as_deref()?)))
