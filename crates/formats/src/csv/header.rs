@@ -10,7 +10,10 @@ use super::scan::{Scan, scan_field};
 use super::units::is_row_of_units;
 
 /// The header must be among this many leading records.
-const MAX_HEADER_SEARCH_RECORDS: usize = 100;
+pub(crate) const MAX_HEADER_SEARCH_RECORDS: usize = 1_000;
+
+/// Maximum number of lines above the rows of a headerless file.
+const MAX_TITLE_SEARCH_RECORDS: usize = 100;
 
 /// Maximum number of single-value lines that may be a title.
 const MAX_TITLE_LINES: usize = 3;
@@ -59,7 +62,7 @@ pub(crate) fn count_titles<'a>(
     width: usize,
 ) -> (usize, bool) {
     let mut titles = 0;
-    for (at, record) in records.take(MAX_HEADER_SEARCH_RECORDS).enumerate() {
+    for (at, record) in records.take(MAX_TITLE_SEARCH_RECORDS).enumerate() {
         let fields = record.len();
         let non_blank: Vec<&[u8]> = record.filter(|text| !trim(text).is_empty()).collect();
         match non_blank[..] {
@@ -160,7 +163,7 @@ pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: b
             above.push((record, at));
             let records = above.iter().map(|(record, _)| record.iter().map(Vec::as_slice));
             let (titles, has_row) = count_titles(records, columns.len());
-            if has_row || above.len() == MAX_HEADER_SEARCH_RECORDS || eof && next >= bytes.len() {
+            if has_row || above.len() == MAX_TITLE_SEARCH_RECORDS || eof && next >= bytes.len() {
                 return HeaderSearch::Header(
                     positional_names,
                     above.get(titles).map_or(next, |(_, begin)| *begin),

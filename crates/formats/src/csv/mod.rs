@@ -29,7 +29,7 @@ use crate::options::Options;
 pub use decode::CsvDecoder;
 pub use encode::CsvEncoder;
 pub(crate) use encode::FormulaPolicy;
-pub(crate) use header::{column_names, count_titles, matches_column_names};
+pub(crate) use header::{MAX_HEADER_SEARCH_RECORDS, column_names, count_titles, matches_column_names};
 pub(crate) use missing::is_missing_marker;
 pub(crate) use notes::{Coverage, Footer, TAIL_BYTES, find_footer};
 pub(crate) use records::Records;
@@ -91,7 +91,7 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
     text(
         "charset",
         "`UTF-8`",
-        "encoding of non-Unicode files, such as `windows-1252`. For `filesystem` only; not in Flink",
+        "encoding of non-Unicode input, such as `windows-1252` or `GBK`; not in Flink",
     ),
     text(
         "sheet",
@@ -137,6 +137,8 @@ pub struct CsvOptions {
     /// The columns whose decimal separator differs from the table's.
     pub other_decimal: Vec<String>,
     pub charset: Charset,
+    /// The value of `csv.charset`. Unlike `charset`, it is also set for messages.
+    pub declared_charset: Option<Charset>,
     /// The workbook sheet to read; `None` selects the first that contains a table.
     pub sheet: Option<SheetName>,
     /// The types were inferred: a value that cannot be stored losslessly is malformed, and empty lines are
@@ -168,6 +170,7 @@ impl Default for CsvOptions {
             written: Notation::default(),
             other_decimal: Vec::new(),
             charset: Charset::UTF_8,
+            declared_charset: None,
             sheet: None,
             exact: false,
             cuts_times: false,
@@ -177,6 +180,11 @@ impl Default for CsvOptions {
 }
 
 impl CsvOptions {
+    /// Whether values that are not UTF-8 are converted instead of rejected.
+    pub(crate) fn guesses_charset(&self) -> bool {
+        self.exact && self.declared_charset != Some(Charset::UTF_8)
+    }
+
     /// Whether `csv.missing-values` makes this field NULL in a column that is not a string.
     pub(crate) fn is_missing_value(&self, field: &[u8]) -> bool {
         self.missing_values.as_ref().is_some_and(|markers| {
@@ -248,6 +256,7 @@ impl CsvOptions {
                 .map(str::to_owned)
                 .collect(),
             charset,
+            declared_charset: options.get("csv.charset").and_then(Charset::named),
             sheet,
             exact: false,
             cuts_times: false,

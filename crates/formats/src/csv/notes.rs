@@ -37,12 +37,54 @@ const TOTAL_LABELS: [&str; 22] = [
     "итого",
 ];
 
+/// Endings of a totals label in Chinese, Japanese and Korean, which may follow a qualifier: `人民币合计`.
+const TOTAL_ENDINGS: [&str; 24] = [
+    "合计",
+    "总计",
+    "小计",
+    "共计",
+    "累计",
+    "汇总",
+    "总和",
+    "总额",
+    "总金额",
+    "合計",
+    "總計",
+    "小計",
+    "共計",
+    "累計",
+    "總和",
+    "總額",
+    "総計",
+    "総額",
+    "합계",
+    "총계",
+    "소계",
+    "누계",
+    "총액",
+    "총합",
+];
+/// Words that may follow such an ending: `合计金额`.
+const AMOUNT_WORDS: [&str; 5] = ["金额", "金額", "額", "금액", "数"];
+/// Labels that are too short to be recognized as an ending.
+const SHORT_TOTAL_LABELS: [&str; 3] = ["计", "計", "계"];
+
+/// Whether a text is an East Asian totals label. It may be spaced out, in brackets, or followed by details, as in
+/// `合　計`, `【合计】` or `合计：3笔`.
+fn is_east_asian_total_label(text: &str) -> bool {
+    let from_first_letter = text.chars().filter(|c| !c.is_whitespace()).skip_while(|c| !c.is_alphanumeric());
+    let word: String = from_first_letter.take_while(|c| c.is_alphanumeric()).collect();
+    let stem = AMOUNT_WORDS.iter().find_map(|amount| word.strip_suffix(amount)).unwrap_or(&word);
+    SHORT_TOTAL_LABELS.contains(&stem)
+        || TOTAL_ENDINGS.iter().any(|ending| word.ends_with(ending) || stem.ends_with(ending))
+}
+
 /// Whether a text names a row of totals: `Summe:`, `Total 2025`.
 fn is_total_label(text: &[u8]) -> bool {
     let text = String::from_utf8_lossy(text).to_lowercase();
     let text = text.trim_matches(|c: char| c.is_whitespace() || matches!(c, ':' | '=' | '*' | '-' | '.'));
     let text = text.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end();
-    TOTAL_LABELS.contains(&text)
+    TOTAL_LABELS.contains(&text) || !text.is_ascii() && is_east_asian_total_label(text)
 }
 
 /// The length of a leading line that has only whitespace and delimiters, excluding its line end.
@@ -59,12 +101,25 @@ fn is_sentence(text: &[u8]) -> bool {
     text.iter().any(|byte| byte.is_ascii_alphabetic() || !byte.is_ascii())
         && text.trim_ascii().contains(&b' ')
         || text.starts_with(b"```")
+        || is_east_asian_note(text)
+}
+
+/// Whether a field is a note in a script without spaces, or the rule above one: `注：…`, `※…`, `共3笔记录`.
+fn is_east_asian_note(text: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(text);
+    let has_colon = text.contains(':') && text.starts_with(|c: char| c >= '\u{3040}');
+    let is_count = text.strip_prefix('共').is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    has_colon
+        || is_count
+        || text.contains(['：', '。', '※'])
+        || text == "以上"
+        || text.trim_start_matches('#').starts_with("-----")
 }
 
 /// Whether a field is clearly marked as a note, regardless of the other fields.
 fn is_marked_as_note(text: &[u8]) -> bool {
     let has_colon = memchr::memmem::find(text, b": ").is_some_and(|at| at < 20);
-    is_sentence(text) && (has_colon || matches!(text.first(), Some(b'*' | b'(')))
+    is_sentence(text) && (has_colon || matches!(text.first(), Some(b'*' | b'('))) || is_east_asian_note(text)
 }
 
 /// The rows of a file that the footer search can see. They determine how a totals row is verified.

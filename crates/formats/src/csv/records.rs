@@ -1,5 +1,7 @@
 //! Splits CSV text into records without a schema, with any number of fields, in the same way as the decoder.
 
+use streamkeeper_types::text::number::trim;
+
 use super::CsvOptions;
 use super::scan::{QuotingError, Scan, scan_field};
 
@@ -16,6 +18,12 @@ pub(crate) struct Records {
 }
 
 impl Records {
+    /// The number of fields in a record, excluding trailing empty ones.
+    pub(crate) fn filled_width(&self, at: usize) -> usize {
+        let last = self.get(at).enumerate().filter(|(_, field)| !trim(field).is_empty()).last();
+        last.map_or(0, |(at, _)| at + 1)
+    }
+
     /// Reads at most `max_records` records. An unterminated last record is included only if `eof` is true.
     pub(crate) fn read(options: &CsvOptions, bytes: &[u8], eof: bool, max_records: usize) -> Self {
         let mut records = Self::default();

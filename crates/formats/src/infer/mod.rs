@@ -17,7 +17,7 @@ mod self_described;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use streamkeeper_text::Charset;
+use streamkeeper_text::{Charset, CharsetGuess};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
@@ -221,7 +221,8 @@ impl InferredFormat {
     }
 
     /// Records the charset, if the text is not Unicode.
-    fn record_charset(mut self, charset: Charset) -> Self {
+    fn record_charset(mut self, guess: CharsetGuess) -> Self {
+        let CharsetGuess { charset, is_certain } = guess;
         let format =
             self.options.iter().find(|(name, _)| *name == "format").map(|(_, format)| format.as_str());
         let option = match format {
@@ -229,6 +230,13 @@ impl InferredFormat {
             Some("raw") => "raw.charset",
             _ => return self,
         };
+        if !is_certain {
+            self.warnings.push(format!(
+                "its charset is uncertain, and it is read as {}; if the text looks wrong, declare the charset \
+                 with /*+ OPTIONS('{option}' = '…') */, such as GBK, Big5, Shift_JIS, EUC-KR or windows-1252",
+                charset.name()
+            ));
+        }
         if charset != Charset::UTF_8 {
             self.options.push((option, charset.name().to_owned()));
             self.format = format!("{} in {}", self.format, charset.name());
@@ -243,11 +251,12 @@ fn read_samples(
     base_dir: &Path,
     user_options: &UserOptions,
     is_scanned: bool,
-) -> Result<(Vec<Sample>, Charset), ConnectorError> {
+) -> Result<(Vec<Sample>, CharsetGuess), ConnectorError> {
     let mut samples = Vec::new();
     let sheet = user_options.csv.as_ref().and_then(|csv| csv.sheet);
     let content = |charset| sheet.map_or(Content::Text(charset), Content::Sheet);
     let mut charset = user_options.charset().unwrap_or(Charset::UTF_8);
+    let mut is_certain = true;
 
     for file in files {
         let name = file.path.strip_prefix(base_dir).unwrap_or(&file.path).display().to_string();
@@ -256,11 +265,14 @@ fn read_samples(
         let (mut bytes, mut whole) = first_bytes(&file.path, max_bytes, content(charset)).map_err(failed)?;
         let mut tail = if whole { Vec::new() } else { last_bytes(file, TAIL_BYTES, charset) };
 
-        let texts =
-            [&bytes, &tail].into_iter().filter(|text| charset == Charset::UTF_8 && !text.contains(&0));
-        let detected = texts.map(|text| Charset::guess(text)).find(|charset| *charset != Charset::UTF_8);
-        if let Some(detected) = detected {
-            charset = detected;
+        let may_guess = charset == Charset::UTF_8 && user_options.charset().is_none();
+        let texts = [&bytes, &tail].into_iter().filter(|text| may_guess && !text.contains(&0));
+        let guesses =
+            texts.map(|text| CharsetGuess::of(text)).inspect(|guess| is_certain &= guess.is_certain);
+        if let Some(guess) =
+            guesses.filter(|guess| guess.charset != Charset::UTF_8).min_by_key(|guess| !guess.is_certain)
+        {
+            CharsetGuess { charset, is_certain } = guess;
             (bytes, whole) = first_bytes(&file.path, max_bytes, content(charset)).map_err(failed)?;
             tail = if whole { Vec::new() } else { last_bytes(file, TAIL_BYTES, charset) };
         }
@@ -275,7 +287,7 @@ fn read_samples(
             break;
         }
     }
-    Ok((samples, charset))
+    Ok((samples, CharsetGuess { charset, is_certain }))
 }
 
 /// How a text is laid out.

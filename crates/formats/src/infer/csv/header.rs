@@ -5,12 +5,11 @@ use std::ops::Range;
 use streamkeeper_types::text::notation::{DateOrder, Notation};
 use streamkeeper_types::text::number::trim;
 
-use super::layout::filled_width;
 use crate::csv::{Records, count_titles, is_missing_marker, is_row_of_units};
 use crate::value_types::TypeCandidates;
 
-/// The number of leading records searched for a header.
-const MAX_HEADER_SEARCH_RECORDS: usize = 20;
+/// The number of leading records that are tested as a header, unless the file has a preamble.
+const MAX_CANDIDATES: usize = 20;
 /// The number of records below a header candidate that are sampled for column types.
 const TYPE_SAMPLE_RECORDS: usize = 1_000;
 /// Maximum plausible length of a column name.
@@ -67,14 +66,14 @@ impl ColumnTypesBelow {
 pub(super) fn find(records: &Records, rows: &Range<usize>, common_width: usize) -> Option<usize> {
     let mut above = Vec::new();
     let mut partial_header = None;
-    for at in rows.clone().take(MAX_HEADER_SEARCH_RECORDS) {
+    for at in rows.clone().take(MAX_CANDIDATES) {
         let record: Vec<&[u8]> = records.get(at).collect();
         let count = record.iter().filter(|text| !trim(text).is_empty()).count();
         if count == 0 {
             continue;
         }
 
-        let is_full = filled_width(records, at) >= common_width;
+        let is_full = records.filled_width(at) >= common_width;
         if is_full || above.is_empty() {
             let below = ColumnTypesBelow::from_rows(records, at + 1..rows.end, record.len());
             let (typed, fitting) = below.count_matching_types(&record);
@@ -99,6 +98,14 @@ pub(super) fn find(records: &Records, rows: &Range<usize>, common_width: usize) 
 
     let (titles, _) = count_titles(rows.clone().map(|at| records.get(at)), common_width);
     partial_header.filter(|at| *at >= rows.start + titles)
+}
+
+/// Whether the record `at` consists of words, and has a number or date column in the `rows` below it.
+pub(super) fn names_typed_columns(records: &Records, at: usize, rows: Range<usize>) -> bool {
+    let record: Vec<&[u8]> = records.get(at).collect();
+    let (typed, fitting) =
+        ColumnTypesBelow::from_rows(records, rows, record.len()).count_matching_types(&record);
+    typed > 0 && fitting == 0
 }
 
 fn parse_year(field: &[u8]) -> Option<u32> {
@@ -153,12 +160,14 @@ pub(super) fn begins_with_units(records: &Records, rows: &Range<usize>) -> bool 
     is_row_of_units(units.into_iter().zip(below.0.iter().map(|(seen, _)| seen.is_typed())))
 }
 
-fn looks_like_names(record: &[&[u8]], records: &Records, at: usize, end: usize) -> bool {
+pub(super) fn looks_like_names(record: &[&[u8]], records: &Records, at: usize, end: usize) -> bool {
     let looks_like_name = |text: &&[u8]| {
         let text = String::from_utf8_lossy(trim(text)).into_owned();
         text.chars().next().is_some_and(|first| first.is_alphabetic() || first == '_')
             && text.chars().count() <= MAX_NAME_CHARS
-            && !text.contains(['\n', '@', '/'])
+            && !text.contains(['\n', '@'])
+// A slash marks a path or a URL, except in a name such as `收/支`.
+&& !(text.contains('/') && text.contains(|c: char| c.is_ascii_alphabetic()))
     };
     let repeats_name = |(field, name): (&[u8], &&[u8])| !name.is_empty() && field == *name;
     let is_repeated_below = || (at + 1..end).any(|row| records.get(row).zip(record).any(repeats_name));

@@ -2,6 +2,7 @@
 
 use streamkeeper_types::text::number::trim;
 
+use super::preamble;
 use crate::csv::{CsvOptions, Records};
 use crate::infer::Sample;
 
@@ -24,12 +25,6 @@ pub(super) fn parse_sep_line(bytes: &[u8]) -> Option<(u8, usize)> {
     }
 }
 
-/// The number of fields in a record, excluding trailing empty ones.
-pub(super) fn filled_width(records: &Records, at: usize) -> usize {
-    let last = records.get(at).enumerate().filter(|(_, field)| !trim(field).is_empty()).last();
-    last.map_or(0, |(at, _)| at + 1)
-}
-
 /// The most frequent non-zero count. The largest wins a tie.
 pub(super) fn most_frequent(counts: impl Iterator<Item = usize>) -> usize {
     let mut counts: Vec<usize> = counts.filter(|count| *count > 0).collect();
@@ -42,8 +37,8 @@ pub(super) fn most_frequent(counts: impl Iterator<Item = usize>) -> usize {
 fn score_delimiter(sample: &Sample, delimiter: u8) -> (usize, usize) {
     let options = CsvOptions { delimiter, ..CsvOptions::default() };
     let records = Records::read(&options, &sample.bytes, sample.is_whole_file, DELIMITER_SAMPLE_RECORDS);
-    let widths: Vec<usize> = (0..records.len())
-        .filter(|at| filled_width(&records, *at) > 0)
+    let widths: Vec<usize> = (preamble::length(&records)..records.len())
+        .filter(|at| records.filled_width(*at) > 0)
         .map(|at| records.get(at).len())
         .collect();
     let common_width = most_frequent(widths.iter().copied());

@@ -2,6 +2,7 @@
 //!
 //! - `layout`: the delimiter and the lines around the data; `header`: the header record; `spelling`: number
 //!   and date notation; `quoting`: non-standard quotes; `columns`: types and missing values
+//! - `preamble`: the notes above a table
 //! - `remainder`: the records after the sample; `report`: the resulting options and warnings
 //!
 //! Invariant: a file whose header is its first line, and whose values use the format's standard notation,
@@ -10,6 +11,7 @@
 mod columns;
 mod header;
 pub(super) mod layout;
+mod preamble;
 mod quoting;
 mod remainder;
 mod report;
@@ -19,7 +21,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use columns::{ColumnSummary, StrayWords};
-use layout::{filled_width, most_frequent};
+use layout::most_frequent;
 use remainder::{Remainder, Scanner};
 use spelling::InferredNotation;
 use streamkeeper_types::schema::{DataType, Field};
@@ -28,15 +30,13 @@ use streamkeeper_types::text::number::trim;
 
 use super::{InferredFormat, Sample, UserOptions, blanks};
 use crate::csv::{
-    Coverage, CsvOptions, Footer, OTHER_DECIMAL_OPTION, Records, TAIL_BYTES, column_names, count_titles,
-    find_footer, matches_column_names,
+    Coverage, CsvOptions, Footer, MAX_HEADER_SEARCH_RECORDS, OTHER_DECIMAL_OPTION, Records, TAIL_BYTES,
+    column_names, count_titles, find_footer, matches_column_names,
 };
 use crate::file::workbook::is_workbook;
 
 /// Maximum number of scans. A scan is repeated only if it has changed the quoting or the notation.
 const MAX_SCANS: usize = 3;
-/// The number of leading records searched for a header.
-const MAX_HEADER_SEARCH_RECORDS: usize = 100;
 
 /// The records of a sampled file, and which of them are data rows.
 struct SampledFile<'a> {
@@ -54,6 +54,8 @@ struct SampledFile<'a> {
     rows: Range<usize>,
     /// The number of lines skipped above the header.
     lines_above_header: usize,
+    /// The number of leading records that are notes above a wider table.
+    preamble_records: usize,
     footer: Footer,
     /// A row of units follows the header.
     has_units: bool,
@@ -74,6 +76,7 @@ impl<'a> SampledFile<'a> {
             sep_line_bytes: sep_line_length,
             sampled_bytes,
             tail: if sample.tail.is_empty() { remainder.tail.clone() } else { sample.tail.clone() },
+            preamble_records: preamble::length(&records),
             records,
             names: None,
             rows,
@@ -84,9 +87,11 @@ impl<'a> SampledFile<'a> {
         }
     }
 
-    /// The widths of the first 1,000 rows, without trailing empty fields.
+    /// The widths of the first 1,000 rows below the preamble, without trailing empty fields.
     fn widths(&self) -> impl Iterator<Item = usize> {
-        self.rows.clone().take(1_000).map(|at| filled_width(&self.records, at))
+        (self.rows.start.max(self.preamble_records)..self.rows.end)
+            .take(1_000)
+            .map(|at| self.records.filled_width(at))
     }
 
     /// Removes the footer from the rows. Totals can only be verified once the first row is known.
@@ -119,7 +124,7 @@ impl<'a> SampledFile<'a> {
         let Some(width) = self.names.as_ref().map(Vec::len) else { return false };
         let is_uneven = |at: usize| {
             let fields = self.records.get(at).len();
-            fields < width || fields > width + 1 || (fields > 1 && filled_width(&self.records, at) == 0)
+            fields < width || fields > width + 1 || (fields > 1 && self.records.filled_width(at) == 0)
         };
         self.records.get(self.rows.start - 1).len() < width || self.rows.clone().any(is_uneven)
     }
@@ -135,7 +140,7 @@ impl<'a> SampledFile<'a> {
     /// lines just have a trailing delimiter.
     fn set_header(&mut self, at: usize) {
         let named = self.records.get(at).len();
-        let widest = self.rows.clone().map(|at| filled_width(&self.records, at)).max().unwrap_or(1);
+        let widest = self.rows.clone().map(|at| self.records.filled_width(at)).max().unwrap_or(1);
         let width = widest.min(named).max(most_frequent(self.widths()));
         let mut header: Vec<&[u8]> = self.records.get(at).collect();
         while header.len() > width && trim(header[header.len() - 1]).is_empty() {
@@ -398,6 +403,7 @@ fn find_headers(
     let first = &files[0];
     let header = match user_options.value("csv.ignore-first-line") {
         Some(text) => text.eq_ignore_ascii_case("true").then_some(first.rows.start),
+        None if first.preamble_records > 0 => Some(first.preamble_records),
         None => header::find(&first.records, &first.rows, most_frequent(first.widths())),
     };
     let Some(header) = header else { return Ok(None) };
