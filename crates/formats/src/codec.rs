@@ -9,6 +9,8 @@ use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use crate::unmatched::FieldNames;
+
 /// Maximum number of rows in a decoded batch.
 pub const BATCH_ROWS: usize = 8192;
 
@@ -67,13 +69,20 @@ pub enum ParseWarning {
     Footer,
     /// A marker such as `NA` became NULL.
     MissingValue,
-    /// A value has a higher precision than its inferred column.
+    /// A value has a higher precision than its column.
     Precision,
+    /// A change event that empties a table was skipped.
+    Truncate,
 }
 
 /// The remedy for input that does not match its inferred schema.
 pub const SCAN_ADVICE: &str =
     "/*+ OPTIONS('source.inference.scan-size' = 'all') */ infers the schema from the whole of each file";
+
+/// The reason for which a record with invalid text in `column` is malformed.
+pub fn invalid_text_reason(column: &str) -> String {
+    format!("column `{column}`: the text is not UTF-8")
+}
 
 /// The parse warnings of a decoder, at most one of each kind.
 #[derive(Default)]
@@ -126,6 +135,15 @@ impl ReportedWarnings {
     }
 }
 
+/// An event that inserts or deletes one row.
+#[derive(Debug)]
+pub struct RowEvent {
+    pub event: Vec<u8>,
+    /// The row in a form that is equal in an insertion and its retraction.
+    pub row: Vec<u8>,
+    pub is_retraction: bool,
+}
+
 /// Reads records from bytes.
 pub trait Decoder: Send {
     /// Fetches any external metadata that a document needs, such as its schema. May block on a server.
@@ -157,6 +175,21 @@ pub trait Decoder: Send {
         let _ = document;
         false
     }
+
+    /// The name of a column in which a row from `first_row` on is not UTF-8, so that [`Decoder::finish`] would
+    /// fail. Decoders that validate or convert each value have none.
+    fn invalid_text_column(&self, _first_row: usize) -> Option<&str> {
+        None
+    }
+
+    /// Splits a change event into one for each old and new row. Returns `None` if the format has no events, or
+    /// the envelope is malformed.
+    fn split_event(&self, _event: &[u8]) -> Option<Vec<RowEvent>> {
+        None
+    }
+
+    /// Adds the field names of `input`, which was just decoded. A format that matches by position adds none.
+    fn add_field_names(&self, _input: &[u8], _names: &mut FieldNames) {}
 
     /// The number of rows buffered since the last `finish`.
     fn rows(&self) -> usize;

@@ -69,7 +69,23 @@ pub const fn needless(name: &'static str) -> OptionSpec {
     OptionSpec { name, kind: Kind::Needless, default: "", help: "" }
 }
 
+/// A Flink option that is not implemented, and is accepted only with a value that asks for what happens anyway.
+/// Several such `values` are separated by `|`.
+#[doc(hidden)]
+pub const fn fixed(name: &'static str, values: &'static str) -> OptionSpec {
+    OptionSpec { name, kind: Kind::Needless, default: values, help: "" }
+}
+
 impl OptionSpec {
+    /// The only values that a [`fixed`] option accepts. Empty for other options.
+    #[doc(hidden)]
+    pub fn fixed_values(&self) -> Vec<&'static str> {
+        if self.kind != Kind::Needless {
+            return Vec::new();
+        }
+        self.default.split_terminator('|').collect()
+    }
+
     /// Whether the option has any effect.
     pub fn has_effect(&self) -> bool {
         !matches!(self.kind, Kind::Ignored | Kind::Needless)

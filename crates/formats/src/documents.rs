@@ -2,12 +2,14 @@
 
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_text::Charset;
 use streamkeeper_types::schema::Field;
 
 use super::column::Column;
 use super::raw::{self, RawOptions};
-use crate::codec::{Decoder, DocumentError, ParseWarning};
+use crate::codec::{Decoder, DocumentError, ParseWarning, RowEvent, invalid_text_reason};
 use crate::format::Format;
+use crate::unmatched::{ColumnWatch, UnmatchedColumns};
 
 /// Decodes documents in one format, and buffers their rows.
 pub struct DocumentDecoder {
@@ -15,8 +17,16 @@ pub struct DocumentDecoder {
     /// Whether line ends within a document are replaced with spaces, so that they do not separate records.
     joins_lines: bool,
     is_text: bool,
-    /// Whether each document is validated as UTF-8. Otherwise the batch is validated as a whole.
-    validates_each_document: bool,
+    /// Whether invalid UTF-8 makes a document malformed even in a field that is not read.
+    validates_unread_fields: bool,
+    ignores_parse_errors: bool,
+    /// The declared charset, unless it is UTF-8.
+    charset: Option<Charset>,
+    transcoded: String,
+    /// The number of documents that were skipped for invalid UTF-8.
+    skipped: u64,
+    has_reported_skip: bool,
+    watch: ColumnWatch,
     scratch: Vec<u8>,
     parse_warnings: Vec<(ParseWarning, String)>,
 }
@@ -45,17 +55,31 @@ impl DocumentDecoder {
         Self {
             values,
             joins_lines: matches!(format, Format::Json(_) | Format::Changes(_)),
-            is_text: matches!(format, Format::Csv(_) | Format::Json(_) | Format::Changes(_)),
-            validates_each_document: false,
+            is_text: matches!(format, Format::Csv(_) | Format::Json(_) | Format::Changes(_) | Format::Log(_)),
+            validates_unread_fields: false,
+            ignores_parse_errors: format.ignores_parse_errors(),
+            charset: match format {
+                Format::Csv(options) => options.declared_charset.filter(|charset| *charset != Charset::UTF_8),
+                _ => None,
+            },
+            transcoded: String::new(),
+            skipped: 0,
+            has_reported_skip: false,
+            watch: UnmatchedColumns::default().watch(),
             scratch: Vec::new(),
             parse_warnings: Vec::new(),
         }
     }
 
-    /// Enables validation per document, for callers that must know which document is malformed.
+    /// Also rejects invalid UTF-8 in fields that are not read, unless parse errors are ignored.
     pub fn checked(mut self) -> Self {
-        self.validates_each_document = self.is_text;
+        self.validates_unread_fields = !self.ignores_parse_errors;
         self
+    }
+
+    /// Reports the columns that match no field of the documents.
+    pub fn watching(self, columns: &UnmatchedColumns) -> Self {
+        Self { watch: columns.watch(), ..self }
     }
 
     /// Whether the format is `raw`, in which a document is a single value.
@@ -66,6 +90,56 @@ impl DocumentDecoder {
 
     /// Appends all rows of a document or none, and returns their number.
     pub fn push(&mut self, document: &[u8]) -> Result<usize, DocumentError> {
+        if !self.is_text || document.is_ascii() {
+            return self.decode(document);
+        }
+        if let Some(charset) = self.charset.filter(|charset| !charset.is_contradicted_by(document)) {
+            let mut text = std::mem::take(&mut self.transcoded);
+            text.clear();
+            charset.decode(document, &mut text);
+            let decoded = self.decode(text.as_bytes());
+            self.transcoded = text;
+            return decoded;
+        }
+        match std::str::from_utf8(document) {
+            Ok(_) => self.decode(document),
+            Err(error) if self.validates_unread_fields => {
+                Err(DocumentError::Malformed(format!("byte {} is not UTF-8", error.valid_up_to())))
+            }
+            Err(_) => self.decode_invalid_text(document),
+        }
+    }
+
+    /// Decodes a document that is not UTF-8. It is malformed if the invalid bytes are in a column that is read.
+    #[cold]
+    fn decode_invalid_text(&mut self, document: &[u8]) -> Result<usize, DocumentError> {
+        let first_row = self.rows();
+        let rows = self.decode(document)?;
+        let Values::Records(decoder) = &mut self.values else { return Ok(rows) };
+        let Some(reason) = decoder.invalid_text_column(first_row).map(invalid_text_reason) else {
+            return Ok(rows);
+        };
+
+        decoder.take_back(first_row);
+        if !self.ignores_parse_errors {
+            return Err(DocumentError::Malformed(reason));
+        }
+        self.skipped += 1;
+        if !std::mem::replace(&mut self.has_reported_skip, true) {
+            self.parse_warnings.push((ParseWarning::Charset, reason + "; the record is skipped"));
+        }
+        Ok(0)
+    }
+
+    /// Splits a change event, like [`Decoder::split_event`].
+    pub fn split_event(&self, event: &[u8]) -> Option<Vec<RowEvent>> {
+        match &self.values {
+            Values::Raw { .. } => None,
+            Values::Records(decoder) => decoder.split_event(event),
+        }
+    }
+
+    fn decode(&mut self, document: &[u8]) -> Result<usize, DocumentError> {
         match &mut self.values {
             Values::Raw { options, column, rows, .. } => {
                 if let Some(column) = column {
@@ -75,14 +149,9 @@ impl DocumentDecoder {
                 Ok(1)
             }
             Values::Records(decoder) => {
-                if self.validates_each_document
-                    && let Err(error) = std::str::from_utf8(document)
-                {
-                    let at = error.valid_up_to();
-                    return Err(DocumentError::Malformed(format!("byte {at} is not UTF-8")));
-                }
                 let rows_before = decoder.rows();
                 if decoder.decode_regular_document(document) {
+                    self.watch.sample(|names| decoder.add_field_names(document, names));
                     return Ok(decoder.rows() - rows_before);
                 }
 
@@ -101,6 +170,7 @@ impl DocumentDecoder {
                     decoder.take_back(rows_before);
                     DocumentError::Malformed(error.reason)
                 })?;
+                self.watch.sample(|names| decoder.add_field_names(document, names));
                 let parse_warnings = decoder.take_doubts();
                 if !parse_warnings.is_empty() {
                     self.parse_warnings
@@ -154,7 +224,7 @@ impl DocumentDecoder {
     pub fn take_skipped(&mut self) -> u64 {
         match &mut self.values {
             Values::Raw { .. } => 0,
-            Values::Records(decoder) => decoder.take_skipped(),
+            Values::Records(decoder) => decoder.take_skipped() + std::mem::take(&mut self.skipped),
         }
     }
 
@@ -166,7 +236,11 @@ impl DocumentDecoder {
                 let array = column.as_mut().map(Column::finish).transpose()?;
                 Ok(array.into_iter().flat_map(|array| std::iter::repeat_n(array, *copies)).collect())
             }
-            Values::Records(decoder) => Ok(decoder.finish()?.columns().to_vec()),
+            Values::Records(decoder) => {
+                let batch = decoder.finish()?;
+                self.watch.observe(&batch);
+                Ok(batch.columns().to_vec())
+            }
         }
     }
 }

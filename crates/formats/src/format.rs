@@ -37,25 +37,18 @@ pub struct NamedFormat {
 }
 
 /// All formats, by name.
-pub const FORMATS: [NamedFormat; 15] = [
+pub const FORMATS: [NamedFormat; 16] = [
     log_format("apache"),
     NamedFormat { name: "arrow", options: &[], create: |name, _| Err(files_only_error(name)) },
-    NamedFormat {
-        name: "avro",
-        options: &[avro::OPTIONS],
-        create: |name, options| Ok(Format::Avro(name, avro::AvroOptions::from_options(name, options)?)),
-    },
-    NamedFormat {
-        name: "avro-confluent",
-        options: &[avro::CONFLUENT_OPTIONS],
-        create: |name, options| Ok(Format::Avro(name, avro::AvroOptions::from_options(name, options)?)),
-    },
+    avro_format("avro", &[avro::OPTIONS]),
+    avro_format("avro-confluent", &[avro::CONFLUENT_OPTIONS]),
     changelog_format("canal-json", &[json::CANAL_OPTIONS, json::OPTIONS]),
     NamedFormat {
         name: "csv",
         options: &[csv::OPTIONS],
         create: |_, options| Ok(Format::Csv(csv::CsvOptions::from_options(options)?)),
     },
+    avro_format(avro::DEBEZIUM_NAME, &[avro::CONFLUENT_OPTIONS]),
     changelog_format("debezium-json", &[json::DEBEZIUM_OPTIONS, json::OPTIONS]),
     NamedFormat {
         name: "json",
@@ -86,6 +79,12 @@ pub const FORMATS: [NamedFormat; 15] = [
 
 fn files_only_error(name: &str) -> ConnectorError {
     ConnectorError::invalid(format!("the {name} format is only supported by the connector 'filesystem'"))
+}
+
+const fn avro_format(name: &'static str, options: &'static [&'static [OptionSpec]]) -> NamedFormat {
+    let create =
+        |name, options: &Options<'_>| Ok(Format::Avro(name, avro::AvroOptions::from_options(name, options)?));
+    NamedFormat { name, options, create }
 }
 
 const fn log_format(name: &'static str) -> NamedFormat {
@@ -148,8 +147,34 @@ impl Format {
             Self::Json(_) | Self::Changes(_) => json::check(columns),
             Self::Raw(options) => raw::check(options, columns),
             Self::Log(options) => log::check(*options, columns),
-            Self::Avro(..) => avro::check(columns),
+            Self::Avro(_, options) => options.check(columns),
             Self::Protobuf(options) => options.check(columns),
+        }
+    }
+
+    /// Rejects columns that pass [`Format::check`], but cannot be written.
+    pub fn check_sink(&self, columns: &[Field]) -> Result<(), ConnectorError> {
+        match self {
+            Self::Avro(_, options) => options.check_sink(columns),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether records are change events, so that batches have row kinds.
+    pub fn is_changelog(&self) -> bool {
+        match self {
+            Self::Changes(_) => true,
+            Self::Avro(_, options) => options.has_envelope,
+            _ => false,
+        }
+    }
+
+    /// The columns of the format's registered schema, and the names of the fields that have no SQL type. `None`
+    /// if the format has no schema registry.
+    pub fn registered_columns(&self) -> Option<OperatorResult<(Vec<Field>, Vec<String>)>> {
+        match self {
+            Self::Avro(_, options) => options.registered_columns(),
+            _ => None,
         }
     }
 
@@ -224,17 +249,21 @@ impl Format {
         })
     }
 
-    /// Rejects the dead-letter `option` if the format handles malformed records itself.
-    pub fn check_dead_letters(&self, option: &str) -> Result<(), ConnectorError> {
-        let ignores_errors = match self {
+    /// Whether `ignore-parse-errors` is set.
+    pub fn ignores_parse_errors(&self) -> bool {
+        match self {
             Self::Csv(options) => options.ignore_parse_errors,
             Self::Json(options) => options.ignore_parse_errors,
             Self::Changes(options) => options.ignores_parse_errors(),
             Self::Log(options) => options.ignores_parse_errors(),
             Self::Protobuf(options) => options.ignores_parse_errors,
             Self::Raw(_) | Self::Avro(..) => false,
-        };
-        if !ignores_errors {
+        }
+    }
+
+    /// Rejects the dead-letter `option` if the format handles malformed records itself.
+    pub fn check_dead_letters(&self, option: &str) -> Result<(), ConnectorError> {
+        if !self.ignores_parse_errors() {
             return Ok(());
         }
         let name = self.name();
@@ -409,5 +438,5 @@ impl FileEncoder {
 
 /// Whether the named format is a changelog format, with updates and deletes.
 pub fn is_change_log(name: &str) -> bool {
-    json::CHANGE_LOGS.contains(&name)
+    json::CHANGE_LOGS.contains(&name) || name == avro::DEBEZIUM_NAME
 }

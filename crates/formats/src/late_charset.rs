@@ -1,7 +1,7 @@
 //! Handles non-Unicode text that appears late in a file whose start was valid UTF-8: the first `ü` of a large
 //! export may lie beyond the sample.
 
-use streamkeeper_text::{Charset, CharsetReader};
+use streamkeeper_text::Charset;
 
 use super::column::{Bytes, Column};
 use crate::codec::{ParseWarning, ParseWarnings, RecordError};
@@ -22,18 +22,18 @@ pub(super) fn transcode_to_utf8(
     let charset = *detected_charset.get_or_insert_with(|| {
         let invalid_rows = (0..rows).filter(|row| is_not_utf8(texts, *row));
         let lines: Vec<&[u8]> = invalid_rows.map(|row| texts.value(row)).collect();
-        Charset::guess(&lines.join(&b'\n'))
+        // End the last line, so that its last byte is not taken for a truncated character.
+        Charset::guess(&[lines.join(&b'\n'), vec![b'\n']].concat())
     });
 
-    let mut text = Vec::new();
+    let mut text = String::new();
     texts.replace(|value, out| {
-        if std::str::from_utf8(value).is_ok() {
+        if value.is_ascii() || charset.is_contradicted_by(value) {
             return out.extend_from_slice(value);
         }
         text.clear();
-        // Ignore the result, because reading from memory cannot fail.
-        let _ = std::io::Read::read_to_end(&mut CharsetReader::new(value, charset), &mut text);
-        out.extend_from_slice(&text);
+        charset.decode(value, &mut text);
+        out.extend_from_slice(text.as_bytes());
     });
 
     if !parse_warnings.seen_kinds.contains(&ParseWarning::Charset) {

@@ -3,7 +3,7 @@
 //! | kind | formats |
 //! |---|---|
 //! | text | `csv`, `json`, `raw`; the logs `apache`, `nginx` and `syslog` |
-//! | change data capture | `debezium-json`, `canal-json`, `maxwell-json`, `ogg-json` |
+//! | change data capture | `debezium-json`, `debezium-avro-confluent`, `canal-json`, `maxwell-json`, `ogg-json` |
 //! | binary records | `avro`, `avro-confluent`, `protobuf` |
 //! | self-describing files | `parquet`, `arrow`, `avro` |
 //! | workbooks | `.xlsx`, `.xls` and `.ods`, read as `csv`; `.xlsx` can be written |
@@ -66,6 +66,8 @@ pub mod raw;
 mod scalars;
 mod simd;
 mod units;
+#[doc(hidden)]
+pub mod unmatched;
 mod value_types;
 pub mod warnings;
 #[doc(hidden)]

@@ -358,6 +358,11 @@ impl Decoder for LogDecoder {
         Ok(at)
     }
 
+    fn invalid_text_column(&self, first_row: usize) -> Option<&str> {
+        let index = self.columns.iter().position(|(_, column)| column.has_invalid_text(first_row))?;
+        Some(self.schema.field(index).name())
+    }
+
     fn rows(&self) -> usize {
         self.rows
     }

@@ -289,6 +289,26 @@ impl<'a> Options<'a> {
         }
     }
 
+    /// Rejects a [fixed](crate::declared::fixed) option whose value asks for other behavior.
+    fn check_fixed_values(&self, known: &KnownOptions) -> Result<(), ConnectorError> {
+        for (prefix, list) in &known.declared {
+            for option in *list {
+                let values = option.fixed_values();
+                if values.is_empty() {
+                    continue;
+                }
+
+                let name = format!("{prefix}{}", option.name);
+                let is_accepted =
+                    |given: &str| values.iter().any(|value| value.eq_ignore_ascii_case(given.trim()));
+                if !self.whole(&name).is_none_or(is_accepted) {
+                    self.refuse(&name, &format!("remove it, or set it to '{}'", values.join("' or '")))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Rejects unknown options.
     ///
     /// # Errors
@@ -310,7 +330,7 @@ impl<'a> Options<'a> {
         let unknown: Vec<&str> =
             self.entries.keys().map(String::as_str).filter(|name| !known.is_known(name)).collect();
         if unknown.is_empty() {
-            return Ok(());
+            return self.check_fixed_values(&known);
         }
 
         let declared = known

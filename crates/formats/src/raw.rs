@@ -176,6 +176,11 @@ impl Decoder for RawDecoder {
         Ok(at)
     }
 
+    fn invalid_text_column(&self, first_row: usize) -> Option<&str> {
+        let is_invalid = !self.exact && self.column.as_ref()?.has_invalid_text(first_row);
+        is_invalid.then(|| self.schema.field(0).name().as_str())
+    }
+
     fn rows(&self) -> usize {
         self.rows
     }

@@ -17,7 +17,10 @@ pub(crate) fn push_integer(
         Column::Date(c) => c.values.push(i32::try_from(value).map_err(|_| out_of_range())?),
         Column::Time(c) => {
             let millis = value / (ticks_per_second.unwrap_or(1_000) / 1_000).max(1);
-            c.values.push(i32::try_from(millis).map_err(|_| out_of_range())?);
+            if !(0..=86_400_000).contains(&millis) {
+                return Err(out_of_range());
+            }
+            c.values.push(millis as i32);
         }
         Column::Timestamp { values, per_second, .. } if ticks_per_second == Some(*per_second) => {
             values.values.push(value)
@@ -46,15 +49,30 @@ pub(crate) fn push_integer(
 
 /// Appends a decimal from its `scale` and its unscaled value in big-endian two's complement.
 pub(crate) fn push_decimal(column: &mut Column, bytes: &[u8], scale: i64) -> Result<(), String> {
-    if bytes.len() > 16 {
-        return Err("a decimal has more than 16 bytes".into());
-    }
-    let sign = if bytes.first().is_some_and(|byte| *byte >= 0x80) { -1 } else { 0 };
-    let unscaled = bytes.iter().fold(sign, |value: i128, byte| value << 8 | i128::from(*byte));
+    let unscaled = unscaled_value(bytes)?;
     // Push the value as text: the parser rescales it to the column's scale, or yields NULL on overflow.
-    if column.push_number(format!("{unscaled}E{}", -scale).as_bytes()) {
+    let is_valid = column.push_number(format!("{unscaled}E{}", -scale).as_bytes());
+    if is_valid && !matches!(column, Column::Decimal { values, .. } if values.ends_with_null()) {
         Ok(())
     } else {
         Err(format!("{unscaled}E{} is out of the column's range", -scale))
     }
+}
+
+/// Removes the leading bytes of a big-endian two's complement that only repeat its sign.
+pub(crate) fn without_sign_extension(mut bytes: &[u8]) -> &[u8] {
+    while let [0, 0..0x80, ..] | [0xff, 0x80..=0xff, ..] = bytes {
+        bytes = &bytes[1..];
+    }
+    bytes
+}
+
+/// Parses a big-endian two's complement.
+pub(crate) fn unscaled_value(bytes: &[u8]) -> Result<i128, &'static str> {
+    let bytes = without_sign_extension(bytes);
+    if bytes.len() > 16 {
+        return Err("a decimal has more than 38 digits");
+    }
+    let sign = if bytes.first().is_some_and(|byte| *byte >= 0x80) { -1 } else { 0 };
+    Ok(bytes.iter().fold(sign, |value: i128, byte| value << 8 | i128::from(*byte)))
 }

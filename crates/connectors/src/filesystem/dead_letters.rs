@@ -110,11 +110,13 @@ impl DeadLetters {
 }
 
 /// Finds the first invalid UTF-8 sequence, and returns the offsets of its line and of the sequence. A
-/// character that is merely cut off at the end does not count.
-pub(super) fn find_invalid_utf8(bytes: &[u8]) -> Option<(usize, usize)> {
+/// character that is merely cut off counts only at the end of the file.
+pub(super) fn find_invalid_utf8(bytes: &[u8], eof: bool) -> Option<(usize, usize)> {
     let error = std::str::from_utf8(bytes).err()?;
     let at = error.valid_up_to();
     // Ignore a truncated character, which may continue in the next read.
-    error.error_len()?;
+    if error.error_len().is_none() && !eof {
+        return None;
+    }
     Some((memchr::memrchr(b'\n', &bytes[..at]).map_or(0, |end| end + 1), at))
 }

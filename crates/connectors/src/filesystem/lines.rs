@@ -47,6 +47,7 @@ impl FileSource {
             split_bytes: TableSource::DEFAULT_SPLIT_BYTES,
             pushdown: Pushdown::default(),
             reported_warnings: ReportedWarnings::default(),
+            unmatched_columns: Default::default(),
             dead_letters: None,
             selection: Selection::default(),
         }

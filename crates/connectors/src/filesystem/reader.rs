@@ -26,6 +26,7 @@ use streamkeeper_formats::file::zip;
 use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::ipc::IpcRows;
 use streamkeeper_formats::parquet::{ParquetFile, ParquetRows, ParquetScanConfig};
+use streamkeeper_formats::unmatched::ColumnWatch;
 use streamkeeper_formats::widening::InferredProjection;
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
@@ -34,7 +35,7 @@ use streamkeeper_types::schema::Field;
 use super::dead_letters::DeadLetters;
 use super::file_columns::FileColumns;
 use super::parallel_decode::{self, ParallelDecoder};
-use super::records::{CHUNK_BYTES, LineCounter, OpenSplit, RecordPoll, SplitInput};
+use super::records::{CHUNK_BYTES, LineCounter, OpenSplit, RecordPoll, SplitInput, TextCheck};
 use super::source::{FileRange, FileSource, InferredSchema, decode_split, encode_split};
 use super::tail::{self, Tail};
 use super::version::Version;
@@ -55,6 +56,7 @@ pub(crate) struct FileReader {
     scan_config: Option<Arc<ParquetScanConfig>>,
     inferred_schema: Option<InferredSchema>,
     reported_warnings: ReportedWarnings,
+    watch: ColumnWatch,
     dead_letters: Option<DeadLetters>,
     bad_rows: BadRows,
     /// Whether this is the subtask's first attempt.
@@ -148,9 +150,10 @@ impl SplitRowReader {
         max_rows: usize,
         metrics: &TaskMetrics,
         dead_letters: &mut Option<DeadLetters>,
+        watch: &mut ColumnWatch,
     ) -> OperatorResult<RecordPoll> {
         match self {
-            Self::Records(split) => split.next(buffer, max_rows, metrics, dead_letters.as_mut()),
+            Self::Records(split) => split.next(buffer, max_rows, metrics, dead_letters.as_mut(), watch),
             Self::Parquet(range, rows) => {
                 let batch = rows.next(max_rows)?;
                 range.position = Some(rows.position());
@@ -201,6 +204,7 @@ impl FileReader {
             rate_limiter: source
                 .max_rows_per_second
                 .map(|rate| RateLimiter::new(rate / context.parallelism.max(1) as f64)),
+            watch: source.unmatched_columns.watch(),
             monotonic_time: MonotonicTime::default(),
             pending_splits: VecDeque::new(),
             current: None,
@@ -282,13 +286,45 @@ impl FileReader {
             (FileFormat::Avro, Some(scan_config)) => {
                 let rows = AvroRows::open(&range.path, &scan_config.columns, range.position.unwrap_or(0))?;
                 self.check_schema(&range.path, scan_config, || rows.stored_columns())?;
+                let rows = rows.reporting_to(self.bad_rows.clone(), self.reported_warnings.clone());
                 SplitRowReader::Avro(range, Box::new(rows))
             }
             (FileFormat::Parquet(_) | FileFormat::Arrow | FileFormat::Avro, None) => {
                 return Err(OperatorError::fatal("no columns were requested from the file"));
             }
         };
+        match &rows {
+            SplitRowReader::Parquet(_, rows) => {
+                self.watch.sample(|names| names.add_columns(&rows.stored_columns()))
+            }
+            SplitRowReader::Arrow(_, rows) => {
+                self.watch.sample(|names| names.add_columns(&rows.stored_columns()))
+            }
+            SplitRowReader::Avro(_, rows) => {
+                self.watch.sample(|names| names.add_columns(&rows.stored_columns()))
+            }
+            _ => {}
+        }
         Ok(CurrentFileSplit { id, constants, rows })
+    }
+
+    fn text_check(&self, format: &Format, is_file: bool) -> TextCheck {
+        let has_dead_letters = self.dead_letters.is_some() || self.bad_rows.has_dead_letters();
+        // A header line is exempt from the check, which needs its position.
+        let searches_header =
+            matches!(format, Format::Csv(csv) if csv.by_name || csv.ignore_first_line && csv.allow_comments);
+
+        if format.content(&self.columns) == Content::Bytes {
+            TextCheck::Batch
+        } else if format.ignores_parse_errors() {
+            TextCheck::IgnoreRecord
+        } else if has_dead_letters && !searches_header {
+            TextCheck::Line
+        } else if has_dead_letters || !is_file {
+            TextCheck::Record
+        } else {
+            TextCheck::Batch
+        }
     }
 
     /// Compares a self-describing file with an inferred schema, which may have been derived from other files.
@@ -415,7 +451,6 @@ impl FileReader {
             bad_rows: self.bad_rows.clone(),
             skipped_bytes: 0,
             row_lines: Default::default(),
-            format: format.clone(),
             lines: LineCounter {
                 is_enabled: self.dead_letters.is_some() || self.bad_rows.has_dead_letters(),
                 start_offset: position,
@@ -423,10 +458,8 @@ impl FileReader {
                 lines_read: 0,
             },
             skips_header: at_start && matches!(format, Format::Csv(options) if options.ignore_first_line),
-            // Skip UTF-8 validation if the header's position is unknown, as when comments may precede it,
-            // because a header line must be exempt.
-            is_text: content != Content::Bytes
-                && !matches!(format, Format::Csv(options) if options.ignore_first_line && options.allow_comments || options.by_name),
+            text_check: self.text_check(format, is_file),
+            ignored_records: 0,
             may_grow,
             range,
         };
@@ -506,12 +539,19 @@ impl SourceReader<RecordBatch> for FileReader {
                     Err(until) => return Ok(Poll::WaitUntil(self.monotonic_time.to_clock_time(until))),
                 },
             };
-            let next = split.rows.next(&mut self.buffer, max_rows, &self.metrics, &mut self.dead_letters);
+            let next = split.rows.next(
+                &mut self.buffer,
+                max_rows,
+                &self.metrics,
+                &mut self.dead_letters,
+                &mut self.watch,
+            );
             let inferred = if self.scan_config.is_none() { self.inferred_schema.as_ref() } else { None };
             next.map_err(|error| with_inference_advice(error, inferred))?
         };
         match next {
             RecordPoll::Batch(batch) => {
+                self.watch.observe(&batch);
                 if self.bad_rows.has_dead_letters() && !matches!(split.rows, SplitRowReader::Records(_)) {
                     let FileRange { path, position, .. } = split.rows.range();
                     self.bad_rows.set_source_batch(

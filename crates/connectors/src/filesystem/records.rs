@@ -9,11 +9,13 @@ use streamkeeper_dataflow::bad_rows::{BadRow, BadRows, RowNumbers, SourcePositio
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::codec::{Decoder, ParseWarning, RecordError, ReportedWarnings};
+use streamkeeper_formats::codec::{
+    Decoder, ParseWarning, RecordError, ReportedWarnings, invalid_text_reason,
+};
 use streamkeeper_formats::file::content::Content;
 use streamkeeper_formats::file::input;
 use streamkeeper_formats::file::pipe::Pipe;
-use streamkeeper_formats::format::Format;
+use streamkeeper_formats::unmatched::ColumnWatch;
 use streamkeeper_text::NotUtf8;
 
 use super::dead_letters::{DeadLetters, find_invalid_utf8};
@@ -34,6 +36,19 @@ pub(super) enum RecordPoll {
     End,
 }
 
+/// How a split handles text that is not UTF-8.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TextCheck {
+    /// The decoder validates each batch. An error fails the job, and the file is reread to locate it.
+    Batch,
+    /// A line is malformed, whichever columns are read.
+    Line,
+    /// A record is malformed if one of the columns that are read is invalid.
+    Record,
+    /// Such a record is skipped, because parse errors are ignored.
+    IgnoreRecord,
+}
+
 pub(super) struct OpenSplit {
     pub(super) range: FileRange,
     pub(super) text: SplitInput,
@@ -51,8 +66,9 @@ pub(super) struct OpenSplit {
     pub(super) lines: LineCounter,
     /// Whether the next line is a header, which is skipped regardless of its content.
     pub(super) skips_header: bool,
-    /// Whether each line must be valid UTF-8.
-    pub(super) is_text: bool,
+    pub(super) text_check: TextCheck,
+    /// The number of records that were skipped for invalid UTF-8 in the current poll.
+    pub(super) ignored_records: u64,
     /// Whether the file may grow, so its last line may be incomplete.
     pub(super) may_grow: bool,
     pub(super) bad_rows: BadRows,
@@ -60,7 +76,6 @@ pub(super) struct OpenSplit {
     pub(super) skipped_bytes: usize,
     /// The lines of the buffered rows, counted from the start of the split.
     pub(super) row_lines: RowNumbers,
-    pub(super) format: Format,
 }
 
 /// Tracks the current line number of a file, so that each dead letter does not have to reread the file.
@@ -195,32 +210,35 @@ impl OpenSplit {
         buffer: &mut Vec<u8>,
         max_rows: usize,
         dead_letters: &mut Option<&mut DeadLetters>,
+        watch: &mut ColumnWatch,
     ) -> OperatorResult<()> {
         let end = self.range.end.unwrap_or(u64::MAX);
         let skips_malformed = dead_letters.is_some() || self.bad_rows.has_dead_letters();
         while !self.is_full(max_rows) {
             let stop_at = usize::try_from(end.saturating_sub(self.position)).unwrap_or(usize::MAX);
             let bytes = &buffer[self.start..self.filled];
-            // Find invalid UTF-8 up front, because the decoder would detect it only for a whole batch.
-            let header_bytes = if self.skips_header {
-                memchr::memchr(b'\n', bytes).map_or(bytes.len(), |end| end + 1)
-            } else {
-                0
-            };
-            let invalid_utf8 = if skips_malformed && self.is_text {
-                find_invalid_utf8(&bytes[header_bytes..])
-            } else {
-                None
-            };
-            let invalid_utf8 = invalid_utf8.map(|(line, at)| (header_bytes + line, header_bytes + at));
             let holds_back_last_line = self.may_grow && self.range.end.is_none();
             let eof = self.eof && !holds_back_last_line;
-            let (bytes, eof) = invalid_utf8.map_or((bytes, eof), |(line, _)| (&bytes[..line], false));
+            let invalid_utf8 = self.find_invalid_line(bytes, eof);
+
             let first_row = self.decoder.rows();
-            let mut decoded = self.decoder.decode(bytes, eof, stop_at, max_rows);
-            if let (Ok(0), Some((_, at)), true) = (&decoded, invalid_utf8, self.position < end) {
-                let reason = "it is not UTF-8".to_owned();
-                decoded = Err(RecordError { offset: 0, end: at, reason });
+            let mut decoded = match invalid_utf8 {
+                Some((line, _)) => self.decoder.decode(&bytes[..line], false, stop_at, max_rows),
+                None => self.decoder.decode(bytes, eof, stop_at, max_rows),
+            };
+            if let (Ok(0), Some((_, at))) = (&decoded, invalid_utf8)
+                && (self.position < end
+                    || self.text_check != TextCheck::Line && !self.decoder.at_line_start())
+            {
+                decoded = match self.text_check {
+                    TextCheck::Line => {
+                        Err(RecordError { offset: 0, end: at, reason: "it is not UTF-8".to_owned() })
+                    }
+                    _ => self.decode_checked_record(buffer, eof),
+                };
+            }
+            if self.decoder.rows() > first_row {
+                watch.sample(|names| self.decoder.add_field_names(bytes, names));
             }
 
             for (warning, details) in self.decoder.take_doubts() {
@@ -269,6 +287,37 @@ impl OpenSplit {
         Ok(())
     }
 
+    /// Finds the first line that is not UTF-8, and returns its offset and that of the invalid byte.
+    fn find_invalid_line(&self, bytes: &[u8], eof: bool) -> Option<(usize, usize)> {
+        let start = match self.text_check {
+            TextCheck::Batch => return None,
+            TextCheck::Line if self.skips_header => memchr::memchr(b'\n', bytes)? + 1,
+            _ => 0,
+        };
+        let (line, at) = find_invalid_utf8(&bytes[start..], eof)?;
+        Some((start + line, start + at))
+    }
+
+    /// Decodes only the next record, and discards its rows if they have invalid text.
+    #[cold]
+    fn decode_checked_record(&mut self, buffer: &[u8], eof: bool) -> Result<usize, RecordError> {
+        let first_row = self.decoder.rows();
+        let used = self.decoder.decode(&buffer[self.start..self.filled], eof, 1, first_row + 1)?;
+        let Some(reason) = self.decoder.invalid_text_column(first_row).map(invalid_text_reason) else {
+            return Ok(used);
+        };
+
+        self.decoder.take_back(first_row);
+        if self.text_check != TextCheck::IgnoreRecord {
+            return Err(RecordError { offset: 0, end: used.saturating_sub(1), reason });
+        }
+        self.ignored_records += 1;
+        if self.reported_warnings.is_new(ParseWarning::Charset) {
+            tracing::warn!("{}: {reason}; the record is skipped", self.location(0, buffer));
+        }
+        Ok(used)
+    }
+
     /// Whether there are enough rows for a batch.
     fn is_full(&self, max_rows: usize) -> bool {
         self.decoder.rows() >= max_rows
@@ -282,10 +331,13 @@ impl OpenSplit {
         max_rows: usize,
         metrics: &TaskMetrics,
         mut dead_letters: Option<&mut DeadLetters>,
+        watch: &mut ColumnWatch,
     ) -> OperatorResult<RecordPoll> {
         let from = self.position;
-        let collected = self.decode_rows(buffer, max_rows, &mut dead_letters);
-        metrics.num_records_in_errors.add(self.decoder.take_skipped());
+        let collected = self.decode_rows(buffer, max_rows, &mut dead_letters, watch);
+        metrics
+            .num_records_in_errors
+            .add(self.decoder.take_skipped() + std::mem::take(&mut self.ignored_records));
         if let Some(letters) = dead_letters {
             metrics.num_records_in_errors.add(letters.flush()?);
         }
@@ -381,10 +433,7 @@ impl OpenSplit {
 
     /// Reports a record as a bad row. The valid rows of a change event are still decoded.
     fn report_malformed(&mut self, record: &[u8], line: Option<u64>, reason: &str) -> OperatorResult<()> {
-        let events = match &self.format {
-            Format::Changes(options) => options.split_event(record),
-            _ => None,
-        };
+        let events = self.decoder.split_event(record);
         let mut has_bad_row = events.is_none();
         for event in events.into_iter().flatten() {
             let is_valid = std::str::from_utf8(&event.event).is_ok()
@@ -427,7 +476,9 @@ impl OpenSplit {
             Some(NotUtf8::new(&bytes, at).behind(from, lines))
         };
         match find() {
-            Some(location) => OperatorError::fatal(format!("{}: {location}", path.display())),
+            Some(location) => self
+                .bad_rows
+                .with_remedy(OperatorError::fatal(format!("{}: {location}", path.display())).of_bad_row()),
             None => OperatorError::fatal(format!("{}: {error}", path.display())),
         }
     }

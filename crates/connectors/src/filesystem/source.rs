@@ -31,6 +31,7 @@ use streamkeeper_formats::file::input::Compression;
 use streamkeeper_formats::file::workbook::is_workbook;
 use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::parquet::{ParquetFile, ParquetOptions, ParquetScanConfig};
+use streamkeeper_formats::unmatched::UnmatchedColumns;
 use streamkeeper_text::{Charset, Encoding, encoding};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
@@ -84,6 +85,7 @@ pub(crate) struct FileSource {
     /// The filter and the nested fields that the query needs. Its column indices refer to `output`.
     pub(crate) pushdown: Pushdown,
     pub(crate) reported_warnings: ReportedWarnings,
+    pub(crate) unmatched_columns: UnmatchedColumns,
     /// The directory for records that cannot be read; `None`: such a record is an error.
     pub(crate) dead_letters: Option<PathBuf>,
     pub(crate) selection: Selection,

@@ -18,6 +18,7 @@ use streamkeeper_formats::file::partition_path::DEFAULT_PARTITION;
 use streamkeeper_formats::format::FileFormat;
 use streamkeeper_formats::infer;
 use streamkeeper_formats::options::Options;
+use streamkeeper_formats::unmatched::UnmatchedColumns;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
@@ -424,7 +425,9 @@ fn table_source(
     pushdown.filters_rows &= max_rows_per_second.is_none();
 
     let description = format!("filesystem {} ({})", path.display(), format.name());
+    let declared_columns = if inferred.is_some() { &[][..] } else { &columns };
     let source = FileSource {
+        unmatched_columns: UnmatchedColumns::new(&table.name, declared_columns, &projection),
         path,
         format,
         columns,

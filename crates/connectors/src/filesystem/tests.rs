@@ -27,6 +27,7 @@ pub(super) fn source(path: &Path, options: CsvOptions) -> FileSource {
         split_bytes: 50,
         pushdown: Pushdown::default(),
         reported_warnings: ReportedWarnings::default(),
+        unmatched_columns: Default::default(),
         dead_letters: None,
         selection: Selection::default(),
     }

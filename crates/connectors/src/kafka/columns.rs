@@ -59,7 +59,7 @@ impl Columns {
         let prefix = options.get("key.fields-prefix").unwrap_or_default();
         let key = Format::from_options(&options.within("key."))?;
         let value = Format::from_options(&options.within("value."))?;
-        if [&key, &value].iter().any(|format| matches!(format, Format::Changes(_))) {
+        if [&key, &value].iter().any(|format| format.is_changelog()) {
             return Err(ConnectorError::invalid(format!(
                 "table `{}`: 'upsert-kafka' derives changes from keys, so it does not support \
                  changelog formats",

@@ -505,6 +505,9 @@ fn build_sink(
 ) -> Result<(KafkaSink, String), ConnectorError> {
     let settings = client_settings(table, options)?;
     let topic = sink_topic(table, options)?;
+    for part in columns.key.iter().chain([&columns.value]) {
+        part.format.check_sink(&part.fields)?;
+    }
 
     let partitioner = match options.get("sink.partitioner").unwrap_or("default") {
         "default" => Partitioner::Default,

@@ -10,7 +10,7 @@ use streamkeeper_dataflow::key_group::hash_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::{DocumentError, ParseWarning, ReportedWarnings, shorten};
 use streamkeeper_formats::documents::DocumentDecoder;
-use streamkeeper_formats::format::Format;
+use streamkeeper_formats::unmatched::UnmatchedColumns;
 use streamkeeper_kafka::TopicPartition;
 use streamkeeper_kafka::records::{Batch, Record};
 use streamkeeper_types::ConnectorError;
@@ -44,6 +44,8 @@ pub(super) struct KafkaProjection {
     /// The topic for malformed records. Without one, such a record is a bad row.
     dead_letters: Option<DeadLetterTopic>,
     reported_warnings: ReportedWarnings,
+    unmatched_in_key: UnmatchedColumns,
+    unmatched_in_value: UnmatchedColumns,
 }
 
 impl KafkaProjection {
@@ -109,7 +111,10 @@ impl KafkaProjection {
         }
 
         let reported_warnings = ReportedWarnings::default();
+        let key_fields = columns.key.as_ref().map_or(&[][..], |part| &part.fields);
         Ok(Self {
+            unmatched_in_key: UnmatchedColumns::new(&table.name, key_fields, &key),
+            unmatched_in_value: UnmatchedColumns::new(&table.name, &columns.value.fields, &value),
             columns,
             key,
             value,
@@ -124,7 +129,7 @@ impl KafkaProjection {
 
     /// Whether the value format is a changelog format, which provides row kinds.
     fn has_changes(&self) -> bool {
-        matches!(self.columns.value.format, Format::Changes(_))
+        self.columns.value.format.is_changelog()
     }
 }
 
@@ -166,8 +171,9 @@ impl KafkaBatchBuilder {
         }
 
         Self {
-            key: key.map(|key| decoder(key, &projection.key)),
-            value: decoder(&projection.columns.value, &projection.value),
+            key: key.map(|key| decoder(key, &projection.key).watching(&projection.unmatched_in_key)),
+            value: decoder(&projection.columns.value, &projection.value)
+                .watching(&projection.unmatched_in_value),
             dead_letters: projection.dead_letters.clone().map(DeadLetters::new),
             metadata: RecordMetadataBuilder::new(projection.metadata.clone()),
             key_rows: Vec::new(),
@@ -287,10 +293,8 @@ impl KafkaBatchBuilder {
             return self.bad_rows.withhold_key(key_id(record), error, describe);
         }
 
-        let events = match (&self.projection.columns.value.format, stage) {
-            (Format::Changes(options), Stage::Value) if self.bad_rows.is_tolerant() => {
-                options.split_event(bytes)
-            }
+        let events = match stage {
+            Stage::Value if self.bad_rows.is_tolerant() => self.value.split_event(bytes),
             _ => None,
         };
         let Some(events) = events else { return self.bad_rows.reject(error, describe) };

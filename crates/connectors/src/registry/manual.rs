@@ -35,7 +35,11 @@ fn render_table(options: &[OptionSpec], prefix: &str) -> String {
         (Kind::Needless, "Accepted for compatibility, without effect"),
     ];
     for (kind, label) in without_effect {
-        let names: Vec<String> = of_kind(kind).map(|option| format!("`{prefix}{}`", option.name)).collect();
+        let describe = |option: &OptionSpec| match option.fixed_values().as_slice() {
+            [] => format!("`{prefix}{}`", option.name),
+            values => format!("`{prefix}{}` (only `{}`)", option.name, values.join("` or `")),
+        };
+        let names: Vec<String> = of_kind(kind).map(describe).collect();
         let gap = if lines.is_empty() { "" } else { "\n" };
         if !names.is_empty() {
             let _ = writeln!(lines, "{gap}{label}: {}.", names.join(", "));

@@ -8,6 +8,7 @@ use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, secret, text};
 use streamkeeper_formats::format::Format;
 use streamkeeper_formats::options::Options;
+use streamkeeper_formats::unmatched::UnmatchedColumns;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, MetadataColumn, TypeKind};
 use streamkeeper_zookeeper::{ClientSettings, Login, Options as SessionOptions, Secret, Security};
@@ -303,7 +304,11 @@ fn create_table_source(
         reads_once,
         limits: Limits { max_znodes, max_bytes: usize::try_from(max_bytes).unwrap_or(usize::MAX) },
     };
-    Ok((TableSource { source, format: config.format, values, projection, columns }, description))
+    let unmatched_columns = UnmatchedColumns::new(&table.name, &values, &projection);
+    Ok((
+        TableSource { source, format: config.format, values, projection, columns, unmatched_columns },
+        description,
+    ))
 }
 
 /// Creates the sink of a table.

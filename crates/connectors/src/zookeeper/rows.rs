@@ -18,6 +18,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::documents::DocumentDecoder;
 use streamkeeper_formats::format::Format;
+use streamkeeper_formats::unmatched::UnmatchedColumns;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
@@ -102,6 +103,7 @@ pub(crate) struct TableSource {
     pub(crate) projection: Vec<usize>,
     /// The output columns, each with its origin.
     pub(crate) columns: Vec<(Field, Cell)>,
+    pub(crate) unmatched_columns: UnmatchedColumns,
 }
 
 impl Source<RecordBatch> for TableSource {
@@ -195,7 +197,9 @@ impl TableRows {
         }
         Self {
             root: table.source.root.clone(),
-            values: DocumentDecoder::new(&table.format, &table.values, &table.projection).checked(),
+            values: DocumentDecoder::new(&table.format, &table.values, &table.projection)
+                .checked()
+                .watching(&table.unmatched_columns),
             bad_rows,
             cells: table.columns.iter().map(|(_, cell)| *cell).collect(),
             schema: Arc::new(Schema::new(arrow)),

@@ -5,7 +5,7 @@
 
 use std::io::{Read, Write};
 
-use super::schema::{NamedTypes, Schema, WriterSchema};
+use super::schema::{NamedTypes, RecordField, Schema, WriterSchema};
 
 pub(super) const MAGIC: &[u8] = b"Obj\x01";
 pub(super) const SYNC_BYTES: usize = 16;
@@ -140,7 +140,8 @@ impl<'a> Input<'a> {
                 Datum::Array(entries)
             }
             Schema::Record(fields) => {
-                let fields = fields.iter().map(|(name, schema)| Ok((name.as_str(), inner(self, schema)?)));
+                let fields =
+                    fields.iter().map(|field| Ok((field.name.as_str(), inner(self, &field.schema)?)));
                 Datum::Record(fields.collect::<Result<_, String>>()?)
             }
         })
@@ -299,7 +300,7 @@ fn put_datum(
             out.push(0);
         }
         (Schema::Record(fields), Datum::Record(_)) => {
-            for (name, schema) in fields {
+            for RecordField { name, schema, .. } in fields.iter() {
                 put_datum(datum.get(name), (writer_schema, schema), out)
                     .map_err(|why| format!("{name}: {why}"))?;
             }

@@ -1,80 +1,83 @@
-//! Decodes Avro records into columns, using the writer schema. Fields are matched by name; other fields are
-//! skipped.
+//! Decodes Avro messages into rows or changes, each with the writer schema that its header names.
 
-use std::collections::hash_map::Entry;
-
-use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
-use arrow::datatypes::SchemaRef;
+use arrow::array::RecordBatch;
 use foldhash::HashMap;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::schema::Field;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::row_kind::INSERT;
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::AvroOptions;
-use super::schema::{Schema, WriterSchema};
-use crate::codec::{Decoder, DocumentError, RecordError, projected_schema};
-use crate::column::Column;
-use crate::units::{push_decimal, push_integer, type_mismatch_message};
-
-/// Maximum nesting depth of values. Types can be recursive.
-const MAX_DEPTH: usize = 1000;
-
-/// Maximum size of a variable-length integer.
-const MAX_LONG_BYTES: usize = 10;
-
-const TRUNCATED_MESSAGE: &str = "it ends too early";
+use super::envelope::{EnvelopeReader, NO_ENVELOPE_MESSAGE};
+use super::input::Input;
+use super::reader::{RecordReader, Resolver};
+use super::rows::RowBuffer;
+use super::schema::{RecordField, Schema, WriterSchema, derived_schema};
+use crate::codec::{Decoder, DocumentError, ParseWarning, RecordError, RowEvent};
+use crate::unmatched::FieldNames;
 
 pub(crate) struct AvroDecoder {
     options: AvroOptions,
-    fields: Vec<Field>,
-    /// The column builders; `None` for a column that is not projected.
-    columns: Vec<Option<Column>>,
-    projection: Vec<usize>,
-    schema: SchemaRef,
-    /// Cached writer schemas by id. Id 0 is the schema derived from the table's columns.
+    /// Cached writer schemas by id. Without a registry, id 0 is the schema derived from the table's columns.
     schemas_by_id: HashMap<u32, ResolvedSchema>,
-    rows: usize,
+    rows: RowBuffer,
 }
 
-/// A writer schema whose fields are mapped to the table's columns once, so that decoding a record needs no
-/// name lookup.
+/// A writer schema with its readers, so that decoding a record needs no name lookup.
 struct ResolvedSchema {
     writer_schema: WriterSchema,
-    /// The column of each field, if the table has one.
-    field_columns: Vec<Option<usize>>,
-    /// The table columns that the writer schema lacks.
-    missing_columns: Vec<usize>,
+    /// One reader per branch if the schema is a union, as Flink registers its envelope.
+    branches: Vec<MessageReader>,
+}
+
+enum MessageReader {
+    Row(RecordReader),
+    Event(EnvelopeReader),
+    Rejected(&'static str),
 }
 
 impl ResolvedSchema {
-    fn new(writer_schema: WriterSchema, columns: &[Field]) -> Self {
-        let target = |(name, _): &(String, Schema)| columns.iter().position(|column| column.name == *name);
-        let field_columns = match writer_schema.resolve(&writer_schema.root) {
-            Schema::Record(fields) => fields.iter().map(target).collect(),
-            _ => Vec::new(),
+    fn new(writer_schema: WriterSchema, columns: &[Field], options: &AvroOptions) -> Self {
+        let declared = options.declared.as_ref().map(|declared| &declared.schema);
+        let declared_fields = declared.map_or(&[][..], |schema| options.row_fields(schema));
+        let mut resolver = Resolver::new(&writer_schema, declared);
+        let branches = writer_schema.branches(&writer_schema.root).map(|branch| match branch {
+            Schema::Record(fields) if options.has_envelope => {
+                EnvelopeReader::resolve(&writer_schema, fields, columns, declared)
+                    .map_or(MessageReader::Rejected(NO_ENVELOPE_MESSAGE), MessageReader::Event)
+            }
+            Schema::Record(fields) => MessageReader::Row(resolver.record(fields, columns, declared_fields)),
+            _ => MessageReader::Rejected("its schema is not a record"),
+        });
+        let branches = branches.collect();
+        Self { writer_schema, branches }
+    }
+
+    /// Starts to read a message's payload.
+    fn open<'a>(&'a self, payload: &'a [u8]) -> Result<(&'a MessageReader, Input<'a>), &'static str> {
+        let mut input = Input::new(payload, &self.writer_schema);
+        let reader = match self.writer_schema.root {
+            Schema::Union(_) => input.read_choice(&self.branches)?,
+            _ => &self.branches[0],
         };
-        let missing_columns = (0..columns.len()).filter(|at| !field_columns.contains(&Some(*at))).collect();
-        Self { writer_schema, field_columns, missing_columns }
+        Ok((reader, input))
     }
 }
 
 impl AvroDecoder {
     pub(crate) fn new(options: AvroOptions, columns: &[Field], projection: &[usize]) -> Self {
-        let derived_schema =
-            if options.registry.is_none() { Schema::from_columns(columns).ok() } else { None };
-        let column =
-            |(i, column): (usize, &Field)| projection.contains(&i).then(|| Column::new(&column.data_type));
-        Self {
-            options,
-            fields: columns.to_vec(),
-            columns: columns.iter().enumerate().map(column).collect(),
-            projection: projection.to_vec(),
-            schema: projected_schema(columns, projection),
-            schemas_by_id: derived_schema
-                .map(|root| (0, ResolvedSchema::new(WriterSchema { root, named: Vec::new() }, columns)))
-                .into_iter()
-                .collect(),
-            rows: 0,
+        let output: Vec<Field> = projection.iter().map(|at| columns[*at].clone()).collect();
+        let rows = RowBuffer::new(&output, options.has_envelope);
+        let mut decoder = Self { options, schemas_by_id: HashMap::default(), rows };
+        if decoder.options.registry.is_none()
+            && let Ok(schema) = derived_schema(columns)
+        {
+            decoder.add_schema(0, schema);
         }
+        decoder
+    }
+
+    fn add_schema(&mut self, id: u32, schema: WriterSchema) {
+        self.schemas_by_id.insert(id, ResolvedSchema::new(schema, &self.rows.fields, &self.options));
     }
 
     /// Splits a message into its schema id and its payload.
@@ -92,303 +95,104 @@ impl AvroDecoder {
     }
 
     fn decode_record(&mut self, bytes: &[u8]) -> Result<(), String> {
-        let (id, bytes) = self.split_schema_id(bytes)?;
-        let Some(ResolvedSchema { writer_schema, field_columns, missing_columns }) =
-            self.schemas_by_id.get(&id)
-        else {
-            return Err("its schema is not known".into());
-        };
-        let Schema::Record(fields) = writer_schema.resolve(&writer_schema.root) else {
-            return Err("its schema is not a record".into());
-        };
-        let input = &mut Input { bytes, writer_schema, depth: 0 };
-        for ((name, schema), at) in fields.iter().zip(field_columns) {
-            input
-                .read(schema, at.and_then(|at| self.columns[at].as_mut()))
-                .map_err(|e| format!("field `{name}`: {e}"))?;
+        // As in Flink, an empty change event is a tombstone.
+        if self.options.has_envelope && bytes.is_empty() {
+            return Ok(());
         }
-        for at in missing_columns {
-            self.columns[*at].iter_mut().for_each(Column::push_null);
+
+        let (id, payload) = self.split_schema_id(bytes)?;
+        let schema = self.schemas_by_id.get(&id).ok_or("its schema is not known")?;
+        let (reader, mut input) = schema.open(payload)?;
+        match reader {
+            MessageReader::Row(reader) => self.rows.push(INSERT, reader, &mut input)?,
+            MessageReader::Event(envelope) => {
+                for change in envelope.scan(&mut input)?.changes.iter().flatten() {
+                    self.rows.push(
+                        change.kind,
+                        change.reader,
+                        &mut Input::new(change.row, &schema.writer_schema),
+                    )?;
+                }
+            }
+            MessageReader::Rejected(reason) => return Err((*reason).to_owned()),
         }
-        if !input.bytes.is_empty() {
-            return Err(format!(
-                "{} bytes remain after the record: it was written with another schema",
-                input.bytes.len()
-            ));
-        }
-        Ok(())
+        input.expect_end()
     }
 }
 
-/// Decodes the value at the start of `bytes` into a column, or skips it. Returns the remaining bytes.
-pub(super) fn read_value<'a>(
-    bytes: &'a [u8],
-    writer_schema: &'a WriterSchema,
-    schema: &Schema,
-    column: Option<&mut Column>,
-) -> Result<&'a [u8], String> {
-    let mut input = Input { bytes, writer_schema, depth: 0 };
-    input.read(schema, column)?;
-    Ok(input.bytes)
-}
-
-struct Input<'a> {
-    bytes: &'a [u8],
-    writer_schema: &'a WriterSchema,
-    /// The nesting depth of the current value.
-    depth: usize,
-}
-
-impl<'a> Input<'a> {
-    #[inline]
-    fn take(&mut self, count: usize) -> Result<&'a [u8], &'static str> {
-        let (taken, rest) = self.bytes.split_at_checked(count).ok_or(TRUNCATED_MESSAGE)?;
-        self.bytes = rest;
-        Ok(taken)
-    }
-
-    #[inline]
-    fn read_long(&mut self) -> Result<i64, &'static str> {
-        let mut value = 0u64;
-        for at in 0..MAX_LONG_BYTES {
-            let byte = *self.bytes.get(at).ok_or(TRUNCATED_MESSAGE)?;
-            value |= u64::from(byte & 0x7f) << (7 * at);
-            if byte < 0x80 {
-                self.bytes = &self.bytes[at + 1..];
-                return Ok((value >> 1) as i64 ^ -((value & 1) as i64));
-            }
-        }
-        Err("a number has too many bytes")
-    }
-
-    #[inline]
-    fn bytes(&mut self) -> Result<&'a [u8], &'static str> {
-        let length = usize::try_from(self.read_long()?).map_err(|_| "a length is negative")?;
-        self.take(length)
-    }
-
-    /// Calls `item` for each item of an array or a map.
-    fn for_each_item(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
-        loop {
-            let count = self.read_long()?;
-            if count < 0 {
-                // Skip the block's size in bytes.
-                self.read_long()?;
-            }
-            // Bound the work by the input size. Only arrays of NULLs can have more items than bytes.
-            if count.unsigned_abs() > self.bytes.len() as u64 {
-                let items = count.unsigned_abs();
-                let bytes = self.bytes.len();
-                return Err(format!("an array has {items} items in {bytes} bytes"));
-            }
-            if count == 0 {
-                return Ok(());
-            }
-            (0..count.unsigned_abs()).try_for_each(|_| item(self))?;
+/// Adds the names of a record's fields, as deep as the columns are nested.
+fn add_names(schema: &WriterSchema, fields: &[RecordField], columns: &[Field], names: &mut FieldNames) {
+    for field in fields {
+        let nested_names = names.add(&field.name);
+        let column = columns.iter().find(|column| column.name == field.name);
+        if let Some(TypeKind::Row(nested)) = column.map(|column| &column.data_type.kind) {
+            add_names(schema, schema.fields(&field.schema), nested, nested_names);
         }
     }
-
-    /// Reads a value into a column; `None` skips it. Only nested values recurse.
-    #[inline]
-    fn read(&mut self, mut schema: &Schema, column: Option<&mut Column>) -> Result<(), String> {
-        while let Schema::Union(branches) = schema {
-            let branch = usize::try_from(self.read_long()?).ok().and_then(|at| branches.get(at));
-            schema = branch.ok_or("a union has no such branch")?;
-        }
-        match schema {
-            Schema::Named(_) | Schema::Array(_) | Schema::Map(_) | Schema::Record(_) => {
-                if self.depth == MAX_DEPTH {
-                    return Err(format!("its values are nested more than {MAX_DEPTH} deep"));
-                }
-                self.depth += 1;
-                let outcome = self.read_nested(self.writer_schema.resolve(schema), column);
-                self.depth -= 1;
-                outcome
-            }
-            _ => self.read_scalar(schema, column),
-        }
-    }
-
-    #[inline]
-    fn read_scalar(&mut self, schema: &Schema, column: Option<&mut Column>) -> Result<(), String> {
-        match schema {
-            Schema::Null => column.into_iter().for_each(Column::push_null),
-            Schema::Boolean => {
-                let value = self.take(1)?[0] != 0;
-                match column {
-                    None => {}
-                    Some(Column::Boolean(c)) => c.values.push(value),
-                    Some(_) => return Err(type_mismatch_message("a boolean")),
-                }
-            }
-            Schema::Int(ticks_per_second) | Schema::Long(ticks_per_second) => {
-                let value = self.read_long()?;
-                match column {
-                    None => {}
-                    Some(Column::BigInt(c)) => c.values.push(value),
-                    Some(column) => push_integer(column, value, *ticks_per_second)?,
-                }
-            }
-            Schema::Float => {
-                let value = self.take(4)?.try_into().map(f32::from_le_bytes).unwrap_or_default();
-                match column {
-                    None => {}
-                    Some(Column::Float(c)) => c.values.push(value),
-                    Some(Column::Double(c)) => c.values.push(value.into()),
-                    Some(_) => return Err(type_mismatch_message("a float")),
-                }
-            }
-            Schema::Double => {
-                let value = self.take(8)?.try_into().map(f64::from_le_bytes).unwrap_or_default();
-                match column {
-                    None => {}
-                    Some(Column::Double(c)) => c.values.push(value),
-                    Some(_) => return Err(type_mismatch_message("a double")),
-                }
-            }
-            Schema::Text => push_bytes(column, self.bytes()?, None)?,
-            Schema::Bytes(scale) => push_bytes(column, self.bytes()?, *scale)?,
-            Schema::Fixed(size, scale) => push_bytes(column, self.take(*size)?, *scale)?,
-            Schema::Enum(symbols) => {
-                let symbol = usize::try_from(self.read_long()?).ok().and_then(|at| symbols.get(at));
-                push_bytes(column, symbol.ok_or("an enum has no such symbol")?.as_bytes(), None)?;
-            }
-            Schema::Union(_) | Schema::Named(_) | Schema::Array(_) | Schema::Map(_) | Schema::Record(_) => {
-                return Err(type_mismatch_message("a nested value"));
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads a value that contains other values, or whose type is given by name.
-    #[inline(never)]
-    fn read_nested(&mut self, schema: &Schema, column: Option<&mut Column>) -> Result<(), String> {
-        match schema {
-            Schema::Array(items) => match column {
-                None => self.for_each_item(|input| input.read(items, None))?,
-                Some(column) => {
-                    let Column::List { item, .. } = column else {
-                        return Err(type_mismatch_message("an array"));
-                    };
-                    self.for_each_item(|input| input.read(items, Some(item)))?;
-                    column.close_row();
-                }
-            },
-            Schema::Map(values) => match column {
-                None => self.for_each_item(|input| {
-                    input.bytes()?;
-                    input.read(values, None)
-                })?,
-                Some(column) => {
-                    let Column::Map { key, value, .. } = column else {
-                        return Err(type_mismatch_message("a map"));
-                    };
-                    self.for_each_item(|input| {
-                        push_bytes(Some(key), input.bytes()?, None)?;
-                        input.read(values, Some(value))
-                    })?;
-                    column.close_row();
-                }
-            },
-            Schema::Record(writer_fields) => match column {
-                None => {
-                    for (_, schema) in writer_fields {
-                        self.read(schema, None)?;
-                    }
-                }
-                Some(column) => {
-                    let Column::Row { len, names, fields, .. } = column else {
-                        return Err(type_mismatch_message("a record"));
-                    };
-                    for (index, (name, schema)) in writer_fields.iter().enumerate() {
-                        // Try the same index first: both schemas usually order their fields alike.
-                        let at = if names.get(index) == Some(name) {
-                            Some(index)
-                        } else {
-                            names.iter().position(|column_name| column_name == name)
-                        };
-                        self.read(schema, at.map(|at| &mut fields[at]))?;
-                    }
-                    fields.iter_mut().filter(|field| field.len() == *len).for_each(Column::push_null);
-                    column.close_row();
-                }
-            },
-            // A reference to a named type can resolve to an enum or a fixed, which are scalars.
-            _ => self.read_scalar(schema, column)?,
-        }
-        Ok(())
-    }
-}
-
-#[inline]
-fn push_bytes(column: Option<&mut Column>, bytes: &[u8], scale: Option<u8>) -> Result<(), String> {
-    match column {
-        None => {}
-        Some(Column::Text(c)) => {
-            if !bytes.is_ascii() {
-                std::str::from_utf8(bytes).map_err(|_| "it is not valid UTF-8")?;
-            }
-            c.push(bytes);
-        }
-        Some(Column::Binary(c)) => c.push(bytes),
-        Some(column @ Column::Decimal { .. }) => push_decimal(column, bytes, scale.unwrap_or(0).into())?,
-        Some(_) => return Err(type_mismatch_message("text or bytes")),
-    }
-    Ok(())
 }
 
 impl Decoder for AvroDecoder {
     /// Fetches the message's schema from the registry, unless it is cached.
     fn prepare(&mut self, document: &[u8]) -> Result<(), DocumentError> {
-        let (Some(registry), Ok((id, _))) = (&self.options.registry, self.split_schema_id(document)) else {
-            return Ok(());
-        };
-        if let Entry::Vacant(unknown) = self.schemas_by_id.entry(id) {
-            unknown.insert(ResolvedSchema::new(registry.schema(id)?, &self.fields));
+        if let Some(registry) = &self.options.registry
+            && let Ok((id, _)) = self.split_schema_id(document)
+            && !self.schemas_by_id.contains_key(&id)
+        {
+            let schema = registry.schema(id)?;
+            self.add_schema(id, schema);
         }
         Ok(())
     }
 
     /// Decodes `bytes` as one record.
     fn decode(&mut self, bytes: &[u8], _: bool, _: usize, _: usize) -> Result<usize, RecordError> {
-        match self.decode_record(bytes) {
-            Ok(()) => {
-                self.rows += 1;
-                Ok(bytes.len())
-            }
-            Err(reason) => {
-                self.take_back(self.rows);
-                Err(RecordError { offset: 0, end: bytes.len(), reason })
-            }
+        let rows = self.rows.len();
+        if let Err(reason) = self.decode_record(bytes) {
+            self.rows.truncate(rows);
+            return Err(RecordError { offset: 0, end: bytes.len(), reason });
+        }
+        Ok(bytes.len())
+    }
+
+    fn split_event(&self, message: &[u8]) -> Option<Vec<RowEvent>> {
+        let (id, payload) = self.split_schema_id(message).ok()?;
+        let (MessageReader::Event(envelope), mut input) = self.schemas_by_id.get(&id)?.open(payload).ok()?
+        else {
+            return None;
+        };
+        let event = envelope.scan(&mut input).ok()?;
+        input.expect_end().ok()?;
+        Some(event.split(message))
+    }
+
+    fn add_field_names(&self, _: &[u8], names: &mut FieldNames) {
+        for ResolvedSchema { writer_schema, .. } in self.schemas_by_id.values() {
+            add_names(writer_schema, self.options.row_fields(writer_schema), &self.rows.fields, names);
         }
     }
 
     fn rows(&self) -> usize {
-        self.rows
+        self.rows.len()
     }
 
     fn take_back(&mut self, rows: usize) {
-        self.rows = rows;
-        self.columns.iter_mut().flatten().for_each(|column| column.truncate(rows));
+        self.rows.truncate(rows);
     }
 
     fn num_bytes(&self) -> usize {
-        self.columns.iter().flatten().map(Column::num_bytes).sum()
+        self.rows.num_bytes()
     }
 
     fn finish(&mut self) -> OperatorResult<RecordBatch> {
-        let mut arrays: Vec<Option<ArrayRef>> = Vec::with_capacity(self.columns.len());
-        for (column, field) in self.columns.iter_mut().zip(&self.fields) {
-            let array = column.as_mut().map(Column::finish).transpose();
-            arrays.push(array.map_err(|e| OperatorError::fatal(format!("column `{}`: {e}", field.name)))?);
-        }
-        let projected = self.projection.iter().filter_map(|at| arrays[*at].clone()).collect();
-        let options = RecordBatchOptions::new().with_row_count(Some(std::mem::take(&mut self.rows)));
-        Ok(RecordBatch::try_new_with_options(self.schema.clone(), projected, &options)?)
+        self.rows.finish()
     }
 
     fn take_skipped(&mut self) -> u64 {
         0
+    }
+
+    fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
+        std::mem::take(&mut self.rows.parse_warnings.pending)
     }
 }
 
@@ -396,8 +200,9 @@ impl Decoder for AvroDecoder {
 mod tests {
     use arrow::array::AsArray;
     use arrow::datatypes::Int64Type;
-    use streamkeeper_types::schema::{DataType, TypeKind};
+    use streamkeeper_types::schema::DataType;
 
+    use super::super::input::MAX_DEPTH;
     use super::super::schema::NamedTypes;
     use super::*;
 
@@ -405,7 +210,7 @@ mod tests {
     fn decoder(text: &str, columns: &[Field], projection: &[usize]) -> AvroDecoder {
         let mut decoder = AvroDecoder::new(AvroOptions::default(), columns, projection);
         let writer_schema = WriterSchema::parse(text, NamedTypes::default()).unwrap();
-        decoder.schemas_by_id.insert(0, ResolvedSchema::new(writer_schema, columns));
+        decoder.add_schema(0, writer_schema);
         decoder
     }
 
@@ -459,7 +264,7 @@ mod tests {
             let item =
                 |input: &mut Input<'_>| input.read_long().map(|item| items.push(item)).map_err(String::from);
             let writer_schema = WriterSchema { root: Schema::Null, named: Vec::new() };
-            Input { bytes, writer_schema: &writer_schema, depth: 0 }.for_each_item(item).map(|()| items)
+            Input::new(bytes, &writer_schema).for_each_item(item).map(|()| items)
         };
         assert_eq!(read(&[4, 2, 6, 0]), Ok(vec![1, 3]));
         // The second block also declares its size in bytes.

@@ -5,18 +5,20 @@
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-use arrow::array::{RecordBatch, RecordBatchOptions, new_null_array};
-use arrow::datatypes::SchemaRef;
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::schema::{Field, to_arrow_schema};
+use streamkeeper_types::row_kind::INSERT;
+use streamkeeper_types::schema::Field;
 
 use super::container::{MAGIC, MAX_BLOCK_BYTES, SYNC_BYTES, decompress_block};
-use super::decode::read_value;
+use super::input::Input;
+use super::reader::{RecordReader, Resolver};
+use super::rows::RowBuffer;
 use super::schema::{NamedTypes, Schema, WriterSchema};
 use super::sql_types;
-use crate::codec::BATCH_ROWS;
-use crate::column::Column;
+use crate::codec::{BATCH_ROWS, ReportedWarnings};
 use crate::file::ranges::RandomAccessFile;
 
 /// The size of one read. On S3, each read is one request.
@@ -165,11 +167,11 @@ pub struct AvroRows {
     path: PathBuf,
     file: Container,
     writer_schema: WriterSchema,
-    schema: SchemaRef,
-    /// One column builder per field of the writer schema, or `None` for a field that is not read.
-    builders: Vec<Option<Column>>,
-    /// For each requested column, its index in `builders`, if the file has it.
-    builder_indices: Vec<Option<usize>>,
+    reader: RecordReader,
+    rows: RowBuffer,
+    /// The job's policy for a row with a value that does not fit. Without one, such a row is an error.
+    bad_rows: Option<BadRows>,
+    reported_warnings: ReportedWarnings,
     /// The current block, decompressed.
     block: Vec<u8>,
     /// The offset of the next record in `block`.
@@ -187,16 +189,14 @@ impl AvroRows {
     pub fn open(path: &Path, columns: &[Field], position: u64) -> OperatorResult<Self> {
         let file = Container::open(path).map_err(|e| read_error(path, &e))?;
         let writer_schema = file.writer_schema().map_err(|e| read_error(path, &e))?;
-        let fields = record_fields(&writer_schema);
-        let builder = |(name, _): &(String, Schema)| {
-            columns.iter().find(|column| column.name == *name).map(|column| Column::new(&column.data_type))
-        };
-        let source = |column: &Field| fields.iter().position(|(name, _)| *name == column.name);
+        let buffer = RowBuffer::new(columns, false);
+        let fields = writer_schema.fields(&writer_schema.root);
         let mut rows = Self {
             path: path.to_owned(),
-            schema: to_arrow_schema(columns),
-            builders: fields.iter().map(builder).collect(),
-            builder_indices: columns.iter().map(source).collect(),
+            reader: Resolver::new(&writer_schema, None).record(fields, &buffer.fields, &[]),
+            rows: buffer,
+            bad_rows: None,
+            reported_warnings: ReportedWarnings::default(),
             file,
             writer_schema,
             block: Vec::new(),
@@ -206,6 +206,11 @@ impl AvroRows {
         };
         rows.skip_to(position)?;
         Ok(rows)
+    }
+
+    /// Reports bad rows and warnings as those of a job's source.
+    pub fn reporting_to(self, bad_rows: BadRows, reported_warnings: ReportedWarnings) -> Self {
+        Self { bad_rows: Some(bad_rows), reported_warnings, ..self }
     }
 
     /// The columns of the file's writer schema.
@@ -233,15 +238,10 @@ impl AvroRows {
             return Ok(None);
         }
 
-        let finished =
-            self.builders.iter_mut().map(|builder| builder.as_mut().map(Column::finish).transpose());
-        let finished = finished.collect::<Result<Vec<_>, _>>()?;
-        let arrays = self.builder_indices.iter().zip(self.schema.fields()).map(|(source, field)| {
-            let array = source.and_then(|at| finished[at].clone());
-            array.unwrap_or_else(|| new_null_array(field.data_type(), rows))
-        });
-        let options = RecordBatchOptions::new().with_row_count(Some(rows));
-        Ok(Some(RecordBatch::try_new_with_options(self.schema.clone(), arrays.collect(), &options)?))
+        for (warning, details) in self.rows.parse_warnings.pending.drain(..) {
+            self.reported_warnings.tell(warning, &self.path, &details);
+        }
+        self.rows.finish().map(Some)
     }
 
     fn skip_to(&mut self, position: u64) -> OperatorResult<()> {
@@ -285,25 +285,31 @@ impl AvroRows {
 
     /// Decodes or skips the next record of the block, and returns its size.
     fn read_record(&mut self, is_wanted: bool) -> OperatorResult<usize> {
-        let mut rest = &self.block[self.offset..];
-        for ((name, schema), builder) in record_fields(&self.writer_schema).iter().zip(&mut self.builders) {
-            let builder = if is_wanted { builder.as_mut() } else { None };
-            rest = read_value(rest, &self.writer_schema, schema, builder).map_err(|reason| {
-                let path = self.path.display();
-                let row = self.position + 1;
-                OperatorError::fatal(format!("{path}, row {row}, column `{name}`: {reason}"))
-            })?;
+        let bytes = &self.block[self.offset..];
+        let position = || format!("{}, row {}", self.path.display(), self.position + 1);
+        let error = |reason: String| OperatorError::fatal(format!("{}, {reason}", position()));
+
+        let mut input = Input::new(bytes, &self.writer_schema);
+        if !is_wanted {
+            input.skip(&self.writer_schema.root, 0).map_err(error)?;
+        } else if let Err(reason) = self.rows.push(INSERT, &self.reader, &mut input) {
+            self.rows.truncate(self.rows.len());
+            // Only a record that can be skipped is a bad row. Otherwise the block is corrupt.
+            input = Input::new(bytes, &self.writer_schema);
+            let (Some(bad_rows), Ok(())) = (&self.bad_rows, input.skip(&self.writer_schema.root, 0)) else {
+                return Err(error(reason));
+            };
+            let record = &bytes[..bytes.len() - input.bytes.len()];
+            bad_rows
+                .reject(error(reason), || BadRow::Record { bytes: record.to_vec(), position: position() })?;
         }
-        let size = self.block.len() - self.offset - rest.len();
+
+        let size = bytes.len() - input.bytes.len();
         self.offset += size;
         self.unread_records -= 1;
         self.position += 1;
         Ok(size)
     }
-}
-
-fn record_fields(writer_schema: &WriterSchema) -> &[(String, Schema)] {
-    if let Schema::Record(fields) = &writer_schema.root { fields } else { &[] }
 }
 
 #[cfg(test)]

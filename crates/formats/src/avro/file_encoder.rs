@@ -9,7 +9,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::container::{BLOCK_BYTES, SYNC_BYTES, put_bytes, put_header, put_long};
-use super::schema::schema_json;
+use super::schema::{check_types, schema_json};
 use super::{AvroEncoder, AvroOptions};
 use crate::codec::Encoder;
 use crate::options::Options;
@@ -96,7 +96,7 @@ impl AvroCodec {
 
 /// Rejects columns that an Avro file cannot store, because of their type or their name.
 pub fn check_file_columns(columns: &[Field]) -> Result<(), ConnectorError> {
-    super::check(columns)?;
+    check_types(columns, true)?;
     columns.iter().try_for_each(check_names)
 }
 

@@ -33,12 +33,15 @@ const REGISTRY_CONTENT_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 
 /// The registry's error code for an unknown schema, sent with status 404.
 const UNKNOWN_SCHEMA_CODE: u64 = 40403;
+const UNKNOWN_SUBJECT_CODE: u64 = 40401;
 
 /// Maximum number of schemas that a schema references, transitively.
 const MAX_REFERENCES: usize = 200;
 
 #[derive(Clone)]
 pub(super) struct Registry {
+    /// The prefix of the format's options, for error messages.
+    prefix: String,
     /// The registry's servers, which are tried in order.
     servers: Vec<Server>,
     /// The subject under which a sink registers its schema.
@@ -85,14 +88,16 @@ impl RegistryError {
     }
 
     /// Converts this response to the error that fails the job.
-    fn to_operator_error(&self) -> OperatorError {
+    fn to_operator_error(&self, prefix: &str) -> OperatorError {
         let advice = match self.status {
-            401 | 403 => "'avro-confluent.basic-auth.user-info' must be credentials that permit this request",
-            200 | 404 => "is 'avro-confluent.url' right?",
-            409 => {
-                "the table's columns are incompatible with the subject's earlier schemas, under its \
-                 compatibility setting"
+            401 | 403 => {
+                format!("'{prefix}basic-auth.user-info' must be credentials that permit this request")
             }
+            404 if self.code == Some(UNKNOWN_SUBJECT_CODE) => format!("is '{prefix}subject' right?"),
+            200 | 404 => format!("is '{prefix}url' right?"),
+            409 => "the table's columns are incompatible with the subject's earlier schemas, under its \
+                 compatibility setting"
+                .to_owned(),
             _ => return OperatorError::fatal(self),
         };
         OperatorError::fatal(format!("{self}; {advice}"))
@@ -107,7 +112,7 @@ impl fmt::Debug for Registry {
 }
 
 impl Registry {
-    pub(super) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
+    pub(super) fn from_options(format: &str, options: &Options<'_>) -> Result<Self, ConnectorError> {
         // For Kafka, the default subject is the topic's key or value subject.
         let part = if options.prefix() == "key." { "key" } else { "value" };
         let is_kafka = options.is_of("kafka") || options.is_of("upsert-kafka");
@@ -116,10 +121,10 @@ impl Registry {
             _ => None,
         };
 
-        let options = options.within("avro-confluent.");
-        let urls = options.get("url").or(options.get("schema-registry.url"));
-        let Some(urls) = urls else {
-            return options.required("url").map(|_| Self { servers: Vec::new(), subject: None });
+        let options = options.within(&format!("{format}."));
+        let urls = match options.get("url").or(options.get("schema-registry.url")) {
+            Some(urls) => urls,
+            None => options.required("url")?,
         };
 
         let user_info = options.get("basic-auth.user-info");
@@ -139,7 +144,12 @@ impl Registry {
             Ok(Server { http, name })
         };
         let servers = urls.split(',').map(server).collect::<Result<_, _>>()?;
-        Ok(Self { servers, subject: options.get("subject").map(str::to_owned).or(default_subject) })
+        let subject = options.get("subject").or(options.get("schema-registry.subject"));
+        Ok(Self {
+            prefix: options.prefix().to_owned(),
+            servers,
+            subject: subject.map(str::to_owned).or(default_subject),
+        })
     }
 
     /// Returns the response of the first available server, or an error if none is available.
@@ -219,22 +229,49 @@ impl Registry {
                     "the schema registry at {server} has no schema {id}, which the record refers to"
                 )));
             }
-            Err(rejection) => return Err(DocumentError::Unavailable(rejection.to_operator_error())),
+            Err(rejection) => {
+                return Err(DocumentError::Unavailable(rejection.to_operator_error(&self.prefix)));
+            }
         };
         let malformed = |reason: String| {
             DocumentError::Malformed(format!("schema {id} of the schema registry: {reason}"))
         };
+        let mut references = Vec::new();
+        self.add_references(&response, &mut references, &mut Vec::new())?;
+
         let mut names = NamedTypes::default();
-        self.add_references(&response, &mut names, &mut Vec::new())?;
+        for text in references {
+            Schema::parse(&text, &mut names)
+                .map_err(|reason| malformed(format!("in a reference: {reason}")))?;
+        }
         WriterSchema::parse(schema_text(&response).map_err(malformed)?, names).map_err(malformed)
     }
 
-    /// Adds the named types of the referenced schemas. `visited` holds the subject and version of each schema
+    /// Fetches the texts of the subject's latest schema and its references, each after those that it uses.
+    pub(super) fn latest_schema(&self) -> OperatorResult<Vec<String>> {
+        let path = format!("/subjects/{}/versions/latest", encode_component(self.subject()?));
+        let response = self.request_with_retries(&path, None)?;
+        let response = response.map_err(|rejection| rejection.to_operator_error(&self.prefix))?;
+
+        let mut texts = Vec::new();
+        self.add_references(&response, &mut texts, &mut Vec::new())
+            .map_err(|error| error.failure(OperatorError::fatal))?;
+        texts.push(schema_text(&response).map_err(OperatorError::fatal)?.to_owned());
+        Ok(texts)
+    }
+
+    fn subject(&self) -> OperatorResult<&str> {
+        self.subject
+            .as_deref()
+            .ok_or_else(|| OperatorError::fatal(format!("'{}subject' is missing", self.prefix)))
+    }
+
+    /// Adds the texts of the referenced schemas. `visited` holds the subject and version of each schema
     /// that was already added.
     fn add_references(
         &self,
         response: &Value,
-        names: &mut NamedTypes,
+        texts: &mut Vec<String>,
         visited: &mut Vec<(String, u64)>,
     ) -> Result<(), DocumentError> {
         for reference in response.get("references").and_then(Value::as_array).into_iter().flatten() {
@@ -252,27 +289,24 @@ impl Registry {
 
             let path = format!("/subjects/{}/versions/{version}", encode_component(subject));
             let response = self.request_with_retries(&path, None).map_err(DocumentError::Unavailable)?;
-            let response =
-                response.map_err(|rejection| DocumentError::Unavailable(rejection.to_operator_error()))?;
-            self.add_references(&response, names, visited)?;
-            let parsed = schema_text(&response).and_then(|text| Schema::parse(text, names));
-            parsed.map_err(|reason| {
+            let response = response
+                .map_err(|rejection| DocumentError::Unavailable(rejection.to_operator_error(&self.prefix)))?;
+            self.add_references(&response, texts, visited)?;
+            let text = schema_text(&response).map_err(|reason| {
                 DocumentError::Malformed(format!("schema `{subject}`, version {version}: {reason}"))
             })?;
+            texts.push(text.to_owned());
         }
         Ok(())
     }
 
     /// Registers a schema and returns its id. An already registered schema keeps its id.
     pub(super) fn register(&self, schema: &str) -> OperatorResult<u32> {
-        let subject = self
-            .subject
-            .as_ref()
-            .ok_or_else(|| OperatorError::fatal("'avro-confluent.subject' is missing, which a sink needs"))?;
+        let subject = self.subject()?;
         let path = format!("/subjects/{}/versions", encode_component(subject));
         let response = self.request_with_retries(&path, Some(&json!({"schema": schema}).to_string()))?;
         let response = response.map_err(|rejection| {
-            let reason = rejection.to_operator_error();
+            let reason = rejection.to_operator_error(&self.prefix);
             OperatorError::fatal(format!("cannot register the table's schema for `{subject}`: {reason}"))
         })?;
         let id = response.get("id").and_then(Value::as_u64).and_then(|id| u32::try_from(id).ok());
@@ -345,7 +379,7 @@ mod tests {
         let options = [("avro-confluent.url", urls), ("topic", "orders")];
         let options: BTreeMap<String, String> =
             options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Registry::from_options(&Options::new("t", "kafka", &options)).expect("options")
+        Registry::from_options("avro-confluent", &Options::new("t", "kafka", &options)).expect("options")
     }
 
     /// Starts a mock registry with these responses, and returns its client and address.
@@ -477,9 +511,9 @@ mod tests {
         server.join().expect("the mock registry received all expected requests");
 
         let Schema::Record(order) = &writer_schema.root else { panic!("{writer_schema:?}") };
-        let Schema::Record(customer) = writer_schema.resolve(&order[0].1) else {
+        let Schema::Record(customer) = writer_schema.resolve(&order[0].schema) else {
             panic!("{writer_schema:?}")
         };
-        assert_eq!(writer_schema.resolve(&customer[0].1), &Schema::Enum(vec!["HERE".into()]));
+        assert_eq!(writer_schema.resolve(&customer[0].schema), &Schema::Enum(vec!["HERE".into()]));
     }
 }

@@ -1,13 +1,17 @@
 //! Parses Avro schemas, and derives them from a table's columns.
 
 use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
+use super::logical::Logical;
+
 /// Maximum nesting depth of types.
-const MAX_DEPTH: usize = 64;
+const MAX_DEPTH: usize = 128;
 
 /// The writer schema of records, with its named types.
 #[derive(Debug, Clone, PartialEq)]
@@ -22,24 +26,52 @@ pub(super) struct WriterSchema {
 pub(super) enum Schema {
     Null,
     Boolean,
-    /// An `int`, with the ticks per second if it is a time.
-    Int(Option<i64>),
-    /// A `long`, with the ticks per second if it is a time or a timestamp.
-    Long(Option<i64>),
+    Int(Logical),
+    Long(Logical),
     Float,
     Double,
-    /// `bytes`, with the scale if it is a decimal.
-    Bytes(Option<u8>),
-    /// A `fixed` with its size in bytes, and the scale if it is a decimal.
-    Fixed(usize, Option<u8>),
+    Bytes(Logical),
+    /// A `fixed` with its size in bytes.
+    Fixed(usize, Logical),
     Text,
     Enum(Vec<String>),
     Array(Box<Schema>),
     Map(Box<Schema>),
     Union(Vec<Schema>),
-    Record(Vec<(String, Schema)>),
+    Record(Arc<[RecordField]>),
     /// A reference to an earlier or enclosing type, as an index into [`WriterSchema::named`].
     Named(usize),
+}
+
+/// A field of a record type.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct RecordField {
+    pub(super) name: String,
+    pub(super) schema: Schema,
+    pub(super) aliases: Vec<String>,
+    pub(super) default: Option<Value>,
+}
+
+/// Formats the type's name for error messages.
+impl fmt::Display for Schema {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Null => f.write_str("null"),
+            Self::Boolean => f.write_str("boolean"),
+            Self::Int(logical) => write!(f, "int{logical}"),
+            Self::Long(logical) => write!(f, "long{logical}"),
+            Self::Float => f.write_str("float"),
+            Self::Double => f.write_str("double"),
+            Self::Bytes(logical) => write!(f, "bytes{logical}"),
+            Self::Fixed(_, logical) => write!(f, "fixed{logical}"),
+            Self::Text => f.write_str("string"),
+            Self::Enum(_) => f.write_str("enum"),
+            Self::Array(_) => f.write_str("array"),
+            Self::Map(_) => f.write_str("map"),
+            Self::Union(_) => f.write_str("union"),
+            Self::Record(_) | Self::Named(_) => f.write_str("record"),
+        }
+    }
 }
 
 /// The named types of one schema, or of several that reference each other.
@@ -66,6 +98,25 @@ impl WriterSchema {
     pub(super) fn parse(text: &str, mut names: NamedTypes) -> Result<Self, String> {
         let root = Schema::parse(text, &mut names)?;
         Ok(Self { root, named: names.types })
+    }
+
+    /// The branches of a union, or else the type itself. References are resolved.
+    pub(super) fn branches<'a>(&'a self, schema: &'a Schema) -> impl Iterator<Item = &'a Schema> {
+        let branches = match schema {
+            Schema::Union(branches) => branches.as_slice(),
+            other => std::slice::from_ref(other),
+        };
+        branches.iter().map(|branch| self.resolve(branch))
+    }
+
+    /// The fields of a record, which may be nullable or inside arrays and maps. Other types have none.
+    pub(super) fn fields<'a>(&'a self, schema: &'a Schema) -> &'a [RecordField] {
+        let found = self.branches(schema).find_map(|branch| match branch {
+            Schema::Record(fields) => Some(&**fields),
+            Schema::Array(item) | Schema::Map(item) => Some(self.fields(item)),
+            _ => None,
+        });
+        found.unwrap_or_default()
     }
 
     /// Resolves a reference to a named type.
@@ -116,11 +167,11 @@ impl Schema {
         Some(match name {
             "null" => Self::Null,
             "boolean" => Self::Boolean,
-            "int" => Self::Int(None),
-            "long" => Self::Long(None),
+            "int" => Self::Int(Logical::Plain),
+            "long" => Self::Long(Logical::Plain),
             "float" => Self::Float,
             "double" => Self::Double,
-            "bytes" => Self::Bytes(None),
+            "bytes" => Self::Bytes(Logical::Plain),
             "string" => Self::Text,
             _ => return None,
         })
@@ -149,23 +200,14 @@ impl Schema {
             None
         };
 
-        let logical = text("logicalType").unwrap_or_default();
-        let scale =
-            (logical == "decimal").then(|| object.get("scale").and_then(Value::as_u64).unwrap_or(0) as u8);
-        let ticks_per_second = match logical.rsplit('-').next() {
-            Some("millis") => Some(1_000),
-            Some("micros") => Some(1_000_000),
-            Some("nanos") => Some(1_000_000_000),
-            _ => None,
-        };
-
+        let logical = Logical::of(object);
         let schema = match text("type") {
-            Some("int") => Self::Int(ticks_per_second),
-            Some("long") => Self::Long(ticks_per_second),
-            Some("bytes") => Self::Bytes(scale),
+            Some("int") => Self::Int(logical),
+            Some("long") => Self::Long(logical),
+            Some("bytes") => Self::Bytes(logical),
             Some("fixed") => {
                 let size = required("size")?.as_u64().filter(|size| *size < 1 << 20);
-                Self::Fixed(size.ok_or("a fixed type lacks its size")? as usize, scale)
+                Self::Fixed(size.ok_or("a fixed type lacks its size")? as usize, logical)
             }
             Some("enum") => {
                 let symbols = required("symbols")?.as_array().into_iter().flatten();
@@ -181,7 +223,13 @@ impl Schema {
                 let field = |field: &Value| {
                     let name = field.get("name").and_then(Value::as_str).ok_or("a field lacks its name")?;
                     let data_type = field.get("type").ok_or("a field lacks its type")?;
-                    Ok((name.to_owned(), Self::from_json(data_type, named, namespace, depth + 1)?))
+                    let aliases = field["aliases"].as_array().into_iter().flatten();
+                    Ok(RecordField {
+                        name: name.to_owned(),
+                        schema: Self::from_json(data_type, named, namespace, depth + 1)?,
+                        aliases: aliases.filter_map(Value::as_str).map(str::to_owned).collect(),
+                        default: field.get("default").cloned(),
+                    })
                 };
                 let fields = required("fields")?.as_array().into_iter().flatten();
                 Self::Record(fields.map(field).collect::<Result<_, String>>()?)
@@ -194,51 +242,47 @@ impl Schema {
         }
         Ok(schema)
     }
+}
 
-    /// Derives the schema from a table's columns, as Flink does.
-    pub(super) fn from_columns(columns: &[Field]) -> Result<Self, ConnectorError> {
-        let field = |column: &Field| {
-            let schema = Self::from_type(&column.data_type).ok_or_else(|| {
-                ConnectorError::invalid(format!(
-                    "column `{}`: Avro does not support type {}",
-                    column.name, column.data_type
-                ))
-            })?;
-            Ok((column.name.clone(), schema))
-        };
-        columns.iter().map(field).collect::<Result<_, _>>().map(Self::Record)
-    }
+/// The full name of the record that Flink derives from a table's columns.
+const DERIVED_NAME: &str = "org.apache.flink.avro.generated.record";
 
-    fn from_type(data_type: &DataType) -> Option<Self> {
-        let schema = match &data_type.kind {
-            TypeKind::Boolean => Self::Boolean,
-            TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::Date => Self::Int(None),
-            TypeKind::BigInt => Self::Long(None),
-            TypeKind::Float => Self::Float,
-            TypeKind::Double => Self::Double,
-            TypeKind::Char(_) | TypeKind::Varchar(_) => Self::Text,
-            TypeKind::Binary(_) | TypeKind::Varbinary(_) => Self::Bytes(None),
-            TypeKind::Decimal { scale, .. } => Self::Bytes(Some(*scale)),
-            TypeKind::Time(0..=3) => Self::Int(Some(1_000)),
-            TypeKind::Timestamp(0..=3) | TypeKind::TimestampLtz(0..=3) => Self::Long(Some(1_000)),
-            TypeKind::Timestamp(4..=6) | TypeKind::TimestampLtz(4..=6) => Self::Long(Some(1_000_000)),
-            TypeKind::Array(item) => Self::Array(Box::new(Self::from_type(item)?)),
-            TypeKind::Map(key, value) if matches!(key.kind, TypeKind::Char(_) | TypeKind::Varchar(_)) => {
-                Self::Map(Box::new(Self::from_type(value)?))
-            }
-            TypeKind::Row(fields) => {
-                let field = |field: &Field| Some((field.name.clone(), Self::from_type(&field.data_type)?));
-                Self::Record(fields.iter().map(field).collect::<Option<_>>()?)
-            }
-            _ => return None,
-        };
-        Some(if data_type.nullable { Self::Union(vec![Self::Null, schema]) } else { schema })
+/// Rejects columns that have no derived type. With `is_flink_mapping`, times are limited to milliseconds, and
+/// timestamps to microseconds.
+pub(super) fn check_types(columns: &[Field], is_flink_mapping: bool) -> Result<(), ConnectorError> {
+    match columns.iter().find(|column| !is_supported(&column.data_type, is_flink_mapping)) {
+        None => Ok(()),
+        Some(Field { name, data_type }) => {
+            Err(ConnectorError::invalid(format!("column `{name}`: Avro does not support type {data_type}")))
+        }
     }
 }
 
-/// The JSON schema that Flink derives from a table's columns.
+fn is_supported(data_type: &DataType, is_flink_mapping: bool) -> bool {
+    use TypeKind as T;
+    let is_supported = |inner: &DataType| is_supported(inner, is_flink_mapping);
+    match &data_type.kind {
+        T::Time(4..) | T::Timestamp(7..) | T::TimestampLtz(7..) => !is_flink_mapping,
+        T::Array(item) => is_supported(item),
+        T::Map(key, value) => matches!(key.kind, T::Char(_) | T::Varchar(_)) && is_supported(value),
+        T::Row(fields) => fields.iter().all(|field| is_supported(&field.data_type)),
+        T::Multiset(_) | T::Variant | T::Bitmap | T::IntervalYearMonth | T::IntervalDayTime | T::Null => {
+            false
+        }
+        _ => true,
+    }
+}
+
+/// The schema that Flink derives from a table's columns.
+pub(super) fn derived_schema(columns: &[Field]) -> Result<WriterSchema, String> {
+    let mut names = NamedTypes::default();
+    let root = Schema::from_json(&record_json(columns, DERIVED_NAME), &mut names, "", 0)?;
+    Ok(WriterSchema { root, named: names.types })
+}
+
+/// The text of [`derived_schema`].
 pub(super) fn schema_json(columns: &[Field]) -> String {
-    record_json(columns, "org.apache.flink.avro.generated.record").to_string()
+    record_json(columns, DERIVED_NAME).to_string()
 }
 
 fn record_json(fields: &[Field], name: &str) -> Value {
@@ -265,6 +309,7 @@ fn type_json(data_type: &DataType, name: &str) -> Value {
         TypeKind::Date => logical("int", "date"),
         TypeKind::Time(_) => logical("int", "time-millis"),
         TypeKind::Timestamp(0..=3) | TypeKind::TimestampLtz(0..=3) => logical("long", "timestamp-millis"),
+        TypeKind::Timestamp(7..) | TypeKind::TimestampLtz(7..) => logical("long", "timestamp-nanos"),
         TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) => logical("long", "timestamp-micros"),
         TypeKind::Decimal { precision, scale } => {
             json!({"type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale})
@@ -290,10 +335,7 @@ mod tests {
             Field::new("rows", TypeKind::Array(Box::new(row.into())).into()),
         ];
         let parsed = |text: &str| WriterSchema::parse(text, NamedTypes::default());
-        assert_eq!(
-            parsed(&schema_json(&columns)).map(|writer_schema| writer_schema.root),
-            Schema::from_columns(&columns).map_err(|e| e.to_string())
-        );
+        assert_eq!(parsed(&schema_json(&columns)), derived_schema(&columns));
         assert_eq!(parsed("\"string\"").map(|writer_schema| writer_schema.root), Ok(Schema::Text));
         assert_eq!(parsed("\"a.B\"").unwrap_err(), "the schema uses the type 'a.B' before defining it");
     }
@@ -306,9 +348,12 @@ mod tests {
             {"name": "other", "type": "y.Kind"}]}"#;
         let writer_schema = WriterSchema::parse(text, NamedTypes::default()).unwrap();
         let Schema::Record(fields) = &writer_schema.root else { panic!("{writer_schema:?}") };
-        assert_eq!(fields[0].1, Schema::Union(vec![Schema::Null, Schema::Named(0)]));
+        assert_eq!(fields[0].schema, Schema::Union(vec![Schema::Null, Schema::Named(0)]));
         assert_eq!(writer_schema.resolve(&Schema::Named(0)), &writer_schema.root);
-        assert_eq!((&fields[2].1, writer_schema.resolve(&fields[2].1)), (&Schema::Named(1), &fields[1].1));
+        assert_eq!(
+            (&fields[2].schema, writer_schema.resolve(&fields[2].schema)),
+            (&Schema::Named(1), &fields[1].schema)
+        );
         let unknown = text.replace("\"y.Kind\"", "\"Kind\"");
         assert!(
             WriterSchema::parse(&unknown, NamedTypes::default()).unwrap_err().contains("the type 'Kind'")

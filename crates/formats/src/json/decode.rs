@@ -17,6 +17,7 @@ use super::{JsonOptions, advice};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
 use crate::simd::with_simd;
+use crate::unmatched::FieldNames;
 
 /// The position in a line at which the next record is expected.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -362,6 +363,15 @@ impl Decoder for JsonDecoder {
 
     fn at_line_start(&self) -> bool {
         self.line_position == JsonLinePosition::Start
+    }
+
+    fn invalid_text_column(&self, first_row: usize) -> Option<&str> {
+        let index = self.columns.iter().position(|column| column.has_invalid_text(first_row))?;
+        Some(&self.names[index])
+    }
+
+    fn add_field_names(&self, input: &[u8], names: &mut FieldNames) {
+        names.add_json(input, |record| record);
     }
 
     fn rows(&self) -> usize {

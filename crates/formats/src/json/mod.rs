@@ -21,8 +21,6 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::TimestampFormat;
 
-#[doc(hidden)]
-pub use self::changes::RowEvent;
 use crate::declared::{OptionSpec, choice, flag, text};
 use crate::options::Options;
 use crate::scalars::TimestampSyntax;

@@ -21,6 +21,7 @@ use super::{CsvOptions, header, is_missing_marker};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
 use crate::late_charset::transcode_to_utf8;
+use crate::unmatched::FieldNames;
 use crate::value_types::{drops_nanoseconds, nanoseconds_warning};
 
 /// Decodes records of a fixed list of columns.
@@ -94,6 +95,7 @@ impl CsvDecoder {
                 .collect(),
             projection: projection.to_vec(),
             schema: projected_schema(columns, projection),
+            charset: options.declared_charset,
             canonical: CanonicalParser::new(&options),
             runs: Runs::new(&options),
             options,
@@ -107,7 +109,6 @@ impl CsvDecoder {
             is_mid_file: false,
             footer_bytes: None,
             coverage: Coverage::LastRows,
-            charset: None,
             parse_warnings: ParseWarnings::default(),
         }
     }
@@ -589,6 +590,22 @@ impl Decoder for CsvDecoder {
         Ok(at)
     }
 
+    fn invalid_text_column(&self, first_row: usize) -> Option<&str> {
+        if self.options.guesses_charset() {
+            return None;
+        }
+        let is_invalid = |column: &Option<Column>| {
+            column.as_ref().is_some_and(|column| column.has_invalid_text(first_row))
+        };
+        Some(&self.fields[self.columns.iter().position(is_invalid)?].name)
+    }
+
+    fn add_field_names(&self, _: &[u8], names: &mut FieldNames) {
+        if self.options.by_name && self.file_position == CsvFilePosition::Later {
+            names.add_columns(&self.fields[..self.width]);
+        }
+    }
+
     fn rows(&self) -> usize {
         self.rows
     }
@@ -605,7 +622,7 @@ impl Decoder for CsvDecoder {
     fn finish(&mut self) -> OperatorResult<RecordBatch> {
         self.file_position = CsvFilePosition::Later;
         let mut arrays: Vec<Option<ArrayRef>> = Vec::with_capacity(self.columns.len());
-        if self.options.exact {
+        if self.options.guesses_charset() {
             let Self { columns, charset, parse_warnings, .. } = self;
             columns
                 .iter_mut()

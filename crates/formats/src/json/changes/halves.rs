@@ -8,16 +8,7 @@ use std::collections::BTreeMap;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::{ChangeOptions, Dialect};
-
-/// An event that inserts or deletes one row.
-#[derive(Debug)]
-#[doc(hidden)]
-pub struct RowEvent {
-    pub event: Vec<u8>,
-    /// The row with its members in name order, so that it is equal in an insertion and its retraction.
-    pub row: Vec<u8>,
-    pub is_retraction: bool,
-}
+use crate::codec::RowEvent;
 
 /// The members of an object. Their values remain text, so that no number loses digits.
 type Members<'a> = BTreeMap<String, &'a [u8]>;
@@ -124,8 +115,7 @@ impl Envelope {
 
 impl ChangeOptions {
     /// Splits an event into one for each old and new row. Returns `None` if its envelope is malformed.
-    #[doc(hidden)]
-    pub fn split_event(&self, document: &[u8]) -> Option<Vec<RowEvent>> {
+    pub(super) fn split_event(&self, document: &[u8]) -> Option<Vec<RowEvent>> {
         let envelope = Envelope::of(&self.dialect);
         let outer = members(document)?;
         let has_schema = matches!(self.dialect, Dialect::Debezium { with_schema: true });

@@ -7,9 +7,6 @@ mod envelope;
 mod groups;
 mod halves;
 
-#[doc(hidden)]
-pub use self::halves::RowEvent;
-
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, RecordBatchOptions};
@@ -30,10 +27,13 @@ use super::object_writer::{ObjectWriter, PaddedText};
 use super::origin::{ChangelogMetadataColumn, keys};
 use super::parser::Parser;
 use super::template::{TemplateDecoder, padded_document};
-use crate::codec::{Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
+use crate::codec::{
+    Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, RowEvent, projected_schema, shorten,
+};
 use crate::column::Column;
 use crate::declared::{OptionSpec, flag, text};
 use crate::options::Options;
+use crate::unmatched::FieldNames;
 
 /// The names of the changelog formats.
 pub(crate) const NAMES: [&str; 4] = ["canal-json", "debezium-json", "maxwell-json", "ogg-json"];
@@ -116,6 +116,8 @@ enum Change {
     Delete,
     /// A record that changes no row.
     Ignored,
+    /// A statement that removes all rows of a table without listing them.
+    Truncate,
 }
 
 impl Change {
@@ -134,9 +136,15 @@ impl Change {
             | (Dialect::Canal { .. }, b"DELETE")
             | (Dialect::Maxwell, b"delete")
             | (Dialect::Ogg, b"D") => Self::Delete,
-            (Dialect::Canal { .. }, b"CREATE")
+            (Dialect::Canal { .. }, b"TRUNCATE" | b"ERASE")
+            | (Dialect::Maxwell, b"table-drop" | b"database-drop")
+            | (Dialect::Ogg, b"T") => Self::Truncate,
+            (Dialect::Canal { .. }, b"CREATE" | b"ALTER" | b"RENAME" | b"CINDEX" | b"DINDEX" | b"QUERY")
+            | (Dialect::Canal { .. }, b"GTID" | b"XACOMMIT" | b"XAROLLBACK" | b"MHEARTBEAT")
             | (Dialect::Maxwell, b"bootstrap-start" | b"bootstrap-complete")
-            | (Dialect::Ogg, b"T") => Self::Ignored,
+            | (Dialect::Maxwell, b"table-create" | b"table-alter" | b"database-create" | b"database-alter") => {
+                Self::Ignored
+            }
             _ => return None,
         })
     }
@@ -148,6 +156,10 @@ struct RecordOffsets {
     before: Option<usize>,
     after: Option<usize>,
     change: Option<Change>,
+    /// The change type, if the dialect has no such type.
+    unknown_change: Option<String>,
+    /// Whether Canal has marked the record as DDL.
+    is_ddl: bool,
     payload: Option<usize>,
     /// The start and end offsets of the schema.
     schema: Option<(usize, usize)>,
@@ -323,12 +335,24 @@ impl ChangeDecoder {
         let change = match record.change {
             _ if record.is_other_table => return Ok(record_end),
             Some(Change::Ignored) => return Ok(record_end),
+            Some(Change::Truncate) => {
+                parser.warn(ParseWarning::Truncate, || {
+                    "a table was truncated or dropped; the event lists no rows, so none are retracted".into()
+                });
+                return Ok(record_end);
+            }
             Some(change) => change,
+            None if record.is_ddl => return Ok(record_end),
             None if record.payload.is_some() => {
                 let name = &self.options.json.name;
                 return Err(format!("the record has a schema: set '{name}.schema-include' = 'true'"));
             }
-            None => return Err(format!("the record has no `{change_name}`")),
+            None => {
+                return Err(match record.unknown_change {
+                    Some(text) => format!("unknown `{change_name}` value '{text}'"),
+                    None => format!("the record has no `{change_name}`"),
+                });
+            }
         };
 
         let missing = |name: &str| match name {
@@ -390,7 +414,7 @@ impl Parser<'_> {
         let mut has_more = self.enter_container(b'{', 1)?;
         while has_more {
             let name = self.read_name()?;
-            let field_names = [before, after, change, "payload", "database", "table", "schema"];
+            let field_names = [before, after, change, "payload", "database", "table", "schema", "isDdl"];
             let first = self.peek();
             let at = (first != Some(b'n')).then_some(self.at);
             let name = self.text(&name);
@@ -403,8 +427,10 @@ impl Parser<'_> {
                 (Some(2), Some(b'"')) => {
                     let text = self.read_string()?;
                     let text = String::from_utf8_lossy(self.text(&text));
-                    let parsed = Change::from_name(&options.dialect, text.as_bytes());
-                    record.change = Some(parsed.ok_or_else(|| format!("unknown `{change}` value '{text}'"))?);
+                    record.change = Change::from_name(&options.dialect, text.as_bytes());
+                    if record.change.is_none() {
+                        record.unknown_change = Some(text.into_owned());
+                    }
                 }
                 (Some(index @ (4 | 5)), Some(b'"')) => {
                     let text = self.read_string()?;
@@ -420,6 +446,7 @@ impl Parser<'_> {
                         Some(0) => record.before = at,
                         Some(1) => record.after = at,
                         Some(3) => record.payload = at,
+                        Some(7) => record.is_ddl = first == Some(b't'),
                         _ => {}
                     }
                     self.skip(2)?;
@@ -544,6 +571,25 @@ impl Decoder for ChangeDecoder {
         });
         self.padding_buffer = padded;
         is_decoded
+    }
+
+    fn invalid_text_column(&self, first_row: usize) -> Option<&str> {
+        let index = self.columns.iter().position(|column| column.has_invalid_text(first_row))?;
+        let mut names =
+            self.names.iter().chain(self.metadata_columns.iter().map(|column| &column.field.name));
+        names.nth(index).map(String::as_str)
+    }
+
+    fn split_event(&self, event: &[u8]) -> Option<Vec<RowEvent>> {
+        self.options.split_event(event)
+    }
+
+    fn add_field_names(&self, input: &[u8], names: &mut FieldNames) {
+        let [before, after, _] = self.options.envelope_field_names();
+        names.add_json(input, |record| {
+            let event = record.get("payload").unwrap_or(record);
+            if event[after].is_null() { &event[before] } else { &event[after] }
+        });
     }
 
     fn rows(&self) -> usize {
