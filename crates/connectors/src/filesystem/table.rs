@@ -148,6 +148,7 @@ const OPTIONS: &[OptionSpec] = &[
     needless("sink.rolling-policy.check-interval"),
     needless("sink.rolling-policy.inactivity-interval"),
     needless("source.report-statistics"),
+    ignored("compaction.parallelism"),
 ];
 
 /// The options of a table with a `PARTITIONED BY` clause.

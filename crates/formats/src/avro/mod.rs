@@ -37,7 +37,7 @@ use self::registry::Registry;
 use self::schema::{NamedTypes, RecordField, WriterSchema, check_types, derived_schema};
 use self::writer::{RecordWriter, check_columns_exist};
 use crate::codec::shorten;
-use crate::declared::{OptionSpec, choice, needless, only, secret, text};
+use crate::declared::{OptionSpec, choice, fixed, needless, only, secret, text};
 use crate::options::Options;
 pub(crate) use decode::AvroDecoder;
 pub(crate) use encode::AvroEncoder;
@@ -72,6 +72,9 @@ pub(crate) const CONFLUENT_OPTIONS: &[OptionSpec] = &[
     secret("ssl.keystore.password", "none", "its password"),
     secret("ssl.key.password", "the key store's", "the password of the key; not in Flink"),
     needless("basic-auth.credentials-source"),
+    fixed("auto.register.schemas", "true"),
+    fixed("properties.auto.register.schemas", "true"),
+    fixed("properties.use.latest.version", "false"),
 ];
 
 /// The name of the changelog format.

@@ -22,7 +22,7 @@ use streamkeeper_types::schema::{Field, TypeKind};
 use streamkeeper_types::text::notation::{DateOrder, Notation};
 use streamkeeper_types::text::number::trim;
 
-use crate::declared::{OptionSpec, flag, text};
+use crate::declared::{OptionSpec, fixed, flag, text};
 use crate::file::workbook::SheetName;
 use crate::infinity::InfinityMode;
 use crate::options::Options;
@@ -100,6 +100,11 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
     ),
     flag("ignore-parse-errors", "false", ""),
     flag("write-bigdecimal-in-scientific-notation", "true", ""),
+    fixed("allow-trailing-comma", "true"),
+    fixed("empty-string-as-null", "false"),
+    fixed("fail-on-missing-columns", "true"),
+    fixed("ignore-trailing-unmappable", "false"),
+    fixed("trim-spaces", "false"),
 ];
 
 /// The option that lists the columns whose decimal separator differs from the table's.

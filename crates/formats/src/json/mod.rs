@@ -21,7 +21,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::TimestampFormat;
 
-use crate::declared::{OptionSpec, choice, flag, text};
+use crate::declared::{OptionSpec, choice, flag, needless, text};
 use crate::options::Options;
 use crate::scalars::TimestampSyntax;
 pub(crate) use changes::{
@@ -55,6 +55,7 @@ pub const OPTIONS: &[OptionSpec] = &[
     text("map-null-key.literal", "`null`", "what `LITERAL` writes"),
     flag("encode.decimal-as-plain-number", "false", ""),
     flag("encode.ignore-null-fields", "false", ""),
+    needless("decode.json-parser.enabled"),
 ];
 
 /// Flink's `json.*` options.

@@ -9,7 +9,7 @@ use arrow::datatypes::Int64Type;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, only, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, fixed, flag, needless, only, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
@@ -59,6 +59,8 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     ),
     needless("lookup.full-cache.periodic-reload.schedule-mode"),
     only("lookup.full-cache.reload-strategy", "PERIODIC"),
+    fixed("lookup.async", "false"),
+    fixed("lookup.full-cache.timed-reload.interval-in-days", "1"),
 ];
 
 struct JdbcLookup {

@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_formats::declared::{OptionSpec, ignored, needless, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, fixed, ignored, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -128,6 +128,7 @@ const OPTIONS: &[OptionSpec] = &[
     needless("scan.fetch-size"),
     ignored("scan.parallelism"),
     ignored("sink.parallelism"),
+    fixed("filter.handling.policy", "always"),
 ];
 
 fn table_source(

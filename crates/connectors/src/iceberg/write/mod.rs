@@ -140,6 +140,13 @@ const UNKNOWN_COMMIT: &str = "restore.unknown-commit";
 
 const BACKOFF: Backoff = Backoff::from_millis(20, 2_000);
 
+/// Whether a comma-separated list names exactly the columns of the primary key, in any order.
+fn is_primary_key(table: &TableDescriptor, names: &str) -> bool {
+    let names: Vec<&str> = names.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
+    names.len() == table.primary_key.len()
+        && table.primary_key.iter().all(|at| names.contains(&table.columns[*at].name.as_str()))
+}
+
 /// The configured action for a restored commit whose status is unknown. Without an action, the job fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum UnknownCommit {
@@ -241,7 +248,9 @@ impl IcebergWriteTarget {
     ) -> Result<Arc<Self>, ConnectorError> {
         let invalid = |reason: String| ConnectorError::invalid(format!("table `{}`: {reason}", table.name));
         check_format(&table.options).map_err(invalid)?;
-        options.refuse("equality-field-columns", "declare a PRIMARY KEY")?;
+        if options.whole("equality-field-columns").is_some_and(|names| !is_primary_key(table, names)) {
+            options.refuse("equality-field-columns", "declare these columns as the PRIMARY KEY")?;
+        }
         options.number::<u64>("target-file-size-bytes")?;
         options.bool("upsert-enabled", options.bool("write.upsert.enabled", false)?)?;
         if table.options.get("overwrite-enabled").is_some_and(|value| !value.eq_ignore_ascii_case("false")) {

@@ -1,6 +1,6 @@
 //! Declares the table options of `mysql-cdc`.
 
-use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, only, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, fixed, flag, needless, only, secret, text};
 
 use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
 use crate::db::values::LEGACY_CONVERSIONS;
@@ -110,4 +110,26 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     needless("debezium.poll.interval.ms"),
     needless("debezium.snapshot.fetch.size"),
     needless("debezium.snapshot.locking.mode"),
+    fixed("debezium.binary.handling.mode", "bytes"),
+    fixed("debezium.event.processing.failure.handling.mode", "fail"),
+    fixed("debezium.skipped.operations", "none"),
+    needless("debezium.tombstones.on.delete"),
+    needless("debezium.database.server.name"),
+    needless("debezium.topic.prefix"),
+    needless("debezium.snapshot.max.threads"),
+    fixed("debezium.snapshot.delay.ms", "0"),
+    needless("debezium.incremental.snapshot.chunk.size"),
+    needless("debezium.retriable.restart.connector.wait.ms"),
+    fixed("debezium.time.precision.mode", "adaptive_time_microseconds"),
+    fixed("debezium.event.deserialization.failure.handling.mode", "fail"),
+    fixed("debezium.inconsistent.schema.handling.mode", "fail"),
+    needless("debezium.database.history.store.only.captured.tables.ddl"),
+    fixed("debezium.database.history.skip.unparseable.ddl", "false"),
+    needless("debezium.include.query"),
+    needless("debezium.max.queue.size.in.bytes"),
+    needless("debezium.provide.transaction.metadata"),
+    needless("debezium.snapshot.lock.timeout.ms"),
+    fixed("scan.binlog.newly-added-table.enabled", "false"),
+    needless("split-key.even-distribution.factor.lower-bound"),
+    needless("split-key.even-distribution.factor.upper-bound"),
 ];

@@ -350,8 +350,25 @@ fn parse_settings(
         let expected = "false in 'committed-offset' mode, which reads the slot that 'slot.name' names";
         return Err(options.invalid(TEMPORARY_OPTION, "true", expected));
     }
+    check_repeated_options(options, &settings)?;
     options.finish()?;
     Ok(settings)
+}
+
+/// Rejects Debezium options that contradict the connector's own.
+fn check_repeated_options(options: &Options<'_>, settings: &Settings) -> Result<(), ConnectorError> {
+    if options.get("debezium.slot.name").is_some_and(|name| name != settings.slot) {
+        options.refuse("debezium.slot.name", "set only 'slot.name'")?;
+    }
+
+    let Some(mode) = options.get("debezium.snapshot.mode") else { return Ok(()) };
+    let agrees = match mode.to_ascii_lowercase().as_str() {
+        "initial" | "exported" => settings.start == PostgresStartupMode::Initial,
+        "initial_only" => settings.start == PostgresStartupMode::Snapshot,
+        "never" | "no_data" => settings.spec.skips_snapshot,
+        _ => false,
+    };
+    if agrees { Ok(()) } else { options.refuse("debezium.snapshot.mode", "set 'scan.startup.mode' instead") }
 }
 
 /// The address and credentials in a table's options.

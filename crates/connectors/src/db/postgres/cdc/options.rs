@@ -1,6 +1,6 @@
 //! Declares the table options of `postgres-cdc`.
 
-use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, fixed, flag, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
 
 use super::job_slot::SUFFIX_OPTION;
@@ -87,6 +87,8 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         &["fail", "warn", "suspend"],
         "what the job does after [changes that the WAL lacks](#schema-changes)",
     ),
+    text("debezium.snapshot.mode", "none", "must agree with `scan.startup.mode`"),
+    text("debezium.slot.name", "none", "must equal `slot.name`"),
     needless("chunk-key.even-distribution.factor.lower-bound"),
     needless("chunk-key.even-distribution.factor.upper-bound"),
     needless("chunk-meta.group.size"),
@@ -115,4 +117,24 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     needless("debezium.snapshot.lock.timeout.ms"),
     needless("debezium.snapshot.locking.mode"),
     needless("debezium.status.update.interval.ms"),
+    // Debezium options that ask for what happens anyway.
+    fixed("debezium.binary.handling.mode", "bytes"),
+    fixed("debezium.event.processing.failure.handling.mode", "fail"),
+    fixed("debezium.skipped.operations", "none"),
+    needless("debezium.tombstones.on.delete"),
+    needless("debezium.database.server.name"),
+    needless("debezium.topic.prefix"),
+    needless("debezium.snapshot.max.threads"),
+    fixed("debezium.snapshot.delay.ms", "0"),
+    needless("debezium.incremental.snapshot.chunk.size"),
+    needless("debezium.retriable.restart.connector.wait.ms"),
+    fixed("debezium.slot.drop.on.stop", "false"),
+    fixed("debezium.slot.drop_on_stop", "false"),
+    fixed("debezium.plugin.name", "pgoutput"),
+    needless("debezium.decimal.handling.mode"),
+    fixed("debezium.time.precision.mode", "adaptive|adaptive_time_microseconds"),
+    needless("debezium.include.schema.changes"),
+    fixed("debezium.include.unknown.datatypes", "true"),
+    needless("debezium.schema.refresh.mode"),
+    fixed("debezium.flush.lsn.source", "true"),
 ];
