@@ -3,6 +3,7 @@
 //!
 //! Invariant: no chunk is empty, and the keys ascend within each chunk and from one chunk to the next.
 
+use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -30,13 +31,19 @@ impl<K: Ord, V: PartialEq> PartialEq for PersistentMap<K, V> {
 
 impl<K: Ord, V> PersistentMap<K, V> {
     /// The chunk that a key belongs to, and the result of a binary search in that chunk.
-    fn locate(&self, key: &K) -> (usize, Result<usize, usize>) {
-        let chunk = self.0.partition_point(|chunk| chunk[0].0 <= *key).saturating_sub(1);
+    fn locate<Q: Ord + ?Sized>(&self, key: &Q) -> (usize, Result<usize, usize>)
+    where
+        K: Borrow<Q>,
+    {
+        let chunk = self.0.partition_point(|chunk| chunk[0].0.borrow() <= key).saturating_sub(1);
         let entries = self.0.get(chunk).map_or(&[][..], |entries| entries);
-        (chunk, entries.binary_search_by(|entry| entry.0.cmp(key)))
+        (chunk, entries.binary_search_by(|entry| entry.0.borrow().cmp(key)))
     }
 
-    pub fn get(&self, key: &K) -> Option<&V> {
+    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
         let (chunk, position) = self.locate(key);
         position.ok().map(|position| &self.0[chunk][position].1)
     }
@@ -69,7 +76,10 @@ impl<K: Ord, V> PersistentMap<K, V> {
         }
     }
 
-    pub fn remove(&mut self, key: &K) {
+    pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q)
+    where
+        K: Borrow<Q>,
+    {
         let (chunk, Ok(position)) = self.locate(key) else { return };
         let chunks = Arc::make_mut(&mut self.0);
         Arc::make_mut(&mut chunks[chunk]).remove(position);

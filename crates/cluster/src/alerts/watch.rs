@@ -41,8 +41,9 @@ use crate::jobmanager::view::ClusterView;
 use crate::journal::{JournalEntry, Kind};
 use crate::time::now_ms;
 
-/// Time between two evaluations. It grows when an evaluation is slow.
+/// Time between two evaluations. It grows with the number of running jobs, and when an evaluation is slow.
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(500);
+const EVALUATION_INTERVAL_PER_JOB: Duration = Duration::from_millis(10);
 const MAX_EVALUATION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Evaluating the jobs takes at most 1/N of the time.
@@ -176,9 +177,8 @@ impl AlertingThread {
                 Ok(event) => self.on_event(event),
                 Err(RecvTimeoutError::Timeout) => {
                     // The evaluation fails only after the JobManager has stopped, so exit the thread.
-                    let Ok(duration) = self.evaluate() else { return };
-                    next = Instant::now()
-                        + (duration * DUTY_CYCLE_DIVISOR).clamp(EVALUATION_INTERVAL, MAX_EVALUATION_INTERVAL);
+                    let Ok(pause) = self.evaluate() else { return };
+                    next = Instant::now() + pause.clamp(EVALUATION_INTERVAL, MAX_EVALUATION_INTERVAL);
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
             }
@@ -197,10 +197,10 @@ impl AlertingThread {
         self.alerts.lock().settings.clone()
     }
 
-    /// Evaluates all rules. Returns the time spent on the jobs.
+    /// Evaluates all rules. Returns the pause that the jobs call for before the next evaluation.
     fn evaluate(&mut self) -> Result<Duration> {
         let now = now_ms();
-        let mut duration = Duration::ZERO;
+        let mut pause = Duration::ZERO;
         let (leads, leader) = self.handle.leadership()?;
         self.refresh_settings();
         self.poll_candidates(now);
@@ -221,7 +221,10 @@ impl AlertingThread {
             let began = Instant::now();
             let view = self.handle.view()?;
             self.evaluate_cluster_rules(&view, &settings, now);
-            duration = began.elapsed();
+
+            let running_jobs = view.jobs.iter().filter(|job| !job.state.is_terminal()).count();
+            pause =
+                (began.elapsed() * DUTY_CYCLE_DIVISOR).max(EVALUATION_INTERVAL_PER_JOB * running_jobs as u32);
         }
 
         let mut conditions = self.local_conditions(leads, leader.as_ref(), now);
@@ -229,7 +232,7 @@ impl AlertingThread {
         for change in self.local_evaluator.step(&settings, &conditions, now) {
             self.journal_change(&change);
         }
-        Ok(duration)
+        Ok(pause)
     }
 
     /// Loads the settings as soon as ZooKeeper is available, and watches them.

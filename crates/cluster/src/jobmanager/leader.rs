@@ -24,7 +24,7 @@ use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromTaskManager};
 use crate::rpc::server::refuses_connections;
 use crate::storage_probe::{ProbeResults, StorageProbe};
-use crate::time::{ClockReading, monotonic_ms};
+use crate::time::ClockReading;
 
 /// The leader of one epoch.
 pub(crate) struct Leader {
@@ -58,7 +58,7 @@ impl Leader {
 
     /// When the dispatcher's next timer is due, in monotonic milliseconds.
     pub(crate) fn next_tick(&self) -> Option<u64> {
-        self.dispatcher.next_tick(monotonic_ms())
+        self.dispatcher.next_tick()
     }
 
     /// Steps down, leaving all tasks running for the next leader.

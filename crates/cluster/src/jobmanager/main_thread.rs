@@ -152,6 +152,14 @@ impl MainThread {
 
     /// Handles an event, and returns the resulting dispatcher event.
     fn on_event(&mut self, event: Event) -> dispatcher::Event {
+        let is_query = matches!(
+            event,
+            Event::Operation(..)
+                | Event::Leadership(_)
+                | Event::View(_)
+                | Event::JobDocuments(_)
+                | Event::Job(..)
+        );
         match event {
             Event::Election(event) => return self.on_election(event),
             Event::Leader(leader) => self.on_leader_observed(leader),
@@ -224,7 +232,7 @@ impl MainThread {
             // Events from an earlier epoch are stale, and `run` handles `Stop`.
             Event::Dispatcher(..) | Event::Stop => {}
         }
-        dispatcher::Event::Tick
+        if is_query { dispatcher::Event::Queried } else { dispatcher::Event::Tick }
     }
 
     fn update_checkpoint_format(&self) {

@@ -70,9 +70,9 @@ impl PipelineSupervisor {
             !thread.is_finished() || (*is_for_failure && jobs.job(&id.to_string()).is_some())
         });
 
-        for (id, documents) in jobs.jobs() {
+        for (id, documents) in jobs.jobs().filter(|(_, documents)| needs_controller(documents)) {
             let Ok(job) = id.parse::<JobId>() else { continue };
-            if self.threads.contains_key(&job) || !needs_controller(documents) {
+            if self.threads.contains_key(&job) {
                 continue;
             }
             let handle = handle.clone();

@@ -14,6 +14,7 @@ use crate::document::{Versioned, decode};
 use crate::error::Result;
 use crate::follow::{SubtreeView, WatchedSubtree, follow};
 use crate::layout::JobPart;
+use crate::persistent_map::PersistentMap;
 
 /// The documents of a job that exist in ZooKeeper. An ended job has only its result. Any other job has all
 /// documents except the result.
@@ -82,7 +83,7 @@ fn decode_into<T: DeserializeOwned>(
 /// All jobs, by id. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct JobsView {
-    jobs: BTreeMap<String, Arc<Job>>,
+    jobs: PersistentMap<String, Arc<Job>>,
 }
 
 impl JobsView {
@@ -100,11 +101,30 @@ impl JobsView {
     pub fn job(&self, id: &str) -> Option<&Arc<Job>> {
         self.jobs.get(id)
     }
+
+    /// The ids of the jobs that differ from those in `before`, provided that only their checkpoint pointers do.
+    #[doc(hidden)]
+    pub fn checkpointed_since<'a>(&'a self, before: &'a Self) -> Option<Vec<&'a String>> {
+        let changed = self.jobs.changed_keys(&before.jobs);
+        for id in &changed {
+            let Job { spec, desired, assignment, status, checkpoint: _, result, problems } =
+                &**self.job(id)?;
+            let old = before.job(id)?;
+            if (spec, desired, assignment, status, result, problems)
+                != (&old.spec, &old.desired, &old.assignment, &old.status, &old.result, &old.problems)
+            {
+                return None;
+            }
+        }
+        Some(changed)
+    }
 }
 
 impl FromIterator<(String, Arc<Job>)> for JobsView {
     fn from_iter<T: IntoIterator<Item = (String, Arc<Job>)>>(jobs: T) -> Self {
-        Self { jobs: jobs.into_iter().collect() }
+        let mut view = Self::default();
+        jobs.into_iter().for_each(|(id, job)| view.jobs.insert(id, job));
+        view
     }
 }
 
@@ -114,14 +134,13 @@ impl SubtreeView for JobsView {
             return;
         };
         let Some(part) = JobPart::of(part) else { return };
-        if found.is_none() && !self.jobs.contains_key(id) {
-            return;
-        }
 
-        let job = self.jobs.entry(id.to_owned()).or_default();
-        Arc::make_mut(job).observe(part, found.map(|(text, stat)| (text, stat.version)));
+        let mut job = self.jobs.get(id).cloned().unwrap_or_default();
+        Arc::make_mut(&mut job).observe(part, found.map(|(text, stat)| (text, stat.version)));
         if job.is_empty() {
             self.jobs.remove(id);
+        } else {
+            self.jobs.insert(id.to_owned(), job);
         }
     }
 }

@@ -31,6 +31,8 @@ use crate::storage_probe::{ProbeResults, StorageProbe};
 pub(crate) enum Event {
     /// Time has passed.
     Tick,
+    /// The main thread has answered a query, which changes nothing.
+    Queried,
 
     /// The jobs in ZooKeeper have changed.
     Jobs(Arc<JobsView>),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use streamkeeper_coordination::jobs::{DesiredState, JobsView};
+use streamkeeper_coordination::jobs::{DesiredState, Job, JobsView};
 
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
@@ -14,43 +14,53 @@ use crate::journal::{JournalEntry, Kind};
 
 impl Dispatcher {
     pub(super) fn on_jobs_changed(&mut self, jobs: Arc<JobsView>) {
-        self.ended_jobs.retain(|job| jobs.job(&job.to_string()).is_some());
-        for (id, documents) in jobs.live() {
-            let Ok(id) = id.parse::<JobId>() else {
-                tracing::warn!("ignoring job `{id}`: its id is not 32 hexadecimal digits");
-                continue;
-            };
-            self.on_submitted(id, String::new());
-            if let Some(job) = self.jobs.get_mut(&id)
-                && job.update_documents(documents)
-            {
-                for problem in job.documents.new_problems() {
-                    let entry = JournalEntry::new(Kind::JobDocumentRefused).job(id).subject(&job.name);
-                    self.effects.push(Effect::Record(entry.reason(problem)));
-                }
-                self.restore_spec(id);
-            }
-            if let Some(request) = documents.desired.as_ref().map(|desired| &desired.value) {
-                if let Some(job) = self.jobs.get_mut(&id) {
-                    job.rescale.set_requested(desired::parallelism(request));
-                    job.upgrade.set_requested(desired::upgrade_request(request));
-                    let version = documents.desired.as_ref().map_or(0, |desired| desired.version);
-                    let lower = desired::min_parallelism(request);
-                    let upper = job.wanted_parallelism();
-                    job.scaling.apply_request(ResourceRequest {
-                        version,
-                        lower_bound: lower,
-                        upper_bound: upper,
-                    });
-                }
-                let latest = documents.checkpoint.as_ref().and_then(|pointer| pointer.value.latest());
-                self.end_trial(id, latest);
-                if request.state == DesiredState::Canceled {
-                    self.cancel(id, "its desired state in ZooKeeper is canceled");
+        if let Some(checkpointed) = jobs.checkpointed_since(&self.documents.clone()) {
+            for id in checkpointed {
+                if let Some(documents) = jobs.job(id).filter(|documents| documents.is_live()) {
+                    self.apply_documents(id, documents);
                 }
             }
+        } else {
+            self.ended_jobs.retain(|job| jobs.job(&job.to_string()).is_some());
+            jobs.live().for_each(|(id, documents)| self.apply_documents(id, documents));
         }
         self.documents = jobs;
+    }
+
+    fn apply_documents(&mut self, id: &str, documents: &Arc<Job>) {
+        let Ok(id) = id.parse::<JobId>() else {
+            tracing::warn!("ignoring job `{id}`: its id is not 32 hexadecimal digits");
+            return;
+        };
+        self.on_submitted(id, String::new());
+        if let Some(job) = self.jobs.get_mut(&id)
+            && job.update_documents(documents)
+        {
+            for problem in job.documents.new_problems() {
+                let entry = JournalEntry::new(Kind::JobDocumentRefused).job(id).subject(&job.name);
+                self.effects.push(Effect::Record(entry.reason(problem)));
+            }
+            self.restore_spec(id);
+        }
+        if let Some(request) = documents.desired.as_ref().map(|desired| &desired.value) {
+            if let Some(job) = self.jobs.get_mut(&id) {
+                job.rescale.set_requested(desired::parallelism(request));
+                job.upgrade.set_requested(desired::upgrade_request(request));
+                let version = documents.desired.as_ref().map_or(0, |desired| desired.version);
+                let lower = desired::min_parallelism(request);
+                let upper = job.wanted_parallelism();
+                job.scaling.apply_request(ResourceRequest {
+                    version,
+                    lower_bound: lower,
+                    upper_bound: upper,
+                });
+            }
+            let latest = documents.checkpoint.as_ref().and_then(|pointer| pointer.value.latest());
+            self.end_trial(id, latest);
+            if request.state == DesiredState::Canceled {
+                self.cancel(id, "its desired state in ZooKeeper is canceled");
+            }
+        }
     }
 
     /// Starts recovering a job, unless it is already known or has ended.

@@ -4,7 +4,7 @@
 //! `step` takes an event and returns effects, which `leader` executes. Invariant: a job is started only after
 //! every TaskManager that may run its tasks has reported them, died, or timed out.
 //!
-//! - `event`: events and effects
+//! - `event`: events and effects; `sweep`: the work that is due after an event
 //! - `jobs`: job changes in ZooKeeper; `recovery`: starting and replacing a job's master; `end`: job
 //!   termination
 //! - `rescale`, `upgrade`: changes to running jobs; `scaling`: the parallelism of elastic jobs
@@ -37,6 +37,7 @@ mod requests;
 mod rescale;
 mod scaling;
 mod stop_fallback;
+mod sweep;
 mod task_managers;
 #[cfg(test)]
 mod tests;
@@ -59,6 +60,7 @@ use self::moves::Balancer;
 use self::operations::{Operation, Operations};
 use self::pending_requests::PendingRequests;
 use self::pending_trigger::PendingTrigger;
+use self::sweep::SweepSchedule;
 use super::job::ManagedJob;
 use super::job::messages::{MasterCommand, MasterId};
 use super::job::phase::Phase;
@@ -69,9 +71,6 @@ use crate::lock::lock;
 use crate::process::ProcessStatus;
 use crate::rpc::message::{Command, LogReply};
 use crate::time::ClockReading;
-
-/// How often waiting upgrades and stops are checked for a fallback to the last checkpoint.
-const FALLBACK_CHECK_INTERVAL_MS: u64 = 250;
 
 /// The state machine that manages a leader's jobs and TaskManagers.
 pub(crate) struct Dispatcher {
@@ -110,6 +109,7 @@ pub(crate) struct Dispatcher {
     health: HealthChecks,
     /// When the drains are checked next; `None`: none is in progress.
     check_drains_at: Option<u64>,
+    sweeps: SweepSchedule,
     /// The time of the current step.
     now: ClockReading,
     /// The effects of the current step.
@@ -170,6 +170,7 @@ impl Dispatcher {
             balancer: Balancer::default(),
             health: HealthChecks::default(),
             check_drains_at: None,
+            sweeps: SweepSchedule::default(),
             now: ClockReading::default(),
             effects: Vec::new(),
         }
@@ -178,8 +179,9 @@ impl Dispatcher {
     /// Handles an event, runs all work that is due, and returns the resulting effects.
     pub(crate) fn step(&mut self, event: Event, now: ClockReading) -> Vec<Effect> {
         self.now = now;
+        let is_routine = self.is_routine(&event);
         match event {
-            Event::Tick => {}
+            Event::Tick | Event::Queried => {}
             Event::Jobs(jobs) => self.on_jobs_changed(jobs),
             Event::TaskManagers(members) => self.on_task_managers_changed(members),
             Event::Drains(drains) => self.on_drains_changed(drains),
@@ -215,20 +217,11 @@ impl Dispatcher {
             Event::FetchResults(job, request, reply) => self.fetch_results(job, request, reply),
         }
 
-        self.expire_task_managers();
-        self.start_probes();
-        self.check_drains();
-        self.rebalance();
-        self.balance_load();
-        self.run_due_retries();
-        self.start_reconciled();
-        self.begin_stop_fallbacks();
-        self.dispatch_triggers();
-        self.scale_jobs();
-        self.begin_rescales();
-        self.begin_upgrades();
-        self.cancel_abandoned_queries();
-        self.debug_assert_invariants();
+        if is_routine {
+            self.sweep_soon();
+        } else {
+            self.sweep();
+        }
         std::mem::take(&mut self.effects)
     }
 
@@ -248,17 +241,11 @@ impl Dispatcher {
     }
 
     /// The time of the next timer.
-    pub(crate) fn next_tick(&self, now_ms: u64) -> Option<u64> {
+    pub(crate) fn next_tick(&self) -> Option<u64> {
         let slot_timer = lock(&self.slots).next_tick();
-        let jobs = self.jobs.values().filter_map(|job| job.next_due(now_ms)).chain(self.next_scaling()).min();
-        let has_waiting_requests = !self.triggers.is_empty() || self.has_waiting_upgrades();
-        slot_timer
+        [slot_timer, self.sweeps.due, self.rebalance_at, self.check_drains_at, self.health.next_tick()]
             .into_iter()
-            .chain(has_waiting_requests.then_some(self.now.ms + FALLBACK_CHECK_INTERVAL_MS))
-            .chain(self.rebalance_at)
-            .chain(self.check_drains_at)
-            .chain(self.health.next_tick())
-            .chain(jobs)
+            .flatten()
             .min()
     }
 

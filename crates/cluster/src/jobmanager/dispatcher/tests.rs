@@ -329,3 +329,22 @@ fn stop_fails_and_cancels_nothing_if_no_checkpoint_can_replace_the_savepoint() {
         assert!(matches!(outcome, Some(Err(error)) if error.contains(cause)), "{outcome:?}");
     }
 }
+
+#[test]
+fn routine_events_of_many_jobs_share_a_sweep() {
+    let mut steps = DispatcherFixture::with_job_on(&["a"]);
+    for id in 2..=100 {
+        steps.step(Event::Submitted(JobId([id; 16]), "another job".into()));
+    }
+    let next_timer = steps.0.next_tick();
+
+    for ms in 1..100 {
+        steps.1.ms = ms;
+        steps.step(Event::Action(JOB, MasterAction::CompleteCheckpoint(ms)));
+        assert_eq!(steps.0.next_tick(), Some(100));
+    }
+
+    steps.1.ms = 100;
+    steps.step(Event::Queried);
+    assert_eq!(steps.0.next_tick(), next_timer);
+}
