@@ -7,11 +7,12 @@
 //!   [`follow`]: turns the source's output into a changelog, which [`increments`] continues after an ALTER
 //! - consistency across tables: [`alignment`] finds the version boundaries in a changelog, [`inputs`] records
 //!   them per checkpoint, and [`snapshot`] pins the versions of a query that [`agreement`] chooses
-//! - [`plain`]: tables that DML statements write directly
+//! - [`plain`]: tables that DML statements write directly; [`first_write`]: waits until one has rows
 
 mod agreement;
 mod alignment;
 mod change_counter;
+mod first_write;
 mod follow;
 mod history;
 mod increments;

@@ -23,6 +23,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::alignment::{AlignmentEvent, ShardAligner};
+use super::first_write::await_shard;
 use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, marker_batch};
 use super::inputs::FollowedTables;
 use super::reader::{Reader, ShardResponses, read_all};
@@ -172,10 +173,7 @@ impl BatchSender {
         self.send(Message::Rows(snapshot_end.clone()));
         self.send(Message::Boundary(Some(vec![(reader.name().clone(), Some(unwritten))])));
 
-        while self.should_continue() && reader.locate(false).is_ok_and(|location| location.shards.is_empty())
-        {
-            std::thread::sleep(RETRY_DELAY);
-        }
+        await_shard(reader, &|| self.should_continue());
     }
 
     /// Passes on the rows and version boundaries of all shards, until the table moves or the task ends.
