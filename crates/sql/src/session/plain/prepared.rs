@@ -186,6 +186,12 @@ fn needs_own_plan(expr: &ScalarExpr) -> bool {
     let may_be_rounded = precision == MAX_PRECISION && scale >= MIN_REDUCED_SCALE;
     match &args[..] {
         [operand] => may_be_rounded && PgType::of_expr(operand) == PgType::Text && reads_argument(operand),
+        // A column of the type `numeric` leaves no digits to spare, whatever the other operand.
+        [left, right]
+            if scale == MIN_REDUCED_SCALE && left.data_type().kind == data_type.kind && is_numeric(right) =>
+        {
+            reads_argument(left)
+        }
         // An operand of another type can determine the scale, as in `round(x, $1)`.
         _ => args.iter().any(|arg| reads_argument(arg) && (may_be_rounded || !is_numeric(arg))),
     }
