@@ -56,6 +56,8 @@ def measure(name: str, settings: Settings, commit: str) -> Part:
         comparisons.append(row)
         if row.ours.checkpoint_s:
             figures = f"checkpoint s {row.ours.checkpoint_s} and {row.theirs and row.theirs.checkpoint_s}"
+        elif row.theirs and row.theirs.p99_latency_s:
+            figures = f"p99 latency s {row.ours.p99_latency_s} and {row.theirs.p99_latency_s}"
         elif row.ours.latency_s:
             figures = f"latency s {row.ours.latency_s} and {row.theirs and row.theirs.latency_s}"
         elif row.ours.wall_s:

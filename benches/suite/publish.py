@@ -18,8 +18,10 @@ from . import (
     flink_heap,
     freshness,
     functions,
+    idle_tables,
     kafka,
     large_state,
+    latency,
     markdown,
     mirror,
     network,
@@ -36,7 +38,7 @@ from .settings import HERE, ROOT
 PARTS = {"production": production, "nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
 PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog, "unbounded": unbounded, "network": network}
 PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap, "freshness": freshness, "mirror": mirror}
-PARTS |= {"large-state": large_state}
+PARTS |= {"large-state": large_state, "latency": latency, "idle-tables": idle_tables}
 RESULTS = HERE / "results.json"
 PAGE, CHART, README = ROOT / "docs/reference/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
 

@@ -51,6 +51,10 @@ class Usage:
     latency_s: float = 0.0
     delete_latency_s: float = 0.0
     state: StateCosts | None = None
+    # Latency only: the 99th percentile, beside the median in `latency_s`.
+    p99_latency_s: float = 0.0
+    # Idle tables only: the checkpoint files that were written during `wall_s`, and still exist.
+    written_files: int = 0
 
     def minus(self, baseline: Usage) -> Usage:
         if self.error or baseline.error:

@@ -4,20 +4,28 @@ import collections
 import datetime
 import glob
 import json
-import os
 import random
 import re
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from harness.checks import until
+from harness.paths import ROOT
 from harness.postgres_cluster import PostgresCluster
 from harness.postgres_drivers import connect
+
+sys.path.append(str(ROOT))
+
+from benches.suite import idle_tables
+from benches.suite.results import Comparison
+from benches.suite.settings import Settings
 
 psycopg = pytest.importorskip("psycopg")
 
@@ -262,28 +270,12 @@ def test_a_temporal_filter_retracts_rows_on_time(db: Client) -> None:
 
 
 @pytest.mark.nightly
-def test_200_idle_tables_use_under_a_tenth_of_a_core(binary: str, directory: str) -> None:
-    db = Client(binary, f"{directory}/cluster", task_managers=1)
-
-    def cpu_seconds() -> float:
-        ticks = 0
-        for process in db.host.running.values():
-            with open(f"/proc/{process.pid}/stat") as stat:
-                ticks += sum(map(int, stat.read().rsplit(")", 1)[1].split()[11:13]))
-        return ticks / os.sysconf("SC_CLK_TCK")
-
-    try:
-        db.start()
-        db.sql(db.host.folder("events", "k INT, n INT", [{"k": 1, "n": 1}]))
-        for n in range(200):
-            db.sql(f"CREATE MATERIALIZED TABLE t{n} AS SELECT k, SUM(n) AS n FROM {f't{n - 1}' if n % 2 else 'events'} GROUP BY k")
-        db.becomes("SELECT n FROM t199", [(1,)])
-        time.sleep(5)
-        before = cpu_seconds()
-        time.sleep(30)
-        assert cpu_seconds() - before < 3
-    finally:
-        db.host.stop_all()
+def test_300_idle_tables_use_under_a_tenth_of_a_core_and_write_nothing(binary: str, directory: str) -> None:
+    rows: list[Comparison] = []
+    idle_tables.measure(Settings(Path(binary), Path(directory), scale=1, only="", flink_home=None, flink_everyday=""), rows.append)
+    usage = rows[0].ours
+    assert usage.cpu_s < usage.wall_s / 10, usage
+    assert usage.written_files == 0
 
 
 def test_view_shows_only_valid_results_and_fails_on_an_error_that_remains(db: Client) -> None:

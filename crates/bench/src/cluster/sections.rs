@@ -242,7 +242,7 @@ fn streaming_section(report: &Report, workload: &WorkloadResult) -> Section {
             cpu_efficiency_text(workload, "rows")
         ))
         .paragraph(OPEN_LOOP_NOTE)
-        .paragraph("At low load a row waits in the exchange for others to fill a buffer, up to execution.buffer-timeout.interval (100 ms by default); its latency includes that.");
+        .paragraph("Under load, a row waits in the exchange for others to fill a buffer, up to execution.buffer-timeout.interval (100 ms by default); its latency includes that.");
     let mut section = with_load_levels(section, workload);
     section.plots.push(charts::latency_by_load(
         "Latency of a row by load",
