@@ -132,6 +132,20 @@ pub fn statistics(table: &TableDescriptor) -> Option<TableStatistics> {
     })
 }
 
+/// Reads some consecutive rows of the physical `columns`. Returns `None` if the connector cannot do so cheaply,
+/// or the table cannot be read. The scan reports a read error later.
+#[doc(hidden)]
+pub fn sample(table: &TableDescriptor, columns: &[usize]) -> Option<arrow::array::RecordBatch> {
+    let connector = find(table.options.get("connector")?)?;
+    let read = capabilities(connector.name).sample?;
+
+    let options = options(table, connector).with_warnings(Warnings::default());
+    read(table, columns, &options).unwrap_or_else(|error| {
+        tracing::debug!("table `{}` has no sample: {error}", table.name);
+        None
+    })
+}
+
 /// Creates the lookup source of a table. It holds the current state of the rows that [`create_source`] would
 /// emit.
 ///

@@ -4,19 +4,21 @@
 //! Invariant: only regular files are opened, because a pipe can be read only once.
 
 use std::io::Read;
+use std::sync::Arc;
 
+use arrow::array::RecordBatch;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::file::content::Content;
 use streamkeeper_formats::file::files::{self, InputFile};
 use streamkeeper_formats::file::input::{self, Compression};
 use streamkeeper_formats::file::workbook::is_workbook;
 use streamkeeper_formats::file::zip;
-use streamkeeper_formats::format::FileFormat;
+use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::options::Options;
-use streamkeeper_formats::parquet::ParquetFile;
+use streamkeeper_formats::parquet::{ParquetFile, ParquetRows, ParquetScanConfig};
 use streamkeeper_types::ConnectorError;
 
-use super::table::file_selection;
+use super::table::{file_selection, stored_columns};
 use crate::api::statistics::TableStatistics;
 use crate::api::table::TableDescriptor;
 use crate::statistics::{column_statistics, sample_indices};
@@ -26,6 +28,9 @@ const MAX_SAMPLED_FILES: usize = 4;
 const MAX_SAMPLED_ROW_GROUPS: usize = 64;
 /// The number of bytes that are sampled from a text file.
 const SAMPLE_BYTES: u64 = 32 << 10;
+const MAX_SAMPLED_ROWS: usize = 2048;
+/// The number of bytes from which the rows of a [`sample`] are decoded.
+const DECODED_BYTES: u64 = 128 << 10;
 /// The assumed ratio of uncompressed to compressed size of a text file.
 const COMPRESSION_RATIO: f64 = 5.0;
 /// The assumed size of a value in a file that is not sampled.
@@ -66,6 +71,55 @@ pub(crate) fn statistics(
         };
     }
     Ok(Some(TableStatistics { row_count: (sampled_rows * scale).ceil(), columns: Vec::new() }))
+}
+
+/// Reads the first rows of the table's largest file.
+pub(crate) fn sample(
+    table: &TableDescriptor,
+    columns: &[usize],
+    options: &Options<'_>,
+) -> OperatorResult<Option<RecordBatch>> {
+    let stored = stored_columns(table);
+    let projection: Option<Vec<usize>> =
+        columns.iter().map(|column| stored.binary_search(column).ok()).collect();
+    let Some(projection) = projection else { return Ok(None) };
+    let fields = |columns: &[usize]| Vec::from_iter(columns.iter().map(|at| table.columns[*at].clone()));
+
+    let Some((format, files)) = bounded_files(table, options).map_err(OperatorError::fatal)? else {
+        return Ok(None);
+    };
+    let largest = files.iter().max_by_key(|file| file.length);
+    let Some(file) = largest.filter(|file| !is_pipe(file) && !is_workbook(&file.path)) else {
+        return Ok(None);
+    };
+
+    let stored = fields(&stored);
+    format.check(&stored).map_err(OperatorError::fatal)?;
+    match format {
+        FileFormat::Parquet(options) => {
+            let scan = ParquetScanConfig { columns: fields(columns), options, filters: Vec::new() };
+            ParquetRows::open(&file.path, Arc::new(scan), (0, Some(1)), None)?.next(MAX_SAMPLED_ROWS)
+        }
+        FileFormat::Records(format @ (Format::Csv(_) | Format::Json(_) | Format::Changes(_))) => {
+            let text = read_start(file, format.content(&stored), DECODED_BYTES)?;
+            let is_whole_file = (text.len() as u64) < DECODED_BYTES;
+
+            let mut decoder = format.decoder(&stored, &projection);
+            decoder.start_file();
+            let decoded = decoder.decode(&text, is_whole_file, text.len(), MAX_SAMPLED_ROWS);
+            decoded.map_err(|error| OperatorError::fatal(error.reason))?;
+            decoder.finish().map(Some)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Reads the first bytes of a file's text.
+fn read_start(file: &InputFile, content: Content, max_bytes: u64) -> OperatorResult<Vec<u8>> {
+    let mut text = Vec::new();
+    let read = input::open(&file.path, 0, content)?.text.take(max_bytes).read_to_end(&mut text);
+    read.map_err(|error| OperatorError::io(format!("cannot read {}", file.path.display()), &error))?;
+    Ok(text)
 }
 
 /// The format and the files of a table, or `None` if it is monitored.
@@ -114,9 +168,7 @@ fn parquet_statistics(
 
 /// Estimates the number of lines in a text file from the length of its first lines.
 fn estimate_line_count(file: &InputFile, content: Content) -> OperatorResult<f64> {
-    let mut text = Vec::new();
-    let read = input::open(&file.path, 0, content)?.text.take(SAMPLE_BYTES).read_to_end(&mut text);
-    read.map_err(|error| OperatorError::io(format!("cannot read {}", file.path.display()), &error))?;
+    let text = read_start(file, content, SAMPLE_BYTES)?;
     let line_count = memchr::memchr_iter(b'\n', &text).count().max(1) as f64;
     if (text.len() as u64) < SAMPLE_BYTES {
         return Ok(line_count);

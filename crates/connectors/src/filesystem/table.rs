@@ -69,6 +69,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
     capabilities.statistics = Some(super::statistics::statistics);
+    capabilities.sample = Some(super::statistics::sample);
     capabilities.replays_changes = true;
     capabilities.reads_files = true;
     capabilities.is_remote = false;
@@ -340,7 +341,7 @@ fn shuffle_columns(table: &TableDescriptor) -> Option<Vec<usize>> {
 }
 
 /// The indices of the columns stored in the files: all except the partition columns.
-fn stored_columns(table: &TableDescriptor) -> Vec<usize> {
+pub(super) fn stored_columns(table: &TableDescriptor) -> Vec<usize> {
     (0..table.columns.len()).filter(|column| !table.partition_keys.contains(column)).collect()
 }
 
