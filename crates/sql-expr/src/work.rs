@@ -19,3 +19,10 @@ pub fn count(steps: usize) {
 pub fn steps() -> u64 {
     STEPS.load(Ordering::Relaxed)
 }
+
+/// Logs the steps at the debug level, for tests that run the binary.
+pub fn log() {
+    if cfg!(debug_assertions) {
+        tracing::debug!("the operators took {} steps", steps());
+    }
+}

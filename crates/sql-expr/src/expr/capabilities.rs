@@ -7,9 +7,9 @@ use arrow::array::{Array, ArrayRef, AsArray};
 use arrow::datatypes::{DataType as ArrowType, Float64Type};
 use streamkeeper_types::schema::DataType;
 
-use super::ScalarExpr;
 use super::functions::lookup;
 use super::types::is_approximate;
+use super::{ScalarExpr, infallible, postgres};
 
 impl ScalarExpr {
     /// The operands of this node that make it NULL if any of them is NULL, as far as `plan_version` relies on
@@ -32,7 +32,8 @@ impl ScalarExpr {
 fn strict_since(function: &str) -> Option<u32> {
     match function {
         "=" | "<>" | "<" | "<=" | ">" | ">=" | "+" | "-" | "*" | "/" | "%" | "NOT" | "LIKE" => Some(3),
-        "||" => Some(4),
+        "||" | infallible::MARK => Some(4),
+        id if postgres::is_strict(id) => Some(4),
         name => lookup(name)?.strict_since,
     }
 }

@@ -18,6 +18,7 @@ use super::budget::{self, Frame};
 use super::call_site::{CallSite, split_label};
 use super::error_rows::{ReadColumns, message_of};
 use super::functions::signature::{Function, Volatility, internal};
+use super::infallible::{MARK, is_total};
 use super::infer::{FunctionError, typed_call};
 use super::{
     ColumnarValue, EvalContext, EvalError, Expr, ExprRef, ScalarExpr, compile, literal_bigint, literal_null,
@@ -30,6 +31,7 @@ const CHECKED: &str = "$CHECKED";
 const ERROR_OF: &str = "$ERROR_OF";
 const VALUE_OF: &str = "$VALUE_OF";
 const TRUE_ON_ERROR: &str = "$TRUE_ON_ERROR";
+const OR_ELSE: &str = "$OR_ELSE";
 const ATTEMPT: &str = "$ATTEMPT";
 
 const ERROR_FIELD: &str = "error";
@@ -51,7 +53,7 @@ pub const MORE_THAN_ONE_ROW: &str = "a scalar subquery returned more than one ro
 pub fn can_raise(expr: &ScalarExpr) -> bool {
     match expr {
         ScalarExpr::Call { function, args, .. } if captures_errors(function) || args.is_empty() => false,
-        _ => expr.node_can_fail() || expr.children().iter().any(can_raise),
+        _ => (expr.node_can_fail() && !is_total(expr)) || expr.children().iter().any(can_raise),
     }
 }
 
@@ -89,6 +91,19 @@ pub fn value_of(expr: ScalarExpr) -> ScalarExpr {
 pub fn true_on_error(condition: ScalarExpr) -> ScalarExpr {
     let data_type = condition.data_type().clone();
     typed_call(TRUE_ON_ERROR, vec![condition], data_type)
+}
+
+/// The value of `expr`, or that of `fallback` where it fails. The errors of UDFs are captured too, so the result
+/// need not be repeatable.
+pub fn or_else(expr: ScalarExpr, fallback: ScalarExpr) -> ScalarExpr {
+    let data_type = expr.data_type().clone();
+    typed_call(OR_ELSE, vec![expr, fallback], data_type)
+}
+
+/// The operand of [`value_of`] or [`true_on_error`].
+pub fn captured_operand(expr: &ScalarExpr) -> Option<&ScalarExpr> {
+    let ScalarExpr::Call { function: VALUE_OF | TRUE_ON_ERROR, args, .. } = expr else { return None };
+    args.first()
 }
 
 /// A ROW with the error value and the value of one evaluation of `expr`. [`attempt_result`] reads it.
@@ -167,6 +182,17 @@ pub fn error_if(condition: ScalarExpr, error: ScalarExpr) -> ScalarExpr {
     if_else(condition, error, literal_null(DataType::string()))
 }
 
+/// The error value that [`error_if`] restricts. It is set in all rows in which `error` is set.
+pub fn unconditional_error(error: &ScalarExpr) -> &ScalarExpr {
+    if let ScalarExpr::Call { function: "CASE", args, .. } = error
+        && let [_, restricted, otherwise] = args.as_slice()
+        && *otherwise == literal_null(DataType::string())
+    {
+        return restricted;
+    }
+    error
+}
+
 /// The first of the error values that is set.
 pub fn first_error(errors: impl IntoIterator<Item = ScalarExpr>) -> Option<ScalarExpr> {
     let errors = Vec::from_iter(errors);
@@ -185,7 +211,7 @@ fn if_else(condition: ScalarExpr, error: ScalarExpr, otherwise: ScalarExpr) -> S
 
 /// Whether a function captures the errors of its operand, which must therefore not be evaluated outside it.
 pub(super) fn captures_errors(function: &str) -> bool {
-    matches!(function, ERROR_OF | VALUE_OF | TRUE_ON_ERROR | ATTEMPT)
+    matches!(function, ERROR_OF | VALUE_OF | TRUE_ON_ERROR | OR_ELSE | ATTEMPT)
 }
 
 /// Compiles a call if it is one of this module.
@@ -197,9 +223,10 @@ pub(super) fn compile_call(
 ) -> Result<Option<ExprRef>, FunctionError> {
     let output = match function {
         ERROR_OF => CaptureOutput::Error,
-        VALUE_OF => CaptureOutput::Value,
+        VALUE_OF | OR_ELSE => CaptureOutput::Value,
         TRUE_ON_ERROR => CaptureOutput::TrueOnError,
         ATTEMPT => CaptureOutput::Attempt,
+        MARK => return compile(&args[0], ctx).map(Some),
         CHECKED => {
             let error = compile(&args[0], ctx)?;
             let value = compile(&args[1], ctx)?;
@@ -209,10 +236,18 @@ pub(super) fn compile_call(
     };
 
     let operand = compile(&args[0], ctx)?;
+    let fallback = args.get(1).map(|fallback| compile(fallback, ctx)).transpose()?;
     // The optimizer can inline a UDF into the operand.
-    let is_enabled = output == CaptureOutput::Attempt || !calls_udf(&args[0]);
+    let is_enabled = matches!(function, ATTEMPT | OR_ELSE) || !calls_udf(&args[0]);
     let columns = ReadColumns::of(&args[0]);
-    Ok(Some(Arc::new(CaptureExpr { operand, columns, output, is_enabled, data_type: data_type.clone() })))
+    Ok(Some(Arc::new(CaptureExpr {
+        operand,
+        fallback,
+        columns,
+        output,
+        is_enabled,
+        data_type: data_type.clone(),
+    })))
 }
 
 #[derive(Debug)]
@@ -253,6 +288,8 @@ enum CaptureOutput {
 #[derive(Debug)]
 struct CaptureExpr {
     operand: ExprRef,
+    /// The value of a failed row, if it is not arbitrary.
+    fallback: Option<ExprRef>,
     columns: ReadColumns,
     output: CaptureOutput,
     /// Whether errors are captured. Otherwise they are raised at once.
@@ -276,7 +313,10 @@ impl CaptureExpr {
         match self.output {
             CaptureOutput::Error => Ok(error()),
             CaptureOutput::TrueOnError => Ok(Arc::new(BooleanArray::from(vec![true]))),
-            CaptureOutput::Value => arbitrary_value(&self.data_type),
+            CaptureOutput::Value => match &self.fallback {
+                Some(fallback) => fallback.eval(row)?.into_array(1),
+                None => arbitrary_value(&self.data_type),
+            },
             CaptureOutput::Attempt => self.attempts(error(), arbitrary_value(self.operand.data_type())?),
         }
     }

@@ -35,6 +35,8 @@ mod fast_path_tests;
 #[doc(hidden)]
 pub mod float_keys;
 pub mod functions;
+#[doc(hidden)]
+pub mod infallible;
 mod infer;
 #[doc(hidden)]
 pub mod intrinsics;
@@ -44,6 +46,8 @@ mod literal;
 pub mod live_config;
 mod membership;
 mod operators;
+#[doc(hidden)]
+pub mod ordinals;
 pub mod parameter;
 #[doc(hidden)]
 pub mod postgres;

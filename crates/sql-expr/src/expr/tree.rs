@@ -11,6 +11,7 @@ use super::call_site::split_label;
 use super::capabilities::call_can_fail;
 use super::functions::lookup;
 use super::functions::signature::Volatility;
+use super::infallible::{marked_operand, never_fails};
 use super::infer::typed_call;
 use super::membership::{self, MAX_COMPARISON_CHAIN_LENGTH};
 use super::{ColumnarValue, EvalContext, ScalarExpr, cast_text, compile, literal_boolean, types};
@@ -134,6 +135,9 @@ impl ScalarExpr {
     /// requires.
     #[doc(hidden)]
     pub fn can_fail(&self) -> bool {
+        if let Some(operand) = marked_operand(self) {
+            return !never_fails(operand);
+        }
         self.node_can_fail() || self.children().iter().any(Self::can_fail)
     }
 
@@ -141,6 +145,9 @@ impl ScalarExpr {
     /// must not change between releases, because it determines the keys of stored join state.
     #[doc(hidden)]
     pub fn is_guarded_as_join_key(&self) -> bool {
+        if let Some(operand) = marked_operand(self) {
+            return !never_fails(operand);
+        }
         matches!(self, Self::Call { function: "CASE", .. })
             || self.node_can_fail()
             || self.children().iter().any(Self::is_guarded_as_join_key)
@@ -280,6 +287,9 @@ impl fmt::Display for ScalarExpr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some((call, _)) = split_label(self) {
             return write!(f, "{call}");
+        }
+        if let Some(operand) = marked_operand(self) {
+            return write!(f, "{operand}");
         }
 
         match self {

@@ -45,7 +45,7 @@ use super::operators;
 pub(crate) type Kernel = fn(&Args<'_>) -> Result<ArrayRef, EvalError>;
 
 /// All function tables. An entry in one of them is the only registration that a built-in function needs.
-const TABLES: [&[Function]; 20] = [
+const TABLES: [&[Function]; 21] = [
     address::TABLE,
     bitmap::TABLE,
     printf::TABLE,
@@ -64,6 +64,7 @@ const TABLES: [&[Function]; 20] = [
     super::call_site::TABLE,
     super::error_values::TABLE,
     super::float_keys::TABLE,
+    super::ordinals::TABLE,
     super::live_config::TABLE,
     super::watermark::TABLE,
 ];

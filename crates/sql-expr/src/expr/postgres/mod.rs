@@ -7,7 +7,7 @@
 //!
 //! - `bind`: binds the syntax tree; `operators`, `functions`: resolve calls; `types`, `casts`: the type rules
 //! - `table`: the function table, whose names are in lower case and are part of operator uids; `kernel`:
-//!   evaluation of its functions; `integers`: that of integer arithmetic
+//!   evaluation of its functions; `capabilities`: which of them are total or strict; `integers`: that of integer arithmetic
 //! - `math`, `strings`, `regexp`, `datetime`, `arrays`: the functions; `interval`: the `interval` type
 //! - `exact`: exact results of `power`, `sqrt` and `log`; `clock_series`: a series that ends at the current time
 //! - `input`, `output`: the text formats of values; `format_datetime`, `format_number`: `to_char` and its
@@ -18,6 +18,7 @@ mod kernel;
 
 mod arrays;
 mod bind;
+mod capabilities;
 mod casts;
 mod clock_series;
 mod datetime;
@@ -37,6 +38,7 @@ mod table;
 mod types;
 
 pub use self::bind::{ALL, ANY, Expressions, SERIES, WHOLE_ROW, arguments};
+pub(crate) use self::capabilities::{is_strict, is_total};
 pub use self::casts::{assign, cast_to, evaluate, unify};
 pub use self::clock_series::ClockSeries;
 pub use self::interval::{Interval, interval_length, intervals, is_interval};
