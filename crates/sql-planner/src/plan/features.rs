@@ -76,6 +76,8 @@ features! {
     PostgresFloatKeys since 4: "keys in which -0 equals 0, in the PostgreSQL dialect",
     PositionDeletes since 4: "Iceberg upserts without equality deletes, which all engines can read",
     DatabaseConversions since 4: "equal values through CDC and JDBC, serverTimezone, and errors for values that do not fit",
+    AscendingSessions since 4: "whole batches for session windows over ascending timestamps",
+    ManyToManyEstimates since 4: "join orders that use composite keys and sampled distinct counts",
     SharedReaders since 4: "one reader for the CDC tables of a database, with checkpoints between its transactions",
 
     Disjunctions since 3 as "disjunctions": "join keys and filters that are extracted from an OR",
@@ -83,6 +85,11 @@ features! {
     TransitivePredicates since 3 as "transitive-predicates": "filters that are copied across join keys",
     SharedJoins since 3 as "shared-joins": "one join for all consumers of a view",
     GroupReduction since 3 as "group-reduction": "aggregations of only the groups that a join can match",
+    SharedViews since 4 as "shared-views": "one plan for nested views that read their input several times",
+    ExpressionKeys since 4 as "expression-keys": "join keys and indexes for all deterministic equalities",
+    ImpliedKeys since 4 as "implied-keys": "join keys that follow from equalities with a third table",
+    AsOfJoins since 4 as "as-of-joins": "as-of lookups that join only the nearest rows",
+    SubquerySummaries since 4 as "subquery-summaries": "NOT IN and EXISTS that do not count all matches",
     JoinReordering since 3 as "join-reordering": "join orders without cross products, or by cost",
 
     SourcePredicates since 3 as "source-predicates": "pushdown of IN, OR and other predicates into sources",
@@ -96,6 +103,7 @@ features! {
     LocalAggregation since 3 as "local-aggregation": "partial aggregation before a shuffle",
     AutomaticMiniBatch since 3 as "mini-batch": "mini-batch where intermediate changes cannot be seen",
     FinalAggregation since 3 as "final-aggregation": "aggregations that emit only the final rows of bounded input",
+    FinalTopN since 4 as "final-top-n": "Top-Ns that emit only the final rows of bounded input",
     WindowSlices since 3 as "window-slices": "slices for windows with ROLLUP, CUBE and GROUPING SETS",
 }
 

@@ -30,6 +30,10 @@ use crate::analysis::event_time::{EventTimeUse, LateRows};
 use crate::expr::{ColumnarValue, ExprRef};
 use crate::operators::calc::missing_row_kind;
 
+/// A session that ends at a row's time is closed by a watermark one millisecond before that time. A watermark that
+/// trails by this much therefore affects no row of the same time or later.
+const SESSION_LAG_MS: i64 = 2;
+
 /// A watermark strategy that tracks the maximum of an expression. Rows for which the expression is NULL are
 /// ignored.
 #[derive(Debug, Clone)]
@@ -46,6 +50,8 @@ pub(super) struct ExpressionWatermark {
     /// Whether any result depends on the watermark.
     pub(super) is_waited_for: bool,
     pub(super) interval: Duration,
+    /// The largest advance that [trails its row](WatermarkTracker::trail_rows). `None` if no advance does.
+    pub(super) trailing_interval: Option<Duration>,
     pub(super) idle_timeout: Option<Duration>,
     pub(super) drift_limit: Option<FutureDriftLimit>,
     pub(super) alignment: Option<WatermarkAlignment>,
@@ -73,6 +79,9 @@ impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
             row_kind_column,
             column,
             reader_bounds,
+            trailing_interval_ms: self
+                .trailing_interval
+                .map(|interval| i64::try_from(interval.as_millis()).unwrap_or(i64::MAX)),
             tracker,
             steps,
         })
@@ -102,6 +111,7 @@ struct Generator {
     column: Option<Field>,
     /// The range of the reader's watermark during the next batch.
     reader_bounds: RangeInclusive<Timestamp>,
+    trailing_interval_ms: Option<i64>,
     tracker: WatermarkTracker,
     /// The number of rows since the last emitted watermark, and the value of that watermark. This is `Some`
     /// only if a watermark is emitted every [`EventTimeUse::STEP_ROWS`] rows.
@@ -140,6 +150,9 @@ impl WatermarkGenerator<RecordBatch> for Generator {
         }
         let times = self.time.as_ref().map(|time| evaluate(time, batch)).transpose()?;
         let times = times.as_ref().map(|times| to_millis(times, rows)).transpose()?;
+        if let (Some(interval_ms), Some(times)) = (self.trailing_interval_ms, &times) {
+            self.tracker.trail_rows(watermarks.to_mut(), times, interval_ms);
+        }
         self.tracker.advance(&watermarks, times.as_deref(), cuts);
         Ok(Some(self.tracker.watermark).filter(|watermark| *watermark > MIN_WATERMARK))
     }
@@ -230,6 +243,19 @@ impl WatermarkTracker {
             }
         }
         preceding
+    }
+
+    /// Makes each advance of at most `interval_ms` trail its row by [`SESSION_LAG_MS`]. Otherwise, a watermark
+    /// without delay would have to precede every row of dense, ascending input. Flink emits such small advances on
+    /// a timer, so its results do not depend on them either.
+    fn trail_rows(&self, watermarks: &mut [i64], times: &[i64], interval_ms: i64) {
+        let mut watermark = self.watermark;
+        for (next, time) in watermarks.iter_mut().zip(times) {
+            if next.saturating_sub(watermark) <= interval_ms && *next <= *time {
+                *next = (*next).min(time.saturating_sub(SESSION_LAG_MS));
+            }
+            watermark = watermark.max(*next);
+        }
     }
 
     /// Advances over a batch, and emits a watermark every [`EventTimeUse::STEP_ROWS`] rows. `emitted` is the
@@ -326,6 +352,24 @@ mod tests {
             run(EventTimeUse::CurrentWatermark, &[0, 30, 32, 33, 90], 100).0,
             [(1, -10), (2, 20), (4, 23)]
         );
+    }
+
+    #[test]
+    fn dense_ascending_rows_do_not_cut_the_batches_of_a_session_window() {
+        let advance = |times: &[i64]| {
+            let mut tracker =
+                WatermarkTracker { watermark: START, interval_ms: 0, event_time_use: EventTimeUse::ANY };
+            let times = Vec::from_iter(times.iter().map(|time| START + time));
+            let mut watermarks = times.clone();
+            let mut cuts = Vec::new();
+            tracker.trail_rows(&mut watermarks, &times, 200);
+            tracker.advance(&watermarks, Some(&times), &mut cuts);
+            (Vec::from_iter(cuts.iter().map(|cut| cut.row)), tracker.watermark - START)
+        };
+
+        assert_eq!(advance(&Vec::from_iter((0..3_000).map(|row| row / 3))), (vec![], 997));
+        assert_eq!(advance(&[10, 11, 10, 12]), (vec![2], 10));
+        assert_eq!(advance(&[1_000, 1_000, 2_000]), (vec![1], 2_000));
     }
 
     /// The watermarks that a join receives, each with the number of rows before it.
