@@ -17,11 +17,12 @@ use arrow::datatypes::{Int8Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::store::{ChunkReader, KeyedShare};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_types::row_kind::INSERT;
 use streamkeeper_types::schema::Field;
 
-use self::output::RankOutput;
+use self::output::{OUTPUT_ROWS, RankOutput};
 use self::partitions::{RankInput, Ranking, new_ranking};
 use self::stored::StoredRows;
 use super::calc::{changelog_schema, missing_row_kind};
@@ -83,6 +84,8 @@ pub struct RankState {
     limit_column: Option<usize>,
     /// Whether a batch emits only its net changes; see [`Rank::with_mini_batch`].
     is_mini_batch: bool,
+    /// Whether only the final rows are emitted; see [`Rank::at_end`].
+    emits_only_at_end: bool,
     schema: SchemaRef,
     keys: GroupTable,
     stored: StoredRows,
@@ -95,6 +98,7 @@ impl Rank {
         Self::from_logic(RankState {
             limit_column: None,
             is_mini_batch: false,
+            emits_only_at_end: false,
             schema: changelog_schema(&spec.output, spec.output_changelog),
             keys: placeholder_key_table(),
             stored: StoredRows::new(&spec),
@@ -126,9 +130,28 @@ impl Rank {
         self.tiers.state.is_mini_batch = is_enabled;
         self
     }
+
+    /// Emits each partition once, at the end of the input, which must be insert-only.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn at_end(mut self) -> Self {
+        let state = &mut self.tiers.state;
+        debug_assert!(!state.spec.input_changelog);
+        state.emits_only_at_end = true;
+        state.partitions = state.empty_partitions();
+        self
+    }
 }
 
 impl RankState {
+    fn empty_partitions(&self) -> Box<dyn Ranking> {
+        if self.emits_only_at_end {
+            // Without ranks, an insertion does not visit the rows that it shifts.
+            return new_ranking(&RankSpec { rank_start: 1, output_rank: false, ..self.spec.clone() }, None);
+        }
+        new_ranking(&self.spec, self.limit_column)
+    }
+
     fn intern_keys(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let mut keys = Vec::new();
         self.keys.intern(&key_columns(rows, &self.spec.partition)?, rows.num_rows(), &mut keys)?;
@@ -153,7 +176,7 @@ impl KeyedLogic for RankState {
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.keys = GroupTable::new(&key_types(&self.spec.input, &self.spec.partition))?;
-        self.partitions = new_ranking(&self.spec, self.limit_column);
+        self.partitions = self.empty_partitions();
         self.stored.clear(&self.spec);
         Ok(())
     }
@@ -215,7 +238,25 @@ impl KeyedLogic for RankState {
     }
 
     fn is_passive(&self) -> bool {
-        true
+        !self.emits_only_at_end
+    }
+
+    fn waits_for_end(&self) -> bool {
+        self.emits_only_at_end
+    }
+
+    fn give(&mut self, _share: &KeyedShare, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let mut output = RankOutput::new(&self.spec, &self.schema, out);
+        for keys in self.keys.ids().chunks(OUTPUT_ROWS) {
+            let mut owners = Vec::new();
+            let listed = self.partitions.list_rows(keys, &mut owners);
+            let ranks = owners.chunk_by(PartialEq::eq).flat_map(|partition| 1..=partition.len());
+            for (slot, rank) in listed.slots.into_iter().zip(ranks) {
+                output.push(INSERT, slot, rank);
+                output.flush_if_full(&mut self.stored.packed)?;
+            }
+        }
+        output.flush(&mut self.stored.packed)
     }
 
     fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
@@ -271,6 +312,7 @@ impl KeyedLogic for RankState {
 
         let input = RankInput { rows: &rows, keys: &keys, kinds, is_mini_batch: self.is_mini_batch };
         let mut output = RankOutput::new(&self.spec, &self.schema, out);
+        output.is_muted = self.emits_only_at_end;
         let added_rows = self.partitions.apply(&input, &mut self.stored, &mut output)?;
 
         if let Some(kinds) = kinds {

@@ -34,6 +34,7 @@ pub mod multi;
 mod netting;
 mod not_in;
 mod output;
+mod pair_monitor;
 #[doc(hidden)]
 pub mod range;
 mod range_trees;

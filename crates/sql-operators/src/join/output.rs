@@ -14,6 +14,7 @@ use streamkeeper_dataflow::{OperatorResult, interrupt};
 use streamkeeper_types::row_kind::INSERT;
 use streamkeeper_types::schema::Field;
 
+use super::pair_monitor::PairMonitor;
 use super::row_store::{NO_ROW, RowStore};
 use crate::bad_rows::{FailedRow, fail_unless_tolerant, isolate_failing_rows};
 use crate::batch_size::{self, row_bytes, widest_row};
@@ -62,6 +63,7 @@ pub(crate) struct JoinOutputBuilder {
     pair_fields: Vec<Field>,
     /// Receives the pairs whose condition fails. They do not match.
     pub(super) bad_rows: BadRows,
+    pub(super) monitor: PairMonitor,
 }
 
 impl JoinOutputBuilder {
@@ -88,6 +90,7 @@ impl JoinOutputBuilder {
             slicer: Slicer::default(),
             pair_fields: [spec.left.as_slice(), &spec.right].concat(),
             bad_rows: BadRows::default(),
+            monitor: PairMonitor::default(),
         }
     }
 
@@ -126,6 +129,7 @@ impl JoinOutputBuilder {
         let rows = sides[0].1.len();
         interrupt::check()?;
         crate::work::count(rows);
+        self.monitor.add_pairs(rows);
         let Some(condition) = &self.condition else {
             return Ok(BooleanArray::from(vec![true; rows]));
         };

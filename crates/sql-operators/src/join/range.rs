@@ -2,13 +2,16 @@
 //!
 //! Invariant: if a value satisfies a bound, then the value's ordinal satisfies the bound's ordinal.
 
-use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
-use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float64Type};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use std::sync::LazyLock;
 
+use arrow::array::{Array, ArrayRef, RecordBatch};
+use streamkeeper_dataflow::OperatorResult;
+
+use super::content::ContentHasher;
 use crate::calc::to_operator_error;
 use crate::expr::ExprRef;
-use crate::integer_columns::widen;
+pub(super) use crate::expr::ordinals::Ordinal;
+use crate::expr::ordinals::column_ordinals;
 
 /// For keys with at most this many rows, a scan is faster than an index search.
 pub(super) const MAX_SCANNED_ROWS: usize = if cfg!(test) { 4 } else { 32 };
@@ -21,6 +24,9 @@ pub struct RangeCondition {
     pub value: ExprRef,
     /// At least one bound, in the unit and scale of `value`.
     pub bounds: Vec<RangeBound>,
+    /// Whether the values outside the bounds match instead, as for `<>`. The bounds are then a lower and an upper
+    /// one with the same limit, the value may be a string, and the join has no other range.
+    pub is_complement: bool,
 }
 
 /// One bound of a [`RangeCondition`].
@@ -55,9 +61,6 @@ pub(super) fn evaluate(expr: &ExprRef, batch: &RecordBatch) -> OperatorResult<Ar
     expr.eval(batch).and_then(|value| value.into_array(batch.num_rows())).map_err(to_operator_error)
 }
 
-/// An integer that is ordered like the number or time that it stands for.
-pub(super) type Ordinal = i128;
-
 /// The ordinal of NULL, which satisfies no bound.
 pub(super) const NULL: Ordinal = Ordinal::MIN;
 
@@ -74,36 +77,15 @@ pub(super) fn ordinals(expr: &ExprRef, batch: &RecordBatch) -> OperatorResult<Ve
     Ok(ordinals)
 }
 
+/// Strings have no ordered ordinals. Their content hashes suffice for a [complement](RangeCondition::is_complement).
 fn ordinals_ignoring_nulls(column: &ArrayRef) -> OperatorResult<Vec<Ordinal>> {
-    if let Some(values) = widen(column) {
-        return Ok(values.iter().map(|value| Ordinal::from(*value)).collect());
-    }
+    static HASHER: LazyLock<ContentHasher> = LazyLock::new(ContentHasher::new);
 
-    Ok(match column.data_type() {
-        ArrowType::Decimal128(..) => column.as_primitive::<Decimal128Type>().values().to_vec(),
-        ArrowType::Float32 => column
-            .as_primitive::<Float32Type>()
-            .values()
-            .iter()
-            .map(|value| float_ordinal(f64::from(*value)))
-            .collect(),
-        ArrowType::Float64 => {
-            column.as_primitive::<Float64Type>().values().iter().copied().map(float_ordinal).collect()
-        }
-        other => return Err(OperatorError::fatal(format!("a range index cannot order Arrow type {other}"))),
-    })
-}
-
-/// The ordinal of a float. Both zeros are equal. NaN is the largest value, in case a comparison accepts it.
-fn float_ordinal(value: f64) -> Ordinal {
-    let magnitude = Ordinal::from(value.abs().to_bits());
-    if value.is_nan() {
-        Ordinal::from(u64::MAX)
-    } else if value < 0.0 {
-        -magnitude
-    } else {
-        magnitude
+    if let Some(ordinals) = column_ordinals(column) {
+        return Ok(ordinals);
     }
+    let hashes = HASHER.hash_rows(std::slice::from_ref(column), column.len())?;
+    Ok(hashes.into_iter().map(|hash| (hash >> 2) as Ordinal).collect())
 }
 
 /// The inclusive lower bound for each row. An upper bound is negated, so the compared values must be negated

@@ -201,7 +201,16 @@ impl RangeTrees {
     ) -> bool {
         let Some(root) = self.roots.get(&key) else { return false };
         let start = slots.len();
-        self.collect_matches(*root, query, start.saturating_add(limit), slots);
+        let max_len = start.saturating_add(limit);
+        if !self.spec.ranges[0].is_complement {
+            self.collect_matches(*root, query, max_len, slots);
+        } else if query.low <= query.high {
+            // The range of NULL is empty, and NULL differs from no value.
+            let below = RangeQuery { low: LOWEST, high: query.low - 1, ..*query };
+            let above = RangeQuery { low: query.high + 1, high: Ordinal::MAX, ..*query };
+            self.collect_matches(*root, &below, max_len, slots);
+            self.collect_matches(*root, &above, max_len, slots);
+        }
         crate::work::count(slots.len() - start);
         slots[start..].sort_unstable_by_key(|slot| self.nodes[*slot as usize].arrival);
         true
@@ -394,8 +403,11 @@ mod tests {
             let mut ranges = BTreeMap::new();
             for &(left, operator, right) in comparisons {
                 let (own, other) = if is_left { (left, right) } else { (right, left) };
-                let range =
-                    ranges.entry(own).or_insert(RangeCondition { value: compiled(own), bounds: Vec::new() });
+                let range = ranges.entry(own).or_insert(RangeCondition {
+                    value: compiled(own),
+                    bounds: Vec::new(),
+                    is_complement: false,
+                });
                 let is_upper = operator.starts_with('<') == is_left;
                 range.bounds.push(RangeBound {
                     limit: compiled(other),

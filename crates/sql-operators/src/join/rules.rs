@@ -17,6 +17,7 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::keyed_rows::KeyedRows;
 use super::output::{JoinOutputBuilder, RowSource, pair_ranges};
+use super::pair_monitor::PairMonitor;
 use super::row_store::NO_ROW;
 use crate::change_buffer::is_retraction;
 use crate::keys::NO_GROUP;
@@ -143,6 +144,10 @@ impl JoinChangelogRules {
 
     pub(super) fn set_bad_rows(&mut self, bad_rows: BadRows) {
         self.output_builder.bad_rows = bad_rows;
+    }
+
+    pub(super) fn monitor(&mut self) -> &mut PairMonitor {
+        &mut self.output_builder.monitor
     }
 
     /// Emits only these output columns; see [`JoinOutputBuilder::retain_columns`].

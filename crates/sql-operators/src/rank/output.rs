@@ -14,7 +14,7 @@ use super::RankSpec;
 use crate::gather::take_rows;
 use crate::packed_rows::PackedRows;
 
-const OUTPUT_ROWS: usize = 8192;
+pub(super) const OUTPUT_ROWS: usize = 8192;
 
 /// Buffered output changes, which refer to rows by slot.
 pub(super) struct RankOutput<'a> {
@@ -26,6 +26,8 @@ pub(super) struct RankOutput<'a> {
     ranks: Vec<i64>,
     /// The slots to free once these changes are emitted.
     pub(super) slots_to_free: Vec<u32>,
+    /// Whether changes are discarded.
+    pub(super) is_muted: bool,
 }
 
 impl<'a> RankOutput<'a> {
@@ -42,13 +44,17 @@ impl<'a> RankOutput<'a> {
             slots: Vec::new(),
             ranks: Vec::new(),
             slots_to_free: Vec::new(),
+            is_muted: false,
         }
     }
 
     /// Adds a change, unless the consumer does not need its rank or its kind.
     #[inline]
     pub(super) fn push(&mut self, kind: i8, slot: u32, rank: usize) {
-        if (rank as u64) < self.spec.rank_start || (kind == UPDATE_BEFORE && !self.spec.emit_update_before) {
+        if self.is_muted
+            || (rank as u64) < self.spec.rank_start
+            || (kind == UPDATE_BEFORE && !self.spec.emit_update_before)
+        {
             return;
         }
         self.kinds.push(kind);
@@ -88,10 +94,10 @@ impl<'a> RankOutput<'a> {
         rows: &[u32],
         kinds: Vec<i8>,
     ) -> OperatorResult<()> {
-        self.check_kinds(&kinds)?;
-        if rows.is_empty() {
+        if self.is_muted || rows.is_empty() {
             return Ok(());
         }
+        self.check_kinds(&kinds)?;
 
         let mut columns = take_rows(input.columns(), rows)?;
         if self.spec.output_changelog {

@@ -22,9 +22,10 @@ use crate::expr::{
 };
 use crate::plan::correlated::{
     DecorrelatedPlan, EmptyGroup, OUTER_PREFIX, Requirements, as_correlated, computed_row, decorrelate,
-    enter_subquery, equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
-    on_joined_row,
+    decorrelate_exists, enter_subquery, equalities, has_one_row, is_correlated, is_correlated_plan,
+    is_null_literal, on_joined_row,
 };
+use crate::plan::features::Feature;
 use crate::plan::keys::Keys;
 use crate::plan::spec::JoinKind;
 use crate::plan::subquery_errors::{Consumer, SubqueryUse};
@@ -330,8 +331,12 @@ impl Binder<'_> {
 
         let (right, left_error) = self.unchecked_value(&mut left, right, Consumer::Grouping, 0, span)?;
         let error = right.error_in([]);
-        let DecorrelatedPlan { plan: right, on, .. } =
-            self.decorrelate_all_rows(&mut left, right.plan, true, span)?;
+        let needs_one_row = error.is_none() && self.names.settings().features.has(Feature::SubquerySummaries);
+        let DecorrelatedPlan { plan: right, on, .. } = if needs_one_row {
+            decorrelate_exists(&mut left, right.plan, self.ctx).map_err(|error| error.at(span))?
+        } else {
+            self.decorrelate_all_rows(&mut left, right.plan, true, span)?
+        };
 
         let mut aggregates = vec![count(None)];
         aggregates.extend(error.clone().map(any_value));

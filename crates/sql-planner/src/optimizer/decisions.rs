@@ -34,8 +34,12 @@ impl Decisions {
         Self { is_replay: !stored.is_empty(), choices: stored, occurrences: HashMap::new() }
     }
 
-    pub(super) fn into_map(self) -> BTreeMap<String, String> {
-        self.choices
+    pub(super) fn to_map(&self) -> BTreeMap<String, String> {
+        self.choices.clone()
+    }
+
+    pub(super) fn is_replay(&self) -> bool {
+        self.is_replay
     }
 
     /// Makes the next planning a replay of the stored decisions, so that a changed query does not reorder its

@@ -16,7 +16,7 @@
 //! Invariant: the demands that a rule passes to a node's inputs do not depend on the rewritten inputs.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::contains_join;
 use super::decisions::{Decisions, shape};
@@ -25,6 +25,9 @@ use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::versions::projected_table;
 use crate::plan::volatile::is_shared_volatile;
 use crate::plan::{Plan, Schema};
+
+/// A subplan [is nested](is_nested) if it has this many times more nodes as a tree than as a DAG.
+const NESTED_EXPANSION: usize = 3;
 
 /// A rule that rewrites a plan from the top down.
 pub(super) trait TopDownRule: Sized {
@@ -49,6 +52,16 @@ pub(super) trait TopDownRule: Sized {
     /// Returns a demand that covers all `demands`, or `None` if separate copies of the plan are cheaper.
     fn merge(plan: &Plan, demands: &[&Self::Demand]) -> Option<Self::Demand>;
 
+    /// Replaces [`Self::can_share`] for a [nested](is_nested) plan.
+    fn can_share_nested(plan: &Plan, demand: &Self::Demand) -> bool {
+        Self::can_share(plan, demand)
+    }
+
+    /// Replaces [`Self::merge`] for a [nested](is_nested) plan. The result must not grow with each level.
+    fn merge_nested(plan: &Plan, demands: &[&Self::Demand]) -> Option<Self::Demand> {
+        Self::merge(plan, demands)
+    }
+
     /// Adapts a plan that was rewritten for the demand `applied` to one consumer's `demand`. `schema` has the
     /// consumer's names for the columns of the original plan.
     fn narrow(plan: Plan, applied: &Self::Demand, demand: Self::Demand, schema: Schema) -> Plan;
@@ -57,6 +70,8 @@ pub(super) trait TopDownRule: Sized {
 /// A subplan that occurs more than once.
 struct CommonSubplan<D> {
     plan: Plan,
+    /// Whether the subplan [is nested](is_nested), and is therefore shared even if it has no state.
+    is_nested: bool,
     /// The distinct demands of its consumers.
     demands: Vec<D>,
     /// The merged demand, which replaces all demands that can share one plan.
@@ -86,6 +101,7 @@ pub(super) fn apply<R: TopDownRule>(
         for (digest, plan) in common_subplans(&plans) {
             let subplan = CommonSubplan {
                 plan: plan.clone(),
+                is_nested: features.has(Feature::SharedViews) && is_nested(plan),
                 demands: Vec::new(),
                 merged: None,
                 rewritten: Vec::new(),
@@ -103,6 +119,19 @@ pub(super) fn apply<R: TopDownRule>(
         walk.collect_demands(&plans, &mut may_merge);
     }
     plans.into_iter().map(|plan| walk.adapt_root(plan)).collect()
+}
+
+/// Whether a plan consists of several levels that each read the level below more than once. A copy for each
+/// consumer would multiply its size at every level.
+fn is_nested(plan: &Plan) -> bool {
+    let mut digests = HashSet::new();
+    let mut pending = plan.input_refs();
+    while let Some(input) = pending.pop() {
+        if digests.insert(input_digest(input)) {
+            pending.extend(input.input_refs());
+        }
+    }
+    plan.size().tree_nodes >= NESTED_EXPANSION * (digests.len() + 1)
 }
 
 /// The subplans with several consumers, by digest. Scans and their projections are omitted, because they hold
@@ -199,14 +228,24 @@ impl<R: TopDownRule> Walk<'_, R> {
 }
 
 impl<D: Clone + PartialEq> CommonSubplan<D> {
+    fn can_share<R: TopDownRule<Demand = D>>(&self, demand: &D) -> bool {
+        if self.is_nested {
+            R::can_share_nested(&self.plan, demand)
+        } else {
+            R::can_share(&self.plan, demand)
+        }
+    }
+
     /// Merges the demands where possible. Returns the demands for which the subplan will be rewritten.
     fn merge_demands<R: TopDownRule<Demand = D>>(
         &mut self,
         may_merge: &mut dyn FnMut(&Plan) -> bool,
     ) -> Vec<D> {
         let (shareable, separate): (Vec<&D>, Vec<&D>) =
-            self.demands.iter().partition(|demand| R::can_share(&self.plan, demand));
-        if shareable.len() > 1 && (R::must_merge(&self.plan) || may_merge(&self.plan)) {
+            self.demands.iter().partition(|demand| self.can_share::<R>(demand));
+        if shareable.len() > 1 && self.is_nested {
+            self.merged = R::merge_nested(&self.plan, &shareable);
+        } else if shareable.len() > 1 && (R::must_merge(&self.plan) || may_merge(&self.plan)) {
             self.merged = R::merge(&self.plan, &shareable);
         }
 
@@ -219,7 +258,7 @@ impl<D: Clone + PartialEq> CommonSubplan<D> {
     /// Maps a consumer's `demand` to the demand for which its subplan is rewritten.
     fn applied_demand<'d, R: TopDownRule<Demand = D>>(&'d self, demand: &'d D) -> &'d D {
         match &self.merged {
-            Some(merged) if R::can_share(&self.plan, demand) => merged,
+            Some(merged) if self.can_share::<R>(demand) => merged,
             _ => demand,
         }
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::changelog::is_changelog;
 use super::features::{Feature, PlanFeatures};
 use super::join::is_append_join;
-use super::{JoinAlgorithm, Node, Plan, PlanRef};
+use super::{Column, JoinAlgorithm, Node, Plan, PlanRef};
 use crate::expr::literal_int;
 use crate::plan::spec::{AggregateFunction, Bound, Frame};
 
@@ -21,6 +21,10 @@ pub fn finalize(plan: Plan, features: PlanFeatures) -> Plan {
 fn finalize_node(plan: Plan, features: PlanFeatures) -> Plan {
     if features.has(Feature::BatchHashJoin) && is_regular_join(&plan) {
         return into_hash_join(if has_changelog_input(&plan) { plan.map_inputs(&mut settled) } else { plan });
+    }
+
+    if let Some(top_n) = final_top_n(&plan, features) {
+        return top_n;
     }
 
     let needs_final_rows = matches!(
@@ -62,6 +66,17 @@ fn finalize_node(plan: Plan, features: PlanFeatures) -> Plan {
     }
 }
 
+/// Makes a Top-N rank only the final rows of its input, and emit its result once. Returns `None` for other nodes,
+/// and if the result depends on the order of the input's changes.
+fn final_top_n(plan: &Plan, features: PlanFeatures) -> Option<Plan> {
+    let Node::Rank { input, order, newest_first, .. } = &plan.node else { return None };
+    let ranks_changes_by_arrival = (order.is_empty() || *newest_first) && is_changelog(input);
+    if !features.has(Feature::FinalTopN) || ranks_changes_by_arrival {
+        return None;
+    }
+    Some(settled(plan.clone().map_inputs(&mut settled)))
+}
+
 /// Switches each scan of a change-following source to a one-time snapshot, if its connector supports that.
 /// Lookup joins are not affected.
 pub fn scan_snapshots(plan: Plan) -> Plan {
@@ -91,15 +106,20 @@ fn limit_sort(mut plan: Plan, limit: u64) -> Plan {
     plan
 }
 
-/// Rewrites a plan over bounded input to emit only its final rows. Aggregations of insert-only input emit
-/// each result once. With `allows_hash_joins`, regular joins become hash joins if their inputs are
-/// insert-only and they have no state TTL.
-pub fn final_rows(plan: Plan, allows_hash_joins: bool) -> Plan {
-    settled(plan.rewrite_up(&mut |plan| emit_results_once(plan, allows_hash_joins)))
+/// Rewrites a plan over bounded input to emit only its final rows. Top-Ns, and aggregations of insert-only input,
+/// emit each result once. Regular joins become hash joins if their inputs are insert-only and they have no state
+/// TTL.
+pub fn final_rows(plan: Plan, features: PlanFeatures) -> Plan {
+    settled(plan.rewrite_up(&mut |plan| emit_results_once(plan, features)))
 }
 
-fn emit_results_once(plan: Plan, allows_hash_joins: bool) -> Plan {
-    if allows_hash_joins
+fn emit_results_once(plan: Plan, features: PlanFeatures) -> Plan {
+    if !plan.schema.iter().any(Column::is_time)
+        && let Some(top_n) = final_top_n(&plan, features)
+    {
+        return top_n;
+    }
+    if features.has(Feature::BatchHashJoin)
         && matches!(plan.node, Node::Join { ttl: [None, None], .. })
         && is_regular_join(&plan)
         && !has_changelog_input(&plan)

@@ -14,6 +14,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::expr::ScalarExpr;
 use crate::expr::call_site::split_label;
+use crate::expr::infallible::marked_operand;
 use crate::expr::intrinsics::had_integer_arguments;
 use crate::expr::types::is_approximate;
 use crate::integer_columns::widen;
@@ -328,6 +329,9 @@ pub fn expression(expr: &ScalarExpr) -> String {
 /// Appends the canonical text of `expr` to `text`. A shared buffer avoids quadratic copying in deeply nested
 /// expressions.
 fn write_expression(expr: &ScalarExpr, text: &mut String) {
+    if let Some(operand) = marked_operand(expr) {
+        return write_expression(operand, text);
+    }
     if let Some((call, label)) = split_label(expr) {
         write_expression(call, text);
         let _ = write!(text, "{LABEL_DELIMITER}{}{LABEL_DELIMITER}", expressions(label));

@@ -18,6 +18,8 @@ use crate::integer_columns::is_integer_like;
 pub struct BoundedValue {
     pub value: ScalarExpr,
     pub bounds: Vec<ValueBound>,
+    /// Whether the values outside the bounds match instead, as for `<>`.
+    pub is_complement: bool,
 }
 
 /// One bound of a [`BoundedValue`].
@@ -46,6 +48,34 @@ pub fn streaming_ranges(plan: &Plan) -> [Vec<BoundedValue>; 2] {
     }
     [JoinSide::Left, JoinSide::Right]
         .map(|side| IndexedInput { left_width: left.schema.len(), side }.bounded_values(&residual))
+}
+
+/// A condition `<`, `<=`, `>` or `>=` between numbers or times of the two inputs.
+pub(crate) struct Inequality {
+    /// The operands of the left and of the right input, over the joined row.
+    pub(crate) operands: [ScalarExpr; 2],
+    /// The input whose operand must be the smaller one.
+    pub(crate) smaller_side: usize,
+    pub(crate) is_strict: bool,
+}
+
+impl Inequality {
+    pub(crate) fn of(condition: &ScalarExpr, left_width: usize) -> Option<Self> {
+        let ScalarExpr::Call { function: function @ ("<" | "<=" | ">" | ">="), args, .. } = condition else {
+            return None;
+        };
+        let first_side = side_of(&args[0], left_width)?;
+        let second_side = side_of(&args[1], left_width)?;
+        if first_side == second_side || !have_comparable_encoding(&args[0], &args[1]) {
+            return None;
+        }
+
+        Some(Self {
+            operands: [args[first_side].clone(), args[second_side].clone()],
+            smaller_side: if function.starts_with('<') { first_side } else { second_side },
+            is_strict: !function.ends_with('='),
+        })
+    }
 }
 
 /// The input of a join whose rows are indexed. The rows of the other input probe the index.
@@ -82,13 +112,17 @@ impl IndexedInput {
     /// The operands of `(a = b) IS NOT FALSE`, if they can be compared as hash keys.
     pub(super) fn not_in_operands(&self, condition: &ScalarExpr) -> Option<[ScalarExpr; 2]> {
         let ScalarExpr::Call { function: "IS NOT FALSE", args, .. } = condition else { return None };
-        let Comparison { function: "=", indexed, probe, .. } = self.as_comparison(args.first()?)? else {
-            return None;
-        };
+        self.exact_operands("=", args.first()?)
+    }
+
+    /// The indexed and the probe operand of a comparison by `operator`, if their equal values are identical.
+    pub(super) fn exact_operands(&self, operator: &str, condition: &ScalarExpr) -> Option<[ScalarExpr; 2]> {
+        let Comparison { function, indexed, probe, .. } = self.as_comparison(condition)?;
         let data_type = indexed.data_type().to_arrow();
         let is_exact = is_integer_like(&data_type)
             || matches!(data_type, ArrowType::Utf8 | ArrowType::Binary | ArrowType::Decimal128(..));
-        (is_exact && data_type == probe.data_type().to_arrow()).then_some([indexed, probe])
+        (function == operator && is_exact && data_type == probe.data_type().to_arrow())
+            .then_some([indexed, probe])
     }
 
     /// Up to two values to index for range conditions. A value with both a lower and an upper bound comes
@@ -105,7 +139,9 @@ impl IndexedInput {
             let bound = ValueBound { limit: probe, is_upper, is_strict: !function.ends_with('=') };
             match values.iter_mut().find(|existing| is_same_expr(&existing.value, &indexed)) {
                 Some(existing) => existing.bounds.push(bound),
-                None => values.push(BoundedValue { value: indexed, bounds: vec![bound] }),
+                None => {
+                    values.push(BoundedValue { value: indexed, bounds: vec![bound], is_complement: false })
+                }
             }
         }
 

@@ -8,8 +8,10 @@
 
 use streamkeeper_types::schema::TypeKind;
 
-use super::hash_join::hash_join_strategy;
+use super::features::PlanFeatures;
+use super::hash_join::{hash_join_strategy, is_hash_join};
 use super::join::{JoinStrategy, classify, equalities, is_assertion};
+use super::ordinal_index::OrdinalIndex;
 use super::spec::JoinKind;
 use super::{Node, Plan, is_same_expr};
 use crate::expr::error_values::selects_errors;
@@ -28,9 +30,9 @@ pub struct JoinKeys {
 }
 
 /// The key of each side for one condition.
-struct KeyPair {
+pub(super) struct KeyPair {
     /// The left key and the right key, both over the joined row.
-    sides: [ScalarExpr; 2],
+    pub(super) sides: [ScalarExpr; 2],
     /// Whether equal keys imply the condition, so that it need not be checked again.
     is_exact: bool,
 }
@@ -61,6 +63,28 @@ pub fn computed_keys(plan: &Plan) -> Option<JoinKeys> {
     }
 }
 
+/// The keys of a [`Node::Join`], whether they are computed or not.
+pub(crate) fn all_keys(plan: &Plan) -> Option<JoinKeys> {
+    let Node::Join { left, right, .. } = &plan.node else { return None };
+    if let Some(keys) = computed_keys(plan) {
+        return Some(keys);
+    }
+
+    let join = classify(plan)?;
+    let columns =
+        |input: &Plan, keys: &[usize]| keys.iter().map(|at| super::column(&input.schema, *at)).collect();
+    let keys = [columns(left, &join.left_keys), columns(right, &join.right_keys)];
+    Some(JoinKeys { keys, residual: join.residual })
+}
+
+/// Whether a condition is an infallible equality of the two inputs, and therefore a key. It remains in the
+/// residual if equal keys do not imply it.
+pub(crate) fn is_key(condition: &ScalarExpr, left_column_count: usize) -> bool {
+    split_equality(condition).is_some()
+        && !can_fail(condition)
+        && key_pair(condition, left_column_count).is_some()
+}
+
 /// The computed keys of a lookup join. They are columns of the table where possible.
 pub fn lookup_keys(conditions: Vec<ScalarExpr>, left_column_count: usize) -> Option<JoinKeys> {
     let by_column = |pair: KeyPair| match move_cast_to_left_key(&pair.sides) {
@@ -86,7 +110,7 @@ pub(crate) fn narrowed_equality(
 
 /// Whether a join compares each row with all rows of the other input. False if one input is known to be
 /// small, such as VALUES or a global aggregation.
-pub fn is_nested_loop(plan: &Plan) -> bool {
+pub fn is_nested_loop(plan: &Plan, features: PlanFeatures) -> bool {
     let Node::Join { left, right, kind, condition, .. } = &plan.node else { return false };
     let Some(join) = classify(plan) else { return false };
     let only_tests_for_rows = condition.is_empty() && matches!(kind, JoinKind::Semi | JoinKind::Anti);
@@ -98,12 +122,13 @@ pub fn is_nested_loop(plan: &Plan) -> bool {
         && !has_few_rows(right)
         && computed_keys(plan).is_none()
         && hash_join_strategy(plan).is_none_or(|hash| hash.not_in.is_none() && hash.ranges.is_empty())
+        && !(is_hash_join(plan) && OrdinalIndex::of(plan, features).is_some())
 }
 
 /// The advice to show for a [nested-loop join](is_nested_loop).
-pub fn nested_loop_advice(plan: &Plan) -> Option<String> {
+pub fn nested_loop_advice(plan: &Plan, features: PlanFeatures) -> Option<String> {
     let Node::Join { condition, kind, .. } = &plan.node else { return None };
-    if !is_nested_loop(plan) {
+    if !is_nested_loop(plan, features) {
         return None;
     }
     let is_not_in =
@@ -122,13 +147,16 @@ pub fn nested_loop_advice(plan: &Plan) -> Option<String> {
     Some(format!("{join} has no equi-join key, so it runs as a nested loop{subtasks}; {remedy}"))
 }
 
-fn has_few_rows(plan: &Plan) -> bool {
+pub(crate) fn has_few_rows(plan: &Plan) -> bool {
     #[derive(Clone)]
     struct HasFewRows(bool);
 
     match &plan.node {
         Node::Values { .. } | Node::Sort { fetch: Some(_), .. } => true,
         Node::Aggregate { keys, .. } | Node::Rank { partition: keys, .. } if keys.is_empty() => true,
+        Node::Aggregate { .. } if matches!(&plan.schema[..], [only] if only.data_type.kind == TypeKind::Boolean) => {
+            true
+        }
         Node::Calc { filter: Some(filter), .. }
             if operands("AND", filter).into_iter().any(selects_errors) =>
         {
@@ -144,7 +172,8 @@ fn has_few_rows(plan: &Plan) -> bool {
 /// Extracts the keys that `choose` accepts from `conditions`. Returns `None` if there are none.
 ///
 /// A key is evaluated on every row, but a condition only on pairs that the keys and the preceding conditions
-/// accept. An expression that can fail therefore becomes a key only if the join has no other key.
+/// accept. An expression that can fail therefore becomes a key only if the join has no other key. Otherwise an
+/// [`OrdinalIndex`] applies it.
 fn extract_keys(
     mut conditions: Vec<ScalarExpr>,
     left_column_count: usize,
@@ -199,7 +228,7 @@ fn first_guarded_key(
 }
 
 /// The input that a deterministic expression reads, if it reads exactly one.
-pub(super) fn side_of(expr: &ScalarExpr, left_column_count: usize) -> Option<usize> {
+pub(crate) fn side_of(expr: &ScalarExpr, left_column_count: usize) -> Option<usize> {
     let columns = expr.columns();
     let is_first_right = *columns.first()? >= left_column_count;
     let is_last_right = *columns.last()? >= left_column_count;
@@ -236,7 +265,7 @@ fn key_of_disjunction(condition: &ScalarExpr, left_column_count: usize) -> Optio
 }
 
 /// The function and the operands of `a = b` or `a IS NOT DISTINCT FROM b`.
-pub(super) fn split_equality(condition: &ScalarExpr) -> Option<(&'static str, &ScalarExpr, &ScalarExpr)> {
+pub(crate) fn split_equality(condition: &ScalarExpr) -> Option<(&'static str, &ScalarExpr, &ScalarExpr)> {
     let ScalarExpr::Call { function: function @ ("=" | NULL_SAFE_EQUALS), args, .. } = condition else {
         return None;
     };
@@ -244,7 +273,7 @@ pub(super) fn split_equality(condition: &ScalarExpr) -> Option<(&'static str, &S
     Some((function, a, b))
 }
 
-fn key_pair(condition: &ScalarExpr, left_column_count: usize) -> Option<KeyPair> {
+pub(super) fn key_pair(condition: &ScalarExpr, left_column_count: usize) -> Option<KeyPair> {
     if matches!(condition, ScalarExpr::Call { function: "OR", .. }) {
         return key_of_disjunction(condition, left_column_count);
     }

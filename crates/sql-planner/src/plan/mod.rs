@@ -25,12 +25,16 @@ pub mod join;
 pub mod join_indexes;
 pub mod join_keys;
 pub mod keys;
+#[doc(hidden)]
+pub mod ordinal_index;
 pub mod replay;
 pub mod retractions;
 pub mod sink;
 #[doc(hidden)]
 pub mod star_join;
 pub(crate) mod subquery_errors;
+#[doc(hidden)]
+pub mod subquery_summaries;
 pub mod table;
 pub mod temporal_filter;
 pub mod truncation;

@@ -17,7 +17,6 @@ use crate::physical::dag::PhysicalPlan;
 use crate::plan::Plan;
 use crate::plan::changelog::{self, ChangelogMode};
 use crate::plan::describe::{describe, names};
-use crate::plan::join_keys::nested_loop_advice;
 use crate::plan::sink::SinkPlan;
 
 /// The extra information that is printed with each operator.
@@ -62,11 +61,18 @@ fn write_tree(
     }
 }
 
-/// Appends a line of `EXPLAIN PLAN_ADVICE` for each nested-loop join.
-fn write_advice(plan: &Plan, lines: &mut Vec<String>) {
-    for advice in plan.nodes().into_iter().filter_map(nested_loop_advice) {
-        lines.push(format!("advice[{}]: [WARNING] {advice}\n", lines.len() + 1));
+/// The lines on joins that are quadratic. `EXPLAIN PLAN_ADVICE` also lists those that may be.
+fn advice_section(job: &OptimizedJob, is_requested: bool) -> String {
+    let mut text = String::new();
+    for (number, advice) in (1..).zip(job.advice.iter().filter(|advice| advice.is_warning || is_requested)) {
+        let level = if advice.is_warning { "WARNING" } else { "ADVICE" };
+        let _ = writeln!(text, "advice[{number}]: [{level}] {}", advice.text);
     }
+
+    if text.is_empty() && is_requested {
+        text.push_str("No available advice...\n");
+    }
+    if text.is_empty() { text } else { text + "\n" }
 }
 
 /// One task in the JSON execution plan. `id` is the zero-based index of the vertex.
@@ -108,7 +114,6 @@ pub(crate) fn explain(
     let shows_changes = details.contains(&ExplainDetail::ChangelogMode);
     let mut ast = String::new();
     let mut optimized = String::new();
-    let mut advice = Vec::new();
     for (sink, query) in bound.iter().zip(&job.queries) {
         let before = !is_select && sink.table.needs_update_before();
         let changes =
@@ -122,15 +127,11 @@ pub(crate) fn explain(
             write_tree(plan, annotation, prefix, indent, text, &mut Reuse::of(plan));
             text.push('\n');
         }
-        write_advice(query, &mut advice);
     }
 
-    let (heading_suffix, advice) = if details.contains(&ExplainDetail::PlanAdvice) {
-        let lines = if advice.is_empty() { "No available advice...\n".to_owned() } else { advice.concat() };
-        (" With Advice", lines + "\n")
-    } else {
-        ("", String::new())
-    };
+    let shows_advice = details.contains(&ExplainDetail::PlanAdvice);
+    let heading_suffix = if shows_advice { " With Advice" } else { "" };
+    let advice = advice_section(job, shows_advice);
     let keys = keys_section(&job.sinks);
     let execution = execution_plan(physical, shows_changes);
     format!(

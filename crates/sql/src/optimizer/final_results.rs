@@ -42,8 +42,11 @@ pub(super) fn only_final_rows(plan: Plan, has_other_sinks: bool, config: &Planne
         return settled(plan);
     }
 
-    let allows_hash_joins = config.features.has(Feature::BatchHashJoin) && config.state_ttl.is_zero();
-    final_rows(plan, allows_hash_joins)
+    let mut features = config.features;
+    if !config.state_ttl.is_zero() {
+        features = features.without(Feature::BatchHashJoin).without(Feature::FinalTopN);
+    }
+    final_rows(plan, features)
 }
 
 /// Whether the sink rejects updates. An invalid table is reported later, when its sink is planned.
@@ -71,7 +74,8 @@ pub(super) fn emit_final_results_once(sinks: &mut [SinkPlan], config: &PlannerCo
         .iter()
         .map(|sink| (&sink.plan, Needs { demand: demand_of_client(sink, config), ..Needs::default() }));
     let needs = propagate_needs(roots);
-    if sinks.iter().flat_map(|sink| sink.plan.nodes()).any(|plan| needs_only_final_rows(plan, &needs)) {
+    if sinks.iter().flat_map(|sink| sink.plan.nodes()).any(|plan| needs_only_final_rows(plan, &needs, config))
+    {
         let mut rewrites = Rewrites::default();
         for sink in sinks {
             sink.plan.replace(|plan| with_final_forms(plan, &needs, config, &mut rewrites));
@@ -95,9 +99,10 @@ pub(super) fn with_hashed_assertions(plan: Plan, config: &PlannerConfig) -> Plan
     plan.rewrite_up(&mut |plan| if can_be_hashed(&plan) { into_hash_join(plan) } else { plan })
 }
 
-/// Whether the node is an aggregation or a join whose consumers need only its final rows.
-fn needs_only_final_rows(plan: &Plan, needs: &HashMap<String, Needs>) -> bool {
-    matches!(plan.node, Node::Aggregate { .. } | Node::Join { .. })
+/// Whether the node is an aggregation, a join or a Top-N whose consumers need only its final rows.
+fn needs_only_final_rows(plan: &Plan, needs: &HashMap<String, Needs>, config: &PlannerConfig) -> bool {
+    let is_top_n = matches!(plan.node, Node::Rank { .. }) && config.features.has(Feature::FinalTopN);
+    (is_top_n || matches!(plan.node, Node::Aggregate { .. } | Node::Join { .. }))
         && needs.get(&digest(plan)).is_some_and(|needs| needs.demand == Demand::FinalRows)
 }
 
@@ -112,9 +117,10 @@ fn with_final_forms(
         // streaming form.
         Node::Aggregate { keys, .. } => !keys.is_empty(),
         Node::Join { .. } => config.features.has(Feature::BatchHashJoin) && is_regular_join(&plan),
+        Node::Rank { .. } => true,
         _ => false,
     };
-    let is_final = has_final_form && needs_only_final_rows(&plan, needs);
+    let is_final = has_final_form && needs_only_final_rows(&plan, needs, config);
 
     let plan = plan.map_input_refs(&mut |input| {
         rewrites.of(input, |input, rewrites| PlanRef::new(with_final_forms(input, needs, config, rewrites)))

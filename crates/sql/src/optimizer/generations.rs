@@ -70,6 +70,7 @@ impl OptimizedGenerations {
         for job in self.jobs {
             all.queries.extend(job.queries);
             all.sinks.extend(job.sinks);
+            all.advice.extend(job.advice);
         }
         (self.bound, OptimizedJob { config: self.config, ..all })
     }

@@ -1,13 +1,15 @@
-//! Applies the join rules that a state TTL rules out: [star joins](star_join) and [`exists_extremes`].
+//! Applies the join rules that a state TTL rules out: [star joins](star_join), [`exists_extremes`] and
+//! [`subquery_summaries`].
 
 use streamkeeper_dataflow::plan::PlanRecord;
+use streamkeeper_sql_planner::optimizer::Optimizer;
 
 use crate::analysis::needs::count_uses;
 use crate::plan::digest::digest;
 use crate::plan::features::Feature;
 use crate::plan::sink::SinkPlan;
 use crate::plan::star_join::CHAINS_DECISION;
-use crate::plan::{Plan, exists_extremes, star_join};
+use crate::plan::{Plan, exists_extremes, star_join, subquery_summaries};
 use crate::planner_config::PlannerConfig;
 
 /// Adds [`CHAINS_DECISION`] to the plan record of a new job that has joins and a TTL, so that its join chains
@@ -36,12 +38,25 @@ pub(super) fn rewrite_chains(sinks: &mut [SinkPlan], config: &PlannerConfig) {
     star_join::rewrite(sinks.iter_mut().map(|sink| &mut sink.plan), &is_shared, config.retraction_analysis());
 }
 
-/// Applies [`exists_extremes`], unless the job started with a state TTL. With a TTL, the aggregation would
-/// not retract an expired minimum or maximum.
-pub(super) fn reduce_subqueries_to_extremes(sinks: &mut [SinkPlan], config: &PlannerConfig) {
-    if config.features.has(Feature::ExistsExtremes) && !has_started_with_ttl(config) {
-        for sink in sinks {
-            sink.plan.replace(|plan| exists_extremes::rewrite(plan, config.retraction_analysis()));
+/// Applies [`exists_extremes`] and [`subquery_summaries`], unless the job started with a state TTL. With a TTL,
+/// their aggregations would not retract an expired value.
+pub(super) fn summarize_subqueries(
+    sinks: &mut [SinkPlan],
+    config: &PlannerConfig,
+    optimizer: &mut Optimizer<'_>,
+) {
+    if has_started_with_ttl(config) {
+        return;
+    }
+
+    let analysis = config.retraction_analysis();
+    let mut has_few_matches = |join: &Plan| optimizer.tests_all_pairs(join, 1);
+    for sink in sinks {
+        if config.features.has(Feature::ExistsExtremes) {
+            sink.plan.replace(|plan| exists_extremes::rewrite(plan, analysis));
+        }
+        if config.features.has(Feature::SubquerySummaries) {
+            sink.plan.replace(|plan| subquery_summaries::rewrite(plan, analysis, &mut has_few_matches));
         }
     }
 }

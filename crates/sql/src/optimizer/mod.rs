@@ -17,20 +17,20 @@ mod key_reads;
 mod limits;
 mod over;
 mod scans;
+mod statistics;
 mod times;
 
-use streamkeeper_connectors::table::{TableStatistics, statistics};
-use streamkeeper_dataflow::plan::PlanRecord;
-use streamkeeper_sql_planner::optimizer::{Optimizer, rank_by_variable_bounds};
+use streamkeeper_sql_planner::optimizer::{JoinAdvice, Optimizer, rank_by_variable_bounds};
 
 use self::final_results::{is_insert_only, receives_final_rows};
+use self::statistics::ConnectorStatistics;
 use crate::analysis::delivery::Delivery;
-use crate::analysis::tables::{check_batch_sources, descriptor};
+use crate::analysis::tables::check_batch_sources;
 use crate::error::SqlError;
+use crate::plan::Plan;
 use crate::plan::batch::{finalize, limit_sorts, scan_snapshots};
 use crate::plan::features::Feature;
 use crate::plan::sink::SinkPlan;
-use crate::plan::{Plan, Table};
 use crate::planner_config::PlannerConfig;
 
 /// What a job is planned for.
@@ -52,6 +52,8 @@ pub(crate) struct OptimizedJob {
     /// The queries before they were adapted to their sinks.
     pub(crate) queries: Vec<Plan>,
     pub(crate) sinks: Vec<(SinkPlan, Delivery)>,
+    /// The joins that are or may be quadratic.
+    pub(crate) advice: Vec<JoinAdvice>,
     /// The settings, with the plan record that reproduces these plans.
     pub(crate) config: PlannerConfig,
     /// For each column of the last query, whether it has lost its event-time attribute. Empty in batch mode.
@@ -73,17 +75,21 @@ pub(crate) fn optimize(
     purpose: Purpose,
 ) -> Result<OptimizedJob, SqlError> {
     let is_legacy_stream = sinks.iter().any(|sink| is_legacy_stream(sink, &config));
-    let bound = sinks.iter().map(|sink| sink.plan.clone()).collect();
-    let (queries, mut record) = if is_legacy_stream {
-        apply_relational_rules(bound, &config, purpose)
+    let bound = Vec::from_iter(sinks.iter().map(|sink| sink.plan.clone()));
+    let statistics = ConnectorStatistics { base_dir: config.base_dir.clone(), purpose };
+    let mut optimizer = new_optimizer(&bound, &config, &statistics);
+    let queries = if is_legacy_stream {
+        optimizer.optimize(bound)
     } else {
-        optimize_queries(bound, &config, purpose)
+        optimize_queries(bound, &config, &mut optimizer)
     };
     for (sink, query) in sinks.iter_mut().zip(&queries) {
         query.check_height().map_err(|error| error.at(sink.span))?;
         sink.plan = query.clone();
     }
 
+    let mut record = config.plan_record.clone();
+    record.decisions = optimizer.decisions();
     if !is_legacy_stream {
         joins::decide_on_chains(&mut record, &sinks, &config);
     }
@@ -92,6 +98,7 @@ pub(crate) fn optimize(
     let mut job = OptimizedJob {
         queries,
         sinks: Vec::new(),
+        advice: Vec::new(),
         lost_times: Vec::new(),
         has_batch_windows: config.batch,
         is_legacy_stream,
@@ -100,7 +107,13 @@ pub(crate) fn optimize(
     if is_legacy_stream {
         job.adapt_to_legacy_stream(&mut sinks[0].plan)?;
     } else {
-        job.adapt_to_sinks(&mut sinks, purpose)?;
+        job.adapt_to_sinks(&mut sinks, purpose, &mut optimizer)?;
+    }
+    job.config.plan_record.decisions.extend(optimizer.decisions());
+
+    job.advice = sinks.iter().flat_map(|sink| optimizer.advice(&sink.plan)).collect();
+    for advice in job.advice.iter().filter(|advice| advice.is_warning) {
+        job.config.warnings.add(advice.text.clone());
     }
 
     for sink in sinks {
@@ -110,17 +123,24 @@ pub(crate) fn optimize(
     Ok(job)
 }
 
-/// Applies the rules that do not depend on the sinks. Returns the plans with the record that reproduces them.
-pub(crate) fn optimize_queries(
+/// Optimizes a query without statistics, for a caller that only inspects the result.
+pub(crate) fn optimize_for_inspection(plan: Plan, config: &PlannerConfig) -> Plan {
+    let plans = vec![plan];
+    let statistics = ConnectorStatistics { base_dir: config.base_dir.clone(), purpose: Purpose::Inspection };
+    let mut optimizer = new_optimizer(&plans, config, &statistics);
+    optimize_queries(plans, config, &mut optimizer).swap_remove(0)
+}
+
+/// Applies the rules that do not depend on the sinks.
+fn optimize_queries(
     mut plans: Vec<Plan>,
     config: &PlannerConfig,
-    purpose: Purpose,
-) -> (Vec<Plan>, PlanRecord) {
+    optimizer: &mut Optimizer<'_>,
+) -> Vec<Plan> {
     if config.batch {
         plans = plans.into_iter().map(|plan| with_batch_options(plan, config)).collect();
     }
-    let (plans, record) = apply_relational_rules(plans, config, purpose);
-    (plans.into_iter().map(|plan| for_runtime_mode(plan, config)).collect(), record)
+    optimizer.optimize(plans).into_iter().map(|plan| for_runtime_mode(plan, config)).collect()
 }
 
 fn is_legacy_stream(sink: &SinkPlan, config: &PlannerConfig) -> bool {
@@ -153,35 +173,13 @@ fn with_batch_options(plan: Plan, config: &PlannerConfig) -> Plan {
     }
 }
 
-fn apply_relational_rules(
-    plans: Vec<Plan>,
+fn new_optimizer<'a>(
+    plans: &[Plan],
     config: &PlannerConfig,
-    purpose: Purpose,
-) -> (Vec<Plan>, PlanRecord) {
-    let mut record = config.plan_record.clone();
-    let mut features = config.features;
-    // Group reduction is disabled with a TTL, because an aggregation must not depend on joined rows that
-    // expire. A job that has already started replays its recorded decisions instead.
-    if record.decisions.is_empty() && plans.iter().any(|plan| config.has_ttl(plan)) {
-        features = features.without(Feature::GroupReduction);
-    }
-
-    let statistics_of = |table: &Table| match purpose {
-        Purpose::Write | Purpose::Select => table_statistics(table, config),
-        Purpose::Embedded | Purpose::Inspection => None,
-    };
-    let mut optimizer = Optimizer::new(features, record.decisions, &statistics_of);
-    let plans = optimizer.optimize(plans);
-
-    record.decisions = optimizer.into_decisions();
-    (plans, record)
-}
-
-fn table_statistics(table: &Table, config: &PlannerConfig) -> Option<TableStatistics> {
-    if table.jar.is_some() || table.stream.is_some() || table.is_materialized() {
-        return None;
-    }
-    statistics(&descriptor(table, &config.base_dir))
+    statistics: &'a ConnectorStatistics,
+) -> Optimizer<'a> {
+    let optimizer = Optimizer::new(config.features, config.plan_record.decisions.clone(), statistics);
+    if plans.iter().any(|plan| config.has_ttl(plan)) { optimizer.with_state_ttl() } else { optimizer }
 }
 
 fn for_runtime_mode(plan: Plan, config: &PlannerConfig) -> Plan {
@@ -196,7 +194,12 @@ fn for_runtime_mode(plan: Plan, config: &PlannerConfig) -> Plan {
 
 impl OptimizedJob {
     /// Adapts the queries to their sinks and to each other.
-    fn adapt_to_sinks(&mut self, sinks: &mut [SinkPlan], purpose: Purpose) -> Result<(), SqlError> {
+    fn adapt_to_sinks(
+        &mut self,
+        sinks: &mut [SinkPlan],
+        purpose: Purpose,
+        optimizer: &mut Optimizer<'_>,
+    ) -> Result<(), SqlError> {
         let config = &self.config;
         let has_several_sinks = sinks.len() > 1;
         for sink in sinks.iter_mut() {
@@ -218,7 +221,7 @@ impl OptimizedJob {
 
         if !config.batch {
             final_results::emit_final_results_once(sinks, config);
-            joins::reduce_subqueries_to_extremes(sinks, config);
+            joins::summarize_subqueries(sinks, config, optimizer);
         }
         if config.features.has(Feature::UpsertKeys) {
             sinks.iter_mut().try_for_each(|sink| make_retractions_match(sink, config))?;

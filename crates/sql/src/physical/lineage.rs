@@ -13,6 +13,7 @@ use streamkeeper_types::schema::DataType;
 use crate::expr::ScalarExpr;
 use crate::expr::call_site::split_label;
 use crate::expr::error_values::recorded_names;
+use crate::expr::infallible::marked_operand;
 use crate::plan::digest::{connector_text, expression, fingerprint, kind_name, list, node_text, quoted};
 use crate::plan::spec::AggregateCall;
 use crate::plan::{Node, Plan, Table};
@@ -143,6 +144,9 @@ impl Lineage {
 
     /// Identifies an expression over the columns.
     pub(super) fn expression(&mut self, expr: &ScalarExpr) -> String {
+        if let Some(operand) = marked_operand(expr) {
+            return self.expression(operand);
+        }
         if let Some((call, _)) = split_label(expr) {
             return self.expression(call);
         }

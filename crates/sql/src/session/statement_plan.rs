@@ -9,7 +9,7 @@ use crate::catalog::plain::Storage;
 use crate::config::{self, ZOOKEEPER_QUORUM};
 use crate::local_tables::configure_memory;
 use crate::optimizer::generations::OptimizedGenerations;
-use crate::optimizer::{OptimizedJob, Purpose, optimize_queries};
+use crate::optimizer::{OptimizedJob, Purpose, optimize_for_inspection};
 use crate::physical::dag::PhysicalPlan;
 use crate::physical::lower::lower;
 use crate::physical::sink_results;
@@ -72,8 +72,7 @@ impl Session {
 
     /// Optimizes a query without table statistics, for a caller that only inspects the result.
     pub(super) fn optimized(&self, plan: Plan) -> Plan {
-        let (mut plans, _) = optimize_queries(vec![plan], &self.planner_config(), Purpose::Inspection);
-        plans.swap_remove(0)
+        optimize_for_inspection(plan, &self.planner_config())
     }
 
     pub(super) fn planner_config(&self) -> PlannerConfig {

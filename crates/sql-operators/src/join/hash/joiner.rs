@@ -224,6 +224,7 @@ impl Joiner {
     ) -> OperatorResult<()> {
         let parts: Vec<_> = build.into_iter().chain(probe).collect();
         for range in batch_ranges(&parts) {
+            crate::work::count(range.len());
             let mut columns = vec![None; self.spec.output_columns.len()];
             for (input, part) in [(&self.build, build), (&self.probe, probe)] {
                 let Some(SelectedRows { source, rows }) = part else { continue };

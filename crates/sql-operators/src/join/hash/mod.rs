@@ -122,6 +122,14 @@ impl HashJoin {
     pub fn new(spec: HashJoinSpec) -> Self {
         Self { joiner: Joiner::new(spec), state: None }
     }
+
+    /// Sets the text of the condition, with which the join warns if it tests far more pairs than it has rows.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_condition_text(mut self, text: Arc<str>) -> Self {
+        self.joiner.condition.monitor.condition = Some(text);
+        self
+    }
 }
 
 fn require_open_state(state: &mut Option<JoinState>) -> OperatorResult<&mut JoinState> {
@@ -193,6 +201,8 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        crate::work::count(batch.num_rows());
+        self.joiner.condition.monitor.input_rows += batch.num_rows() as u64;
         let joiner = &self.joiner;
         let state = require_open_state(&mut self.state)?;
         match (&mut state.build, input == joiner.build.input) {

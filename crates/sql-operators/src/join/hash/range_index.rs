@@ -91,6 +91,11 @@ impl SortedValues {
         probe: &RecordBatch,
         spans: &mut Vec<Span>,
     ) -> OperatorResult<()> {
+        if range.is_complement {
+            *spans = self.without_values(spans, &ordinals(&range.bounds[0].limit, probe)?);
+            return Ok(());
+        }
+
         for bound in &range.bounds {
             let limits = lower_bounds(bound, probe)?;
             for span in spans.iter_mut() {
@@ -108,5 +113,23 @@ impl SortedValues {
         }
         spans.retain(|span| !span.is_empty());
         Ok(())
+    }
+
+    /// The parts of each span below and above the value that its probe row excludes.
+    fn without_values(&self, spans: &[Span], excluded: &[Ordinal]) -> Vec<Span> {
+        let mut parts = Vec::with_capacity(spans.len());
+        for span in spans {
+            let excluded = excluded[span.probe_row as usize];
+            if excluded == NULL {
+                continue;
+            }
+
+            let values = &self.0[span.start as usize..span.end as usize];
+            let end_of = |last: Ordinal| span.start + values.partition_point(|value| *value <= last) as u32;
+            parts.push(Span { start: end_of(NULL), end: end_of(excluded - 1), ..*span });
+            parts.push(Span { start: end_of(excluded), ..*span });
+        }
+        parts.retain(|part| !part.is_empty());
+        parts
     }
 }

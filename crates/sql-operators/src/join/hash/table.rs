@@ -107,7 +107,11 @@ pub(super) struct BuildTable {
 impl BuildTable {
     /// The memory that a table of rows with `data_bytes` would need.
     pub(super) fn estimated_bytes(joiner: &Joiner, row_count: usize, data_bytes: usize) -> usize {
-        let range_bytes = if joiner.spec.ranges.is_empty() { 0 } else { RANGE_INDEX_BYTES };
+        let range_bytes = match joiner.spec.ranges.first() {
+            None => 0,
+            Some(range) if range.is_complement => size_of::<Ordinal>(),
+            Some(_) => RANGE_INDEX_BYTES,
+        };
         data_bytes + row_count * (KEY_INDEX_BYTES + range_bytes)
     }
 

@@ -154,7 +154,8 @@ impl Case {
                     RangeBound { limit, is_upper: operator.starts_with('<'), is_strict: operator.len() == 1 };
                 match ranges.iter_mut().find(|(range_column, _)| *range_column == build) {
                     Some((_, range)) => range.bounds.push(bound),
-                    None => ranges.push((build, RangeCondition { value, bounds: vec![bound] })),
+                    None => ranges
+                        .push((build, RangeCondition { value, bounds: vec![bound], is_complement: false })),
                 }
             }
         }

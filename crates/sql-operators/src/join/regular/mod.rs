@@ -146,6 +146,14 @@ impl RegularJoin {
         self
     }
 
+    /// Sets the text of the condition, with which the join warns if it tests far more pairs than it has rows.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_condition_text(mut self, text: Arc<str>) -> Self {
+        self.tiers.state.rules.monitor().condition = Some(text);
+        self
+    }
+
     /// Sets how retractions are matched, and whether opposite changes cancel. The state format is unaffected.
     pub fn with_change_handling(mut self, handling: ChangeHandling) -> Self {
         for (side, identity) in self.tiers.state.sides.iter_mut().zip(&handling.identities) {
@@ -612,6 +620,7 @@ impl KeyedLogic for RegularJoinState {
         access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        self.rules.monitor().input_rows += batch.num_rows() as u64;
         let mut identities = None;
         if self.sides[input].changelog {
             (batch, identities) = self.match_retractions(input, batch)?;

@@ -1,8 +1,10 @@
 //! Estimates how many rows a plan has, from the statistics of its tables.
 //!
 //! Values are assumed to be uniformly distributed and independent. A join is assumed to follow a foreign key:
-//! the key values of its larger input all occur in the unfiltered smaller input.
+//! the key values of its larger input all occur in the unfiltered smaller input. [`distinct`] finds the keys for
+//! which this is wrong.
 
+mod distinct;
 mod selectivity;
 
 use std::collections::HashMap;
@@ -11,6 +13,7 @@ use std::rc::Rc;
 use streamkeeper_connector_api::statistics::{ColumnStatistics, TableStatistics};
 use streamkeeper_types::schema::TypeKind;
 
+pub(super) use self::distinct::is_unique;
 pub(super) use self::selectivity::selectivity;
 use super::StatisticsSource;
 use crate::expr::types::is_integer;
@@ -133,16 +136,18 @@ pub(super) fn join_selectivity(condition: &[ScalarExpr], columns: &[ColumnEstima
 
 /// Estimates plans, and reads the statistics of each table at most once.
 pub(super) struct Estimator<'a> {
-    source: StatisticsSource<'a>,
+    source: &'a dyn StatisticsSource,
     /// The cached statistics, by the table's canonical text.
     tables: HashMap<String, Option<TableStatistics>>,
     /// The cached estimates, by plan digest.
     plans: HashMap<String, Option<Rc<Estimate>>>,
+    /// The cached distinct counts, by plan digest and key expressions.
+    distinct_counts: HashMap<String, Option<f64>>,
 }
 
 impl<'a> Estimator<'a> {
-    pub(super) fn new(source: StatisticsSource<'a>) -> Self {
-        Self { source, tables: HashMap::new(), plans: HashMap::new() }
+    pub(super) fn new(source: &'a dyn StatisticsSource) -> Self {
+        Self { source, tables: HashMap::new(), plans: HashMap::new(), distinct_counts: HashMap::new() }
     }
 
     /// Estimates a plan's output. Returns `None` if the plan reads a table without statistics.
@@ -182,7 +187,7 @@ impl<'a> Estimator<'a> {
 
     fn scan(&mut self, plan: &Plan, table: &Table, scanned: &[usize]) -> Option<Estimate> {
         let statistics =
-            self.tables.entry(table_text(table)).or_insert_with(|| (self.source)(table)).as_ref()?;
+            self.tables.entry(table_text(table)).or_insert_with(|| self.source.statistics(table)).as_ref()?;
         let rows = statistics.row_count.max(1.0);
 
         let mut columns = Vec::new();

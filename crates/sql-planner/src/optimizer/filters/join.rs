@@ -1,12 +1,14 @@
 //! Decides where the predicates of a join, and those of the filters above it, are evaluated.
 
+use super::equalities::{implied_equalities, mark_operands};
 use crate::expr::error_values::{is_error, split_checked};
 use crate::expr::{ScalarExpr, or_all};
-use crate::optimizer::calc::{is_movable, partition_pushable};
+use crate::optimizer::calc::{is_movable, is_placement_sensitive, partition_pushable};
 use crate::optimizer::{contains_join, disjunctions, outer_joins};
 use crate::plan::Plan;
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::join::{compares_times, drops_unmatched_rows, is_assertion};
+use crate::plan::join_keys::split_equality;
 use crate::plan::spec::JoinKind;
 
 /// A join's predicates, partitioned by where they are evaluated.
@@ -62,6 +64,17 @@ impl JoinPredicates {
         mut on: Vec<ScalarExpr>,
         mut filter: Vec<ScalarExpr>,
     ) -> Self {
+        if features.has(Feature::ExpressionKeys) {
+            // A mark would hide the bounds of an interval join.
+            let is_time_bound = |condition: &ScalarExpr| {
+                compares_times(condition, inputs) && split_equality(condition).is_none()
+            };
+            on.iter_mut()
+                .chain(&mut filter)
+                .filter(|condition| !is_time_bound(condition))
+                .for_each(mark_operands);
+        }
+
         // An assertion must see only the left rows that the query uses, and must not fail without one.
         if is_assertion(kind, &on) {
             let (pushed, remaining) = filter.into_iter().partition(ScalarExpr::is_deterministic);
@@ -81,6 +94,9 @@ impl JoinPredicates {
         }
         if features.has(Feature::Disjunctions) {
             predicates.push_implied(left_column_count);
+        }
+        if features.has(Feature::ImpliedKeys) {
+            predicates.push_implied_equalities(inputs);
         }
         if features.has(Feature::JoinReordering) && matches!(kind, JoinKind::Semi | JoinKind::Anti) {
             predicates.pushed[0].extend(predicates.remaining.extract_if(.., |filter| is_movable(filter)));
@@ -112,6 +128,12 @@ impl JoinPredicates {
 
         let movable = self.remaining.extract_if(.., |filter| is_movable(filter)).collect();
         let mut simplified = Self::new(kind, self.on, movable, left_column_count);
+        if kind == JoinKind::Inner && features.has(Feature::ExpressionKeys) {
+            // As the last conditions of the join, the filters see the same rows, and can be indexed.
+            let movable_count =
+                self.remaining.iter().take_while(|filter| !is_placement_sensitive(filter)).count();
+            simplified.on.extend(self.remaining.drain(..movable_count));
+        }
         simplified.remaining.extend(self.remaining);
         for (pushed, earlier) in simplified.pushed.iter_mut().zip(self.pushed) {
             pushed.extend(earlier);
@@ -130,6 +152,18 @@ impl JoinPredicates {
                 inputs[side],
                 offsets[side],
             ));
+        }
+    }
+
+    /// Pushes down the equalities that can be keys of the joins in an input.
+    fn push_implied_equalities(&mut self, inputs: [&Plan; 2]) {
+        let left_column_count = inputs[0].schema.len();
+        for side in
+            (0..2).filter(|side| drops_unmatched_rows(self.kind)[*side] && contains_join(inputs[*side]))
+        {
+            let mut implied = implied_equalities(&self.on, side, left_column_count);
+            implied.retain(|equality| !compares_times(equality, inputs));
+            push_to_input(implied, side, left_column_count, &mut self.pushed);
         }
     }
 

@@ -4,6 +4,7 @@
 //! a rank), unless it removes whole groups. Projections, [joins](join) and ranks absorb predicates; all other
 //! nodes only [declare](crate::plan::columns) which predicates may be pushed through them.
 
+mod equalities;
 mod join;
 mod shared;
 
@@ -105,6 +106,14 @@ impl TopDownRule for FilterPushdown {
 
     fn merge(plan: &Plan, demands: &[&Self::Demand]) -> Option<Self::Demand> {
         shared::weakest_conditions(plan, demands)
+    }
+
+    fn can_share_nested(plan: &Plan, conditions: &Self::Demand) -> bool {
+        !conditions.iter().any(|condition| shared::configures_operator(plan, condition))
+    }
+
+    fn merge_nested(_plan: &Plan, demands: &[&Self::Demand]) -> Option<Self::Demand> {
+        Some(shared::common_guards(demands))
     }
 
     fn narrow(plan: Plan, applied: &Self::Demand, conditions: Self::Demand, schema: Schema) -> Plan {

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::expr::error_values::true_on_error;
+use crate::expr::infallible::marked;
 use crate::expr::{ScalarExpr, and_all, or_all};
 use crate::optimizer::calc::{is_movable, node_count};
 use crate::plan::columns::ColumnUse;
@@ -68,6 +70,31 @@ pub(super) fn weakest_conditions(plan: &Plan, demands: &[&Vec<ScalarExpr>]) -> O
         conditions.push(disjunction);
     }
     Some(conditions)
+}
+
+/// Whether a condition on the plan's rows may bound a rank, or be the key of a join.
+pub(super) fn configures_operator(mut plan: &Plan, condition: &ScalarExpr) -> bool {
+    let mut columns = condition.columns();
+    while !columns.is_empty() {
+        let origins: Option<Vec<_>> = columns.iter().map(|column| plan.origin(*column)).collect();
+        let Some(origins) = origins else { return matches!(plan.node, Node::RowNumber { .. }) };
+
+        let (operand, _) = origins[0];
+        if origins.iter().any(|(other, _)| *other != operand) {
+            return true;
+        }
+        plan = plan.node.operands()[operand];
+        columns = origins.into_iter().map(|(_, position)| position).collect();
+    }
+    false
+}
+
+/// The conditions that all consumers demand, in a form that cannot fail without the consumers' other conditions.
+pub(super) fn common_guards(demands: &[&Vec<ScalarExpr>]) -> Vec<ScalarExpr> {
+    let infallible = |condition: ScalarExpr| {
+        if condition.can_fail() { marked(true_on_error(condition)) } else { condition }
+    };
+    common_conditions(demands).into_iter().map(infallible).filter(is_movable).collect()
 }
 
 /// The conditions that all consumers demand.

@@ -3,11 +3,14 @@
 //! Invariant: the estimated row count of a set does not depend on its join order. The count is a product of
 //! factors, which are stored as logarithms to avoid overflow.
 
-use super::graph::{Connection, EquivalenceClass, JoinGraph};
+use super::graph::{Connection, EquivalenceClass, JoinGraph, Predicate};
 use super::tree::{RelationSet, is_subset, members};
+use crate::expr::ScalarExpr;
 use crate::optimizer::estimates::{
     ColumnEstimate, Estimator, fan_out, join_selectivity, key_domain, max_combinations,
 };
+use crate::plan::column;
+use crate::plan::features::{Feature, PlanFeatures};
 
 /// The cost of storing a row of the smaller input, relative to the cost of a lookup.
 const BUILD_COST: f64 = 2.0;
@@ -15,20 +18,51 @@ const BUILD_COST: f64 = 2.0;
 /// The cost of comparing a pair of rows in a join without keys.
 const PAIR_COST: f64 = 0.2;
 
+/// A measured distinct count replaces the assumed one only if it is this many times lower. Samples are noisy.
+const MIN_CORRECTION: f64 = 4.0;
+
 pub(super) struct CostModel {
     /// The estimated row count of each relation on its own.
     relation_rows: Vec<f64>,
     /// The logarithms of row count factors, each with a set of relations. A factor applies to every join that
     /// includes all relations of its set.
     factors: Vec<(RelationSet, f64)>,
-    /// Logarithms of the distinct counts of join keys. If a set contains `n` of a key's relations, its row
-    /// count is divided by the distinct count `n - 1` times.
-    keys: Vec<(RelationSet, f64)>,
+    keys: Vec<KeyCounts>,
+}
+
+/// The logarithms of the distinct counts of a join key.
+struct KeyCounts {
+    relations: RelationSet,
+    /// The count in all relations that are not in `lower`.
+    assumed: f64,
+    /// The relations with far fewer values, and their counts, in ascending order.
+    lower: Vec<(usize, f64)>,
+}
+
+impl KeyCounts {
+    fn lower_counts(&self, set: RelationSet) -> impl Iterator<Item = f64> {
+        self.lower.iter().filter(move |(relation, _)| set >> relation & 1 == 1).map(|(_, count)| *count)
+    }
+
+    /// The row count of a set is divided by the distinct counts of all its relations, except for the lowest.
+    fn divisor(&self, set: RelationSet) -> f64 {
+        let corrections: f64 = self.lower_counts(set).skip(1).map(|count| count - self.assumed).sum();
+        f64::from((self.relations & set).count_ones().saturating_sub(1)) * self.assumed + corrections
+    }
+
+    /// The highest count among a nonempty subset of the key's relations.
+    fn highest(&self, set: RelationSet) -> f64 {
+        self.lower_counts(set).nth(set.count_ones() as usize - 1).unwrap_or(self.assumed)
+    }
 }
 
 impl CostModel {
     /// Builds the model of a join graph. Returns `None` if a relation has no statistics.
-    pub(super) fn new(graph: &JoinGraph, estimator: &mut Estimator<'_>) -> Option<Self> {
+    pub(super) fn new(
+        graph: &JoinGraph,
+        features: PlanFeatures,
+        estimator: &mut Estimator<'_>,
+    ) -> Option<Self> {
         let mut model = Self { relation_rows: Vec::new(), factors: Vec::new(), keys: Vec::new() };
         let mut columns = Vec::new();
         for relation in &graph.relations {
@@ -45,22 +79,34 @@ impl CostModel {
             }
             model.factors.push((1 << position, clamped_ln(rows)));
         }
+
+        let measures_keys = features.has(Feature::ManyToManyEstimates);
         for predicate in &graph.predicates {
             let rows =
                 members(predicate.required).map(|at| model.relation_rows[at]).fold(f64::INFINITY, f64::min);
-            let share = join_selectivity(std::slice::from_ref(&predicate.condition), &columns, rows);
+            let mut share = join_selectivity(std::slice::from_ref(&predicate.condition), &columns, rows);
+            if measures_keys
+                && let Some(count) = computed_key_count(graph, predicate, estimator)
+                && count * share * MIN_CORRECTION < 1.0
+            {
+                share = 1.0 / count;
+            }
             model.factors.push((predicate.required, clamped_ln(share)));
         }
-        model.add_keys(graph, &columns);
+
+        for class in &graph.classes {
+            let domain = key_domain(class.columns.iter().map(|at| columns[*at]));
+            let lower =
+                if measures_keys { lower_counts(graph, class, domain, estimator) } else { Vec::new() };
+            model.keys.push(KeyCounts { relations: class.relations, assumed: domain.ln(), lower });
+        }
+        model.add_composite_keys(graph, &columns);
         Some(model)
     }
 
-    fn add_keys(&mut self, graph: &JoinGraph, columns: &[ColumnEstimate]) {
-        let domain = |class: &EquivalenceClass| key_domain(class.columns.iter().map(|at| columns[*at])).ln();
-        self.keys.extend(graph.classes.iter().map(|class| (class.relations, domain(class))));
-
-        // Correct the estimate for composite keys: relations that share several equivalence classes have
-        // fewer distinct key values than the product of the classes' distinct counts.
+    /// Corrects the estimate for composite keys: relations that share several equivalence classes have fewer
+    /// distinct key values than the product of the classes' distinct counts.
+    fn add_composite_keys(&mut self, graph: &JoinGraph, columns: &[ColumnEstimate]) {
         let mut composites: Vec<RelationSet> = Vec::new();
         for (position, first) in graph.classes.iter().enumerate() {
             let shared =
@@ -81,8 +127,14 @@ impl CostModel {
             };
             let bounds = members(relations).filter_map(|relation| max_combinations(key_columns(relation)));
             let log_bound = bounds.fold(f64::INFINITY, f64::min).ln();
-            let log_product: f64 = parts.map(domain).sum();
-            self.keys.push((relations, (log_bound - log_product).min(0.0)));
+            let counts =
+                self.keys[..graph.classes.len()].iter().filter(|key| is_subset(relations, key.relations));
+            let log_product: f64 = counts.map(|key| key.highest(relations)).sum();
+            self.keys.push(KeyCounts {
+                relations,
+                assumed: (log_bound - log_product).min(0.0),
+                lower: Vec::new(),
+            });
         }
     }
 
@@ -98,17 +150,59 @@ impl CostModel {
                 log_rows += factor;
             }
         }
-        for (relations, divisor) in &self.keys {
-            log_rows -= f64::from((relations & set).count_ones().saturating_sub(1)) * divisor;
+        for key in &self.keys {
+            log_rows -= key.divisor(set);
         }
         log_rows.exp().clamp(1.0, f32::MAX.into())
     }
 }
 
+/// Measures [`KeyCounts::lower`] for a class whose assumed distinct count is `domain`.
+fn lower_counts(
+    graph: &JoinGraph,
+    class: &EquivalenceClass,
+    domain: f64,
+    estimator: &mut Estimator<'_>,
+) -> Vec<(usize, f64)> {
+    let mut counts = Vec::new();
+    for columns in class.columns.chunk_by(|a, b| graph.owners[*a] == graph.owners[*b]) {
+        let owner = graph.owners[columns[0]];
+        let relation = &graph.relations[owner];
+        let key = column(&relation.plan.schema, columns[0] - relation.offset);
+        if let Some(count) = estimator.distinct_count(&relation.plan, &[key])
+            && count * MIN_CORRECTION < domain
+        {
+            counts.push((owner, count.ln()));
+        }
+    }
+    counts.sort_by(|a, b| a.1.total_cmp(&b.1));
+    counts
+}
+
+/// The higher distinct count of the operands of an equality, if each of them reads one relation.
+fn computed_key_count(
+    graph: &JoinGraph,
+    predicate: &Predicate,
+    estimator: &mut Estimator<'_>,
+) -> Option<f64> {
+    let owners =
+        predicate.key_operands.filter(|owners| owners.iter().all(|owners| owners.is_power_of_two()))?;
+    let mut count = |operand: &ScalarExpr, owner: RelationSet| {
+        let relation = &graph.relations[owner.trailing_zeros() as usize];
+        estimator.distinct_count(&relation.plan, &[operand.remap_columns(&|at| at - relation.offset)])
+    };
+    let operands = predicate.condition.children();
+    Some(count(&operands[0], owners[0])?.max(count(&operands[1], owners[1])?))
+}
+
 /// The cost of one join, excluding the cost of its inputs. Its output rows are charged to the join that
 /// consumes them.
 pub(super) fn join_cost(connection: Connection, left_rows: f64, right_rows: f64) -> f64 {
-    let pairs = if connection == Connection::Key { 0.0 } else { left_rows * right_rows };
+    let pairs = if matches!(connection, Connection::Key | Connection::PartialKey) {
+        0.0
+    } else {
+        left_rows * right_rows
+    };
     left_rows + right_rows + BUILD_COST * left_rows.min(right_rows) + PAIR_COST * pairs
 }
 

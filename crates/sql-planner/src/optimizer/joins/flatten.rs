@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::graph::{Dependency, EquivalenceClass, Hint, JoinGraph, Predicate, Relation};
+use super::partial_keys::RelationKeys;
 use super::tree::{JoinTree, MAX_RELATIONS, RelationSet};
 use crate::expr::{ScalarExpr, conjuncts};
 use crate::optimizer::calc::is_placement_sensitive;
@@ -41,6 +42,8 @@ pub(super) fn flatten(
         owners: Vec::new(),
         classes: Vec::new(),
         predicates: Vec::new(),
+        keys: RelationKeys::default(),
+        equality_scopes: Vec::new(),
         written: JoinTree::Relation(0),
         output: Vec::new(),
     };
@@ -181,6 +184,7 @@ impl Flattening<'_> {
     fn add_predicate(&mut self, condition: ScalarExpr, scope: RelationSet) {
         if let Some([a, b]) = self.equated_columns(&condition) {
             self.equate(a, b);
+            self.graph.equality_scopes.push(scope);
             return;
         }
 

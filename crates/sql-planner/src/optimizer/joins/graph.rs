@@ -13,7 +13,8 @@
 
 use std::fmt::Write as _;
 
-use super::tree::{JoinTree, RelationSet, is_subset, members};
+use super::partial_keys::RelationKeys;
+use super::tree::{JoinTree, MAX_RELATIONS, RelationSet, is_subset, members};
 use crate::expr::ScalarExpr;
 use crate::optimizer::decisions::shape;
 use crate::plan::PlanRef;
@@ -28,6 +29,9 @@ pub(super) struct JoinGraph {
     /// The predicates of inner joins and filters, except for those in an equivalence class. Predicates that
     /// can fail come last, in the written order.
     pub(super) predicates: Vec<Predicate>,
+    pub(super) keys: RelationKeys,
+    /// For each written equality of a class, the relations below its join or filter.
+    pub(super) equality_scopes: Vec<RelationSet>,
     /// The join order as written in the query.
     pub(super) written: JoinTree,
     /// The columns of the result.
@@ -73,12 +77,15 @@ pub(super) struct Predicate {
     pub(super) key_operands: Option<[RelationSet; 2]>,
 }
 
-/// How the two inputs of a join are connected, from the cheapest way to the most expensive.
+/// How the two inputs of a join are connected, from the cheapest way to the most expensive. The values are
+/// penalties: no number of partial keys outweighs a missing key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connection {
     Key = 0,
-    Predicate = 1,
-    CrossProduct = 2,
+    /// The join has keys, but [may be many-to-many](super::partial_keys).
+    PartialKey = 1,
+    Predicate = MAX_RELATIONS as isize,
+    CrossProduct = 2 * MAX_RELATIONS as isize,
 }
 
 impl JoinGraph {
@@ -103,19 +110,37 @@ impl JoinGraph {
         if let Some(dependency) = self.dependency(right) {
             return is_subset(dependency.required, left).then_some(Connection::Key);
         }
-        if self.classes.iter().any(|class| class.relations & left != 0 && class.relations & right != 0) {
-            return Some(Connection::Key);
+        let by_key =
+            || if self.keys.is_partial(left, right) { Connection::PartialKey } else { Connection::Key };
+        if self.classes_between(left, right).next().is_some() {
+            return Some(by_key());
         }
 
         let mut connection = Connection::CrossProduct;
         for predicate in self.predicates_between(left, right) {
             let is_side = |operand| is_subset(operand, left) || is_subset(operand, right);
             if predicate.key_operands.is_some_and(|operands| operands.into_iter().all(is_side)) {
-                return Some(Connection::Key);
+                return Some(by_key());
             }
             connection = Connection::Predicate;
         }
         Some(connection)
+    }
+
+    fn classes_between(
+        &self,
+        left: RelationSet,
+        right: RelationSet,
+    ) -> impl Iterator<Item = &EquivalenceClass> {
+        self.classes.iter().filter(move |class| class.relations & left != 0 && class.relations & right != 0)
+    }
+
+    /// Whether a join of the written order has a key that only follows from the equalities of later joins.
+    pub(super) fn has_implied_keys(&self) -> bool {
+        self.written.joins().into_iter().any(|(left, right)| {
+            let written_count = self.equality_scopes.iter().filter(|scope| **scope == left | right).count();
+            self.classes_between(left, right).count() > written_count
+        })
     }
 
     /// The predicates that can be evaluated once two sets are joined, and no earlier.

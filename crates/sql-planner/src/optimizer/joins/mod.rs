@@ -10,6 +10,7 @@ mod build_side;
 mod cost;
 mod flatten;
 mod graph;
+mod partial_keys;
 mod rebuild;
 mod search;
 mod tree;
@@ -20,17 +21,25 @@ pub(super) use self::build_side::choose_build_sides;
 use self::cost::CostModel;
 use self::flatten::{flatten, is_reorderable};
 use self::graph::JoinGraph;
+use self::partial_keys::RelationKeys;
 use self::tree::JoinTree;
 use super::decisions::Decisions;
 use super::estimates::Estimator;
 use super::sharing::common_subplans;
 use crate::plan::digest::input_digest;
+use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::{Plan, PlanRef};
 
 /// Reorders the joins of a job's plans. Returns whether any join order has changed.
-pub(super) fn reorder(plans: &mut [Plan], estimator: &mut Estimator<'_>, decisions: &mut Decisions) -> bool {
+pub(super) fn reorder(
+    plans: &mut [Plan],
+    features: PlanFeatures,
+    estimator: &mut Estimator<'_>,
+    decisions: &mut Decisions,
+) -> bool {
     let common = common_subplans(plans).into_keys().collect();
-    let mut reordering = Reordering { estimator, decisions, reordered: HashMap::new(), is_changed: false };
+    let mut reordering =
+        Reordering { features, estimator, decisions, reordered: HashMap::new(), is_changed: false };
     for plan in plans {
         plan.replace(|plan| reordering.reorder_node(plan, &common));
     }
@@ -38,6 +47,7 @@ pub(super) fn reorder(plans: &mut [Plan], estimator: &mut Estimator<'_>, decisio
 }
 
 struct Reordering<'r, 'a> {
+    features: PlanFeatures,
     estimator: &'r mut Estimator<'a>,
     decisions: &'r mut Decisions,
     /// The common subplans that have already been reordered, by digest.
@@ -64,12 +74,18 @@ impl Reordering<'_, '_> {
             return plan.map_input_refs(&mut |input| self.reorder_input(input, common));
         }
 
-        let (graph, as_written) = flatten(plan, common, &mut |relation| self.reorder_input(relation, common));
+        let (mut graph, as_written) =
+            flatten(plan, common, &mut |relation| self.reorder_input(relation, common));
         if graph.relations.len() < 3 || graph.compares_times() {
             return as_written;
         }
+        if self.features.has(Feature::ManyToManyEstimates) {
+            graph.keys = RelationKeys::new(&graph);
+        }
+
         let tree = self.choose_join_tree(&graph, &as_written);
-        if tree == graph.written {
+        let gains_keys = self.features.has(Feature::ImpliedKeys) && graph.has_implied_keys();
+        if tree == graph.written && !gains_keys {
             return as_written;
         }
 
@@ -83,7 +99,7 @@ impl Reordering<'_, '_> {
             if graph.relations.iter().any(|relation| relation.hint.is_some()) {
                 return None;
             }
-            let model = CostModel::new(graph, self.estimator)?;
+            let model = CostModel::new(graph, self.features, self.estimator)?;
             Some(search::cheapest_order(graph, &model).to_string())
         };
         let decided = self.decisions.decide("order", &graph.shape(), plan, by_cost);

@@ -1,7 +1,8 @@
 //! Searches for the order in which to join the relations of a graph.
 //!
 //! Invariant: an order with fewer keyless joins always wins, regardless of its estimated cost. Estimates can
-//! be far off, and a keyless join is quadratic and runs in one subtask.
+//! be far off, and a keyless join is quadratic and runs in one subtask. The same then holds for joins on
+//! [partial keys](super::partial_keys).
 
 use super::cost::{CostModel, join_cost};
 use super::graph::{Connection, JoinGraph};
@@ -20,7 +21,7 @@ const NEGLIGIBLE_COST: f64 = 200.0;
 /// The cost of a tree, which is compared field by field.
 #[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd)]
 struct Cost {
-    /// A penalty for joins without an equi-join key: the sum of the [`Connection`] values of all joins.
+    /// A penalty for joins without a whole key: the sum of the [`Connection`] values of all joins.
     missing_keys: usize,
     work: f64,
 }

@@ -32,6 +32,7 @@ pub(crate) use self::references::{
     as_correlated, correlated_columns, enter_subquery, is_correlated, is_correlated_plan, nest_in_subqueries,
     on_joined_row,
 };
+use super::spec::JoinKind;
 use super::{Node, Plan, column};
 use crate::error::SqlError;
 use crate::expr::{EvalContext, FunctionError, ScalarExpr};
@@ -75,12 +76,34 @@ pub(crate) fn decorrelate(
     if requirements.equalities {
         rows = decorrelator.make_groupable(rows)?;
     }
+    Ok(rows.into_decorrelated(&decorrelator.domain))
+}
 
-    let on = match rows.link {
-        Link::Conditions(on) => on,
-        Link::Domain => vec![decorrelator.domain.matches_outer_row(rows.width)],
-    };
-    Ok(DecorrelatedPlan { plan: rows.plan, width: rows.width, on })
+/// Decorrelates the subquery of an EXISTS that is used as a value. The result has [`equalities`], and only its
+/// having a row is meaningful. So the domain needs a semi join, which stops at the first match.
+///
+/// # Errors
+/// When an operator cannot be evaluated per outer row.
+pub(crate) fn decorrelate_exists(
+    left: &mut Plan,
+    mut subquery: Plan,
+    ctx: &EvalContext,
+) -> Result<DecorrelatedPlan, SqlError> {
+    let has_empty_group = EmptyGroup::of(&subquery).is_some_and(|group| group.may_exist(ctx));
+    let domain = Domain::new(left, correlated_columns(&mut subquery));
+    let mut decorrelator = Decorrelator { domain, ctx, keeps_uncorrelated: false };
+
+    let mut rows = decorrelator.rewrite(subquery, has_empty_group)?.factored();
+    if let Link::Conditions(on) = &rows.link
+        && equalities(on).is_none()
+    {
+        let domain = &mut decorrelator.domain;
+        let shifted = on.iter().map(|condition| condition.remap_columns(&|at| at + domain.width()));
+        let on = shifted.map(|condition| domain.substitute(&condition, 0)).collect();
+        let plan = join(domain.plan()?, rows.plan, JoinKind::Semi, on, [None; 2]);
+        rows = LinkedRows { plan, width: 0, link: Link::Domain };
+    }
+    Ok(rows.into_decorrelated(&decorrelator.domain))
 }
 
 /// Rewrites the operators of one subquery.
@@ -112,6 +135,25 @@ enum Link {
 impl LinkedRows {
     fn uncorrelated(plan: Plan) -> Self {
         Self { width: plan.schema.len(), plan, link: Link::Conditions(Vec::new()) }
+    }
+
+    fn into_decorrelated(self, domain: &Domain<'_>) -> DecorrelatedPlan {
+        let on = match self.link {
+            Link::Conditions(on) => on,
+            Link::Domain => vec![domain.matches_outer_row(self.width)],
+        };
+        DecorrelatedPlan { plan: self.plan, width: self.width, on }
+    }
+
+    /// Extracts the common conjuncts of the link's disjunctions, unless the link has only equalities.
+    fn factored(self) -> Self {
+        let on = match &self.link {
+            Link::Conditions(on) if equalities(on).is_none() => on,
+            _ => return self,
+        };
+        let (on, uncorrelated): (Vec<_>, Vec<_>) =
+            on.iter().flat_map(factor_conjuncts).partition(is_correlated);
+        Self { plan: self.plan.filter(uncorrelated), width: self.width, link: Link::Conditions(on) }
     }
 
     fn is_uncorrelated(&self) -> bool {

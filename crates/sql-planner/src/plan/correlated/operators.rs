@@ -129,18 +129,8 @@ impl Decorrelator<'_> {
     /// Prepares the rows for grouping per outer row. Their link is converted to equalities if possible, and
     /// to a join with the domain otherwise.
     pub(super) fn make_groupable(&mut self, rows: LinkedRows) -> Result<LinkedRows, SqlError> {
-        let on = match &rows.link {
-            Link::Conditions(on) if equalities(on).is_none() => on,
-            _ => return Ok(rows),
-        };
-        let (on, uncorrelated): (Vec<_>, Vec<_>) =
-            on.iter().flat_map(factor_conjuncts).partition(is_correlated);
-        let is_groupable = equalities(&on).is_some();
-        let rows = LinkedRows {
-            plan: rows.plan.filter(uncorrelated),
-            width: rows.width,
-            link: Link::Conditions(on),
-        };
+        let rows = rows.factored();
+        let is_groupable = matches!(&rows.link, Link::Conditions(on) if equalities(on).is_some());
         if is_groupable { Ok(rows) } else { self.with_domain(rows) }
     }
 

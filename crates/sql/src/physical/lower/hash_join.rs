@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::Lowering;
+use super::join_indexes::condition_text;
 use super::join_keys::KeyedJoin;
 use super::stream::{HashPartitioning, Stream};
 use crate::error::{ErrorKind, SqlError};
@@ -13,7 +14,7 @@ use crate::physical::kind::OperatorKind;
 use crate::physical::node::JoinLayout;
 use crate::plan::hash_join::hash_join_strategy;
 use crate::plan::join::classify;
-use crate::plan::join_keys::nested_loop_advice;
+use crate::plan::spec::JoinSide;
 use crate::plan::{Node, Plan};
 
 impl Lowering<'_> {
@@ -22,13 +23,15 @@ impl Lowering<'_> {
         plan: &Plan,
         read_columns: Option<&BTreeSet<usize>>,
     ) -> Result<Stream, SqlError> {
-        let (Node::Join { left, right, kind, .. }, Some(join), Some(strategy)) =
+        let (Node::Join { left, right, kind, .. }, Some(join), Some(mut strategy)) =
             (&plan.node, classify(plan), hash_join_strategy(plan))
         else {
             return Err(SqlError::new(ErrorKind::Validation, "this node is not a hash join"));
         };
-        if let Some(advice) = nested_loop_advice(plan) {
-            self.config.warnings.add(advice);
+        if let Some(index) = self.ordinal_index(plan) {
+            let [left, right] = index.ranges;
+            strategy.ranges = if strategy.build.side == JoinSide::Left { left } else { right };
+            strategy.not_in = None;
         }
 
         let keyed = match self.computed_keys(plan) {
@@ -59,8 +62,10 @@ impl Lowering<'_> {
         }
 
         let streams = [self.join_input(&keyed, 0, left, false)?, self.join_input(&keyed, 1, right, false)?];
-        let mut node =
-            self.operator_node(plan, OperatorKind::HashJoin, move |_| Box::new(HashJoin::new(spec.clone())));
+        let text = condition_text(plan);
+        let mut node = self.operator_node(plan, OperatorKind::HashJoin, move |_| {
+            Box::new(HashJoin::new(spec.clone()).with_condition_text(text.clone()))
+        });
         node.join = Some(JoinLayout::Hash(strategy.build));
         if strategy.build.is_broadcast {
             return Ok(self.broadcast(streams, strategy.build.side, node));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Lowering;
+use super::join_indexes::condition_text;
 use super::join_keys::{KeyedJoin, not_in_columns};
 use super::operators::{attached_window_clock, with_processing_time};
 use super::stream::{HashPartitioning, Stream};
@@ -15,7 +16,6 @@ use crate::physical::distribution::join_partitioning;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::JoinLayout;
 use crate::plan::join::{JoinStrategy, classify};
-use crate::plan::join_keys::nested_loop_advice;
 use crate::plan::spec::{IntervalJoinSpec, JoinKind, JoinSpec, RegularJoinSpec, WindowJoinSpec};
 use crate::plan::{Plan, changelog, fields};
 
@@ -29,17 +29,26 @@ impl Lowering<'_> {
         ttl: [Option<Duration>; 2],
         read_columns: Option<&BTreeSet<usize>>,
     ) -> Result<Stream, SqlError> {
-        let Some(join) = classify(plan) else {
+        let Some(mut join) = classify(plan) else {
             return Err(SqlError::new(ErrorKind::Validation, "this node is not a join"));
         };
-        if let Some(advice) = nested_loop_advice(plan) {
-            self.config.warnings.add(advice);
+
+        let mut computed_keys = self.computed_keys(plan);
+        let index = self.ordinal_index(plan);
+        if let Some(index) = &index
+            && (self.withholds_changes(plan) || self.config.dead_letter_table.is_some())
+        {
+            let residual = computed_keys.as_mut().map_or(&mut join.residual, |keys| &mut keys.residual);
+            residual.splice(0..0, index.prefilter.iter().cloned());
         }
 
-        let computed_keys = self.computed_keys(plan);
         let has_computed_keys = computed_keys.is_some();
         let has_no_keys = join.left_keys.is_empty() && !has_computed_keys;
-        let not_in = if has_no_keys { not_in_columns(&join.residual, left.schema.len()) } else { None };
+        let not_in = if has_no_keys && index.is_none() {
+            not_in_columns(&join.residual, left.schema.len())
+        } else {
+            None
+        };
         let keyed = match computed_keys {
             Some(keys) => self.keyed_join(plan, [left, right], kind, keys)?,
             None => {
@@ -90,9 +99,11 @@ impl Lowering<'_> {
 
                 let handling = self.change_handling(plan);
                 let ranges = self.range_indexes(plan, &handling, read_columns)?;
+                let text = condition_text(plan);
                 let read_columns = keyed.read_columns(read_columns);
                 self.operator_node(plan, OperatorKind::Join, move |settings| {
                     let join = RegularJoin::new(spec.clone())
+                        .with_condition_text(text.clone())
                         .with_not_in_columns(not_in)
                         .with_read_columns(&read_columns)
                         .with_range_indexes(ranges.clone());

@@ -2,7 +2,7 @@
 //! changes within a batch cancel.
 //!
 //! Invariant: without mini-batch, a join whose intermediate changes are visible emits the same changes as
-//! Flink, unless it compares with [the extreme of a subquery](crate::plan::exists_extremes).
+//! Flink, unless it compares with the extreme or [the summary of a subquery](crate::plan::subquery_summaries).
 
 use super::Lowering;
 use crate::operators::join::{ChangeHandling, Netting};
@@ -11,6 +11,7 @@ use crate::plan::changelog::is_changelog;
 use crate::plan::exists_extremes::compares_with_extreme;
 use crate::plan::features::Feature;
 use crate::plan::keys::partition_columns;
+use crate::plan::subquery_summaries::compares_with_summary;
 
 impl Lowering<'_> {
     /// How the regular join `plan` handles the changes of its inputs.
@@ -28,7 +29,11 @@ impl Lowering<'_> {
 
         handling.has_ttl = self.usage.has_ttl_hints || !self.config.ttl(None).is_zero();
         let is_hidden = !self.usage.of(plan).needs.shows_changes;
-        if self.config.mini_batch == Some(true) || is_hidden || compares_with_extreme(plan) {
+        if self.config.mini_batch == Some(true)
+            || is_hidden
+            || compares_with_extreme(plan)
+            || compares_with_summary(plan)
+        {
             handling.netting = Some(if handling.has_ttl { Netting::TransientRows } else { Netting::All });
         }
         handling

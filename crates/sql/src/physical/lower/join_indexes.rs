@@ -1,17 +1,48 @@
 //! Compiles the [range indexes](crate::plan::join_indexes) of joins.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use super::Lowering;
 use crate::error::SqlError;
+use crate::expr::and_all;
 use crate::operators::join::range::{RangeBound, RangeCondition};
 use crate::operators::join::{ChangeHandling, IndexedRanges, Netting};
 use crate::plan::features::Feature;
+use crate::plan::hash_join::is_hash_join;
 use crate::plan::join_indexes::{BoundedValue, ValueBound, residual_conditions, streaming_ranges};
+use crate::plan::join_keys::is_nested_loop;
+use crate::plan::ordinal_index::OrdinalIndex;
 use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan};
 
+/// The conditions that a join tests on pairs of rows, for its warnings.
+pub(super) fn condition_text(plan: &Plan) -> Arc<str> {
+    and_all(residual_conditions(plan)).to_string().into()
+}
+
 impl Lowering<'_> {
+    pub(super) fn ordinal_index(&self, plan: &Plan) -> Option<OrdinalIndex> {
+        let features = self.config.features;
+        if is_hash_join(plan) || features.has(Feature::JoinRangeIndex) {
+            OrdinalIndex::of(plan, features)
+        } else {
+            None
+        }
+    }
+
+    /// The attributes of a join in `EXPLAIN` that depend on the plan version.
+    pub(super) fn join_attributes(&self, plan: &Plan) -> String {
+        let mut text = String::new();
+        if is_nested_loop(plan, self.config.features) {
+            text.push_str(", equiJoinKeys=[none], algorithm=[NestedLoop]");
+        }
+        if let Some(index) = self.ordinal_index(plan) {
+            text += &format!(", index=[{}]", and_all(index.conditions));
+        }
+        text
+    }
+
     pub(super) fn range_conditions(&self, ranges: &[BoundedValue]) -> Result<Vec<RangeCondition>, SqlError> {
         let mut conditions = Vec::new();
         for range in ranges {
@@ -23,7 +54,11 @@ impl Lowering<'_> {
                     is_strict: *is_strict,
                 });
             }
-            conditions.push(RangeCondition { value: self.compile_condition(&range.value)?, bounds });
+            conditions.push(RangeCondition {
+                value: self.compile_condition(&range.value)?,
+                bounds,
+                is_complement: range.is_complement,
+            });
         }
         Ok(conditions)
     }
@@ -38,6 +73,13 @@ impl Lowering<'_> {
         let mut indexes = <[IndexedRanges; 2]>::default();
         let Node::Join { left, kind, .. } = &plan.node else { return Ok(indexes) };
         if !self.config.features.has(Feature::JoinRangeIndex) {
+            return Ok(indexes);
+        }
+
+        if let Some(ordinal_index) = self.ordinal_index(plan) {
+            for (index, ranges) in indexes.iter_mut().zip(&ordinal_index.ranges) {
+                index.ranges = self.range_conditions(ranges)?;
+            }
             return Ok(indexes);
         }
 

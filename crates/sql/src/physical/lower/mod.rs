@@ -74,7 +74,6 @@ use crate::operators::account::SqlOperator;
 use crate::optimizer::generations::OptimizedGenerations;
 use crate::plan::digest::{canonical_text, digest, fingerprint};
 use crate::plan::features::Feature;
-use crate::plan::join_keys::is_nested_loop;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan, Table, changelog};
 use crate::planner_config::{PlannerConfig, RefreshJobSources};
@@ -338,11 +337,10 @@ impl<'a> Lowering<'a> {
             node.inexact_columns = self.inexact_columns(input);
         }
 
-        if is_nested_loop(plan)
-            && let Some(description) = &mut node.description
+        if let Some(description) = &mut node.description
+            && matches!(plan.node, Node::Join { .. })
         {
-            description.pop();
-            description.push_str(", equiJoinKeys=[none], algorithm=[NestedLoop])");
+            description.insert_str(description.len() - 1, &self.join_attributes(plan));
         }
         if let Some(semantics) = meaning::of_operator(plan, kind, &self.current_sink_name) {
             node.canonical_state = Some(meaning::canonical_state(plan, kind, self.config.features));

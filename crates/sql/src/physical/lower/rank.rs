@@ -3,13 +3,13 @@
 use super::stream::Stream;
 use super::{Lowering, Request};
 use crate::analysis::rank_limit::RankLimit;
-use crate::error::SqlError;
+use crate::error::{ErrorKind, SqlError};
 use crate::operators::first_rows::FirstRows;
 use crate::operators::rank::{Rank, RankSpec};
-use crate::physical::kind::OperatorKind;
+use crate::physical::kind::{Lateness, OperatorKind};
 use crate::plan::changelog::ChangelogMode;
 use crate::plan::spec::SortKey;
-use crate::plan::{Plan, changelog, fields};
+use crate::plan::{Node, Plan, changelog, fields};
 
 impl Lowering<'_> {
     /// Plans a Top-N. `newest_first` breaks ties in favour of the newest row, and `output_rank` appends the
@@ -51,6 +51,34 @@ impl Lowering<'_> {
         });
         let node = node.with_ttl(ttl).emitting(ChangelogMode::of(plan, need_before));
         Ok(self.distribute(plan, vec![stream], node))
+    }
+
+    /// Plans a Top-N of bounded, insert-only input that emits each partition once, at the end.
+    pub(super) fn batch_rank(&mut self, plan: &Plan) -> Result<Stream, SqlError> {
+        let Node::Rank { input, partition, order, newest_first, rank_start, rank_end, output_rank } =
+            &plan.node
+        else {
+            return Err(SqlError::new(ErrorKind::Validation, "this node is not a Top-N"));
+        };
+        let spec = RankSpec {
+            input: fields(&input.schema),
+            partition: partition.clone(),
+            order: order.clone(),
+            newest_first: *newest_first,
+            rank_start: *rank_start,
+            rank_end: *rank_end,
+            output_rank: *output_rank,
+            input_changelog: false,
+            emit_update_before: false,
+            output: fields(&plan.schema),
+            output_changelog: false,
+        };
+
+        let stream = self.build(input, false)?;
+        let mut node =
+            self.operator_node(plan, OperatorKind::Rank, move |_| Box::new(Rank::new(spec.clone()).at_end()));
+        node.lateness = Lateness::HoldsWatermarks;
+        Ok(self.distribute(plan, vec![stream], node.emitting(ChangelogMode::INSERT_ONLY)))
     }
 
     /// Plans a keep-first deduplication by `keys`, ordered by the column `time`.

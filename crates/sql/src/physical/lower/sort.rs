@@ -11,6 +11,7 @@ use crate::error::SqlError;
 use crate::operators::sort::{Sort, SortSpec};
 use crate::physical::kind::{Lateness, OperatorKind};
 use crate::plan::digest::table_text;
+use crate::plan::features::Feature;
 use crate::plan::spec::SortKey;
 use crate::plan::{Node, Plan, changelog, fields};
 
@@ -36,6 +37,13 @@ impl Lowering<'_> {
                     if !changelog::is_changelog(rows) && !expires(ttl) =>
                 {
                     return self.batch_aggregate(input, rows, keys, calls);
+                }
+                Node::Rank { input: rows, .. }
+                    if self.config.features.has(Feature::FinalTopN)
+                        && !changelog::is_changelog(rows)
+                        && !expires(&None) =>
+                {
+                    return self.batch_rank(input);
                 }
                 _ => {}
             }
