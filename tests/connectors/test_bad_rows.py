@@ -399,7 +399,7 @@ def test_unique_value_that_a_later_row_releases_is_no_bad_row(binary, directory,
 
 
 @pytest.mark.parametrize("is_referenced", [False, True])
-def test_rows_swap_unique_values_unless_that_deletes_other_rows(binary, directory, postgres, is_referenced):
+def test_rows_swap_unique_values_without_deleting_other_rows(binary, directory, postgres, is_referenced):
     name = next(NAMES)
     reference = f"REFERENCES {name} ON DELETE CASCADE" if is_referenced else ""
     postgres.ask(f"""CREATE TABLE {name} (id int PRIMARY KEY, v text UNIQUE); INSERT INTO {name} VALUES (1, 'a'), (2, 'b'), (3, 'c');
@@ -408,7 +408,7 @@ def test_rows_swap_unique_values_unless_that_deletes_other_rows(binary, director
     sql_rows(binary, policy(directory) + source + jdbc(postgres, name, f"id INT, v STRING, {KEY}") + "INSERT INTO t SELECT * FROM s", "-p", "1")
 
     values = "".join(postgres.ask(f"SELECT v FROM {name} ORDER BY id"))
-    assert (values, letter_ids(directory)) == (("abc", [1, 2, 4]) if is_referenced else ("bac", [4]))
+    assert (values, letter_ids(directory)) == ("bac", [4])
     assert postgres.ask(f"TABLE {name}_items") == ["1"]
 
 

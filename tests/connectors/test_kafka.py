@@ -291,6 +291,19 @@ class Schemas(http.server.BaseHTTPRequestHandler):
         pass
 
 
+def test_table_without_columns_samples_its_topic(runner):
+    runner.broker.create("sampled", "sampled_csv", partitions=2)
+    runner.fails(runner.table("sampled", "twice AS n * 2"), "no records to sample")
+
+    runner.write("sampled", [(0, '{"id": 1}', {"n": 1}), (1, '{"id": 2}', '{"n": 2,\n"t": "2026-01-02T03:04:05"}'), (0, '{"id": 1}', None)])
+    runner.rows(runner.table("sampled", "") + "SELECT n + 1, HOUR(t) FROM sampled", ["2,", "3,3"])
+    upserts = runner.table("sampled", "", "upsert-kafka", **{"key.format": "json", "value.format": "json"})
+    runner.rows(upserts + "SELECT id, n FROM sampled WHERE id = 2", ["+I,2,2"])
+
+    runner.write("sampled_csv", [(0, "k", "a;1"), (1, "l", "b;2")])
+    runner.rows(runner.table("sampled_csv", "", **{"key.format": "raw", "format": "csv"}) + "TABLE sampled_csv", ["k,a,1", "l,b,2"])
+
+
 def test_avro(runner):
     """Records that another program's Avro has written, and reads."""
     registry = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Schemas)

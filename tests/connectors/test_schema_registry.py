@@ -85,6 +85,7 @@ def round_trip(runner: KafkaRunner, registry: Registry) -> None:
     producer.produce("orders", out.getvalue())
     producer.flush()
     runner.rows(orders + "SELECT id, name, price FROM orders;", ["1,ann,12.5", "2,,-0.01", "3,eve,"])
+    runner.rows(avro_table(runner, registry, "orders", "") + "SELECT note, id + 1 FROM orders;", [",2", ",3", "new,4"])
 
 
 def unresponsive_registry(runner: KafkaRunner, registry: Registry) -> None:

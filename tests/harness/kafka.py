@@ -185,7 +185,8 @@ class KafkaRunner(SqlRunner):
             defaults["scan.startup.mode"] = "earliest-offset"
         if not any("format" in option for option in options):
             defaults["format"] = "json"
-        return f"CREATE TABLE `{name}` ({columns}) {with_clause(defaults, **options)};\n"
+        elements = f"({columns})" if columns else ""
+        return f"CREATE TABLE `{name}` {elements} {with_clause(defaults, **options)};\n"
 
     def write(self, topic, messages, **config):
         """Messages are of partition, key, value, timestamp and headers, of which the last may be missing."""

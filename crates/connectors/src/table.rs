@@ -14,6 +14,7 @@ pub use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::DataType;
 pub use streamkeeper_types::schema::MetadataColumn;
 
+use crate::api::catalog::ExternalTable;
 use crate::api::connector::{Connector, Lookup};
 use crate::api::create::{check_projection, options};
 use crate::api::lookup::LookupSource;
@@ -26,6 +27,17 @@ use crate::registry::{capabilities, cargo_feature, feature_disabled, find, names
 #[doc(hidden)]
 pub use crate::upsert::merging_updates;
 use crate::zookeeper;
+
+/// Reads the columns of a table from its source. Returns `None` if the connector cannot.
+///
+/// # Errors
+/// When an option is missing or invalid, or the source is unavailable or empty.
+#[doc(hidden)]
+pub fn infer_schema(table: &TableDescriptor) -> Result<Option<ExternalTable>, ConnectorError> {
+    let name = table.options.get("connector").map_or("", String::as_str);
+    let inference = find(name).zip(capabilities(name).infer_schema);
+    inference.map(|(connector, infer)| infer(table, &options(table, connector))).transpose()
+}
 
 /// The data type of a connector's `METADATA FROM` key, or `None` if the key is unknown.
 pub fn metadata_type(connector: &str, key: &str) -> Option<DataType> {

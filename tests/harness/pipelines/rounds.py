@@ -137,6 +137,6 @@ class Round:
             shutil.rmtree(directory)
             return None
         print(f"\nseed {seed}: {problem}\n"
-              f"pytest tests/sql/test_pipelines.py -k {sink.label} --param seeds={seed}..{seed + 1}\n"
+              f"pytest {sink.test_file} -k {sink.label} --param seeds={seed}..{seed + 1}\n"
               f"{sink.job.script}, at parallelism {pipeline.parallelism}, with {pipeline.schedule or 'bounded input'}:\n{script}", flush=True)
         return problem

@@ -16,7 +16,8 @@ MISSING_FIELD = -2
 
 
 class Sink(abc.ABC):
-    # Selects the sink's test in tests/sql/test_pipelines.py.
+    test_file = "tests/sql/test_pipelines.py"
+    # Selects the sink's test in that file.
     label: str
     # The share of pipelines with unbounded input, checkpoints and crashes.
     unbounded_share = 0.6

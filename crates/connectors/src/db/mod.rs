@@ -4,13 +4,16 @@
 //! - [`postgres`], [`mysql`]: a CDC connector for each database
 //! - [`cdc`]: what the two CDC connectors share
 //! - [`values`]: the conversions of values that both databases share
+//! - [`definition`]: a table's columns as SQL columns; [`references`]: the order of tables by their foreign keys
 //!
 //! The wire protocol clients are in [`streamkeeper_db_client`].
 
 mod cdc;
+mod definition;
 pub(crate) mod jdbc;
 pub(crate) mod mysql;
 pub(crate) mod postgres;
+mod references;
 mod values;
 
 pub(crate) use cdc::align_checkpoints;

@@ -29,6 +29,7 @@ mod contents;
 mod dead_letters;
 mod deleted_files;
 pub(crate) mod file_columns;
+mod inference;
 pub(crate) mod lines;
 mod parallel_decode;
 mod partition_commit;

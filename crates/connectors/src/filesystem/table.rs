@@ -71,6 +71,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.statistics = Some(super::statistics::statistics);
     capabilities.sample = Some(super::statistics::sample);
     capabilities.replays_changes = true;
+    capabilities.infer_schema = Some(super::inference::infer_schema);
     capabilities.reads_files = true;
     capabilities.is_remote = false;
     capabilities.needs_every_change = false;

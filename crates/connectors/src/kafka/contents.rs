@@ -124,9 +124,22 @@ impl TopicContents {
     /// waits for the transactions among them, and skips the aborted ones.
     pub(super) fn for_each_record(
         &self,
-        mut unread: BTreeMap<TopicPartition, Range<i64>>,
+        unread: BTreeMap<TopicPartition, Range<i64>>,
         read_committed: bool,
         mut visit: impl FnMut(usize, &[u8], &[u8]) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.read(unread, read_committed, |partition, record| match record {
+            Record { key: Some(key), value: Some(value), .. } => visit(partition, key, value),
+            _ => Ok(()),
+        })
+    }
+
+    /// Visits the `unread` records, and others from the same responses.
+    pub(super) fn read(
+        &self,
+        mut unread: BTreeMap<TopicPartition, Range<i64>>,
+        read_committed: bool,
+        mut visit: impl FnMut(usize, Record<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let mut settings = self.settings.clone();
         settings.read_committed = read_committed;
@@ -140,9 +153,8 @@ impl TopicContents {
                 Some(Event::Fetched(fetched)) => {
                     let number = fetched.partition.partition as usize;
                     let committed = ReadCommittedFilter::new(fetched.aborted.clone());
-                    let next_offset = visit_batches(&fetched.records[..], committed, |key, value| {
-                        visit(number, key, value)
-                    })?;
+                    let next_offset =
+                        visit_batches(&fetched.records[..], committed, |record| visit(number, record))?;
                     (fetched.partition, next_offset.max(fetched.offset))
                 }
                 Some(Event::Skipped { partition, from, to }) if to > from => (partition, to),
@@ -174,11 +186,11 @@ impl TopicContents {
     }
 }
 
-/// Visits the records that have a key and a value. Returns the offset after the last batch.
+/// Visits the records of a response. Returns the offset after the last batch.
 fn visit_batches(
     bytes: &[u8],
     mut committed: ReadCommittedFilter,
-    mut visit: impl FnMut(&[u8], &[u8]) -> OperatorResult<()>,
+    mut visit: impl FnMut(Record<'_>) -> OperatorResult<()>,
 ) -> OperatorResult<i64> {
     let mut next_offset = 0;
     for batch in batches(bytes) {
@@ -190,9 +202,7 @@ fn visit_batches(
 
         let payload = batch.payload().map_err(to_operator_error)?;
         for record in batch.records(&payload) {
-            if let Record { key: Some(key), value: Some(value), .. } = record.map_err(to_operator_error)? {
-                visit(key, value)?;
-            }
+            visit(record.map_err(to_operator_error)?)?;
         }
     }
     Ok(next_offset)

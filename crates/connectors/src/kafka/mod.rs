@@ -6,7 +6,7 @@
 //!   `dead_letters`: the dead letter topic
 //! - `sink`: encodes rows as records; `commit`: exactly-once transactions; `ids`: transactional ids
 //! - `contents`: deletes the keys of an `upsert-kafka` table; `retractions`: the rows of a changelog topic
-//! - `admin`: creates topics
+//! - `admin`: creates topics; `inference`: the columns of a table that declares none
 //! - `typed`: the source and sink of the typed API
 //!
 //! The protocol is implemented in the crate `streamkeeper-kafka`.
@@ -18,6 +18,7 @@ mod contents;
 mod dead_letters;
 mod flink;
 mod ids;
+mod inference;
 mod metadata;
 mod options;
 mod reader;

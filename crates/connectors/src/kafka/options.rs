@@ -19,6 +19,7 @@ use streamkeeper_types::ConnectorError;
 use super::columns::{self, Columns, RecordPart};
 use super::contents::TopicContents;
 use super::dead_letters::DeadLetterTopic;
+use super::inference::infer_schema;
 use super::metadata;
 use super::reader::KafkaSource;
 use super::retractions;
@@ -68,6 +69,9 @@ pub(crate) const CAPABILITIES: Capabilities = {
         options.insert("scan.startup.mode".to_owned(), "earliest-offset".to_owned());
     };
     capabilities.replays_changes = true;
+    capabilities.infer_schema = Some(|table, options| {
+        infer_schema(&client_settings(table, options)?, &parse_topics(table, options)?, options, false)
+    });
     capabilities.redelivers_changes = true;
     capabilities.is_remote = false;
     capabilities.needs_every_change = false;
@@ -96,6 +100,9 @@ pub(crate) const UPSERT_CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
     capabilities.replays_changes = true;
     capabilities.is_remote = false;
+    capabilities.infer_schema = Some(|table, options| {
+        infer_schema(&client_settings(table, options)?, &parse_topics(table, options)?, options, true)
+    });
     capabilities.contents = Some(UPSERT_CONTENTS);
     capabilities.read_back = read_to_end;
     capabilities.target_options = CAPABILITIES.target_options;
@@ -384,10 +391,13 @@ fn build_source(
 
     let discovery =
         options.duration("scan.topic-partition-discovery.interval", Duration::from_secs(5 * 60))?;
-    let columns = match is_upsert {
+    let mut columns = match is_upsert {
         true => Columns::by_primary_key(table, options)?,
         false => Columns::from_options(table, options)?,
     };
+    if table.inferred {
+        columns.value.format = columns.value.format.exact(table.cuts_times);
+    }
     let dead_letters = dead_letter_topic(options, &settings, &topics, &columns)?;
     let format = columns.value.format.name();
     options.finish()?;

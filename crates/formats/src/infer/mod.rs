@@ -2,14 +2,17 @@
 //!
 //! - `csv`, `json`, `log`: text formats; `self_described`: Parquet, Arrow and Avro files; `partitions`:
 //!   partition directories; `blanks`: invisible whitespace; `scan`: the input beyond the sample
+//! - `changes`: JSON change events; `messages`: the keys and values of topics
 //!
 //! Invariant: the result is an ordinary `filesystem` table. A later record that does not match its columns is
 //! an error or a warning, never a silently different value.
 
 mod blanks;
+mod changes;
 mod csv;
 mod json;
 mod log;
+mod messages;
 mod partitions;
 mod scan;
 mod self_described;
@@ -21,6 +24,8 @@ use streamkeeper_text::{Charset, CharsetGuess};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
+#[doc(hidden)]
+pub use self::messages::{MessageSchema, infer_messages};
 use self::scan::ScanSource;
 #[doc(hidden)]
 pub use self::scan::scan_size;
@@ -67,6 +72,17 @@ struct Sample {
     tail: Vec<u8>,
     /// The file, if its remainder can be scanned.
     source: Option<ScanSource>,
+}
+
+impl Sample {
+    fn of_lines(lines: &[Vec<u8>]) -> Self {
+        Self {
+            name: "the sample".to_owned(),
+            bytes: lines.join(&b'\n'),
+            is_whole_file: true,
+            ..Self::default()
+        }
+    }
 }
 
 /// The table options that the user has already specified.
@@ -313,6 +329,10 @@ fn infer(samples: &[Sample], user_options: &UserOptions, scan_budget: u64) -> Re
                 remarks: Vec::new(),
                 warnings: Vec::new(),
             });
+        }
+        Some("canal-json" | "debezium-json" | "maxwell-json" | "ogg-json") => {
+            let events = samples.iter().flat_map(|sample| sample.bytes.split(|byte| *byte == b'\n'));
+            return changes::infer(&Options::new("files", "filesystem", &user_options.options), events);
         }
         Some(other) => return Err(format!("columns cannot be inferred for format '{other}'")),
         None if user_options.csv.is_some() => match detect_layout(first) {

@@ -20,6 +20,8 @@ mod built_in;
 mod catalogs;
 mod databases;
 mod external;
+#[doc(hidden)]
+pub mod inferred;
 mod jar;
 mod lazy_entry;
 mod like;
@@ -362,6 +364,9 @@ impl Catalog {
                 };
                 let mut base = base.clone();
                 base.remove_catalog_options();
+                if inferred::has_physical_columns(create) {
+                    base.reduce_to_template();
+                }
                 like::merge(&base, create, &like.options)?
             }
         };

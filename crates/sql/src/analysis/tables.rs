@@ -8,6 +8,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::MetadataColumn;
 
 use super::watermark_options;
+use crate::catalog::inferred::INFERRED_OPTION;
 use crate::error::{ErrorKind, SqlError};
 use crate::plan::clock_series::has_clock_series;
 use crate::plan::table::Metadata;
@@ -26,12 +27,12 @@ pub(crate) fn descriptor(table: &Table, base_dir: &std::path::Path) -> TableDesc
         options: table
             .options
             .iter()
-            .filter(|(key, _)| !watermark_options::is_watermark_option(key))
+            .filter(|(key, _)| !watermark_options::is_watermark_option(key) && *key != INFERRED_OPTION)
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect(),
         primary_key: table.primary_key.iter().filter_map(physical).collect(),
         base_dir: base_dir.to_owned(),
-        inferred: table.inferred,
+        inferred: table.inferred || table.options.contains_key(INFERRED_OPTION),
         may_be_absent: table.may_be_absent,
         cuts_times: table.watermark.is_some(),
         partition_keys: table.partition_keys.clone(),

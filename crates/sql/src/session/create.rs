@@ -7,7 +7,8 @@ use streamkeeper_types::schema::Field;
 use super::tables::CatalogResolver;
 use super::{Result, Session, tables};
 use crate::binder::Binder;
-use crate::catalog::{CatalogObject, CatalogView, CreateOutcome, DEFAULT_CATALOG, ObjectPath};
+use crate::catalog::{CatalogObject, CatalogTable, CatalogView, CreateOutcome, DEFAULT_CATALOG, ObjectPath};
+use crate::error::SqlError;
 use crate::expr::EvalContext;
 use crate::parser::{AlterView, CreateTable, CreateView};
 use crate::plan::fields;
@@ -26,20 +27,39 @@ pub(super) fn view_fields(
 
 impl Session {
     pub(super) fn create_table(&mut self, create: &CreateTable) -> Result<CreateOutcome> {
-        let table =
-            tables::build_catalog_table(&self.catalog, create, &self.context(), &self.jar_connectors())?;
-        // Such a definition is valid as a template for LIKE.
-        if table.columns.is_empty() {
-            self.warnings.push(format!(
-                "the table {} has no columns: declare them, or query a file by its path, as in SELECT * FROM \
-                 'orders.csv', which infers them",
-                create.name.0
-            ));
-        }
-
+        let table = self.define_table(create)?;
         let created = self.catalog.add_table(create, table)?;
         self.warn_of_different_definition(&created);
         Ok(created)
+    }
+
+    /// Builds the definition of a new table. One that is incomplete without physical columns takes them from its source.
+    fn define_table(&mut self, create: &CreateTable) -> Result<CatalogTable> {
+        let build = |create: &CreateTable| {
+            tables::build_catalog_table(&self.catalog, create, &self.context(), &self.jar_connectors())
+        };
+        let declared = build(create);
+        if declared.as_ref().is_ok_and(|table| !table.columns.is_empty()) {
+            return declared;
+        }
+
+        let name = &create.name.0;
+        let advice = match self.with_inferred_schema(create) {
+            Ok(Some(completed)) => return build(&completed),
+            Ok(None) => "declare them, unless it is a template for LIKE".to_owned(),
+            Err(error) if declared.is_ok() => {
+                format!("their inference has failed, so it is only a template for LIKE. {error}")
+            }
+            Err(error) => {
+                return Err(SqlError::validation(
+                    format!("cannot infer the columns of {name}: {error}"),
+                    name.span(),
+                ));
+            }
+        };
+        let table = declared?;
+        self.warnings.push(format!("the table {name} has no columns: {advice}"));
+        Ok(table)
     }
 
     pub(super) fn create_view(&mut self, create: &CreateView) -> Result<()> {

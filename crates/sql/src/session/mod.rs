@@ -31,6 +31,7 @@ mod dispatch;
 mod explain;
 mod files;
 mod functions;
+mod inference;
 mod job;
 mod materialized;
 mod modules;

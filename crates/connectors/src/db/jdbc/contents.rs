@@ -46,37 +46,38 @@ fn same_key_sql(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget, staging: &
     Vec::from_iter(keys.iter().map(|key| format!("{name}.{key} = {staging}.{key}"))).join(" AND ")
 }
 
-/// The statement that deletes the rows of `target` that no staged row replaces.
-pub(super) fn delete_unstaged_sql(target: &JdbcWriteTarget, staging: &str) -> String {
-    let delete = format!("DELETE FROM {}", target.name);
+/// The FROM and WHERE clauses for the rows of `target` that no staged row replaces.
+pub(super) fn unstaged_rows_sql(target: &JdbcWriteTarget, staging: &str) -> String {
     if target.keys.is_empty() {
-        return delete;
+        return target.name.clone();
     }
-    format!("{delete} WHERE NOT EXISTS (SELECT 1 FROM {staging} WHERE {})", same_key_sql(target, staging))
+    format!(
+        "{} WHERE NOT EXISTS (SELECT 1 FROM {staging} WHERE {})",
+        target.name,
+        same_key_sql(target, staging)
+    )
 }
 
-/// Makes `target` equal to the staging table in one transaction. A row whose key is in both tables is updated
-/// in place. This preserves its other columns, and the foreign keys that refer to it.
-pub(super) fn publish_staging(
+/// The statements that write the staged rows to `target`. A row whose key is in both tables is updated in place.
+/// This preserves its other columns, and the foreign keys that refer to it.
+pub(super) fn merge_statements(
     dialect: &dyn Dialect,
-    session: &mut dyn Session,
     target: &JdbcWriteTarget,
     staging: &str,
-) -> Result<(), DatabaseError> {
-    let JdbcWriteTarget { name, columns, keys } = target;
+) -> Vec<String> {
+    let JdbcWriteTarget { name, columns, keys, .. } = target;
     let column_list = columns.join(", ");
     let insert = format!("INSERT INTO {name} ({column_list}) SELECT {column_list} FROM {staging}");
-
-    let mut statements = vec![delete_unstaged_sql(target, staging)];
     if keys.is_empty() {
-        statements.push(insert);
-    } else {
-        let same_key = same_key_sql(target, staging);
-        let values: Vec<&String> = columns.iter().filter(|column| !keys.contains(column)).collect();
-        if !values.is_empty() {
-            statements.push(dialect.update_from_sql(name, staging, &values, &same_key));
-        }
-        statements.push(format!("{insert} WHERE NOT EXISTS (SELECT 1 FROM {name} WHERE {same_key})"));
+        return vec![insert];
     }
-    session.execute_atomically(&statements)
+
+    let mut statements = Vec::new();
+    let same_key = same_key_sql(target, staging);
+    let values: Vec<&String> = columns.iter().filter(|column| !keys.contains(column)).collect();
+    if !values.is_empty() {
+        statements.push(dialect.update_from_sql(name, staging, &values, &same_key));
+    }
+    statements.push(format!("{insert} WHERE NOT EXISTS (SELECT 1 FROM {name} WHERE {same_key})"));
+    statements
 }

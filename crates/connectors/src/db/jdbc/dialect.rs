@@ -10,8 +10,16 @@ use streamkeeper_types::schema::Field;
 use super::condition::{Constant, SqlBounds};
 use super::decoder::SelectedColumn;
 use super::stored::{StoredColumn, StoredTable};
+use super::target::TargetDialect;
 use crate::db::DatabaseError;
 use crate::db::values::Row;
+
+/// The delay before the first retry. It grows linearly, so that the default number of retries takes as long
+/// as in Flink.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The SQLSTATE of a unique violation.
+pub(super) const UNIQUE_VIOLATION: &str = "23505";
 
 /// The SQL dialect of a database, together with the address of one server.
 pub(super) trait Dialect: Send + Sync {
@@ -62,6 +70,9 @@ pub(super) trait Dialect: Send + Sync {
     /// An UPDATE statement that joins `source` and `target` on `condition`, and copies `columns` from
     /// `source` to `target`.
     fn update_from_sql(&self, target: &str, source: &str, columns: &[&String], condition: &str) -> String;
+
+    /// How a sink finds and handles the constraints of its table.
+    fn target_dialect(&self) -> &'static dyn TargetDialect;
 
     /// An encoder that produces one line per row for [`Session::write`].
     fn encoder(&self, table: &StoredTable, columns: &[Field]) -> Box<dyn Encoder>;
@@ -125,15 +136,19 @@ pub(super) trait Session: Send {
         self.execute("ROLLBACK")
     }
 
-    /// Writes those upserts that only wait for each other's unique values, if the table allows that. During a
-    /// `pause`, their earlier rows are absent, so that other sessions can take those values.
-    fn swap(
-        &mut self,
-        _table: &JdbcWriteTarget,
-        _upserts: &[Change<'_>],
-        _pause: Duration,
-    ) -> Result<(), DatabaseError> {
+    /// Like [`Session::roll_back`], but continues the transaction from a savepoint.
+    fn roll_back_to(&mut self, savepoint: &str) -> Result<(), DatabaseError> {
+        self.execute(&format!("ROLLBACK TO SAVEPOINT {savepoint}"))
+    }
+
+    /// Sets the session variables that encoded values refer to. It must precede each use of such values.
+    fn prepare_for_values(&mut self) -> Result<(), DatabaseError> {
         Ok(())
+    }
+
+    /// Runs `;`-separated writes, until one fails.
+    fn execute_script(&mut self, script: &str) -> Result<(), DatabaseError> {
+        self.execute(script)
     }
 
     /// Writes rows in one transaction.
@@ -155,6 +170,8 @@ pub(super) struct JdbcWriteTarget {
     pub(super) name: String,
     pub(super) columns: Vec<String>,
     pub(super) keys: Vec<String>,
+    /// Whether rows with different keys can collide in a unique index.
+    pub(super) has_other_unique_keys: bool,
 }
 
 /// Rows to write, encoded by [`Dialect::encoder`].

@@ -16,8 +16,8 @@ use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::database::{JdbcTable, MalformedRow, Scanned};
 use super::decoder::{RowDecoder, select_list};
+use super::dialect::RETRY_DELAY;
 use super::dialect::{LookupQuery, Session};
-use super::sink::RETRY_DELAY;
 use super::stored::StoredTable;
 use crate::api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable, Matches};
 use crate::api::table::{ScanRequest, TableDescriptor};

@@ -9,6 +9,7 @@
 //! - `source`: scans a table; `scan_partitions`: partitioned scans
 //! - `lookup`: lookups by key; `postgres_lookup`, `mysql_lookup`: their queries
 //! - `sink`: writes rows, as upserts if there is a primary key; `pool`: the connections that sinks share
+//! - `target`: the constraints of a sink's table; `postgres_target`, `mysql_target`: their queries
 
 mod catalog;
 mod clause;
@@ -21,16 +22,18 @@ mod dialect;
 mod lookup;
 mod mysql;
 mod mysql_lookup;
+mod mysql_target;
 mod mysql_writer;
 mod pool;
 mod postgres;
 mod postgres_lookup;
-mod postgres_swap;
+mod postgres_target;
 mod postgres_writer;
 mod scan_partitions;
 mod sink;
 mod source;
 mod stored;
+mod target;
 
 use std::sync::Arc;
 
@@ -49,9 +52,11 @@ use self::sink::JdbcSink;
 use self::source::JdbcSource;
 use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
+use crate::api::catalog::ExternalTable;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
 use crate::api::contents::ContentsSupport;
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use crate::db::definition::{Vendor, common_definition};
 use crate::db::values::LEGACY_CONVERSIONS;
 use crate::flush_size::FlushInterval;
 use crate::upsert::merging_updates;
@@ -75,6 +80,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
     capabilities.operational_options = &["sink.buffer-flush.*", "sink.max-retries", "scan.partition.num"];
     capabilities.rereading = Some(Rereading::ALWAYS);
+    capabilities.infer_schema = Some(infer_schema);
     capabilities.url_option = Some("url");
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
@@ -130,6 +136,15 @@ const OPTIONS: &[OptionSpec] = &[
     ignored("sink.parallelism"),
     fixed("filter.handling.policy", "always"),
 ];
+
+fn infer_schema(table: &TableDescriptor, options: &Options<'_>) -> Result<ExternalTable, ConnectorError> {
+    let database = JdbcTable::from_options(table, options)?;
+    let vendor = Vendor::of_url(&database.redacted_url);
+    let definition = database.dialect.connect().and_then(|mut session| {
+        common_definition(vendor, std::slice::from_ref(&database.table), |query| session.query(query))
+    });
+    definition.map_err(|failure| ConnectorError::invalid(failure.during(&database.redacted_url).to_string()))
+}
 
 fn table_source(
     table: &TableDescriptor,

@@ -14,8 +14,10 @@ use super::condition::{Constant, SqlBounds};
 use super::decoder::{Conversion, SelectedColumn};
 use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
 use super::mysql_lookup::lookup_query;
+use super::mysql_target::MySqlTarget;
 use super::mysql_writer;
 use super::stored::{StoredColumn, StoredTable, WrittenColumn};
+use super::target::TargetDialect;
 use crate::db::mysql::client::{Address, Connection, Value};
 use crate::db::mysql::values::zone::{ServerZone, TimeRules, ZONE_VARIABLE};
 use crate::db::mysql::values::{
@@ -206,7 +208,7 @@ impl Dialect for MySql {
     }
 
     fn create_staging_sql(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String> {
-        let JdbcWriteTarget { name, columns, keys } = target;
+        let JdbcWriteTarget { name, columns, keys, .. } = target;
         let key =
             if keys.is_empty() { String::new() } else { format!("(PRIMARY KEY ({}))", keys.join(", ")) };
         vec![format!(
@@ -219,6 +221,10 @@ impl Dialect for MySql {
         let assignments: Vec<String> =
             columns.iter().map(|column| format!("{target}.{column} = {source}.{column}")).collect();
         format!("UPDATE {target} JOIN {source} ON {condition} SET {}", assignments.join(", "))
+    }
+
+    fn target_dialect(&self) -> &'static dyn TargetDialect {
+        &MySqlTarget
     }
 
     fn encoder(&self, table: &StoredTable, columns: &[Field]) -> Box<dyn Encoder> {
@@ -296,12 +302,19 @@ impl Session for MySqlSession {
         self.connection.run(statement.as_bytes(), &mut |_| true)
     }
 
+    fn prepare_for_values(&mut self) -> Result<(), DatabaseError> {
+        self.fix_offset()
+    }
+
+    fn execute_script(&mut self, script: &str) -> Result<(), DatabaseError> {
+        self.connection.run_all(script.as_bytes(), &mut |_| ()).map_err(mysql_writer::recognize_collision)
+    }
+
     fn detach_from_task(&mut self) -> Option<AbortHandle> {
         self.connection.detach_from_task()
     }
 
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
-        self.fix_offset()?;
         mysql_writer::write(&mut self.connection, table, rows)
     }
 }

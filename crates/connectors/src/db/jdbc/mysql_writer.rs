@@ -4,7 +4,7 @@
 //! the rows before or after it.
 
 use super::copy_text::describe_row;
-use super::dialect::{Change, JdbcWriteTarget, Rows};
+use super::dialect::{Change, JdbcWriteTarget, Rows, UNIQUE_VIOLATION};
 use crate::db::DatabaseError;
 use crate::db::mysql::client::Connection;
 
@@ -12,20 +12,65 @@ use crate::db::mysql::client::Connection;
 /// `max_allowed_packet`.
 const MAX_MESSAGE_BYTES: usize = 900 << 10;
 
+/// Maximum number of keys in one DELETE. The optimizer scans the table if a condition needs too much memory.
+const MAX_DELETED_KEYS: usize = 500;
+
+/// `EXP` overflows for this argument, and the server quotes it in the error.
+const COLLISION_MARKER: &str = "710235050";
+
+/// The clause that turns an INSERT into an upsert.
+pub(super) fn on_duplicate_clause(table: &JdbcWriteTarget) -> String {
+    let JdbcWriteTarget { columns, keys, .. } = table;
+    let Some(first_key) = keys.first() else { return String::new() };
+    let values = columns.iter().filter(|column| !keys.contains(column));
+    let mut assignments = Vec::from_iter(values.map(|column| format!("{column} = VALUES({column})")));
+
+    if table.has_other_unique_keys {
+        // The server updates the row that collides in any unique key, so raise an error if that is another row.
+        let is_same_row =
+            Vec::from_iter(keys.iter().map(|key| format!("{key} = VALUES({key})"))).join(" AND ");
+        let guard = format!("EXP({COLLISION_MARKER} * IF({is_same_row}, 0, 1))");
+        assignments.insert(0, format!("{first_key} = IF({guard} > 0, {first_key}, NULL)"));
+    } else if assignments.is_empty() {
+        assignments.push(format!("{first_key} = VALUES({first_key})"));
+    }
+    format!(" ON DUPLICATE KEY UPDATE {}", assignments.join(", "))
+}
+
+/// Converts the error that [`on_duplicate_clause`] provokes to a unique violation.
+pub(super) fn recognize_collision(failure: DatabaseError) -> DatabaseError {
+    if !failure.is("22003") || !failure.message.contains(COLLISION_MARKER) {
+        return failure;
+    }
+    let message = "Duplicate entry: another row has a unique value of the new row".to_owned();
+    DatabaseError { code: Some(UNIQUE_VIOLATION.to_owned()), message, ..failure }
+}
+
+/// Splits an encoded row into the expressions for its values.
+pub(super) fn split_tuple(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut is_quoted = false;
+    let mut depth = 0;
+    line[1..line.len() - b")\n".len()].split(move |byte| {
+        match byte {
+            b'\'' => is_quoted = !is_quoted,
+            b'(' if !is_quoted => depth += 1,
+            b')' if !is_quoted => depth -= 1,
+            _ => {}
+        }
+        *byte == b',' && !is_quoted && depth == 0
+    })
+}
+
 /// Writes rows in one transaction.
 pub(super) fn write(
     connection: &mut Connection,
     table: &JdbcWriteTarget,
     rows: Rows<'_>,
 ) -> Result<(), DatabaseError> {
-    let JdbcWriteTarget { name, columns, keys } = table;
+    let JdbcWriteTarget { name, columns, keys, .. } = table;
     let insert = format!("INSERT INTO {name} ({}) VALUES ", columns.join(", "));
-    // If all columns are key columns, assign the first one, as a no-op update.
-    let non_key_columns: Vec<&String> = columns.iter().filter(|column| !keys.contains(column)).collect();
-    let updated = if non_key_columns.is_empty() { keys.iter().take(1).collect() } else { non_key_columns };
-    let updates: Vec<String> = updated.iter().map(|column| format!("{column} = VALUES({column})")).collect();
-    let update = format!(" ON DUPLICATE KEY UPDATE {}", updates.join(", "));
-    let delete = format!("DELETE FROM {name} WHERE ({}) IN (", keys.join(", "));
+    let update = on_duplicate_clause(table);
+    let delete = format!("DELETE FROM {name} WHERE ");
 
     let mut message = StatementBatch { bytes: b"BEGIN;".to_vec(), statements: vec![Statement::default()] };
     match rows {
@@ -39,7 +84,7 @@ pub(super) fn write(
             for Change { key, row } in changes {
                 match row {
                     Some(row) => message.add((&insert, &update), row),
-                    None => message.add((&delete, ")"), key),
+                    None => message.add_delete(&delete, keys, key),
                 }
                 message.send_if_full(connection, table)?;
             }
@@ -67,18 +112,34 @@ struct Statement<'a> {
 }
 
 impl<'a> StatementBatch<'a> {
-    /// Appends a row to the last statement if it has the same template, and otherwise starts a new statement.
     fn add(&mut self, template: (&'a str, &'a str), line: &'a [u8]) {
-        if self.statements.last().is_none_or(|last| last.template != template || last.rows.is_empty()) {
-            self.end_statement();
-            self.bytes.extend_from_slice(template.0.as_bytes());
-            self.statements.push(Statement { template, rows: Vec::new() });
-        } else {
-            self.bytes.push(b',');
-        }
+        self.start_row(template, ",", usize::MAX, line);
         self.bytes.extend_from_slice(line.strip_suffix(b"\n").unwrap_or(line));
-        if let Some(last) = self.statements.last_mut() {
-            last.rows.push(line);
+    }
+
+    /// Compares each column separately, because MariaDB uses no index for `(a, b) IN ((1, 2))`.
+    fn add_delete(&mut self, delete: &'a str, columns: &[String], key: &'a [u8]) {
+        self.start_row((delete, ""), " OR ", MAX_DELETED_KEYS, key);
+        for (index, (column, value)) in columns.iter().zip(split_tuple(key)).enumerate() {
+            let conjunction = if index > 0 { " AND " } else { "" };
+            for part in [conjunction.as_bytes(), column.as_bytes(), b"=", value] {
+                self.bytes.extend_from_slice(part);
+            }
+        }
+    }
+
+    /// Continues the last statement if it has the same template and room for a row, and otherwise starts one.
+    fn start_row(&mut self, template: (&'a str, &'a str), separator: &str, max_rows: usize, line: &'a [u8]) {
+        match self.statements.last_mut() {
+            Some(last) if last.template == template && (1..max_rows).contains(&last.rows.len()) => {
+                self.bytes.extend_from_slice(separator.as_bytes());
+                last.rows.push(line);
+            }
+            _ => {
+                self.end_statement();
+                self.bytes.extend_from_slice(template.0.as_bytes());
+                self.statements.push(Statement { template, rows: vec![line] });
+            }
         }
     }
 
@@ -117,9 +178,11 @@ impl<'a> StatementBatch<'a> {
         match (run, mismatch) {
             (Ok(()), None) => Ok(()),
             (Ok(()), Some(message)) => Err(DatabaseError::settings(message)),
-            (Err(failure), _) => {
-                Err(with_offending_row(failure, table, statements.get(completed_statements)))
-            }
+            (Err(failure), _) => Err(with_offending_row(
+                recognize_collision(failure),
+                table,
+                statements.get(completed_statements),
+            )),
         }
     }
 }
@@ -154,6 +217,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn delete_compares_each_key_column() {
+        let mut message = StatementBatch::default();
+        for key in ["(1,'a,'')')\n", "(F(1,2),x'00')\n"] {
+            message.add_delete("D ", &["a".into(), "b".into()], key.as_bytes());
+        }
+        assert_eq!(String::from_utf8_lossy(&message.bytes), "D a=1 AND b='a,'')' OR a=F(1,2) AND b=x'00'");
+    }
+
+    #[test]
     fn statements_keep_the_order_of_changes() {
         let mut message = StatementBatch::default();
         for (template, line) in [
@@ -178,6 +250,7 @@ mod tests {
             name: "`t`".into(),
             columns: vec!["`id`".into(), "`v`".into()],
             keys: vec!["`id`".into()],
+            has_other_unique_keys: false,
         };
         let rows = vec![&b"(1,'a')\n"[..], b"(2,'abc')\n"];
         let statement = Statement { template: ("INSERT INTO", ""), rows };

@@ -9,17 +9,13 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use arrow::array::RecordBatch;
 use streamkeeper_dataflow::interrupt;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_db_client::AbortHandle;
-use streamkeeper_types::schema::Field;
 
 use super::database::JdbcTable;
-use super::dialect::{Change, Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
-use super::stored::StoredTable;
+use super::dialect::{Dialect, Session};
 use crate::db::DatabaseError;
-use crate::db::values::Row;
 
 /// The size of a pool, unless a sink's parallelism is higher.
 const MAX_CONNECTIONS: usize = 8;
@@ -58,11 +54,11 @@ impl ConnectionPool {
         Self { database: database.clone(), lineage: context.lineage.clone(), size }
     }
 
-    /// Returns a session on a writable server. It connects unless the shared connection is open.
-    pub(super) fn session(&self, purpose: Purpose) -> Result<Box<dyn Session>, DatabaseError> {
-        let session = PooledSession { connection: self.choose_connection(purpose) };
-        session.connection.run(|_| Ok(()))?;
-        Ok(Box::new(session))
+    /// Returns a connection to a writable server. It connects unless the shared connection is open.
+    pub(super) fn connect(&self, purpose: Purpose) -> Result<Arc<SharedConnection>, DatabaseError> {
+        let connection = self.choose_connection(purpose);
+        connection.run(|_| Ok(()))?;
+        Ok(connection)
     }
 
     fn choose_connection(&self, purpose: Purpose) -> Arc<SharedConnection> {
@@ -100,7 +96,7 @@ impl ConnectionPool {
     }
 }
 
-struct SharedConnection {
+pub(super) struct SharedConnection {
     dialect: Arc<dyn Dialect>,
     purpose: Purpose,
     first_thread: ThreadId,
@@ -165,7 +161,7 @@ impl SharedConnection {
     }
 
     /// Makes one call on the connection. After a failure, the connection is rolled back or closed.
-    fn run<T>(
+    pub(super) fn run<T>(
         &self,
         call: impl FnOnce(&mut dyn Session) -> Result<T, DatabaseError>,
     ) -> Result<T, DatabaseError> {
@@ -181,58 +177,5 @@ impl SharedConnection {
             lease.reusable = Some(connection);
         }
         result
-    }
-}
-
-/// A session that leases its connection for each call.
-struct PooledSession {
-    connection: Arc<SharedConnection>,
-}
-
-impl Session for PooledSession {
-    fn select(&mut self, query: &str, on_row: &mut dyn FnMut(Row<'_>) -> bool) -> Result<(), DatabaseError> {
-        // Skip the unwanted rows instead of stopping, which would make the connection unusable.
-        let mut wants_more = true;
-        self.connection.run(|session| {
-            session.select(query, &mut |row| {
-                wants_more = wants_more && on_row(row);
-                true
-            })
-        })
-    }
-
-    fn lookup_query(
-        &mut self,
-        table: &StoredTable,
-        selected: &str,
-        keys: (&[Field], &RecordBatch),
-    ) -> Result<LookupQuery, DatabaseError> {
-        self.connection.run(|session| session.lookup_query(table, selected, keys))
-    }
-
-    fn execute(&mut self, statement: &str) -> Result<(), DatabaseError> {
-        self.connection.run(|session| session.execute(statement))
-    }
-
-    fn execute_atomically(&mut self, statements: &[String]) -> Result<(), DatabaseError> {
-        self.connection.run(|session| session.execute_atomically(statements))
-    }
-
-    fn roll_back(&mut self) -> Result<(), DatabaseError> {
-        // The failed call has rolled back already.
-        Ok(())
-    }
-
-    fn swap(
-        &mut self,
-        table: &JdbcWriteTarget,
-        upserts: &[Change<'_>],
-        pause: Duration,
-    ) -> Result<(), DatabaseError> {
-        self.connection.run(|session| session.swap(table, upserts, pause))
-    }
-
-    fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
-        self.connection.run(|session| session.write(table, rows))
     }
 }

@@ -1,7 +1,6 @@
 //! The JDBC dialect for PostgreSQL. Rows are read with `COPY`.
 
 use std::convert::Infallible;
-use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::notice;
@@ -12,10 +11,12 @@ use streamkeeper_types::schema::{Field, TypeKind};
 use super::condition::{Constant, SqlBounds};
 use super::copy_text::CopyTextEncoder;
 use super::decoder::{Conversion, SelectedColumn};
-use super::dialect::{Change, Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
+use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
 use super::postgres_lookup::lookup_query;
+use super::postgres_target::PostgresTarget;
 use super::postgres_writer;
 use super::stored::{StoredColumn, StoredTable};
+use super::target::TargetDialect;
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Address, Connection, literal, quoted};
 use crate::db::postgres::values::{for_each_copy_value, output_settings, stored_type};
@@ -176,7 +177,7 @@ impl Dialect for Postgres {
     }
 
     fn create_staging_sql(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String> {
-        let JdbcWriteTarget { name, columns, keys } = target;
+        let JdbcWriteTarget { name, columns, keys, .. } = target;
         let mut statements = vec![format!(
             "CREATE TEMPORARY TABLE {staging} AS SELECT {} FROM {name} LIMIT 0",
             columns.join(", ")
@@ -191,6 +192,10 @@ impl Dialect for Postgres {
         let assignments: Vec<String> =
             columns.iter().map(|column| format!("{column} = {source}.{column}")).collect();
         format!("UPDATE {target} SET {} FROM {source} WHERE {condition}", assignments.join(", "))
+    }
+
+    fn target_dialect(&self) -> &'static dyn TargetDialect {
+        &PostgresTarget
     }
 
     fn encoder(&self, table: &StoredTable, columns: &[Field]) -> Box<dyn Encoder> {
@@ -267,13 +272,9 @@ impl Session for PostgresSession {
         self.connection.roll_back()
     }
 
-    fn swap(
-        &mut self,
-        table: &JdbcWriteTarget,
-        upserts: &[Change<'_>],
-        pause: Duration,
-    ) -> Result<(), DatabaseError> {
-        super::postgres_swap::swap(&mut self.connection, table, upserts, pause)
+    fn roll_back_to(&mut self, savepoint: &str) -> Result<(), DatabaseError> {
+        self.connection.settle()?;
+        self.execute(&format!("ROLLBACK TO SAVEPOINT {savepoint}"))
     }
 
     fn detach_from_task(&mut self) -> Option<AbortHandle> {

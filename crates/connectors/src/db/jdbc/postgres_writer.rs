@@ -18,11 +18,11 @@ const CONSTRAINT_VIOLATIONS: [&str; 2] = ["23502", "23514"];
 
 /// A table's row type and columns on the server.
 #[derive(PartialEq, Eq)]
-pub(super) struct Layout {
+struct Layout {
     /// The row type, schema-qualified because a bare name such as `date` could mean a built-in type.
-    pub(super) row_type: String,
+    row_type: String,
     /// The quoted column names, in the order of the row type.
-    pub(super) columns: Vec<String>,
+    columns: Vec<String>,
 }
 
 /// Writes rows in one transaction.
@@ -102,10 +102,7 @@ fn copy_statement(JdbcWriteTarget { name, columns, .. }: &JdbcWriteTarget) -> St
     format!("COPY {name} ({}) FROM STDIN", columns.join(", "))
 }
 
-pub(super) fn query_layout(
-    connection: &mut Connection,
-    table: &JdbcWriteTarget,
-) -> Result<Layout, DatabaseError> {
+fn query_layout(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<Layout, DatabaseError> {
     let query = format!(
         "SELECT a.attname, format('%I.%I', n.nspname, c.relname) FROM pg_attribute AS a JOIN pg_class AS c ON c.oid = a.attrelid JOIN pg_namespace \
          AS n ON n.oid = c.relnamespace WHERE c.oid = {}::regclass AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
@@ -121,13 +118,13 @@ pub(super) fn query_layout(
 }
 
 /// Converts the values of a `COPY` line to SQL literals.
-fn to_sql_literals(line: &[u8]) -> Vec<String> {
+pub(super) fn to_sql_literals(line: &[u8]) -> Vec<String> {
     text(line).map(|value| value.map_or_else(|| "NULL".to_owned(), |value| literal(&value))).collect()
 }
 
 /// Builds a script with one statement per change.
-pub(super) fn statement_per_change(
-    JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget,
+fn statement_per_change(
+    JdbcWriteTarget { name, columns, keys, .. }: &JdbcWriteTarget,
     changes: &[Change<'_>],
 ) -> String {
     let on_conflict = on_conflict_clause(columns, keys);
@@ -146,7 +143,7 @@ pub(super) fn statement_per_change(
 }
 
 /// The `ON CONFLICT` clause of an upsert. Empty for a table without a key.
-fn on_conflict_clause(columns: &[String], keys: &[String]) -> String {
+pub(super) fn on_conflict_clause(columns: &[String], keys: &[String]) -> String {
     if keys.is_empty() {
         return String::new();
     }
@@ -209,7 +206,10 @@ fn change_statements(
 
 /// The upsert statement. Among equal keys the last change wins. Deletions are applied by an earlier
 /// statement.
-fn upsert_statement(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, layout: &Layout) -> String {
+fn upsert_statement(table: &JdbcWriteTarget, layout: &Layout) -> String {
+    let JdbcWriteTarget { name, columns, keys, has_other_unique_keys } = table;
+    // A row may take a unique value that an earlier row has given up.
+    let arrival_order = if *has_other_unique_keys { " ORDER BY place" } else { "" };
     let list = |names: &[String]| names.join(", ");
     let written = list(&column_aliases(columns, layout));
     let by = list(&column_aliases(keys, layout));
@@ -219,7 +219,7 @@ fn upsert_statement(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, l
     };
     format!(
         "INSERT INTO {name} ({}) SELECT {written} FROM (SELECT {last}* FROM ROWS FROM (unnest($1::{}[]), unnest($2::bool[])) \
-         WITH ORDINALITY AS g ({}, gone, place) ORDER BY {order}) AS last WHERE NOT gone{}",
+         WITH ORDINALITY AS g ({}, gone, place) ORDER BY {order}) AS last WHERE NOT gone{arrival_order}{}",
         list(columns),
         layout.row_type,
         field_aliases(layout),
@@ -321,7 +321,12 @@ mod tests {
     #[test]
     fn delete_and_upsert_statements_are_built_only_for_changes_of_their_kind() {
         let names = |names: &[&str]| names.iter().map(|name| quoted(name)).collect::<Vec<_>>();
-        let table = JdbcWriteTarget { name: quoted("t"), columns: names(&["v", "k"]), keys: names(&["k"]) };
+        let table = JdbcWriteTarget {
+            name: quoted("t"),
+            columns: names(&["v", "k"]),
+            keys: names(&["k"]),
+            has_other_unique_keys: false,
+        };
         let layout = Layout { row_type: "public.t".into(), columns: names(&["k", "other", "v"]) };
 
         let run = |changes: &[Change<'_>]| {

@@ -1,32 +1,27 @@
-//! Finds the rows that the database rejects, writes the others, and reports the former as bad rows.
+//! Finds the changes that the database rejects, and writes the others.
 //!
-//! A unique or foreign key rejects a row because of other rows. Such a *conflict* is retried for as long as
-//! its error is pending.
+//! A unique or foreign key rejects a change because of other rows. Such *conflicts* can be many, so queries find
+//! them in bulk. Bisection finds all other rejections.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
-use arrow::array::{ArrayRef, Int8Array, RecordBatch, new_null_array};
-use streamkeeper_dataflow::sink::SinkWriter;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
-use streamkeeper_types::row_kind::INSERT;
+use streamkeeper_dataflow::interrupt;
 
-use super::super::contents::{delete_unstaged_sql, publish_staging};
-use super::super::dialect::{Change, JdbcWriteTarget, Rows, Session};
-use super::Writer;
+use super::super::copy_text::describe_row;
+use super::super::dialect::{Change, JdbcWriteTarget, Rows, Session, UNIQUE_VIOLATION};
+use super::super::target::is_true;
+use super::statements::{Obstacle, Probe, RowSql};
 use crate::db::DatabaseError;
 
-/// The delay before conflicts are retried. It grows by a millisecond per conflict, to bound the server's load.
-const CONFLICT_RETRY_DELAY_MS: i64 = 200;
+const FOREIGN_KEY_VIOLATION: &str = "23503";
 
-/// How long the unique values of conflicts are released, in retry delays, so that other subtasks retry meanwhile.
-const RELEASE_DELAYS: i64 = 2;
+/// Maximum number of rows that one query asks about.
+pub(super) const MAX_QUERY_ROWS: usize = 50;
 
-/// The time between two releases, in retry delays. The subtask writes nothing during a release.
-const RELEASE_INTERVAL_DELAYS: i64 = 8;
+/// A script is sent when it reaches this size.
+const SCRIPT_BYTES: usize = 256 << 10;
 
-/// The SQLSTATE of a unique violation.
-const UNIQUE_VIOLATION: &str = "23505";
+const SAVEPOINT: &str = "streamkeeper_attempt";
 
 /// Why the database has rejected a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,195 +52,232 @@ pub(super) fn is_rejection(failure: &DatabaseError) -> bool {
     rejection_kind(failure).is_some()
 }
 
-/// A change that waits for other rows to change.
-pub(super) struct Conflict {
-    row: RecordBatch,
-    /// The encoded row, if another row has one of its unique values.
-    duplicate: Option<Vec<u8>>,
+pub(super) fn is_conflict(failure: &DatabaseError) -> bool {
+    rejection_kind(failure) == Some(RejectionKind::Conflict)
+}
+
+/// Whether the server has rejected a statement for good, and the connection is intact.
+pub(super) fn is_statement_error(failure: &DatabaseError) -> bool {
+    !failure.is_transient && failure.code.is_some()
 }
 
 pub(super) struct Rejection {
-    /// The row's number in the writer's input.
-    number: u64,
-    key: Vec<u8>,
-    failure: DatabaseError,
+    pub(super) failure: DatabaseError,
+    /// Whether this is a delete that the server would accept, but that would cascade to rows of the job.
+    pub(super) would_cascade: bool,
 }
 
-/// Bisects `changes`, which have failed together with `failure`. The valid ones are written in order.
-pub(super) fn isolate(
-    session: &mut dyn Session,
-    target: &JdbcWriteTarget,
-    changes: &[(u64, Change<'_>)],
-    failure: DatabaseError,
-) -> Result<Vec<Rejection>, DatabaseError> {
-    let Some(kind) = rejection_kind(&failure) else { return Err(failure) };
-    if interrupt::check().is_err() {
-        return Err(failure);
+/// The rejections by the index of their change.
+pub(super) type Rejections = BTreeMap<usize, Rejection>;
+
+/// A session in which a failed step has no effect, and leaves the session usable.
+pub(super) struct Steps<'a> {
+    pub(super) session: &'a mut dyn Session,
+    /// Whether the steps are part of an open transaction. Otherwise each one commits.
+    pub(super) is_in_transaction: bool,
+}
+
+impl<'a> Steps<'a> {
+    pub(super) fn committing(session: &'a mut dyn Session) -> Self {
+        Self { session, is_in_transaction: false }
     }
 
-    session.roll_back()?;
-    if let [(number, change)] = changes {
-        // The table cannot hold such a key, so there is nothing to delete.
-        if change.row.is_none() && kind == RejectionKind::Value {
-            return Ok(Vec::new());
+    pub(super) fn attempt<T>(
+        &mut self,
+        step: impl FnOnce(&mut dyn Session) -> Result<T, DatabaseError>,
+    ) -> Result<T, DatabaseError> {
+        interrupt::check().map_err(|error| DatabaseError::settings(error.to_string()))?;
+        if self.is_in_transaction {
+            self.session.execute(&format!("SAVEPOINT {SAVEPOINT}"))?;
         }
-        return Ok(vec![Rejection { number: *number, key: change.key.to_vec(), failure }]);
-    }
 
-    let mut rejections = Vec::new();
-    for half in changes.chunks(changes.len().div_ceil(2)) {
-        if let Err(failure) = write_changes(session, target, half) {
-            rejections.extend(isolate(session, target, half, failure)?);
+        let result = step(self.session);
+        match &result {
+            Ok(_) => {}
+            Err(failure) if !is_statement_error(failure) => return result,
+            Err(_) if self.is_in_transaction => self.session.roll_back_to(SAVEPOINT)?,
+            Err(_) => self.session.roll_back()?,
         }
-    }
-    Ok(rejections)
-}
-
-/// Deletes the earlier rows of rejected keys. A row remains if the table rejects its delete too.
-pub(super) fn delete_keys(
-    session: &mut dyn Session,
-    target: &JdbcWriteTarget,
-    rejections: &[Rejection],
-) -> Result<(), DatabaseError> {
-    if target.keys.is_empty() || rejections.is_empty() {
-        return Ok(());
+        if self.is_in_transaction {
+            self.session.execute(&format!("RELEASE SAVEPOINT {SAVEPOINT}"))?;
+        }
+        result
     }
 
-    let deletes = rejections.iter().map(|Rejection { number, key, .. }| (*number, Change { key, row: None }));
-    let deletes = Vec::from_iter(deletes);
-    write_changes(session, target, &deletes)
-        .or_else(|failure| isolate(session, target, &deletes, failure).map(drop))
-}
-
-pub(super) fn write_changes(
-    session: &mut dyn Session,
-    target: &JdbcWriteTarget,
-    changes: &[(u64, Change<'_>)],
-) -> Result<(), DatabaseError> {
-    let changes = changes.iter().map(|(_, change)| *change);
-    if target.keys.is_empty() {
-        let lines: Vec<&[u8]> = changes.filter_map(|change| change.row).collect();
-        return session.write(target, Rows::Appends { lines: &lines.concat(), count: lines.len() });
-    }
-    session.write(target, Rows::KeyedChanges(&Vec::from_iter(changes)))
-}
-
-impl Writer {
-    pub(super) fn report(&mut self, rejections: Vec<Rejection>) -> OperatorResult<()> {
-        for Rejection { number, key, failure } in rejections {
-            let row = self.input.row(number);
-            // A later row of the key could not be encoded.
-            if self.screen.is_pending(&row)? {
-                continue;
+    /// Executes all statements, or none.
+    pub(super) fn execute(&mut self, statements: &[String]) -> Result<(), DatabaseError> {
+        let commits = !self.is_in_transaction;
+        self.attempt(|session| {
+            let mut script = String::from(if commits { "BEGIN;" } else { "" });
+            for statement in statements {
+                if script.len() >= SCRIPT_BYTES {
+                    session.execute_script(&std::mem::take(&mut script))?;
+                }
+                script.extend([statement, ";"]);
             }
+            if commits {
+                script.push_str("COMMIT");
+            }
+            if script.is_empty() { Ok(()) } else { session.execute_script(&script) }
+        })
+    }
 
-            let duplicate = match self.latest_changes.get(&key) {
-                Some((_, encoded)) if failure.is(UNIQUE_VIOLATION) => encoded.clone(),
-                _ => None,
-            };
-            let is_conflict = rejection_kind(&failure) == Some(RejectionKind::Conflict);
-            self.screen.reject(&row, self.sink.database.operation_error("cannot write", failure))?;
-            if is_conflict && self.screen.is_pending(&row)? {
-                self.conflicts.insert(key, Conflict { row, duplicate });
+    /// Executes those statements that the table accepts.
+    pub(super) fn execute_accepted(&mut self, statements: &[String]) -> Result<(), DatabaseError> {
+        bisect(statements, &mut |statements| self.execute(statements), &mut |_, _| ())
+    }
+
+    /// Returns the conditions that are true. One that cannot be evaluated, as without the SELECT privilege, is not.
+    fn evaluate<'c>(&mut self, conditions: BTreeSet<&'c str>) -> Result<BTreeSet<&'c str>, DatabaseError> {
+        let mut satisfied = BTreeSet::new();
+        for conditions in Vec::from_iter(conditions).chunks(MAX_QUERY_ROWS) {
+            let rows =
+                match self.attempt(|session| session.query(&format!("SELECT {}", conditions.join(", ")))) {
+                    Err(failure) if is_statement_error(&failure) => {
+                        tracing::debug!("cannot query for conflicting rows: {}", failure.message);
+                        continue;
+                    }
+                    rows => rows?,
+                };
+            for (condition, result) in conditions.iter().zip(rows.into_iter().flatten()) {
+                if result.is_some_and(|result| is_true(&result)) {
+                    satisfied.insert(*condition);
+                }
             }
         }
+        Ok(satisfied)
+    }
+}
 
-        if !self.conflicts.is_empty() {
-            let delay_ms = self.conflict_retry_delay_ms();
-            self.retry_conflicts_at.get_or_insert(self.clock.now_ms() + delay_ms);
+/// Writes the valid items in order, and passes each other one to `reject`.
+fn bisect<T>(
+    items: &[T],
+    write: &mut impl FnMut(&[T]) -> Result<(), DatabaseError>,
+    reject: &mut impl FnMut(&T, DatabaseError),
+) -> Result<(), DatabaseError> {
+    match (write(items), items) {
+        (Err(failure), [item]) if is_rejection(&failure) => {
+            reject(item, failure);
+            Ok(())
         }
-        Ok(())
-    }
-
-    fn conflict_retry_delay_ms(&self) -> i64 {
-        CONFLICT_RETRY_DELAY_MS + self.conflicts.len() as i64
-    }
-
-    /// Writes the buffered rows, and then the conflicts that these may have resolved.
-    pub(super) fn flush_with_conflicts(&mut self) -> OperatorResult<()> {
-        self.flush()?;
-        self.retry_conflicts()?;
-        self.swap_duplicates(Duration::ZERO)?;
-
-        // The rows that remain may wait for rows of other subtasks, which wait for them in turn.
-        let now_ms = self.clock.now_ms();
-        if !self.conflicts.is_empty() && self.release_values_at.is_some_and(|at| at <= now_ms) {
-            let delay_ms = self.conflict_retry_delay_ms();
-            self.release_values_at = Some(now_ms + RELEASE_INTERVAL_DELAYS * delay_ms);
-            self.swap_duplicates(Duration::from_millis((RELEASE_DELAYS * delay_ms).unsigned_abs()))?;
+        (Err(failure), [_, _, ..]) if is_rejection(&failure) => {
+            items.chunks(items.len().div_ceil(2)).try_for_each(|half| bisect(half, write, reject))
         }
-        Ok(())
+        (result, _) => result,
+    }
+}
+
+/// Changes of one table, in the order of their arrival.
+pub(super) struct ChangeBatch<'a> {
+    pub(super) target: &'a JdbcWriteTarget,
+    /// `None` if the table's constraints are unknown.
+    pub(super) sql: Option<RowSql<'a>>,
+    pub(super) changes: &'a [Change<'a>],
+    /// Whether to isolate invalid rows too. Otherwise the first one may fail the whole batch.
+    pub(super) isolates_bad_rows: bool,
+}
+
+impl<'a> ChangeBatch<'a> {
+    /// Writes the changes that the table accepts.
+    pub(super) fn apply(&self, steps: &mut Steps<'_>) -> Result<Rejections, DatabaseError> {
+        let mut rejections = Rejections::new();
+        self.probe(steps, RowSql::cascade_probes, &mut rejections)?;
+
+        let Err(failure) = self.write(steps, &self.remaining(&rejections)) else { return Ok(rejections) };
+        if is_conflict(&failure) {
+            // A trigger may change the values that the probes would ask for.
+            let has_triggers = self.sql.is_some_and(|sql| sql.checked.table.has_triggers);
+            if !has_triggers {
+                self.probe(steps, RowSql::conflict_probes, &mut rejections)?;
+            }
+        } else if !is_rejection(&failure) || !self.isolates_bad_rows {
+            return Err(failure);
+        }
+
+        let remaining = self.remaining(&rejections);
+        let isolated =
+            bisect(&remaining, &mut |indices| self.write(steps, indices), &mut |index: &usize, failure| {
+                // If the table cannot hold a key, there is nothing to delete.
+                if self.changes[*index].row.is_some()
+                    || rejection_kind(&failure) != Some(RejectionKind::Value)
+                {
+                    rejections.insert(*index, Rejection { failure, would_cascade: false });
+                }
+            });
+        // Some rows may have been written before the failure.
+        isolated.map_err(|failure| DatabaseError { is_certain: false, ..failure })?;
+        Ok(rejections)
     }
 
-    /// Resolves the conflicts of rows that swap their unique values.
-    fn swap_duplicates(&mut self, pause: Duration) -> OperatorResult<()> {
-        let changes =
-            self.conflicts.iter().map(|(key, conflict)| Change { key, row: conflict.duplicate.as_deref() });
-        let upserts = Vec::from_iter(changes.filter(|change| change.row.is_some()));
-        let Some(session) = &mut self.session else { return Ok(()) };
-        if upserts.is_empty() || self.staging.is_some() {
+    fn remaining(&self, rejections: &Rejections) -> Vec<usize> {
+        (0..self.changes.len()).filter(|index| !rejections.contains_key(index)).collect()
+    }
+
+    fn write(&self, steps: &mut Steps<'_>, indices: &[usize]) -> Result<(), DatabaseError> {
+        let changes = Vec::from_iter(indices.iter().map(|index| self.changes[*index]));
+        if changes.is_empty() {
             return Ok(());
         }
-
-        session
-            .swap(&self.sink.target, &upserts, pause)
-            .map_err(|failure| self.sink.database.operation_error("cannot write", failure))?;
-        self.retry_conflicts()
+        if steps.is_in_transaction {
+            let sql = self.sql.expect("only inspected tables share a transaction");
+            return steps.execute(&Vec::from_iter(changes.iter().map(|change| sql.apply(change))));
+        }
+        if self.target.keys.is_empty() {
+            let lines = Vec::from_iter(changes.iter().filter_map(|change| change.row)).concat();
+            return steps.attempt(|session| {
+                session.write(self.target, Rows::Appends { lines: &lines, count: changes.len() })
+            });
+        }
+        steps.attempt(|session| session.write(self.target, Rows::KeyedChanges(&changes)))
     }
 
-    fn retry_conflicts(&mut self) -> OperatorResult<()> {
-        self.retry_conflicts_at = None;
-        for Conflict { row, .. } in std::mem::take(&mut self.conflicts).into_values() {
-            if self.screen.is_pending(&row)? {
-                self.screen.clear(&row)?;
-                self.buffer(&row)?;
-            }
+    /// Rejects each change for which a probe finds an obstacle.
+    fn probe(
+        &self,
+        steps: &mut Steps<'_>,
+        probes_of: impl Fn(&RowSql<'a>, &Change<'_>) -> Vec<Probe<'a>>,
+        rejections: &mut Rejections,
+    ) -> Result<(), DatabaseError> {
+        let Some(sql) = &self.sql else { return Ok(()) };
+        let mut probes = Vec::new();
+        for index in self.remaining(rejections) {
+            probes.extend(probes_of(sql, &self.changes[index]).into_iter().map(|probe| (index, probe)));
         }
-        self.flush()
+
+        let satisfied = steps.evaluate(probes.iter().map(|(_, probe)| probe.condition.as_str()).collect())?;
+        for (index, probe) in probes.iter().filter(|(_, probe)| satisfied.contains(probe.condition.as_str()))
+        {
+            rejections
+                .entry(*index)
+                .or_insert_with(|| rejection_by(probe.obstacle, sql, &self.changes[*index]));
+        }
+        Ok(())
     }
+}
 
-    /// Replaces the table's rows with the staged rows of `session`.
-    pub(super) fn publish(&mut self, session: &mut dyn Session, staging: &str) -> OperatorResult<()> {
-        let database = self.sink.database.clone();
-        let replace_error = |failure| database.operation_error("cannot replace the table's rows", failure);
-        match publish_staging(&*database.dialect, session, &self.sink.target, staging) {
-            Err(failure) if is_rejection(&failure) && self.screen.bad_rows().has_dead_letters() => {}
-            Err(failure) if is_rejection(&failure) => {
-                return Err(self.screen.bad_rows().with_remedy(replace_error(failure).of_bad_row()));
-            }
-            published => return published.map_err(replace_error),
+fn rejection_by(obstacle: Obstacle<'_>, sql: &RowSql<'_>, change: &Change<'_>) -> Rejection {
+    let (code, cause) = match obstacle {
+        Obstacle::Duplicate(name) => {
+            (UNIQUE_VIOLATION, format!("duplicate key value violates unique constraint {name}"))
         }
+        Obstacle::MissingParent(key) => (
+            FOREIGN_KEY_VIOLATION,
+            format!(
+                "a reference to a missing row of {} violates foreign key constraint {}",
+                key.parent, key.name
+            ),
+        ),
+        Obstacle::Children(key) => (
+            FOREIGN_KEY_VIOLATION,
+            format!("a delete violates foreign key constraint {} of table {}", key.name, key.child),
+        ),
+    };
+    let columns = if change.row.is_some() { &sql.target.columns } else { &sql.target.keys };
+    let values = sql.checked.dialect.literals(change.row.unwrap_or(change.key)).join(", ");
+    let message = format!("{cause}, in the row {}", describe_row(columns, values.as_bytes()));
 
-        // The staging table lacks the table's constraints, so only ordinary writes can find the bad rows. They
-        // are not atomic, but a crash repeats the whole replacement.
-        session.roll_back().map_err(replace_error)?;
-        session.execute(&delete_unstaged_sql(&self.sink.target, staging)).map_err(replace_error)?;
-
-        self.deletes_rejected_keys = true;
-        let fields = self.sink.fields(&self.sink.written);
-        let mut written = Ok(());
-        database.read_all(session, staging, &fields, &mut |staged| {
-            written = self.as_input(&staged).and_then(|rows| self.write(rows));
-            written.is_ok()
-        })?;
-        written?;
-        self.flush()?;
-        self.deletes_rejected_keys = false;
-        self.flush_with_conflicts()
-    }
-
-    /// Adds the omitted columns and the row kind to staged rows.
-    fn as_input(&self, staged: &RecordBatch) -> OperatorResult<RecordBatch> {
-        let row_count = staged.num_rows();
-        let nulls =
-            self.sink.columns.iter().map(|field| new_null_array(&field.data_type.to_arrow(), row_count));
-        let mut columns: Vec<ArrayRef> = nulls.collect();
-        for (index, values) in self.sink.written.iter().zip(staged.columns()) {
-            columns[*index] = Arc::clone(values);
-        }
-        if self.sink.changelog.is_some() {
-            columns.push(Arc::new(Int8Array::from(vec![INSERT; row_count])));
-        }
-        Ok(RecordBatch::try_from_iter(columns.into_iter().map(|column| ("", column)))?)
+    Rejection {
+        failure: DatabaseError { code: Some(code.to_owned()), ..DatabaseError::settings(message) },
+        would_cascade: matches!(obstacle, Obstacle::Children(key) if key.cascades),
     }
 }

@@ -7,7 +7,7 @@
 //! A *round* reads one chunk per connection, and emits them together. It takes them from different outputs, or
 //! else from adjacent ranges of one table. An output reads its tables one after another.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use super::follow::{Session, reader_closed_error};
 use super::progress::{KeyColumn, SnapshotProgress};
 use super::server::Server;
 use crate::db::cdc::RESNAPSHOT;
+use crate::db::references::References;
 use crate::db::values::TextRows;
 
 const MAX_SNAPSHOT_CONNECTIONS: usize = 16;
@@ -55,8 +56,40 @@ impl Session<'_> {
         }
         self.catch_up()?;
 
+        for outputs in self.outputs_by_level()?.into_values() {
+            self.read_outputs(outputs, &mut workers)?;
+        }
+        Ok(())
+    }
+
+    /// Groups the outputs so that referenced tables come first, because a sink may have the same foreign keys.
+    fn outputs_by_level(&mut self) -> OperatorResult<BTreeMap<usize, Vec<usize>>> {
+        let query = "SELECT CONCAT(TABLE_SCHEMA, '.', TABLE_NAME), CONCAT(REFERENCED_TABLE_SCHEMA, '.', REFERENCED_TABLE_NAME) \
+                     FROM information_schema.KEY_COLUMN_USAGE WHERE REFERENCED_TABLE_NAME IS NOT NULL";
+        let keys = if self.outputs.len() > 1 {
+            self.server.query_rows("cannot list foreign keys", query)?
+        } else {
+            Vec::new()
+        };
+        let references = References::from_iter(keys.into_iter().map(|[child, parent]| (child, parent)));
+
+        let mut tables = Vec::new();
+        for output in &self.changes.outputs {
+            let name = output.tables.read.first().map(|table| &table.name);
+            tables.push(name.map(|name| format!("{}.{}", name.database, name.table)).unwrap_or_default());
+        }
+        let levels = references.levels(&tables);
+
+        let mut outputs: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+        for (output, table) in tables.iter().enumerate() {
+            outputs.entry(levels[table]).or_default().push(output);
+        }
+        Ok(outputs)
+    }
+
+    fn read_outputs(&mut self, outputs: Vec<usize>, workers: &mut [Server]) -> ReadResult<()> {
         let new_cursor = |output: usize| Cursor { output, table: 0, scan: None, attempts: 0 };
-        let mut waiting: VecDeque<Cursor> = (0..self.outputs.len()).map(new_cursor).collect();
+        let mut waiting: VecDeque<Cursor> = outputs.into_iter().map(new_cursor).collect();
         let mut cursors: Vec<Cursor> = Vec::new();
         loop {
             // Outputs take turns between tables and attempts, so that a busy keyless table delays no other.
@@ -71,7 +104,7 @@ impl Session<'_> {
             if cursors.is_empty() {
                 return self.send();
             }
-            self.read_round(&mut cursors, &mut workers)?;
+            self.read_round(&mut cursors, workers)?;
         }
     }
 

@@ -27,6 +27,7 @@ mod emitter;
 mod events;
 mod failure;
 mod follow;
+mod inference;
 mod json;
 mod layout;
 pub(crate) mod offline;
@@ -108,6 +109,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
     capabilities.legacy_conversions_option = Some(LEGACY_CONVERSIONS.name);
+    capabilities.infer_schema = Some(inference::infer_schema);
     capabilities.is_cdc = true;
     capabilities.read_back = cdc::observe;
     capabilities.sharing =
@@ -199,15 +201,7 @@ fn parse_settings(
         names: format!("{}.{}", options.required("database-name")?, options.required("table-name")?),
         startup_mode: startup_mode(options)?,
         spec: BinlogCaptureSpec {
-            pattern: Pattern {
-                database: parse_pattern("database-name", None, options)?,
-                table: parse_pattern("table-name", None, options)?,
-                identical_copies: parse_pattern(
-                    IDENTICAL_COPIES,
-                    Some(ONLINE_SCHEMA_CHANGE_COPIES),
-                    options,
-                )?,
-            },
+            pattern: table_pattern(options)?,
             projection: Arc::new(projection),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
             divergence: DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Fail),
@@ -220,6 +214,14 @@ fn parse_settings(
     };
     options.finish()?;
     Ok(settings)
+}
+
+fn table_pattern(options: &Options<'_>) -> Result<Pattern, ConnectorError> {
+    Ok(Pattern {
+        database: parse_pattern("database-name", None, options)?,
+        table: parse_pattern("table-name", None, options)?,
+        identical_copies: parse_pattern(IDENTICAL_COPIES, Some(ONLINE_SCHEMA_CHANGE_COPIES), options)?,
+    })
 }
 
 /// Equal for the tables that can share a binlog connection.

@@ -31,6 +31,7 @@ mod deferred;
 mod drift;
 mod follow;
 mod identity;
+mod inference;
 pub(crate) mod job_slot;
 mod membership;
 mod options;
@@ -113,6 +114,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
     capabilities.legacy_conversions_option = Some(LEGACY_CONVERSIONS.name);
+    capabilities.infer_schema = Some(inference::infer_schema);
     capabilities.is_cdc = true;
     capabilities.reset_position = resnapshot::drop_slot;
     capabilities.resumes_without_old_rows = true;

@@ -20,8 +20,10 @@ use super::setup::first_value;
 use super::shared_progress::SharedProgress;
 use super::stream::ReplicationEvent;
 use super::visibility::VisibleTransactions;
+use crate::db::DatabaseError;
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::postgres::client::{Connection, literal};
+use crate::db::references::References;
 
 /// Maximum number of connections that scan tables.
 const MAX_SCAN_CONNECTIONS: usize = 8;
@@ -85,8 +87,15 @@ impl Attempt<'_> {
             undos = self.rewind(&members, catalogs.visible, emitted)?;
         }
 
-        let scans = self.plan_scans(&members, undos, emitted);
-        self.run_scans(scans, &begin, emitted)?;
+        // Read referenced tables first, because a sink may have the same foreign keys.
+        let references = query_references(&mut connection).map_err(&failed)?;
+        let mut scans = self.plan_scans(&members, undos, emitted);
+        let tables = Vec::from_iter(scans.iter().map(|scan| scan.table.oid));
+        let levels = references.levels(&tables);
+        for level in BTreeSet::from_iter(levels.values()) {
+            let of_level = scans.extract_if(.., |scan| levels[&scan.table.oid] == *level);
+            self.run_scans(of_level.collect(), &begin, emitted)?;
+        }
         connection.query("COMMIT").map_err(&failed)?;
         Ok(self.unread_members(emitted).is_empty())
     }
@@ -276,6 +285,14 @@ impl Attempt<'_> {
         }
         Ok(self.query_catalogs(&mut database.open()?, [member], progress)?.has_changed(member, progress))
     }
+}
+
+/// The foreign keys between all tables, by OID.
+fn query_references(connection: &mut Connection) -> Result<References<u32>, DatabaseError> {
+    // A partition's keys name only the root of a partitioned table, which thus counts as referring to its partitions.
+    let query = "SELECT conrelid, confrelid FROM pg_constraint WHERE contype = 'f' UNION SELECT inhparent, inhrelid FROM pg_inherits";
+    let oid = |row: &[Option<String>], at: usize| row.get(at)?.as_ref()?.parse::<u32>().ok();
+    Ok(connection.query(query)?.iter().filter_map(|row| oid(row, 0).zip(oid(row, 1))).collect())
 }
 
 /// Runs scans from the queue until it is empty, a scan fails, or the receiver is dropped.

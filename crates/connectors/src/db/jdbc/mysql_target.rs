@@ -1,0 +1,158 @@
+//! Reads the constraints of a sink's table from the information schema of MySQL or MariaDB.
+
+use super::dialect::{JdbcWriteTarget, Session};
+use super::mysql::quoted;
+use super::mysql_writer::{on_duplicate_clause, split_tuple};
+use super::target::{ForeignKey, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows};
+use crate::db::DatabaseError;
+
+pub(super) struct MySqlTarget;
+
+/// The expression that quotes an identifier.
+fn quoted_sql(name: &str) -> String {
+    format!("CONCAT('`', REPLACE({name}, '`', '``'), '`')")
+}
+
+fn qualified_sql(schema: &str, table: &str) -> String {
+    format!("CONCAT({}, '.', {})", quoted_sql(schema), quoted_sql(table))
+}
+
+/// The condition that two columns of the information schema name the quoted `table`.
+fn names_table_sql(schema_column: &str, table_column: &str, table: &str) -> String {
+    let literal =
+        |name: &str| format!("_utf8mb4 x'{}'", hex::encode(name[1..name.len() - 1].replace("``", "`")));
+    let (schema, table) = match table.split_once('.') {
+        Some((schema, table)) => (literal(schema), literal(table)),
+        None => ("DATABASE()".to_owned(), literal(table)),
+    };
+    format!("{schema_column} = {schema} AND {table_column} = {table}")
+}
+
+fn query_columns(session: &mut dyn Session, is_table: &str) -> Result<Vec<TargetColumn>, DatabaseError> {
+    // An ENUM defaults to its first label, and outside strict mode each type has a default.
+    let query = format!(
+        "SELECT {}, COLUMN_TYPE, IS_NULLABLE = 'YES', RIGHT(COLLATION_NAME, 3) = '_ci', \
+           CASE WHEN EXTRA LIKE '% GENERATED%' THEN 'generated' WHEN EXTRA LIKE '%auto_increment%' THEN 'sequence' \
+                WHEN COLUMN_DEFAULT IS NOT NULL OR DATA_TYPE = 'enum' OR @@sql_mode NOT LIKE '%STRICT%' THEN 'value' END \
+         FROM information_schema.COLUMNS WHERE {is_table} ORDER BY ORDINAL_POSITION",
+        quoted_sql("COLUMN_NAME")
+    );
+    Ok(query_rows(session, &query)?.into_iter().map(TargetColumn::from_row).collect())
+}
+
+fn query_unique_keys(session: &mut dyn Session, table: &str) -> Result<Vec<UniqueKey>, DatabaseError> {
+    let mut keys: Vec<UniqueKey> = Vec::new();
+    for [_, allows_duplicates, name, _, column, _, _, prefix] in
+        query_rows(session, &format!("SHOW INDEX FROM {table}"))?
+    {
+        if is_true(&allows_duplicates) {
+            continue;
+        }
+
+        let earlier_parts = keys.pop_if(|key| key.name == name);
+        let mut key = earlier_parts.unwrap_or(UniqueKey {
+            name,
+            columns: Vec::new(),
+            is_plain: true,
+            supports_upserts: true,
+        });
+        // An expression has no column name.
+        key.is_plain &= prefix.is_empty() && !column.is_empty();
+        if !column.is_empty() {
+            key.columns.push(quoted(&column));
+        }
+        keys.push(key);
+    }
+    Ok(keys)
+}
+
+fn foreign_keys_query(table: &str) -> String {
+    format!(
+        "SELECT CONSTRAINT_NAME, {column}, {parent}, {parent_column}, CAST(CONSTRAINT_NAME AS BINARY) NOT IN ( \
+           SELECT CAST(CONSTRAINT_NAME AS BINARY) FROM information_schema.REFERENTIAL_CONSTRAINTS \
+           WHERE {is_constraint} AND DELETE_RULE IN ('RESTRICT', 'NO ACTION')) \
+         FROM information_schema.KEY_COLUMN_USAGE WHERE {is_table} AND REFERENCED_TABLE_NAME IS NOT NULL ORDER BY 1",
+        column = quoted_sql("COLUMN_NAME"),
+        parent = qualified_sql("REFERENCED_TABLE_SCHEMA", "REFERENCED_TABLE_NAME"),
+        parent_column = quoted_sql("REFERENCED_COLUMN_NAME"),
+        is_constraint = names_table_sql("CONSTRAINT_SCHEMA", "TABLE_NAME", table),
+        is_table = names_table_sql("TABLE_SCHEMA", "TABLE_NAME", table),
+    )
+}
+
+impl TargetDialect for MySqlTarget {
+    fn inspect(&self, session: &mut dyn Session, table: &str) -> Result<Option<TargetTable>, DatabaseError> {
+        let is_table = names_table_sql("TABLE_SCHEMA", "TABLE_NAME", table);
+        let query = format!(
+            "SELECT {}, UPPER(ENGINE), EXISTS (SELECT 1 FROM information_schema.TRIGGERS WHERE {}) \
+             FROM information_schema.TABLES WHERE {is_table}",
+            qualified_sql("TABLE_SCHEMA", "TABLE_NAME"),
+            names_table_sql("EVENT_OBJECT_SCHEMA", "EVENT_OBJECT_TABLE", table)
+        );
+        let Some([name, engine, has_triggers]) = query_rows(session, &query)?.pop() else { return Ok(None) };
+        let is_transactional = match engine.as_str() {
+            "INNODB" | "ROCKSDB" => true,
+            "MYISAM" | "ARIA" | "MEMORY" | "NDBCLUSTER" => false,
+            _ => return Ok(None),
+        };
+
+        Ok(Some(TargetTable {
+            columns: query_columns(session, &is_table)?,
+            unique_keys: query_unique_keys(session, table)?,
+            foreign_keys: ForeignKey::from_rows(&name, &query_rows(session, &foreign_keys_query(table))?),
+            has_triggers: is_true(&has_triggers),
+            is_transactional,
+            name,
+        }))
+    }
+
+    fn referenced_columns_query(&self, table: &str) -> String {
+        format!(
+            "SELECT {} FROM information_schema.KEY_COLUMN_USAGE WHERE {}",
+            quoted_sql("REFERENCED_COLUMN_NAME"),
+            names_table_sql("REFERENCED_TABLE_SCHEMA", "REFERENCED_TABLE_NAME", table)
+        )
+    }
+
+    fn hides_constraints(&self) -> bool {
+        true
+    }
+
+    fn is_same_column(&self, first: &str, second: &str) -> bool {
+        first.to_lowercase() == second.to_lowercase()
+    }
+
+    fn upserts_by_any_key(&self) -> bool {
+        true
+    }
+
+    fn upsert_clause(&self, target: &JdbcWriteTarget) -> String {
+        on_duplicate_clause(target)
+    }
+
+    fn literals(&self, line: &[u8]) -> Vec<String> {
+        split_tuple(line).map(|literal| String::from_utf8_lossy(literal).into_owned()).collect()
+    }
+
+    fn stored_value_sql(&self, literal: &str, _: &TargetColumn) -> String {
+        // The encoder writes each literal in its column's type.
+        literal.to_owned()
+    }
+
+    fn as_literal_sql(&self, column: &TargetColumn) -> String {
+        let name = &column.name;
+        let literal = match column.type_name() {
+            "float" => format!("{name} + 0e0"),
+            "bit" => format!("{name} + 0"),
+            binary if binary.ends_with("binary") || binary.ends_with("blob") => {
+                format!("'x''', HEX({name}), ''''")
+            }
+            _ => format!("'_utf8mb4 x''', HEX(CONVERT({name} USING utf8mb4)), ''''"),
+        };
+        format!("COALESCE(CONCAT({literal}), 'NULL')")
+    }
+
+    fn immediate_constraints_sql(&self) -> Option<&'static str> {
+        None
+    }
+}

@@ -1,0 +1,143 @@
+//! Reads the constraints of a sink's table from PostgreSQL's catalog.
+
+use super::dialect::{JdbcWriteTarget, Session};
+use super::postgres_writer::{on_conflict_clause, to_sql_literals};
+use super::target::{ForeignKey, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows};
+use crate::db::DatabaseError;
+use crate::db::postgres::client::literal;
+
+pub(super) struct PostgresTarget;
+
+/// The expression that quotes an identifier, even if it needs no quotes.
+fn quoted_sql(name: &str) -> String {
+    format!(r#"'"' || replace({name}, '"', '""') || '"'"#)
+}
+
+/// The subquery for the OIDs of a table and its partitions.
+fn partition_tree_sql(oid: &str) -> String {
+    format!(
+        "WITH RECURSIVE tree (id) AS (SELECT {oid}::oid UNION SELECT inhrelid FROM pg_inherits, tree WHERE inhparent = id) \
+         SELECT id FROM tree"
+    )
+}
+
+// The queries read catalog columns that old servers lack through `to_jsonb`.
+
+fn query_columns(session: &mut dyn Session, oid: &str) -> Result<Vec<TargetColumn>, DatabaseError> {
+    let query = format!(
+        "SELECT {name}, \
+           CASE typtype WHEN 'd' THEN format_type(typbasetype, typtypmod) ELSE format_type(atttypid, atttypmod) END, \
+           NOT (attnotnull OR typnotnull), typname = 'citext', \
+           CASE WHEN to_jsonb(a) ->> 'attgenerated' <> '' THEN 'generated' \
+                WHEN to_jsonb(a) ->> 'attidentity' <> '' THEN 'sequence' \
+                WHEN atthasdef OR typdefault IS NOT NULL THEN 'value' END \
+         FROM pg_attribute AS a JOIN pg_type AS t ON t.oid = atttypid \
+         WHERE attrelid = {oid} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+        name = quoted_sql("attname")
+    );
+    Ok(query_rows(session, &query)?.into_iter().map(TargetColumn::from_row).collect())
+}
+
+fn query_unique_keys(session: &mut dyn Session, oid: &str) -> Result<Vec<UniqueKey>, DatabaseError> {
+    let query = format!(
+        "SELECT indexrelid::regclass, {name}, indisunique AND indexprs IS NULL AND indpred IS NULL, indimmediate AND indisvalid \
+         FROM pg_index AS i JOIN pg_attribute ON attrelid = indrelid \
+         WHERE indrelid = {oid} AND (indisunique OR indisexclusion) AND ( \
+           attnum = ANY ((indkey::int2[])[0:coalesce((to_jsonb(i) ->> 'indnkeyatts')::int, indnatts) - 1]) \
+           OR indexprs IS NOT NULL AND attnum IN (SELECT refobjsubid FROM pg_depend \
+             WHERE classid = 'pg_class'::regclass AND objid = indexrelid AND refobjid = indrelid)) \
+         ORDER BY indexrelid, attnum",
+        name = quoted_sql("attname")
+    );
+    let to_key = |rows: &[[String; 4]]| {
+        let [name, _, is_plain, is_immediate] = &rows[0];
+        UniqueKey {
+            name: name.clone(),
+            columns: rows.iter().map(|row| row[1].clone()).collect(),
+            is_plain: is_true(is_plain),
+            supports_upserts: is_true(is_plain) && is_true(is_immediate),
+        }
+    };
+    Ok(query_rows(session, &query)?.chunk_by(|first, second| first[0] == second[0]).map(to_key).collect())
+}
+
+fn foreign_keys_query(oid: &str) -> String {
+    // A key to a partitioned table has a subordinate constraint for each partition.
+    format!(
+        "SELECT conname, {column}, confrelid::regclass, {parent_column}, confdeltype NOT IN ('a', 'r') \
+         FROM pg_constraint AS k, unnest(conkey, confkey) AS pair (child, parent), pg_attribute AS c, pg_attribute AS p \
+         WHERE conrelid = {oid} AND contype = 'f' AND (c.attrelid, c.attnum) = (conrelid, pair.child) \
+           AND (p.attrelid, p.attnum) = (confrelid, pair.parent) AND NOT EXISTS ( \
+             SELECT 1 FROM pg_constraint AS o WHERE o.oid = (to_jsonb(k) ->> 'conparentid')::oid AND o.conrelid = k.conrelid) \
+         ORDER BY conname",
+        column = quoted_sql("c.attname"),
+        parent_column = quoted_sql("p.attname")
+    )
+}
+
+impl TargetDialect for PostgresTarget {
+    fn inspect(&self, session: &mut dyn Session, table: &str) -> Result<Option<TargetTable>, DatabaseError> {
+        let oid = format!("{}::regclass", literal(table));
+        let query = format!(
+            "SELECT oid::regclass, relhasrules OR (relkind = 'r' AND relhassubclass) \
+               OR EXISTS (SELECT 1 FROM pg_trigger WHERE NOT tgisinternal AND tgrelid IN ({})) \
+             FROM pg_class WHERE oid = {oid} AND relkind IN ('r', 'p')",
+            partition_tree_sql(&oid)
+        );
+        let Some([name, has_triggers]) = query_rows(session, &query)?.pop() else { return Ok(None) };
+
+        Ok(Some(TargetTable {
+            columns: query_columns(session, &oid)?,
+            unique_keys: query_unique_keys(session, &oid)?,
+            foreign_keys: ForeignKey::from_rows(&name, &query_rows(session, &foreign_keys_query(&oid))?),
+            has_triggers: is_true(&has_triggers),
+            is_transactional: true,
+            name,
+        }))
+    }
+
+    fn referenced_columns_query(&self, table: &str) -> String {
+        format!(
+            "SELECT {} FROM pg_constraint JOIN pg_attribute ON attrelid = confrelid AND attnum = ANY (confkey) \
+             WHERE confrelid IN ({})",
+            quoted_sql("attname"),
+            partition_tree_sql(&format!("{}::regclass", literal(table)))
+        )
+    }
+
+    fn hides_constraints(&self) -> bool {
+        false
+    }
+
+    fn is_same_column(&self, first: &str, second: &str) -> bool {
+        // The server truncates a name to 63 bytes, which follow the opening quote.
+        first.bytes().take(64).eq(second.bytes().take(64))
+    }
+
+    fn upserts_by_any_key(&self) -> bool {
+        false
+    }
+
+    fn upsert_clause(&self, target: &JdbcWriteTarget) -> String {
+        on_conflict_clause(&target.columns, &target.keys)
+    }
+
+    fn literals(&self, line: &[u8]) -> Vec<String> {
+        to_sql_literals(line)
+    }
+
+    fn stored_value_sql(&self, literal: &str, column: &TargetColumn) -> String {
+        match column.type_name() {
+            "numeric" | "time" | "timestamp" => format!("CAST({literal} AS {})", column.data_type),
+            _ => literal.to_owned(),
+        }
+    }
+
+    fn as_literal_sql(&self, column: &TargetColumn) -> String {
+        format!("quote_nullable({})", column.name)
+    }
+
+    fn immediate_constraints_sql(&self) -> Option<&'static str> {
+        Some("SET CONSTRAINTS ALL IMMEDIATE")
+    }
+}

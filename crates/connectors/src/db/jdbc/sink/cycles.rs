@@ -1,0 +1,185 @@
+//! Writes changes that wait for each other: rows that swap unique values, or that refer to each other.
+//!
+//! Invariant: a row whose change is still rejected ends up unchanged, unless another row has taken its value.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use super::super::dialect::{Change, Session};
+use super::parking::Parking;
+use super::rejection::{ChangeBatch, Steps, is_rejection, is_statement_error};
+use super::statements::RowSql;
+use crate::db::DatabaseError;
+
+/// After this time, no further subset of the changes is tried, except for the first [`MIN_TRANSACTIONS`].
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
+const MIN_TRANSACTIONS: usize = 3;
+
+/// How long unique values are released. Other processes retry their changes meanwhile.
+const RELEASE_DURATION: Duration = Duration::from_millis(400);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The waiting changes of one sink's subtasks.
+#[derive(Clone)]
+pub(super) struct TableChanges<'a> {
+    pub(super) sql: RowSql<'a>,
+    pub(super) changes: Vec<Change<'a>>,
+    /// Whether the table's foreign keys lead back to it.
+    pub(super) is_cyclic: bool,
+}
+
+/// Writes some of the changes, and returns those. Referenced tables come first.
+pub(super) type Resolver =
+    for<'a> fn(&mut dyn Session, &[TableChanges<'a>]) -> Result<Vec<TableChanges<'a>>, DatabaseError>;
+
+fn count(tables: &[TableChanges<'_>]) -> usize {
+    tables.iter().map(|table| table.changes.len()).sum()
+}
+
+fn without<'a>(tables: &[TableChanges<'a>], removed: &[TableChanges<'a>]) -> Vec<TableChanges<'a>> {
+    let mut tables = tables.to_vec();
+    for (table, removed) in tables.iter_mut().zip(removed) {
+        let keys = BTreeSet::from_iter(removed.changes.iter().map(|change| change.key));
+        table.changes.retain(|change| !keys.contains(change.key));
+    }
+    tables
+}
+
+/// Writes and removes the changes that the tables accept now. Returns whether there were any.
+fn write_accepted(steps: &mut Steps<'_>, tables: &mut [TableChanges<'_>]) -> Result<bool, DatabaseError> {
+    let count_before = count(tables);
+    for table in tables.iter_mut() {
+        let batch = ChangeBatch {
+            target: table.sql.target,
+            sql: Some(table.sql),
+            changes: &table.changes,
+            isolates_bad_rows: true,
+        };
+        let rejections = batch.apply(steps)?;
+        table.changes = rejections.keys().map(|index| table.changes[*index]).collect();
+    }
+    Ok(count(tables) < count_before)
+}
+
+/// Parks the rows by the first method that works. Outside a transaction, returns the statements that undo this.
+fn park<'a>(
+    steps: &mut Steps<'_>,
+    table: &TableChanges<'a>,
+) -> Result<BTreeMap<&'a [u8], String>, DatabaseError> {
+    let TableChanges { sql, changes, .. } = table;
+    let mut undo = BTreeMap::new();
+    if changes.is_empty() {
+        return Ok(undo);
+    }
+
+    let needs_undo = !steps.is_in_transaction;
+    for method in Parking::methods(steps.session, sql)? {
+        let statements = steps.attempt(|session| {
+            if needs_undo {
+                undo = method.undo_statements(session, sql, changes)?;
+            }
+            method.statements(session, sql, changes)
+        });
+        match statements.and_then(|statements| steps.execute(&statements)) {
+            Err(failure) if is_statement_error(&failure) => {
+                tracing::debug!("cannot free the unique values of {}: {}", sql.target.name, failure.message);
+            }
+            parked => return parked.map(|()| undo),
+        }
+    }
+    Ok(BTreeMap::new())
+}
+
+/// Removes all obstacles between the changes and writes them, in the open transaction. Returns the rejected ones.
+fn write_together<'a>(
+    session: &mut dyn Session,
+    tables: &[TableChanges<'a>],
+) -> Result<Vec<TableChanges<'a>>, DatabaseError> {
+    let mut steps = Steps { session, is_in_transaction: true };
+    for table in tables {
+        park(&mut steps, table)?;
+    }
+
+    let mut remaining = tables.to_vec();
+    write_accepted(&mut steps, &mut remaining)?;
+    loop {
+        for table in remaining.iter().filter(|table| table.is_cyclic) {
+            steps.execute_accepted(&Vec::from_iter(
+                table.changes.iter().filter_map(|change| table.sql.detach(change)),
+            ))?;
+        }
+        if !write_accepted(&mut steps, &mut remaining)? {
+            return Ok(remaining);
+        }
+    }
+}
+
+/// A [`Resolver`] for cycles within this process. It commits the largest subset of the changes that succeeds as a
+/// whole, so readers see no parked row.
+pub(super) fn write_atomically<'a>(
+    session: &mut dyn Session,
+    tables: &[TableChanges<'a>],
+) -> Result<Vec<TableChanges<'a>>, DatabaseError> {
+    let started_at = Instant::now();
+    let mut candidates = tables.to_vec();
+    let mut check_mode = None;
+    for transaction in 0.. {
+        if count(&candidates) == 0
+            || (transaction >= MIN_TRANSACTIONS && started_at.elapsed() > SEARCH_TIMEOUT)
+        {
+            break;
+        }
+
+        session.execute("BEGIN")?;
+        if let Some(statement) = check_mode {
+            session.execute(statement)?;
+        }
+        let rejected = write_together(session, &candidates)?;
+        if count(&rejected) > 0 {
+            session.execute("ROLLBACK")?;
+            candidates = without(&candidates, &rejected);
+            continue;
+        }
+
+        match session.execute("COMMIT") {
+            // A deferred constraint does not say which change violates it.
+            Err(failure) if is_rejection(&failure) => {
+                session.roll_back()?;
+                check_mode = tables[0].sql.checked.dialect.immediate_constraints_sql();
+            }
+            committed => return committed.map(|()| candidates),
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// A [`Resolver`] for cycles that pass through other processes. It commits the parked rows for a moment.
+pub(super) fn release_values<'a>(
+    session: &mut dyn Session,
+    tables: &[TableChanges<'a>],
+) -> Result<Vec<TableChanges<'a>>, DatabaseError> {
+    let mut steps = Steps::committing(session);
+    let mut undos = Vec::new();
+    for table in tables {
+        undos.push(park(&mut steps, table)?);
+    }
+    if undos.iter().all(BTreeMap::is_empty) {
+        return Ok(Vec::new());
+    }
+
+    let mut remaining = tables.to_vec();
+    let mut progressed_at = Instant::now();
+    while count(&remaining) > 0 && progressed_at.elapsed() < RELEASE_DURATION {
+        std::thread::sleep(RELEASE_POLL_INTERVAL);
+        if write_accepted(&mut steps, &mut remaining)? {
+            progressed_at = Instant::now();
+        }
+    }
+
+    for (table, mut undo) in remaining.iter().zip(undos) {
+        steps.execute_accepted(&Vec::from_iter(
+            table.changes.iter().filter_map(|change| undo.remove(change.key)),
+        ))?;
+    }
+    Ok(without(tables, &remaining))
+}

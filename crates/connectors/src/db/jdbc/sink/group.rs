@@ -1,0 +1,234 @@
+//! A *group* consists of the subtasks in this process whose changes can conflict: those of one table, and of the
+//! tables that foreign keys link with it. The thread that has locked a group writes for all its members.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, MutexGuard};
+use std::time::{Duration, Instant};
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::super::target::ForeignKey;
+use super::cycles::{Resolver, TableChanges, release_values, write_atomically};
+use super::registry::{Member, MemberState};
+use super::waiting::WaitingChange;
+use crate::db::references::References;
+
+/// While input arrives, the time between two retries is this multiple of a retry's duration.
+const RETRY_BACKOFF_FACTOR: u32 = 4;
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// How long a change waits before its row's unique values are released to other processes.
+const RELEASE_DELAY: Duration = Duration::from_millis(400);
+/// The time between two releases that achieve nothing.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(1000);
+
+pub(super) fn references_of(members: &[Arc<Member>]) -> References<&str> {
+    let keys = members.iter().flat_map(|member| &member.foreign_keys);
+    keys.map(|key| (key.child.as_str(), key.parent.as_str())).collect()
+}
+
+/// The foreign keys by which the members' tables refer to `table`.
+pub(super) fn referrers_of(members: &[Arc<Member>], table: &str) -> Vec<ForeignKey> {
+    let tables = members.chunk_by(|first, second| first.table == second.table);
+    tables.flat_map(|members| &members[0].foreign_keys).filter(|key| key.parent == table).cloned().collect()
+}
+
+pub(super) struct LockedMember<'a> {
+    pub(super) member: &'a Member,
+    pub(super) state: MutexGuard<'a, MemberState>,
+}
+
+pub(super) struct Group<'a> {
+    members: &'a [Arc<Member>],
+    references: References<&'a str>,
+    /// Referenced tables come first, and the subtasks of a sink are adjacent.
+    pub(super) locked: Vec<LockedMember<'a>>,
+}
+
+fn is_same_sink(first: &LockedMember<'_>, second: &LockedMember<'_>) -> bool {
+    first.member.uid == second.member.uid
+}
+
+impl<'a> Group<'a> {
+    pub(super) fn lock(members: &'a [Arc<Member>]) -> Self {
+        let references = references_of(members);
+        let mut locked =
+            Vec::from_iter(members.iter().map(|member| LockedMember { member, state: member.lock() }));
+        locked.sort_by_cached_key(|locked| {
+            let member = locked.member;
+            (references.rank(&member.table.as_str()), &member.uid, member.subtask)
+        });
+        Self { members, references, locked }
+    }
+
+    pub(super) fn states(&self) -> impl Iterator<Item = &MemberState> {
+        self.locked.iter().map(|locked| &*locked.state)
+    }
+
+    pub(super) fn waiting(&self) -> impl Iterator<Item = &WaitingChange> {
+        self.states().flat_map(|state| state.writer.waiting.values())
+    }
+
+    fn waiting_count(&self) -> usize {
+        self.states().map(|state| state.writer.waiting.len()).sum()
+    }
+
+    /// Whether a sink has subtasks in other processes.
+    pub(super) fn spans_processes(&self) -> bool {
+        self.locked.chunk_by(is_same_sink).any(|subtasks| subtasks.len() < subtasks[0].member.parallelism)
+    }
+
+    /// The time since any member has processed input.
+    pub(super) fn idle_time(&self) -> Duration {
+        self.states().map(|state| state.active_at.elapsed()).min().unwrap_or_default()
+    }
+
+    pub(super) fn is_retry_due(&self) -> bool {
+        self.states().all(|state| state.next_retry_at <= Instant::now())
+    }
+
+    /// Writes the buffered rows of all members.
+    pub(super) fn flush(&mut self) -> OperatorResult<()> {
+        let is_contended = self.states().any(|state| state.writer.is_contended);
+        for LockedMember { member, state } in &mut self.locked {
+            state.writer.is_contended = is_contended;
+            if state.writer.buffer.row_count() > 0 && state.writer.staging.is_none() {
+                state.writer.flush(&referrers_of(self.members, &member.table))?;
+                state.active_at = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the waiting changes again. Returns whether any has succeeded.
+    pub(super) fn retry(&mut self) -> OperatorResult<bool> {
+        let started_at = Instant::now();
+        for locked in &mut self.locked {
+            locked.state.writer.drop_dead_letters()?;
+        }
+        let count_before = self.waiting_count();
+        if count_before == 0 {
+            return Ok(false);
+        }
+
+        // Upserts wait for parent rows, and deletes for child rows.
+        for index in 0..self.locked.len() {
+            self.retry_member(index, |waiting| waiting.change().row.is_some())?;
+        }
+        for index in (0..self.locked.len()).rev() {
+            self.retry_member(index, |waiting| waiting.change().row.is_none())?;
+        }
+        if self.locked.iter().any(|locked| self.may_be_in_cycle(locked)) {
+            self.resolve(write_atomically, Cancellation::Aborts)?;
+        }
+
+        let next_retry_at = Instant::now() + MIN_RETRY_DELAY.max(started_at.elapsed() * RETRY_BACKOFF_FACTOR);
+        self.locked.iter_mut().for_each(|locked| locked.state.next_retry_at = next_retry_at);
+        self.release_if_due()?;
+        Ok(self.waiting_count() < count_before)
+    }
+
+    fn retry_member(&mut self, index: usize, is_selected: fn(&WaitingChange) -> bool) -> OperatorResult<()> {
+        let LockedMember { member, state } = &mut self.locked[index];
+        if state.writer.waiting.is_empty() {
+            return Ok(());
+        }
+        state.writer.retry(&referrers_of(self.members, &member.table), is_selected)
+    }
+
+    fn is_cyclic(&self, member: &'a Member) -> bool {
+        let table = member.table.as_str();
+        self.references.ancestors(&table).contains(&table)
+    }
+
+    fn may_be_in_cycle(&self, locked: &LockedMember<'a>) -> bool {
+        let writer = &locked.state.writer;
+        !writer.waiting.is_empty()
+            && (writer.sink.target.has_other_unique_keys || self.is_cyclic(locked.member))
+    }
+
+    fn release_if_due(&mut self) -> OperatorResult<()> {
+        let is_due = |state: &MemberState| {
+            state.writer.sink.target.has_other_unique_keys
+                && state.next_release_at <= Instant::now()
+                && state.writer.waiting.values().any(|waiting| waiting.since.elapsed() >= RELEASE_DELAY)
+        };
+        if !self.spans_processes() || !self.states().any(is_due) {
+            return Ok(());
+        }
+
+        let count_before = self.waiting_count();
+        self.resolve(release_values, Cancellation::Waits)?;
+        let interval = if self.waiting_count() < count_before { RELEASE_DELAY } else { RELEASE_INTERVAL };
+        self.locked.iter_mut().for_each(|locked| locked.state.next_release_at = Instant::now() + interval);
+        Ok(())
+    }
+
+    /// Passes the waiting changes of all members to `resolver`, and removes those that it writes.
+    fn resolve(&mut self, resolver: Resolver, cancellation: Cancellation) -> OperatorResult<()> {
+        let written_keys = self.run_resolver(resolver, cancellation)?;
+        for LockedMember { member, state } in &mut self.locked {
+            for key in written_keys.get(member.uid.as_str()).into_iter().flatten() {
+                state.writer.on_resolved(key)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the written keys by the uid of their sink.
+    fn run_resolver(
+        &self,
+        resolver: Resolver,
+        cancellation: Cancellation,
+    ) -> OperatorResult<BTreeMap<&'a str, Vec<Vec<u8>>>> {
+        let mut sinks = Vec::from_iter(self.locked.chunk_by(is_same_sink));
+        sinks.retain(|subtasks| subtasks.iter().any(|locked| !locked.state.writer.waiting.is_empty()));
+        let referrers = Vec::from_iter(
+            sinks.iter().map(|subtasks| referrers_of(self.members, &subtasks[0].member.table)),
+        );
+
+        let mut uids = Vec::new();
+        let mut tables = Vec::new();
+        for (subtasks, referrers) in sinks.iter().zip(&referrers) {
+            let member = subtasks[0].member;
+            let sql = subtasks[0].state.writer.row_sql(referrers);
+            let Some(sql) = sql.filter(|sql| sql.checked.table.is_transactional) else { continue };
+
+            let waiting = subtasks.iter().flat_map(|locked| locked.state.writer.waiting.values());
+            tables.push(TableChanges {
+                sql,
+                changes: waiting.map(WaitingChange::change).collect(),
+                is_cyclic: self.is_cyclic(member),
+            });
+            uids.push(member.uid.as_str());
+        }
+
+        let connection = &sinks[0][0].state.writer.connection;
+        let written = cancellation.run(|| connection.write(|session| resolver(session, &tables)))?;
+        let keys =
+            written.iter().map(|table| table.changes.iter().map(|change| change.key.to_vec()).collect());
+        Ok(uids.into_iter().zip(keys).collect())
+    }
+}
+
+/// What the cancellation of a task does to an operation.
+#[derive(Clone, Copy)]
+enum Cancellation {
+    Aborts,
+    /// The operation completes, because it must undo what it has committed.
+    Waits,
+}
+
+impl Cancellation {
+    fn run<T: Send>(self, operation: impl FnOnce() -> OperatorResult<T> + Send) -> OperatorResult<T> {
+        match self {
+            Self::Aborts => operation(),
+            Self::Waits => std::thread::scope(|scope| {
+                let thread =
+                    std::thread::Builder::new().name("jdbc-release".into()).spawn_scoped(scope, operation);
+                let thread = thread.map_err(|error| OperatorError::io("cannot start a thread", &error))?;
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            }),
+        }
+    }
+}

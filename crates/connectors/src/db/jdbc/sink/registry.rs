@@ -1,0 +1,154 @@
+//! Tracks the subtasks that write to one database for one job in this process, and finds the related ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Instant;
+
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::OperatorContext;
+
+use super::super::target::ForeignKey;
+use super::table_writer::TableWriter;
+
+/// The registries by lineage and connection settings.
+static REGISTRIES: Mutex<BTreeMap<[String; 2], Weak<Registry>>> = Mutex::new(BTreeMap::new());
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A position in the input at which no change may wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Boundary {
+    Barrier(CheckpointId),
+    EndOfInput,
+}
+
+/// A subtask of a sink.
+pub(super) struct Member {
+    pub(super) uid: String,
+    pub(super) subtask: usize,
+    pub(super) parallelism: usize,
+    /// The name of the table, as foreign keys spell it.
+    pub(super) table: String,
+    pub(super) foreign_keys: Vec<ForeignKey>,
+    pub(super) opened_at: Instant,
+    /// Identifies the task by the address of its waker.
+    task: Arc<dyn Send + Sync>,
+    state: Mutex<MemberState>,
+}
+
+pub(super) struct MemberState {
+    pub(super) writer: TableWriter,
+    /// The latest barrier that the subtask has received.
+    pub(super) barrier: Option<CheckpointId>,
+    pub(super) has_input_ended: bool,
+    /// Whether no row has arrived since the latest boundary.
+    pub(super) is_at_boundary: bool,
+    /// When the subtask last processed input.
+    pub(super) active_at: Instant,
+    /// Retries back off until this time, while input arrives.
+    pub(super) next_retry_at: Instant,
+    pub(super) next_release_at: Instant,
+}
+
+impl MemberState {
+    pub(super) fn has_received(&self, boundary: Boundary) -> bool {
+        match boundary {
+            Boundary::Barrier(checkpoint) => self.barrier >= Some(checkpoint),
+            Boundary::EndOfInput => self.has_input_ended,
+        }
+    }
+
+    /// Whether the subtask may still write changes that precede the boundary.
+    pub(super) fn lags_behind(&self, boundary: Boundary) -> bool {
+        self.writer.staging.is_some() || !(self.has_input_ended || self.has_received(boundary))
+    }
+}
+
+impl Member {
+    pub(super) fn new(writer: TableWriter, context: &OperatorContext) -> Self {
+        let table = writer.checked.as_ref().map(|checked| &checked.table);
+        let now = Instant::now();
+        Self {
+            uid: context.uid.clone(),
+            subtask: context.subtask,
+            parallelism: context.parallelism,
+            table: table.map_or(&writer.sink.target.name, |table| &table.name).clone(),
+            foreign_keys: table.map(|table| table.foreign_keys.clone()).unwrap_or_default(),
+            opened_at: now,
+            task: context.waker.clone(),
+            state: Mutex::new(MemberState {
+                writer,
+                barrier: None,
+                has_input_ended: false,
+                is_at_boundary: false,
+                active_at: now,
+                next_retry_at: now,
+                next_release_at: now,
+            }),
+        }
+    }
+
+    /// A thread that locks several members must do so in the order of [`Registry::related`].
+    pub(super) fn lock(&self) -> MutexGuard<'_, MemberState> {
+        lock(&self.state)
+    }
+
+    pub(super) fn shares_task_with(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.task, &other.task)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Registry(Mutex<Tables>);
+
+/// Tables and links are never removed, so related members stay related.
+#[derive(Default)]
+struct Tables {
+    members: BTreeMap<String, Vec<Arc<Member>>>,
+    /// The tables that a foreign key links with each table, in either direction.
+    links: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl Registry {
+    pub(super) fn of_job(lineage: &str, connection_settings: &str) -> Arc<Self> {
+        let mut registries = lock(&REGISTRIES);
+        registries.retain(|_, registry| registry.strong_count() > 0);
+
+        let entry = registries.entry([lineage.to_owned(), connection_settings.to_owned()]).or_default();
+        let registry = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&registry);
+        registry
+    }
+
+    pub(super) fn add(&self, member: &Arc<Member>) {
+        let mut tables = lock(&self.0);
+        tables.members.entry(member.table.clone()).or_default().push(Arc::clone(member));
+        for ForeignKey { child, parent, .. } in &member.foreign_keys {
+            tables.links.entry(child.clone()).or_default().insert(parent.clone());
+            tables.links.entry(parent.clone()).or_default().insert(child.clone());
+        }
+    }
+
+    pub(super) fn remove(&self, member: &Arc<Member>) {
+        if let Some(members) = lock(&self.0).members.get_mut(&member.table) {
+            members.retain(|other| !Arc::ptr_eq(other, member));
+        }
+    }
+
+    /// The members that write `table`, or a table that the foreign keys between the job's tables link with it.
+    pub(super) fn related(&self, table: &str) -> Vec<Arc<Member>> {
+        let tables = lock(&self.0);
+        let mut related = BTreeMap::new();
+        let mut unvisited = vec![table];
+        while let Some(table) = unvisited.pop() {
+            if let Some(members) = tables.members.get(table)
+                && related.insert(table, members).is_none()
+            {
+                unvisited.extend(tables.links.get(table).into_iter().flatten().map(String::as_str));
+            }
+        }
+        related.into_values().flatten().cloned().collect()
+    }
+}

@@ -1,0 +1,247 @@
+//! The buffered and the waiting changes of one subtask.
+//!
+//! Invariant: a failed operation discards no change. Any thread of the [group](super::group) may run it, so the
+//! subtask's own thread must meet the same failure before it acknowledges a checkpoint.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use arrow::array::{AsArray, RecordBatch};
+use arrow::datatypes::Int8Type;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
+
+use super::super::dialect::{Change, JdbcWriteTarget, Rows};
+use super::super::target::{CheckedTarget, ForeignKey};
+use super::JdbcSink;
+use super::connection::{SinkConnection, is_deadlock};
+use super::rejection::{ChangeBatch, Rejections, Steps, is_conflict, is_rejection};
+use super::replacement::Staging;
+use super::statements::RowSql;
+use super::waiting::WaitingChange;
+use crate::api::bad_rows::{RowScreen, encode_rows};
+use crate::buffered_rows::BufferedRows;
+use crate::flush_size::FlushSize;
+
+/// Maximum number of bytes per flush.
+const MAX_FLUSH_BYTES: usize = 16 << 20;
+
+/// The rows since the last flush.
+#[derive(Default)]
+pub(super) struct Buffer {
+    /// The encoded rows of a table without a key.
+    appended_rows: Vec<u8>,
+    appended_row_count: usize,
+    /// The latest change of each key: its number in `input`, and the new row or `None` for a deletion.
+    latest_changes: BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>,
+    input: BufferedRows,
+    bytes: usize,
+}
+
+impl Buffer {
+    pub(super) fn row_count(&self) -> usize {
+        self.appended_row_count.max(self.latest_changes.len())
+    }
+}
+
+pub(super) struct TableWriter {
+    pub(super) sink: JdbcSink,
+    /// `None` if the table's constraints are unknown.
+    pub(super) checked: Option<Arc<CheckedTarget>>,
+    pub(super) connection: SinkConnection,
+    /// Receives the rows of a resnapshot until the first barrier.
+    pub(super) staging: Option<Staging>,
+    pub(super) row_encoder: Box<dyn Encoder>,
+    pub(super) key_encoder: Box<dyn Encoder>,
+    pub(super) screen: RowScreen,
+    pub(super) buffer: Buffer,
+    pub(super) flush_size: FlushSize,
+    /// The latest change of each key that has a conflict, by its [folded](Self::folded) key.
+    pub(super) waiting: BTreeMap<Vec<u8>, WaitingChange>,
+    /// When a waiting change was last written.
+    pub(super) resolved_at: Instant,
+    /// Whether the group has had a conflict or a deadlock, so that its subtasks now flush together.
+    pub(super) is_contended: bool,
+    /// Whether a delete has waited in vain for its child rows to change, as the input omits cascading deletes.
+    pub(super) relies_on_cascades: bool,
+    /// Whether the table's rows are being replaced, so that a rejected key must not retain its earlier row.
+    pub(super) is_replacing: bool,
+}
+
+fn line<'a>(bytes: &'a [u8], ends: &[usize], row: usize) -> &'a [u8] {
+    let start = row.checked_sub(1).map_or(0, |before| ends[before] + 1);
+    &bytes[start..=ends[row]]
+}
+
+impl TableWriter {
+    /// Buffers the valid rows, and reports the others.
+    pub(super) fn write(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        self.screen.clone().write(batch, &mut |rows| {
+            if self.sink.keys.is_empty() {
+                return self.buffer_appends(rows);
+            }
+            let kinds = self.sink.changelog.map(|at| rows.column(at).as_primitive::<Int8Type>());
+            self.buffer_changes(rows, |row| {
+                kinds.is_some_and(|kinds| matches!(kinds.value(row), UPDATE_BEFORE | DELETE))
+            })
+        })
+    }
+
+    fn buffer_appends(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        let buffer = &mut self.buffer;
+        encode_rows(
+            &mut *self.row_encoder,
+            &batch.project(&self.sink.written)?,
+            &mut buffer.appended_rows,
+            &mut Vec::new(),
+        )?;
+        buffer.input.push(batch);
+        buffer.appended_row_count += batch.num_rows();
+        buffer.bytes = buffer.appended_rows.len();
+        Ok(())
+    }
+
+    /// Buffers all rows, or none if any cannot be encoded.
+    pub(super) fn buffer_changes(
+        &mut self,
+        batch: &RecordBatch,
+        is_delete: impl Fn(usize) -> bool,
+    ) -> OperatorResult<()> {
+        let mut keys = Vec::new();
+        let mut key_ends = Vec::new();
+        encode_rows(&mut *self.key_encoder, &batch.project(&self.sink.keys)?, &mut keys, &mut key_ends)?;
+        for row in 0..batch.num_rows() {
+            self.stop_waiting(line(&keys, &key_ends, row))?;
+        }
+
+        let mut rows = Vec::new();
+        let mut ends = Vec::with_capacity(batch.num_rows());
+        encode_rows(&mut *self.row_encoder, &batch.project(&self.sink.written)?, &mut rows, &mut ends)?;
+        self.buffer.bytes += rows.len();
+
+        for (row, number) in (0..batch.num_rows()).zip(self.buffer.input.push(batch)..) {
+            let value = (!is_delete(row)).then(|| line(&rows, &ends, row).to_vec());
+            self.buffer.latest_changes.insert(line(&keys, &key_ends, row).to_vec(), (number, value));
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.buffer.row_count() >= self.sink.max_rows.max(1) || self.buffer.bytes >= MAX_FLUSH_BYTES
+    }
+
+    /// Writes the buffered rows, in one transaction unless some are rejected.
+    pub(super) fn flush(&mut self, referrers: &[ForeignKey]) -> OperatorResult<()> {
+        if self.buffer.row_count() == 0 {
+            return Ok(());
+        }
+
+        // Free the buffer, because a job may have many sinks that are mostly idle.
+        let buffer = std::mem::take(&mut self.buffer);
+        let started_at = Instant::now();
+        let written = if self.sink.keys.is_empty() {
+            self.write_appends(&buffer)
+        } else {
+            self.write_changes(&buffer, referrers)
+        };
+        if let Err(error) = written {
+            self.buffer = buffer;
+            return Err(self.screen.bad_rows().with_remedy(error));
+        }
+        self.flush_size.record(buffer.row_count(), started_at.elapsed());
+        Ok(())
+    }
+
+    fn destination(&self) -> (&SinkConnection, &JdbcWriteTarget) {
+        match &self.staging {
+            Some(staging) => (&staging.connection, &staging.table),
+            None => (&self.connection, &self.sink.target),
+        }
+    }
+
+    fn write_appends(&self, buffer: &Buffer) -> OperatorResult<()> {
+        let (connection, target) = self.destination();
+        let lines = &buffer.appended_rows;
+        let rejections = connection.write(|session| {
+            match session.write(target, Rows::Appends { lines, count: buffer.appended_row_count }) {
+                Err(failure) if is_rejection(&failure) && self.screen.bad_rows().is_tolerant() => {
+                    session.roll_back()?
+                }
+                written => return written.map(|()| Rejections::new()),
+            }
+
+            let lines = lines.split_inclusive(|byte| *byte == b'\n');
+            let changes = Vec::from_iter(lines.map(|line| Change { key: &[], row: Some(line) }));
+            ChangeBatch { target, sql: None, changes: &changes, isolates_bad_rows: true }
+                .apply(&mut Steps::committing(session))
+        })?;
+
+        for (index, rejection) in rejections {
+            self.reject(&buffer.input.row(index as u64), &rejection)?;
+        }
+        Ok(())
+    }
+
+    fn write_changes(&mut self, buffer: &Buffer, referrers: &[ForeignKey]) -> OperatorResult<()> {
+        let mut entries = Vec::from_iter(&buffer.latest_changes);
+        entries.sort_unstable_by_key(|(_, (number, _))| *number);
+        let changes =
+            Vec::from_iter(entries.iter().map(|(key, (_, row))| Change { key, row: row.as_deref() }));
+        let mut rejections = self.apply(&changes, referrers)?;
+
+        let mut invalid_keys = Vec::new();
+        for (index, (key, (number, row))) in entries.into_iter().enumerate() {
+            // An earlier change may spell the same key in another case.
+            self.stop_waiting(key)?;
+            let Some(rejection) = rejections.remove(&index) else { continue };
+            let input = buffer.input.row(*number);
+            // A later row of the key could not be encoded.
+            if self.screen.is_pending(&input)? {
+                continue;
+            }
+
+            if is_conflict(&rejection.failure) {
+                self.start_waiting(Change { key, row: row.as_deref() }, input, rejection);
+            } else {
+                self.reject(&input, &rejection)?;
+                invalid_keys.push(key.clone());
+            }
+        }
+        if self.is_replacing { self.delete_keys(&invalid_keys) } else { Ok(()) }
+    }
+
+    pub(super) fn row_sql<'a>(&'a self, referrers: &'a [ForeignKey]) -> Option<RowSql<'a>> {
+        let checked = self.checked.as_deref().filter(|_| self.staging.is_none())?;
+        Some(RowSql { target: &self.sink.target, checked, referrers })
+    }
+
+    /// Writes the changes that the table accepts. No delete cascades through any of `referrers`.
+    pub(super) fn apply(
+        &mut self,
+        changes: &[Change<'_>],
+        referrers: &[ForeignKey],
+    ) -> OperatorResult<Rejections> {
+        if changes.is_empty() {
+            return Ok(Rejections::new());
+        }
+
+        let (connection, target) = self.destination();
+        let isolates_bad_rows = self.screen.bad_rows().is_tolerant();
+        let batch = ChangeBatch { target, sql: self.row_sql(referrers), changes, isolates_bad_rows };
+        let mut has_deadlocked = false;
+        let rejections = connection.write(|session| {
+            batch
+                .apply(&mut Steps::committing(session))
+                .inspect_err(|failure| has_deadlocked |= is_deadlock(failure))
+        });
+        self.is_contended |= has_deadlocked;
+        rejections.map_err(|error| self.screen.bad_rows().with_remedy(error))
+    }
+
+    /// Deletes the earlier rows of rejected keys. A row remains if the table rejects its delete too.
+    pub(super) fn delete_keys(&mut self, keys: &[Vec<u8>]) -> OperatorResult<()> {
+        self.apply(&Vec::from_iter(keys.iter().map(|key| Change { key, row: None })), &[]).map(drop)
+    }
+}

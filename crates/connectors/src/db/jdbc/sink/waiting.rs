@@ -1,0 +1,181 @@
+//! The changes that wait for other rows to change, and their way to becoming bad rows.
+//!
+//! Invariant: when a task acknowledges a checkpoint, none of its changes waits. Each was written, or was
+//! reported, so that it declines the checkpoint, fails the job or is a dead letter.
+
+use std::time::Instant;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+
+use super::super::dialect::Change;
+use super::super::target::ForeignKey;
+use super::rejection::Rejection;
+use super::table_writer::TableWriter;
+
+/// Maximum number of changes that wait without the limits of the policy for bad rows.
+const MAX_UNREPORTED_CHANGES: usize = 400_000;
+
+pub(super) struct WaitingChange {
+    key: Vec<u8>,
+    row: Option<Vec<u8>>,
+    input: RecordBatch,
+    pub(super) rejection: Rejection,
+    pub(super) since: Instant,
+    /// Whether the policy for bad rows has received the error.
+    pub(super) is_reported: bool,
+    /// Whether the key must lose its earlier row if the change becomes a dead letter.
+    is_replacement: bool,
+}
+
+impl WaitingChange {
+    pub(super) fn change(&self) -> Change<'_> {
+        Change { key: &self.key, row: self.row.as_deref() }
+    }
+}
+
+impl TableWriter {
+    /// Converts a key to lowercase where the table ignores case, so that a waiting delete of `Ann` cannot follow
+    /// an insert of `ann`.
+    pub(super) fn folded(&self, key: &[u8]) -> Vec<u8> {
+        let Some(checked) =
+            self.checked.as_ref().filter(|checked| checked.key.iter().any(|column| column.ignores_case))
+        else {
+            return key.to_vec();
+        };
+        let literals = checked.dialect.literals(key).into_iter().zip(&checked.key);
+        let folded = literals
+            .map(|(literal, column)| if column.ignores_case { literal.to_lowercase() } else { literal });
+        Vec::from_iter(folded).join(",").into_bytes()
+    }
+
+    pub(super) fn start_waiting(&mut self, change: Change<'_>, input: RecordBatch, rejection: Rejection) {
+        let waiting = WaitingChange {
+            key: change.key.to_vec(),
+            row: change.row.map(<[u8]>::to_vec),
+            input,
+            rejection,
+            since: Instant::now(),
+            is_reported: false,
+            is_replacement: self.is_replacing,
+        };
+        self.waiting.insert(self.folded(change.key), waiting);
+        self.is_contended = true;
+    }
+
+    /// Removes the waiting change of a key, and cancels its error. Returns whether there was one.
+    pub(super) fn stop_waiting(&mut self, key: &[u8]) -> OperatorResult<bool> {
+        if self.waiting.is_empty() {
+            return Ok(false);
+        }
+        let Some(waiting) = self.waiting.remove(&self.folded(key)) else { return Ok(false) };
+        if waiting.is_reported {
+            self.screen.clear(&waiting.input)?;
+        }
+        Ok(true)
+    }
+
+    /// Records that the waiting change of a key, if any, was written.
+    pub(super) fn on_resolved(&mut self, key: &[u8]) -> OperatorResult<()> {
+        if self.stop_waiting(key)? {
+            self.resolved_at = Instant::now();
+        }
+        Ok(())
+    }
+
+    /// Writes the selected changes again.
+    pub(super) fn retry(
+        &mut self,
+        referrers: &[ForeignKey],
+        is_selected: impl Fn(&WaitingChange) -> bool,
+    ) -> OperatorResult<()> {
+        let mut all = std::mem::take(&mut self.waiting);
+        let mut selected = Vec::from_iter(all.values_mut().filter(|waiting| is_selected(waiting)));
+        selected.sort_by_key(|waiting| waiting.since);
+
+        let mut written_keys = Vec::new();
+        let mut applied =
+            self.apply(&Vec::from_iter(selected.iter().map(|waiting| waiting.change())), referrers);
+        if let Ok(rejections) = &mut applied {
+            for (index, waiting) in selected.into_iter().enumerate() {
+                match rejections.remove(&index) {
+                    Some(rejection) => waiting.rejection = rejection,
+                    None => written_keys.push(waiting.key.clone()),
+                }
+            }
+        }
+        self.waiting = all;
+
+        applied?;
+        written_keys.iter().try_for_each(|key| self.on_resolved(key))
+    }
+
+    /// Writes the selected deletes although they cascade. Returns whether there were any.
+    pub(super) fn cascade(&mut self, is_selected: impl Fn(&WaitingChange) -> bool) -> OperatorResult<bool> {
+        let count_before = self.waiting.len();
+        self.retry(&[], |waiting| waiting.rejection.would_cascade && is_selected(waiting))?;
+
+        let has_cascaded = self.waiting.len() < count_before;
+        self.relies_on_cascades |= has_cascaded;
+        Ok(has_cascaded)
+    }
+
+    /// Whether a reported change can still be written. Otherwise its error is final at once.
+    pub(super) fn defers_errors(&self) -> bool {
+        self.sink.changelog.is_some() && self.screen.bad_rows().is_tolerant()
+    }
+
+    pub(super) fn reject(&self, input: &RecordBatch, rejection: &Rejection) -> OperatorResult<()> {
+        self.screen
+            .reject(input, self.sink.database.operation_error("cannot write", rejection.failure.clone()))
+    }
+
+    /// Passes the errors of the selected changes to the policy for bad rows.
+    pub(super) fn report(&mut self, is_selected: impl Fn(&WaitingChange) -> bool) -> OperatorResult<()> {
+        let mut all = std::mem::take(&mut self.waiting);
+        let mut selected =
+            Vec::from_iter(all.values_mut().filter(|waiting| !waiting.is_reported && is_selected(waiting)));
+        selected.sort_by_key(|waiting| waiting.since);
+        let reported: OperatorResult<()> = selected.into_iter().try_for_each(|waiting| {
+            self.reject(&waiting.input, &waiting.rejection)?;
+            waiting.is_reported = true;
+            Ok(())
+        });
+        self.waiting = all;
+
+        reported?;
+        if self.defers_errors() { Ok(()) } else { self.drop_dead_letters() }
+    }
+
+    /// Gives up all changes if there are too many.
+    pub(super) fn report_overflow(&mut self) -> OperatorResult<()> {
+        if self.waiting.len() <= MAX_UNREPORTED_CHANGES {
+            return Ok(());
+        }
+        self.cascade(|_| true)?;
+        self.report(|_| true)?;
+        self.drop_dead_letters()
+    }
+
+    /// Removes the changes whose errors have become final.
+    pub(super) fn drop_dead_letters(&mut self) -> OperatorResult<()> {
+        if !self.screen.bad_rows().has_dead_letters() {
+            return Ok(());
+        }
+
+        let mut dropped = Vec::new();
+        let mut replaced_keys = Vec::new();
+        for (folded, waiting) in &self.waiting {
+            if waiting.is_reported && !self.screen.is_pending(&waiting.input)? {
+                dropped.push(folded.clone());
+                replaced_keys.extend(waiting.is_replacement.then(|| waiting.key.clone()));
+            }
+        }
+
+        self.delete_keys(&replaced_keys)?;
+        for folded in dropped {
+            self.waiting.remove(&folded);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,263 @@
+//! The keys and constraints of a sink's table on the server, and their comparison with the declared table.
+
+use super::dialect::{JdbcWriteTarget, Session};
+use crate::db::DatabaseError;
+
+/// How a database describes the constraints of a table, and the SQL that works around them.
+pub(super) trait TargetDialect: Sync {
+    /// Describes a table. Returns `None` for a view or a remote table, whose constraints are not visible.
+    fn inspect(&self, session: &mut dyn Session, table: &str) -> Result<Option<TargetTable>, DatabaseError>;
+
+    /// The query for the quoted names of the columns that foreign keys refer to.
+    fn referenced_columns_query(&self, table: &str) -> String;
+
+    /// Whether the server omits the foreign keys and triggers for which the user has no privileges.
+    fn hides_constraints(&self) -> bool;
+
+    fn is_same_column(&self, first: &str, second: &str) -> bool;
+
+    /// Whether an upsert finds the existing row by any unique key, instead of by the one that it names.
+    fn upserts_by_any_key(&self) -> bool;
+
+    /// The clause that turns an INSERT into an upsert.
+    fn upsert_clause(&self, target: &JdbcWriteTarget) -> String;
+
+    /// Splits an encoded row into SQL literals.
+    fn literals(&self, line: &[u8]) -> Vec<String>;
+
+    /// The expression for the value that a column stores for a literal, which may be rounded.
+    fn stored_value_sql(&self, literal: &str, column: &TargetColumn) -> String;
+
+    /// The expression that formats the value of a column as a literal.
+    fn as_literal_sql(&self, column: &TargetColumn) -> String;
+
+    /// The statement that makes a transaction check deferred constraints at once, if there are such constraints.
+    fn immediate_constraints_sql(&self) -> Option<&'static str>;
+}
+
+/// A table on the server. The names of tables and columns are quoted.
+pub(super) struct TargetTable {
+    /// The qualified name, as foreign keys spell it.
+    pub(super) name: String,
+    pub(super) columns: Vec<TargetColumn>,
+    pub(super) unique_keys: Vec<UniqueKey>,
+    pub(super) foreign_keys: Vec<ForeignKey>,
+    /// Whether triggers, rules or inheriting tables can alter or observe a write.
+    pub(super) has_triggers: bool,
+    pub(super) is_transactional: bool,
+}
+
+#[derive(Clone)]
+pub(super) struct TargetColumn {
+    pub(super) name: String,
+    pub(super) data_type: String,
+    pub(super) is_nullable: bool,
+    pub(super) ignores_case: bool,
+    pub(super) default: ColumnDefault,
+}
+
+/// The value of a column that an INSERT omits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ColumnDefault {
+    Null,
+    Value,
+    Sequence,
+    Generated,
+}
+
+/// A unique index, or an exclusion constraint.
+#[derive(Clone)]
+pub(super) struct UniqueKey {
+    pub(super) name: String,
+    /// The columns that the index depends on.
+    pub(super) columns: Vec<String>,
+    /// Whether it compares exactly these columns in all rows, without expressions, prefixes or a condition.
+    pub(super) is_plain: bool,
+    /// Whether an upsert can find the existing row by it.
+    pub(super) supports_upserts: bool,
+}
+
+#[derive(Clone)]
+pub(super) struct ForeignKey {
+    pub(super) name: String,
+    pub(super) child: String,
+    pub(super) columns: Vec<String>,
+    pub(super) parent: String,
+    pub(super) parent_columns: Vec<String>,
+    /// Whether deleting a parent row deletes or updates its child rows.
+    pub(super) cascades: bool,
+}
+
+/// Runs a query and returns its first `N` columns, with NULL as an empty string.
+pub(super) fn query_rows<const N: usize>(
+    session: &mut dyn Session,
+    query: &str,
+) -> Result<Vec<[String; N]>, DatabaseError> {
+    let to_array = |row: Vec<Option<String>>| {
+        let mut values = row.into_iter();
+        std::array::from_fn(|_| values.next().flatten().unwrap_or_default())
+    };
+    Ok(session.query(query)?.into_iter().map(to_array).collect())
+}
+
+/// Parses a boolean of either database.
+pub(super) fn is_true(value: &str) -> bool {
+    matches!(value, "t" | "1")
+}
+
+impl TargetColumn {
+    pub(super) fn from_row([name, data_type, is_nullable, ignores_case, default]: [String; 5]) -> Self {
+        let default = match default.as_str() {
+            "value" => ColumnDefault::Value,
+            "sequence" => ColumnDefault::Sequence,
+            "generated" => ColumnDefault::Generated,
+            _ => ColumnDefault::Null,
+        };
+        Self {
+            name,
+            data_type,
+            is_nullable: is_true(&is_nullable),
+            ignores_case: is_true(&ignores_case),
+            default,
+        }
+    }
+
+    /// The first word of the type.
+    pub(super) fn type_name(&self) -> &str {
+        self.data_type.split(['(', ' ']).next().unwrap_or_default()
+    }
+}
+
+impl ForeignKey {
+    /// Groups rows of a key's name, a column, the parent table, its column, and whether the key cascades.
+    pub(super) fn from_rows(child: &str, rows: &[[String; 5]]) -> Vec<Self> {
+        let to_key = |rows: &[[String; 5]]| Self {
+            name: rows[0][0].clone(),
+            child: child.to_owned(),
+            columns: rows.iter().map(|row| row[1].clone()).collect(),
+            parent: rows[0][2].clone(),
+            parent_columns: rows.iter().map(|row| row[3].clone()).collect(),
+            cascades: is_true(&rows[0][4]),
+        };
+        rows.chunk_by(|first, second| first[0] == second[0]).map(to_key).collect()
+    }
+}
+
+/// A table on the server that matches a sink's declared table.
+pub(super) struct CheckedTarget {
+    pub(super) dialect: &'static dyn TargetDialect,
+    pub(super) table: TargetTable,
+    /// The written columns, in the order of an encoded row.
+    pub(super) written: Vec<TargetColumn>,
+    /// The columns of the declared key, in the order of an encoded key.
+    pub(super) key: Vec<TargetColumn>,
+    /// The unique keys in which rows with different declared keys can collide.
+    pub(super) other_keys: Vec<UniqueKey>,
+    /// The mismatches that cause wrong results only for some input.
+    pub(super) warnings: Vec<String>,
+}
+
+fn contains(columns: &[TargetColumn], name: &str) -> bool {
+    columns.iter().any(|column| column.name == name)
+}
+
+fn name_list(columns: &[TargetColumn]) -> String {
+    Vec::from_iter(columns.iter().map(|column| column.name.as_str())).join(", ")
+}
+
+impl CheckedTarget {
+    /// Compares the tables. The error describes a mismatch and its remedy.
+    pub(super) fn new(
+        dialect: &'static dyn TargetDialect,
+        table: TargetTable,
+        declared: &JdbcWriteTarget,
+    ) -> Result<Self, String> {
+        let find = |name: &String| {
+            let column = table.columns.iter().find(|column| dialect.is_same_column(&column.name, name));
+            column.cloned().ok_or_else(|| {
+                format!("column {name} does not exist. The table's columns are {}", name_list(&table.columns))
+            })
+        };
+        let written = declared.columns.iter().map(find).collect::<Result<_, _>>()?;
+        let key = declared.keys.iter().map(find).collect::<Result<_, _>>()?;
+
+        let mut target = Self { dialect, table, written, key, other_keys: Vec::new(), warnings: Vec::new() };
+        target.check_columns()?;
+        if !target.key.is_empty() {
+            target.check_key()?;
+            target.other_keys =
+                target.table.unique_keys.iter().filter(|key| target.can_collide(key)).cloned().collect();
+        }
+        Ok(target)
+    }
+
+    pub(super) fn is_key_column(&self, name: &str) -> bool {
+        contains(&self.key, name)
+    }
+
+    /// The columns that the sink does not write.
+    pub(super) fn omitted_columns(&self) -> impl Iterator<Item = &TargetColumn> {
+        self.table.columns.iter().filter(|column| !contains(&self.written, &column.name))
+    }
+
+    fn check_columns(&self) -> Result<(), String> {
+        if let Some(column) = self.written.iter().find(|column| column.default == ColumnDefault::Generated) {
+            return Err(format!(
+                "column {} is generated by the database. Omit it from the declared table, or from the column list \
+                 of the INSERT",
+                column.name
+            ));
+        }
+
+        let is_required =
+            |column: &&TargetColumn| !column.is_nullable && column.default == ColumnDefault::Null;
+        if !self.table.has_triggers
+            && let Some(column) = self.omitted_columns().find(is_required)
+        {
+            return Err(format!(
+                "column {} is NOT NULL and has no default, but the job does not write it. Write it, or give it a \
+                 default in the database",
+                column.name
+            ));
+        }
+        Ok(())
+    }
+
+    fn covers_key(&self, unique: &UniqueKey) -> bool {
+        self.key.iter().all(|column| unique.columns.contains(&column.name))
+    }
+
+    fn can_collide(&self, unique: &UniqueKey) -> bool {
+        let mut sequences = self.omitted_columns().filter(|column| column.default == ColumnDefault::Sequence);
+        let has_sequence = sequences.any(|column| unique.columns.contains(&column.name));
+        !(unique.is_plain && (has_sequence || self.covers_key(unique)))
+    }
+
+    /// Checks that an upsert finds the earlier row of its key.
+    fn check_key(&mut self) -> Result<(), String> {
+        let by_any_key = self.dialect.upserts_by_any_key();
+        let usable = || self.table.unique_keys.iter().filter(|unique| unique.supports_upserts);
+        let is_within_key = |unique: &&UniqueKey| unique.columns.iter().all(|name| self.is_key_column(name));
+        if usable().filter(is_within_key).any(|unique| by_any_key || self.covers_key(unique)) {
+            return Ok(());
+        }
+
+        let key = name_list(&self.key);
+        let existing = Vec::from_iter(usable().map(|unique| format!("({})", unique.columns.join(", "))));
+        let mut message = format!(
+            "the declared PRIMARY KEY ({key}) matches no primary key or unique constraint that upserts can use. Run \
+             ALTER TABLE {} ADD UNIQUE ({key}) in the database",
+            self.table.name
+        );
+        if !existing.is_empty() {
+            message = format!("{message}, or declare the key {}", existing.join(" or "));
+        }
+
+        // MySQL requires the partitioning columns in each key. Upserts work while these never change.
+        if by_any_key && usable().any(|unique| self.covers_key(unique)) {
+            self.warnings.push(format!("an update can leave a second row for its key, because {message}"));
+            return Ok(());
+        }
+        Err(message)
+    }
+}

@@ -1,0 +1,34 @@
+//! Takes the columns of a `mysql-cdc` table from the tables that it captures.
+
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+
+use super::server::endpoint;
+use crate::api::catalog::ExternalTable;
+use crate::api::table::TableDescriptor;
+use crate::db::TargetServerType;
+use crate::db::definition::{Vendor, common_definition, query_mysql};
+use crate::db::mysql::client::Connection;
+
+const TABLES_QUERY: &str = "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
+
+pub(super) fn infer_schema(
+    table: &TableDescriptor,
+    options: &Options<'_>,
+) -> Result<ExternalTable, ConnectorError> {
+    let address = super::address(&table.name, options)?;
+    let pattern = super::table_pattern(options)?;
+
+    let definition = Connection::open(&address, TargetServerType::Any).and_then(|mut connection| {
+        let mut tables = Vec::new();
+        for row in query_mysql(&mut connection, TABLES_QUERY)? {
+            if let [Some(database), Some(table)] = &row[..]
+                && pattern.matches_table(database, table)
+            {
+                tables.push(format!("`{}`.`{}`", database.replace('`', "``"), table.replace('`', "``")));
+            }
+        }
+        common_definition(Vendor::MySql, &tables, |query| query_mysql(&mut connection, query))
+    });
+    definition.map_err(|failure| ConnectorError::invalid(failure.during(endpoint(&address)).to_string()))
+}

@@ -1,0 +1,32 @@
+//! Takes the columns of a `postgres-cdc` table from the tables that it captures.
+
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+
+use crate::api::catalog::ExternalTable;
+use crate::api::table::TableDescriptor;
+use crate::db::definition::{Vendor, common_definition};
+use crate::db::postgres::client::{Connection, literal};
+
+pub(super) fn infer_schema(
+    table: &TableDescriptor,
+    options: &Options<'_>,
+) -> Result<ExternalTable, ConnectorError> {
+    let address = super::address(&table.name, options)?;
+    let matches = |column: &str, option: &str| {
+        let pattern = literal(options.required(option)?);
+        Ok::<_, ConnectorError>(format!("({column} = {pattern} OR {column} ~ ('^(?:' || {pattern} || ')$'))"))
+    };
+    let query = format!(
+        "SELECT c.oid::regclass FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace WHERE relkind IN ('r', 'p') \
+         AND relpersistence = 'p' AND nspname NOT IN ('pg_catalog', 'information_schema') AND {} AND {} ORDER BY nspname, relname",
+        matches("nspname", "schema-name")?,
+        matches("relname", "table-name")?
+    );
+
+    let definition = Connection::open(&address).and_then(|mut connection| {
+        let tables = Vec::from_iter(connection.query(&query)?.into_iter().flatten().flatten());
+        common_definition(Vendor::Postgres, &tables, |query| connection.query(query))
+    });
+    definition.map_err(|failure| ConnectorError::invalid(failure.during(address.place()).to_string()))
+}

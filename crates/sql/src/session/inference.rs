@@ -1,0 +1,61 @@
+//! Asks the connector of a `CREATE TABLE` without columns for the schema of its source.
+
+use streamkeeper_connectors::table::{TableDescriptor, infer_schema};
+use streamkeeper_types::ConnectorError;
+
+use super::Session;
+use crate::catalog::inferred::{has_physical_columns, with_schema};
+use crate::catalog::{CatalogObject, CatalogTable};
+use crate::parser::CreateTable;
+
+impl Session {
+    /// Returns the statement with the columns of its source, or `None` if it has its own or cannot infer any.
+    pub(super) fn with_inferred_schema(
+        &self,
+        create: &CreateTable,
+    ) -> Result<Option<CreateTable>, ConnectorError> {
+        let (Some(declared), Ok(path)) =
+            (self.options_without_columns(create), self.catalog.path(&create.name))
+        else {
+            return Ok(None);
+        };
+        if self.is_confined || (!create.temporary && self.catalog.is_external(&path.catalog)) {
+            return Ok(None);
+        }
+
+        // A script that runs again must yield the existing definition, although the source may have changed.
+        if self.catalog.is_temporary(&path) == create.temporary
+            && let Some(CatalogObject::Table(existing)) = self.catalog.object(&path)
+        {
+            return Ok(existing.clone().take_inferred().map(|schema| with_schema(create, &declared, schema)));
+        }
+
+        let table = TableDescriptor {
+            name: path.object,
+            options: declared.options.iter().cloned().collect(),
+            base_dir: self.base_dir.clone(),
+            warnings: super::lock_lookups(&self.lookups).warnings.clone(),
+            ..TableDescriptor::default()
+        };
+        if self.jar_connectors().reason(&table.options).is_some() {
+            return Ok(None);
+        }
+        Ok(infer_schema(&table)?.map(|schema| with_schema(create, &declared, schema)))
+    }
+
+    /// The statement's options merged with those of its LIKE table, if neither has physical columns.
+    fn options_without_columns(&self, create: &CreateTable) -> Option<CatalogTable> {
+        if has_physical_columns(create) {
+            return None;
+        }
+        let only_options = CreateTable {
+            columns: Vec::new(),
+            watermark: None,
+            primary_key: None,
+            distributed_by: None,
+            partitioned_by: Vec::new(),
+            ..create.clone()
+        };
+        self.catalog.resolve_table(&only_options).ok().filter(|table| table.columns.is_empty())
+    }
+}
