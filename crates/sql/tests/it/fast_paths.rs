@@ -157,7 +157,8 @@ fn explain_shows_whether_a_join_has_keys() {
         keyless.contains("algorithm=[NestedLoop]") && keyless.contains("has no equi-join key"),
         "{keyless}"
     );
-    assert!(table.explain("SELECT id FROM t WHERE i NOT IN (SELECT i FROM t)").contains("use NOT EXISTS"));
+    assert!(table.explain("SELECT id FROM t WHERE x NOT IN (SELECT x FROM t)").contains("use NOT EXISTS"));
+    assert!(!table.explain("SELECT id FROM t WHERE i NOT IN (SELECT i FROM t)").contains("NestedLoop"));
     let one_row = table.explain("SELECT id FROM t WHERE i > (SELECT AVG(i) FROM t)");
     assert!(one_row.contains("No available advice"), "{one_row}");
 }

@@ -82,8 +82,8 @@ impl CostModel {
 
         let measures_keys = features.has(Feature::ManyToManyEstimates);
         for predicate in &graph.predicates {
-            let rows =
-                members(predicate.required).map(|at| model.relation_rows[at]).fold(f64::INFINITY, f64::min);
+            let relations = predicate.weakened_at.unwrap_or(predicate.required);
+            let rows = members(relations).map(|at| model.relation_rows[at]).fold(f64::INFINITY, f64::min);
             let mut share = join_selectivity(std::slice::from_ref(&predicate.condition), &columns, rows);
             if measures_keys
                 && let Some(count) = computed_key_count(graph, predicate, estimator)
@@ -91,7 +91,7 @@ impl CostModel {
             {
                 share = 1.0 / count;
             }
-            model.factors.push((predicate.required, clamped_ln(share)));
+            model.factors.push((relations, clamped_ln(share)));
         }
 
         for class in &graph.classes {
@@ -198,11 +198,7 @@ fn computed_key_count(
 /// The cost of one join, excluding the cost of its inputs. Its output rows are charged to the join that
 /// consumes them.
 pub(super) fn join_cost(connection: Connection, left_rows: f64, right_rows: f64) -> f64 {
-    let pairs = if matches!(connection, Connection::Key | Connection::PartialKey) {
-        0.0
-    } else {
-        left_rows * right_rows
-    };
+    let pairs = if connection < Connection::Predicate { 0.0 } else { left_rows * right_rows };
     left_rows + right_rows + BUILD_COST * left_rows.min(right_rows) + PAIR_COST * pairs
 }
 

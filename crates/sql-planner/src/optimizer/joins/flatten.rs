@@ -5,28 +5,38 @@ use std::collections::BTreeSet;
 use super::graph::{Dependency, EquivalenceClass, Hint, JoinGraph, Predicate, Relation};
 use super::partial_keys::RelationKeys;
 use super::tree::{JoinTree, MAX_RELATIONS, RelationSet};
+use crate::expr::error_values::{calls_udf, is_capturable};
+use crate::expr::infallible::never_fails;
 use crate::expr::{ScalarExpr, conjuncts};
 use crate::optimizer::calc::is_placement_sensitive;
 use crate::plan::digest::input_digest;
+use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::join::{compares_times, has_exact_equality, is_assertion};
 use crate::plan::spec::{JoinKind, JoinSide};
 use crate::plan::{BuildSide, Node, Plan, PlanRef};
 
 /// Whether the node is a join that can be reordered without changing the result.
-pub(super) fn is_reorderable(plan: &Plan) -> bool {
+pub(super) fn is_reorderable(plan: &Plan, features: PlanFeatures) -> bool {
     let Node::Join { left, right, kind, condition, ttl, .. } = &plan.node else { return false };
     // Do not reorder a join if all its key expressions can fail. A key is evaluated on all input rows, and
-    // another join order could supply rows on which it fails.
+    // another join order could supply rows on which it fails. To avoid a cross product, such a key is
+    // weakened instead.
     let mut keys = condition.iter().filter(|condition| key_operands(condition).is_some()).peekable();
-    let has_only_fallible_keys = keys.peek().is_some() && keys.all(ScalarExpr::can_fail);
+    let has_only_fallible_keys = keys.peek().is_some() && keys.all(|key| can_fail(key, features));
+    let weakens_keys =
+        features.has(Feature::ExpressionKeys) && has_cross_product(plan) && !condition.iter().any(calls_udf);
 
     !matches!(kind, JoinKind::Right | JoinKind::Full)
         && ttl.iter().all(Option::is_none)
         && !is_assertion(*kind, condition)
-        && !has_only_fallible_keys
+        && (!has_only_fallible_keys || weakens_keys)
         && condition
             .iter()
             .all(|condition| !is_placement_sensitive(condition) && !compares_times(condition, [left, right]))
+}
+
+fn can_fail(condition: &ScalarExpr, features: PlanFeatures) -> bool {
+    condition.can_fail() && !(features.has(Feature::ExpressionKeys) && never_fails(condition))
 }
 
 /// Flattens a [reorderable](is_reorderable) join into a join graph. `optimize` is applied to each relation
@@ -34,6 +44,7 @@ pub(super) fn is_reorderable(plan: &Plan) -> bool {
 /// other consumers, so they are not flattened.
 pub(super) fn flatten(
     plan: Plan,
+    features: PlanFeatures,
     common: &BTreeSet<String>,
     optimize: &mut dyn FnMut(PlanRef) -> PlanRef,
 ) -> (JoinGraph, Plan) {
@@ -47,17 +58,18 @@ pub(super) fn flatten(
         written: JoinTree::Relation(0),
         output: Vec::new(),
     };
-    let mut flattening = Flattening { graph, common, optimize, join_count: 0 };
+    let mut flattening = Flattening { graph, features, common, optimize, join_count: 0 };
     let FlattenedSubplan { plan, tree, columns } = flattening.flatten_node(plan);
 
     let mut graph = JoinGraph { written: tree, output: columns, ..flattening.graph };
-    graph.predicates.sort_by_key(|predicate| predicate.condition.can_fail());
+    graph.predicates.sort_by_key(|predicate| can_fail(&predicate.condition, features));
     (graph, plan.into_plan())
 }
 
 /// The state of the traversal that builds a [`JoinGraph`].
 struct Flattening<'f> {
     graph: JoinGraph,
+    features: PlanFeatures,
     common: &'f BTreeSet<String>,
     optimize: &'f mut dyn FnMut(PlanRef) -> PlanRef,
     join_count: usize,
@@ -87,7 +99,9 @@ impl Flattening<'_> {
         if self.common.contains(&input_digest(plan)) && !has_cross_product(plan) {
             return false;
         }
-        let Node::Calc { input, filter, projection } = &plan.node else { return is_reorderable(plan) };
+        let Node::Calc { input, filter, projection } = &plan.node else {
+            return is_reorderable(plan, self.features);
+        };
         let is_movable =
             |filter: &ScalarExpr| !is_placement_sensitive(filter) && !compares_times(filter, [input, input]);
         projection.iter().all(|expr| matches!(expr, ScalarExpr::Column { .. }))
@@ -188,15 +202,19 @@ impl Flattening<'_> {
             return;
         }
 
-        let operands = if condition.can_fail() { None } else { key_operands(&condition) };
+        let operands = if can_fail(&condition, self.features) { None } else { key_operands(&condition) };
         let key_operands = operands.map(|operands| operands.map(|operand| self.relations_of(operand)));
         let required = self.required_relations(&condition, scope);
-        self.graph.predicates.push(Predicate { condition, required, key_operands });
+        let read = self.relations_of(&condition);
+        let can_weaken =
+            self.features.has(Feature::ExpressionKeys) && read.count_ones() > 1 && is_capturable(&condition);
+        let weakened_at = can_weaken.then_some(read);
+        self.graph.predicates.push(Predicate { condition, required, weakened_at, key_operands });
     }
 
     fn required_relations(&self, condition: &ScalarExpr, scope: RelationSet) -> RelationSet {
         let read = self.relations_of(condition);
-        if read == 0 || condition.can_fail() { scope } else { read }
+        if read == 0 || can_fail(condition, self.features) { scope } else { read }
     }
 
     fn relations_of(&self, expr: &ScalarExpr) -> RelationSet {

@@ -73,19 +73,24 @@ pub(super) struct Predicate {
     /// The relations that must be joined before the predicate is evaluated. A predicate that can fail
     /// requires all relations below it in the written plan.
     pub(super) required: RelationSet,
+    /// The relations that a fallible predicate reads, if their join can apply a weaker form of it, which accepts
+    /// the rows that fail.
+    pub(super) weakened_at: Option<RelationSet>,
     /// The relations that each operand reads, if the predicate is an equality that can serve as a join key.
     pub(super) key_operands: Option<[RelationSet; 2]>,
 }
 
 /// How the two inputs of a join are connected, from the cheapest way to the most expensive. The values are
-/// penalties: no number of partial keys outweighs a missing key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// penalties: each outweighs any number of the preceding ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Connection {
     Key = 0,
-    /// The join has keys, but [may be many-to-many](super::partial_keys).
-    PartialKey = 1,
-    Predicate = MAX_RELATIONS as isize,
-    CrossProduct = 2 * MAX_RELATIONS as isize,
+    /// The keys include no unique key of either input, although both have one.
+    NonUniqueKey = 1,
+    /// The keys are only a [part](super::partial_keys) of those by which both inputs are joined elsewhere.
+    PartialKey = MAX_RELATIONS as isize,
+    Predicate = MAX_RELATIONS.pow(2) as isize,
+    CrossProduct = 2 * MAX_RELATIONS.pow(2) as isize,
 }
 
 impl JoinGraph {
@@ -110,17 +115,18 @@ impl JoinGraph {
         if let Some(dependency) = self.dependency(right) {
             return is_subset(dependency.required, left).then_some(Connection::Key);
         }
-        let by_key =
-            || if self.keys.is_partial(left, right) { Connection::PartialKey } else { Connection::Key };
         if self.classes_between(left, right).next().is_some() {
-            return Some(by_key());
+            return Some(self.keys.connection(left, right));
         }
 
         let mut connection = Connection::CrossProduct;
+        if self.weakened_between(left, right).next().is_some() {
+            connection = Connection::Predicate;
+        }
         for predicate in self.predicates_between(left, right) {
             let is_side = |operand| is_subset(operand, left) || is_subset(operand, right);
             if predicate.key_operands.is_some_and(|operands| operands.into_iter().all(is_side)) {
-                return Some(by_key());
+                return Some(self.keys.connection(left, right));
             }
             connection = Connection::Predicate;
         }
@@ -156,6 +162,16 @@ impl JoinGraph {
                 || (is_right_filtered && is_subset(predicate.required, right));
             is_subset(predicate.required, left | right) && !is_applied_below
         })
+    }
+
+    /// The predicates whose weaker form can be evaluated once two sets are joined, and no earlier.
+    pub(super) fn weakened_between(
+        &self,
+        left: RelationSet,
+        right: RelationSet,
+    ) -> impl Iterator<Item = &Predicate> {
+        let spans_both = move |read| is_subset(read, left | right) && read & left != 0 && read & right != 0;
+        self.predicates.iter().filter(move |predicate| predicate.weakened_at.is_some_and(spans_both))
     }
 
     /// Whether a column is a time attribute of its relation.

@@ -70,12 +70,12 @@ impl Reordering<'_, '_> {
     }
 
     fn reorder_node(&mut self, plan: Plan, common: &BTreeSet<String>) -> Plan {
-        if !is_reorderable(&plan) {
+        if !is_reorderable(&plan, self.features) {
             return plan.map_input_refs(&mut |input| self.reorder_input(input, common));
         }
 
         let (mut graph, as_written) =
-            flatten(plan, common, &mut |relation| self.reorder_input(relation, common));
+            flatten(plan, self.features, common, &mut |relation| self.reorder_input(relation, common));
         if graph.relations.len() < 3 || graph.compares_times() {
             return as_written;
         }

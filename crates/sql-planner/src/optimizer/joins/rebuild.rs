@@ -6,8 +6,9 @@
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::graph::{JoinGraph, Predicate};
-use super::tree::{JoinTree, RelationSet};
+use super::tree::{JoinTree, RelationSet, is_subset};
 use crate::expr::ScalarExpr;
+use crate::expr::error_values::true_on_error;
 use crate::optimizer::calc::{calc_over, with_filter};
 use crate::plan::spec::{JoinKind, JoinSide};
 use crate::plan::{BuildSide, JoinAlgorithm, Node, Plan, PlanRef, Schema, column, join_schema};
@@ -63,8 +64,13 @@ fn join(graph: &JoinGraph, left_tree: &JoinTree, right_tree: &JoinTree) -> Subtr
     let mut columns = [left.columns, right.columns].concat();
 
     let on_joined_row = |predicate: &Predicate| renumber_columns(&predicate.condition, &columns);
-    let mut predicates: Vec<ScalarExpr> =
-        graph.predicates_between(sets[0], sets[1]).map(on_joined_row).collect();
+    // Beside a predicate itself, its weaker form only keeps it from becoming a key, which all rows would evaluate.
+    let has_keys = key_pairs(graph, sets).next().is_some();
+    let is_needed = |predicate: &&Predicate| !has_keys || !is_subset(predicate.required, sets[0] | sets[1]);
+    let weakened = graph.weakened_between(sets[0], sets[1]).filter(is_needed);
+    let mut predicates = Vec::from_iter(weakened.map(on_joined_row).map(true_on_error));
+    predicates.extend(graph.predicates_between(sets[0], sets[1]).map(on_joined_row));
+
     let dependency = graph.dependency(sets[1]);
     let kind = dependency.map_or(JoinKind::Inner, |dependency| dependency.kind);
     let schema = join_schema(&left.plan.schema, &right.plan.schema, kind);

@@ -16,7 +16,11 @@ fn stacked_views(count: usize, body: &str) -> String {
 
 #[test]
 fn stacked_views_with_repeated_references_are_planned_once() {
-    const VIEW_BODIES: [(&str, usize); 5] = [
+    const VIEW_BODIES: [(&str, usize); 6] = [
+        (
+            "SELECT id, v + 1 AS v FROM {below} WHERE 100 / id > v UNION ALL SELECT id, v FROM {below} WHERE 100 / id <= v",
+            0,
+        ),
         ("SELECT a.id, GREATEST(a.v, b.v) AS v FROM {below} a JOIN {below} b ON a.id = b.id", 30),
         ("SELECT a.id, b.v FROM {below} a LEFT JOIN {below} b ON a.v = b.id WHERE a.id > 1", 30),
         ("SELECT a.id, a.v FROM {below} a, {below} b WHERE a.id = b.id AND a.v > 1 AND b.v < 9", 30),
