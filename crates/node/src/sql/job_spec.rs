@@ -30,6 +30,7 @@ fn job_configuration(config: &Config) -> BTreeMap<String, String> {
     let mut configuration: BTreeMap<String, String> = config.entries().clone();
     // Drop per-process settings: each process uses its own ZooKeeper and S3 credentials.
     configuration.retain(|key, _| !is_of_zookeeper_client(key) && !is_setting(key) && !is_own(key));
+    streamkeeper_sql::config::pin_time_zone(&mut configuration);
     // Rename deprecated recovery keys, because the cluster reads only their current names from a spec.
     for setting in config.settings().filter(|setting| setting.name.starts_with("execution.state-recovery.")) {
         for older in setting.older {

@@ -205,6 +205,7 @@ impl Planner for SqlPlanner {
         for (key, value) in self.defaults.entries().iter().filter(|(key, _)| !is_process_key(key)) {
             spec.configuration.entry(key.clone()).or_insert_with(|| value.clone());
         }
+        streamkeeper_sql::config::pin_time_zone(&mut spec.configuration);
 
         // Record the plan version in the spec. Skip an invalid value, which is reported when the job is
         // planned.

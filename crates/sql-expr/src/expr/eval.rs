@@ -55,6 +55,12 @@ impl EvalContext {
         self.functions.warnings.add(message);
     }
 
+    /// Records that the statement that is being planned depends on the session time zone.
+    #[doc(hidden)]
+    pub fn record_zone_use(&self) {
+        self.functions.uses_zone.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Creates the context of a streaming query that starts now, in the given time zone.
     pub fn new(time_zone: impl Into<Zone>) -> Self {
         let time_zone = time_zone.into();
@@ -220,6 +226,10 @@ impl<'a> Args<'a> {
 /// # Errors
 /// When a function has no implementation for these types.
 pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, FunctionError> {
+    if super::zone_use::uses_zone(expr) {
+        ctx.record_zone_use();
+    }
+
     Ok(match expr {
         ScalarExpr::Outer { name, .. } => {
             return Err(FunctionError::Unknown(format!("`{name}`, a column of an outer query")));

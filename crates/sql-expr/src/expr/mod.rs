@@ -61,6 +61,7 @@ mod tree;
 pub mod types;
 #[doc(hidden)]
 pub mod watermark;
+mod zone_use;
 
 use std::fmt;
 use std::sync::Arc;

@@ -46,6 +46,9 @@ pub struct UserFunctions {
     /// field to it would be a breaking change.
     #[doc(hidden)]
     pub warnings: Warnings,
+    /// Whether a statement of the session has depended on its time zone.
+    #[doc(hidden)]
+    pub uses_zone: Arc<std::sync::atomic::AtomicBool>,
 }
 
 #[derive(Debug, Clone)]

@@ -75,6 +75,7 @@ features! {
     LazySubqueryErrors since 4: "subqueries that fail only for the outer rows that use their value",
     PostgresFloatKeys since 4: "keys in which -0 equals 0, in the PostgreSQL dialect",
     PositionDeletes since 4: "Iceberg upserts without equality deletes, which all engines can read",
+    JvmTimeZone since 4: "-Duser.timezone as the default of the session time zone",
     DatabaseConversions since 4: "equal values through CDC and JDBC, serverTimezone, and errors for values that do not fit",
     AscendingSessions since 4: "whole batches for session windows over ascending timestamps",
     ManyToManyEstimates since 4: "join orders that use composite keys and sampled distinct counts",

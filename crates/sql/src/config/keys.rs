@@ -5,6 +5,7 @@ use streamkeeper_dataflow::config::{Kind, Setting, ignored, parse_memory_size, s
 use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
 use streamkeeper_dataflow::plan::LATEST_VERSION;
 
+use super::zone::{HOST_ZONE, JVM_ZONE, TIME_ZONE};
 use crate::models::MAX_CONCURRENCY;
 use crate::plan::features::Feature;
 use crate::planner_config::CONVERT_EQUALITY_DELETES;
@@ -83,12 +84,13 @@ pub const SETTINGS: &[Setting] = &[
         "`postgres` reads queries in the [PostgreSQL dialect](../guides/postgres-dialect.md); any other value selects Flink SQL",
     ),
     setting(
-        "table.local-time-zone",
+TIME_ZONE,
         Kind::Checked(check_time_zone),
         "UTC",
         "session time zone for `TIMESTAMP_LTZ`: a [name or an offset](../sql/sql-types.md#time-zones), such as \
-         `Europe/Berlin` or `GMT+08:00`",
+         `Europe/Berlin` or `GMT+08:00`, or `default` for the host's",
     ),
+setting(JVM_ZONE, Kind::Text, "", "replaces the default of `table.local-time-zone`, as does `-Duser.timezone` in `env.java.opts.*`"),
     setting(
         "pipeline.auto-watermark-interval",
         Kind::Duration,
@@ -444,6 +446,9 @@ pub(crate) fn was_unvalidated_in_earlier_release(key: &str) -> bool {
 }
 
 fn check_time_zone(value: &str) -> Result<(), String> {
+    if value == HOST_ZONE {
+        return Ok(());
+    }
     value.parse::<Zone>().map(|_| ()).map_err(|error| error.to_string())
 }
 

@@ -2,6 +2,7 @@
 
 mod keys;
 mod runtimes;
+mod zone;
 
 use std::time::Duration;
 
@@ -23,6 +24,10 @@ pub(crate) use self::runtimes::{
     jar_catalog_types, jar_connectors, java_settings, predict_options, python_archives, python_requirements,
     python_settings, temporary_directory,
 };
+pub use self::zone::time_zone;
+#[doc(hidden)]
+pub use self::zone::{TIME_ZONE, jvm_zone, pin_time_zone};
+pub(crate) use self::zone::{has_time_zone, unset_zone_warning};
 use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
 use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use crate::plan::features::{Feature, PlanFeatures};
@@ -30,7 +35,6 @@ use crate::planner_config::{
     AggregatePhases, CONVERT_EQUALITY_DELETES, SinkSettings, UpsertMaterialize, WriteAheadMode,
     WriteAheadSettings,
 };
-use crate::zone::Zone;
 
 /// Creates an empty configuration that accepts the SQL keys.
 pub fn new() -> Config {
@@ -48,11 +52,6 @@ pub(crate) fn plan_features(config: &Config, version: u32) -> PlanFeatures {
         features = features.without(Feature::JoinReordering);
     }
     features
-}
-
-/// The session time zone (`table.local-time-zone`).
-pub fn time_zone(config: &Config) -> Zone {
-    config.get("table.local-time-zone").and_then(|zone| zone.parse().ok()).unwrap_or(Zone::UTC)
 }
 
 /// Whether `execution.runtime-mode` is BATCH, in which results are emitted after all input has been read.

@@ -49,6 +49,7 @@ mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sqlparser::ast::Query;
@@ -93,6 +94,7 @@ use crate::udf::closure::ScalarFunction;
 use crate::udf::java::JavaRuntime;
 use crate::udf::python::PythonRuntime;
 use crate::udf::{LanguageRuntimes, UserFunctions};
+use crate::zone::Zone;
 
 /// The result of executing a statement.
 #[derive(Debug)]
@@ -123,6 +125,8 @@ pub struct Session {
     refresh_job: Option<crate::planner_config::RefreshJobSources>,
     /// Warnings from the planner and from the connectors of the tables that statements use.
     planner_warnings: Warnings,
+    /// Whether the cluster sets the session time zone, or a warning has named it.
+    is_zone_known: bool,
     /// The INSERTs since BEGIN STATEMENT SET.
     open_statement_set: Option<Vec<Insert>>,
     lookups: Mutex<StatementLookups>,
@@ -183,6 +187,7 @@ impl Session {
             warnings: Vec::new(),
             refresh_job: None,
             planner_warnings: Warnings::default(),
+            is_zone_known: false,
             open_statement_set: None,
             lookups: Mutex::default(),
             functions: UserFunctions::default(),
@@ -270,6 +275,7 @@ impl Session {
     #[doc(hidden)]
     pub fn inherit_settings(&mut self, settings: &[(String, String)]) {
         for (key, value) in settings {
+            self.is_zone_known |= key == config::TIME_ZONE;
             self.config.inherit(key, value);
             self.initial_config.inherit(key, value);
         }
@@ -285,6 +291,7 @@ impl Session {
         let mut warnings = std::mem::take(&mut self.warnings);
         warnings.append(&mut lock_lookups(&self.lookups).warnings.take());
         warnings.append(&mut self.planner_warnings.take());
+        warnings.extend(self.take_zone_warning());
         warnings
     }
 
@@ -313,6 +320,27 @@ impl Session {
         self.plan_choice.reset();
     }
 
+    /// The session time zone. A job whose state was written in UTC stays in UTC, whatever its JVM options say.
+    fn time_zone(&self) -> Zone {
+        if self.features().has(Feature::JvmTimeZone) || config::has_time_zone(&self.config) {
+            config::time_zone(&self.config)
+        } else {
+            Zone::UTC
+        }
+    }
+
+    /// Warns once that a statement has used the default time zone. The PostgreSQL protocol reports the zone.
+    fn take_zone_warning(&mut self) -> Option<String> {
+        let uses_zone = self.functions.uses_zone.swap(false, Ordering::Relaxed);
+        if !uses_zone || self.is_zone_known || self.has_postgres_client {
+            return None;
+        }
+
+        let warning = config::unset_zone_warning(&self.config, self.time_zone());
+        self.is_zone_known = warning.is_some();
+        warning
+    }
+
     fn context(&self) -> EvalContext {
         let streaming = !config::is_batch(&self.config);
         let mut functions = self.functions.running_in(self.languages());
@@ -322,13 +350,7 @@ impl Session {
         functions.has_signed_zero_keys = !self.features().has(Feature::PostgresFloatKeys);
         let database = self.catalog.current().database.clone();
         let models = self.models.asked(config::predict_options(&self.config));
-        EvalContext {
-            streaming,
-            functions,
-            models,
-            database,
-            ..EvalContext::new(config::time_zone(&self.config))
-        }
+        EvalContext { streaming, functions, models, database, ..EvalContext::new(self.time_zone()) }
     }
 
     /// The connectors in the session's JARs. They are reused until their settings change.

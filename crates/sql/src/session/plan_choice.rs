@@ -29,6 +29,8 @@ pub(super) struct PlanChoice {
     /// Whether the cluster will choose the plan again on submission. This process may have no access to the
     /// job's state.
     is_provisional: bool,
+    /// The plan version whose values the session must reproduce, if it is not its own.
+    value_version: Option<u32>,
     /// Overrides `execution.state-recovery.path`.
     restore_path: Option<PathBuf>,
     /// The plan that the restored state requires for the current statement.
@@ -47,6 +49,7 @@ impl PlanChoice {
             default,
             is_fixed: self.is_fixed,
             is_provisional: self.is_provisional,
+            value_version: self.value_version,
             restore_path,
             restored: Mutex::default(),
         })
@@ -93,6 +96,12 @@ impl Session {
         self.plan_choice.is_provisional = true;
     }
 
+    /// Converts values as a job of this plan version does, so that its output can be verified.
+    #[doc(hidden)]
+    pub fn convert_values_as(&mut self, version: u32) {
+        self.plan_choice.value_version = Some(version);
+    }
+
     /// Sets the checkpoint or savepoint that the session's jobs restore. For choosing the plan version, it
     /// overrides `execution.state-recovery.path`.
     #[doc(hidden)]
@@ -110,7 +119,10 @@ impl Session {
     }
 
     pub(super) fn features(&self) -> PlanFeatures {
-        config::plan_features(&self.config, self.plan_record().version)
+        let features = config::plan_features(&self.config, self.plan_record().version);
+        let value_version = self.plan_choice.value_version.unwrap_or(LATEST_VERSION);
+        let conversions = [Feature::DatabaseConversions, Feature::JvmTimeZone].into_iter();
+        conversions.filter(|feature| feature.since() > value_version).fold(features, PlanFeatures::without)
     }
 
     /// Chooses the plan version of the current statement to match the state that the job restores, if any.

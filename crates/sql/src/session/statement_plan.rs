@@ -3,6 +3,7 @@
 use streamkeeper_dataflow::backfill::FIRST_GENERATION;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_types::schema::TypeKind;
 
 use super::{Result, Session};
 use crate::catalog::plain::Storage;
@@ -41,6 +42,13 @@ impl Session {
     ) -> Result<StatementPlan> {
         let ctx = self.context();
         let inserts = bound;
+        // A client displays instants in the session time zone.
+        let mut displayed =
+            inserts.iter().filter(|sink| sink.is_query()).flat_map(|sink| &sink.table.physical);
+        if displayed.any(|column| matches!(column.data_type.kind, TypeKind::TimestampLtz(_))) {
+            ctx.record_zone_use();
+        }
+
         let config =
             PlannerConfig { dead_letter_table: self.dead_letter_table(&inserts)?, ..self.planner_config() };
         let generations = OptimizedGenerations::new(&inserts, config, purpose)?;

@@ -1,6 +1,7 @@
 //! Fetches the settings that a cluster adds to its jobs, so that the client plans, validates and warns with them.
 
 use streamkeeper_dataflow::config::secret::is_secret;
+use streamkeeper_sql::config::{TIME_ZONE, jvm_zone};
 
 use super::client::Client;
 use super::jobs::str_field;
@@ -22,6 +23,14 @@ pub(super) fn fetch(client: &Client) -> Result<Vec<(String, String)>, Failure> {
         if affects_plan && !CLIENT_KEYS.contains(&key) && !is_secret(key) {
             settings.push((key.to_owned(), str_field(entry, "value").to_owned()));
         }
+    }
+
+    let value_of = |key: &str| {
+        let entry = entries.as_array()?.iter().find(|entry| str_field(entry, "key") == key)?;
+        Some(str_field(entry, "value"))
+    };
+    if value_of(TIME_ZONE).is_none() {
+        settings.extend(jvm_zone(value_of).map(|zone| (TIME_ZONE.to_owned(), zone.to_string())));
     }
     Ok(settings)
 }

@@ -78,7 +78,8 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
-    capabilities.operational_options = &["sink.buffer-flush.*", "sink.max-retries", "scan.partition.num"];
+    capabilities.operational_options =
+        &[LEGACY_CONVERSIONS.name, "sink.buffer-flush.*", "sink.max-retries", "scan.partition.num"];
     capabilities.rereading = Some(Rereading::ALWAYS);
     capabilities.infer_schema = Some(infer_schema);
     capabilities.url_option = Some("url");

@@ -25,6 +25,7 @@ use crate::expr::cast_text::decimal_text;
 use crate::expr::eval::Args;
 use crate::expr::infer::typed_call;
 use crate::expr::types::{MAX_PRECISION, exact_digits};
+use crate::expr::zone_use::cast_uses_zone;
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, fold, literal, literal_null};
 use crate::zone::Zone;
 
@@ -164,6 +165,10 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
 
     let kind = result_kind(&expr, target, ctx.time_zone).map_err(|error| invalid(error.0))?;
     let to = DataType { kind, nullable: expr.data_type().nullable };
+    if cast_uses_zone(kind_of(&expr), &to.kind) {
+        ctx.record_zone_use();
+    }
+
     match &expr {
         ScalarExpr::Call { function: PARAMETER, args, .. } => {
             let index = literal_integer(&args[0]).unwrap_or_default() as usize;

@@ -176,7 +176,9 @@ impl Lowering<'_> {
     }
 
     pub(super) fn window_zone(&self, window: Option<Window>) -> Option<String> {
-        window.filter(|w| w.ltz).map(|_| self.ctx.time_zone.to_string())
+        window.filter(|w| w.ltz)?;
+        self.ctx.record_zone_use();
+        Some(self.ctx.time_zone.to_string())
     }
 
     pub(super) fn time_windows(&self, column: usize, window: Window) -> WindowInput {

@@ -24,8 +24,10 @@ use crate::local_job::start_job;
 use crate::output::progress::WaitIndicator;
 
 /// The prefixes of the job's settings that can affect a copy's values.
-const INHERITED_KEYS: [&str; 6] = [
+const INHERITED_KEYS: [&str; 8] = [
     "table.local-time-zone",
+    "user.timezone",
+    "env.java.",
     "table.sql-dialect",
     "table.exec.legacy-cast-behaviour",
     "table.column-expansion-strategy",
@@ -93,6 +95,9 @@ impl Comparison {
             config.set(key, value).map_err(Failure::usage)?;
         }
         let mut session = Session::new(config);
+        if let Some(version) = job.plan_version()? {
+            session.convert_values_as(version);
+        }
         session.set_external_changes(ExternalChanges::Refused);
 
         // Errors omit the script's text, which has passwords.

@@ -45,6 +45,10 @@ impl<'a> MirrorJob<'a> {
         settings::fetch(self.client)
     }
 
+    pub(super) fn plan_version(&self) -> Result<Option<u32>, Failure> {
+        Ok(self.details()?["plan"]["version"].as_u64().and_then(|version| version.try_into().ok()))
+    }
+
     /// The job's current SQL.
     pub(super) fn script(&self) -> Result<String, Failure> {
         self.details()?;

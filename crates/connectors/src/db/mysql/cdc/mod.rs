@@ -94,6 +94,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
     capabilities.operational_options = &[
+        LEGACY_CONVERSIONS.name,
         "hostname",
         "port",
         "connect.*",
