@@ -47,7 +47,7 @@ def test_types(runner):
     quoted = text.replace("'", "''")
     runner.stored(texts + f"INSERT INTO texts VALUES (1, '{quoted}');", "SELECT HEX(text) FROM texts", [text.encode().hex().upper()])
     runner.rows(texts + f"SELECT id, text = '{quoted}' FROM texts;", ["1,true"])
-    # As in Flink a timestamp is as the server shows it, two hours ahead here, unless a column is an instant.
+    # As in Flink a timestamp is as the server shows it, two hours ahead here.
     ask("SET time_zone = '+00:00'; CREATE TABLE moments (at timestamp); INSERT INTO moments VALUES ('2024-01-01 10:00:00')")
     runner.rows(runner.table("moments", "at TIMESTAMP(0)") + "SELECT * FROM moments;", ['"2024-01-01 12:00:00"'])
     runner.rows(runner.table("moments", "at TIMESTAMP_LTZ(0)") + "SELECT * FROM moments;", ['"2024-01-01 10:00:00Z"'])

@@ -248,7 +248,7 @@ def test_filter_and_limit_pushdown(runner):
             ("id = 17", 1, 1), ("id < 5 AND id >= 2", 3, 4), ("17 = id", 1, 1), ("n = 1.00", 10, 21), ("n > 2.99", 6, 21), ("f = 0.5", 1, 1), ("f >= 299.9", 2, 3),
             ("d = DATE '2020-01-08'", 1, 1), ("d > DATE '9999-12-30'", 1, 1), ("d = DATE '9999-12-31'", 1, 3001), ("ts = TIMESTAMP '2020-01-01 00:00:03.001'", 1, 1),
             ("ts <= TIMESTAMP '2020-01-01 00:00:03.001'", 3, 3), ("tz < TO_TIMESTAMP_LTZ(1577847600000, 3)", 2, 3), ("name = 'n7'", 30, 30), ("name > 'n98'", 30, 3001),
-            ("code = '7'", 300, 300), ("u = '00000000-0000-0000-0000-000000000017'", 1, 1), ("u = 'no uuid'", 0, 0), ("e = 'ok'", 1500, 1500), ("e = 'glad'", 0, 0),
+            ("code = '7    '", 300, 300), ("u = '00000000-0000-0000-0000-000000000017'", 1, 1), ("u = 'no uuid'", 0, 0), ("e = 'ok'", 1500, 1500), ("e = 'glad'", 0, 0),
             ("number = 17", 1, 3001), ("ok AND id < 11", 5, 11)]:
         runner.rows(watched + f"SELECT COUNT(*) FROM (SELECT id, s FROM watched WHERE {condition}) WHERE s > 0;", [str(count)] if count else [])
         now = int(ask("SELECT last_value FROM sent")[0])

@@ -13,7 +13,7 @@ class MariaDb:
 
     def __init__(self, directory: str) -> None:
         self.directory, self.port = directory, free_port()
-        self.url = self.at("127.0.0.1", "useSSL=false&serverTimezone=UTC")
+        self.url = self.at("127.0.0.1", "useSSL=false")
         for name in ("server", "other"):
             subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=localhost", "-addext",
                             "subjectAltName=DNS:localhost", "-keyout", f"{name}.key", "-out", f"{name}.crt"], check=True, capture_output=True, cwd=directory)
