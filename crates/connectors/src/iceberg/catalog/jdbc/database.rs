@@ -4,6 +4,8 @@
 //!
 //! Invariant: reads also go to a writable server, because a replica could return an outdated pointer.
 
+use std::time::Duration;
+
 use streamkeeper_db_client::{DatabaseError, TargetServerType, mysql, postgres};
 use streamkeeper_net::form::encode_component;
 
@@ -12,6 +14,9 @@ use crate::api::connector::OptionMap;
 /// The `jdbc.*` options that are not passed on as URL parameters.
 const OWN_OPTIONS: [&str; 7] =
     ["user", "username", "password", "driver", "schema-version", "strict-mode", "init-catalog-tables"];
+
+/// Without a timeout, a frozen server would block a commit forever.
+const DEFAULT_STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) type Row = Vec<Option<String>>;
 
@@ -52,6 +57,7 @@ impl Database {
             let mut address = mysql::Address::of_url(rest).map_err(invalid)?;
             address.user = user.unwrap_or(address.user);
             address.password = password.or(address.password);
+            address.answer_timeout.get_or_insert(DEFAULT_STATEMENT_TIMEOUT);
             address.settings.push("autocommit = 1".to_owned());
             return Ok(Self::MySql(Box::new(address)));
         }
@@ -59,6 +65,7 @@ impl Database {
         let mut address = postgres::Address::of_url(&url).map_err(invalid)?;
         address.user = user.unwrap_or(address.user);
         address.password = password.or(address.password);
+        address.answer_timeout.get_or_insert(DEFAULT_STATEMENT_TIMEOUT);
         Ok(Self::Postgres(Box::new(address)))
     }
 
