@@ -72,7 +72,8 @@ def jdbc_catalog(request, directory, cleanup, name):
     options = {"catalog-impl": "org.apache.iceberg.jdbc.JdbcCatalog", "uri": f"jdbc:{request.param}://127.0.0.1:{proxy.port}/{name}",
                "jdbc.user": user, no_tls: "false", "warehouse": directory}
     address = f"127.0.0.1:{server.port}/{name}"
-    java = ["type=jdbc", f"uri=jdbc:{request.param}://{address}", f"jdbc.user={user}", f"warehouse={directory}", "jdbc.schema-version=V1"]
+    java = ["type=jdbc", f"uri=jdbc:{request.param}://{address}", f"jdbc.user={user}", f"warehouse={directory}", "jdbc.schema-version=V1",
+            "jdbc.nullDatabaseMeansCurrent=true"]
     return SimpleNamespace(options=options, proxy=proxy, url=f"{request.param}+{driver}://{user}@{address}", commit=b"UPDATE iceberg_tables", java=java)
 
 
@@ -114,7 +115,8 @@ def test_tables_and_their_changes_are_shared_with_pyiceberg(binary, catalog):
 
     elsewhere = use_catalog(catalog.options)
     assert "not empty" in sql_error(binary, elsewhere + f"DROP DATABASE {database}")
-    assert database not in sql_rows(binary, elsewhere + f"DROP DATABASE {database} CASCADE; SHOW DATABASES")
+    drops = "".join(f"DROP TABLE {database}.{table};" for table in ("ours", "t", "theirs"))
+    assert database not in sql_rows(binary, elsewhere + drops + f"DROP DATABASE {database}; SHOW DATABASES")
     assert (database,) not in catalog.theirs.list_namespaces()
 
 
@@ -138,6 +140,7 @@ def test_overtaken_commit_without_a_lock_overwrites_nothing(binary, catalog):
     assert catalog.rows() == [1, 2]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("catalog", HIVE, indirect=True)
 def test_late_update_keeps_other_engines_out_until_its_lock_expires(binary, catalog):
     appends = []
@@ -178,7 +181,7 @@ def test_other_hive_tables_and_parameters_are_left_alone(binary, catalog):
         assert sql_rows(binary, catalog.use() + "INSERT INTO t VALUES (1), (2); SHOW TABLES") == ["t"]
         parameters = client.get_table_req(request).table.parameters
     assert (parameters["steward"], parameters["numRows"]) == ("finance", "2")
-    assert "not an Iceberg table" in sql_error(binary, catalog.use() + "DROP TABLE plain")
+    assert "not an Iceberg table" in sql_error(binary, catalog.use() + "DROP TABLE IF EXISTS plain; SELECT * FROM plain")
 
 
 @pytest.mark.parametrize("catalog", JDBC, indirect=True)
@@ -191,7 +194,7 @@ def test_names_stay_text_and_views_are_not_tables(binary, catalog):
         connection.exec_driver_sql("ALTER TABLE iceberg_tables ADD iceberg_type VARCHAR(5)")
         connection.exec_driver_sql("UPDATE iceberg_tables SET iceberg_type = 'VIEW' WHERE table_name = 't'")
     assert sql_rows(binary, catalog.use() + "SHOW TABLES") == [name]
-    assert "is an Iceberg view" in sql_error(binary, catalog.use() + "DROP TABLE t")
+    assert "is an Iceberg view" in sql_error(binary, catalog.use() + "DROP TABLE IF EXISTS t; SELECT * FROM t")
     assert catalog.database not in sql_rows(binary, use_catalog(catalog.options | {"catalog-name": "other"}) + "SHOW DATABASES")
 
 

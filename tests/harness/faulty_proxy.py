@@ -41,6 +41,9 @@ class FaultyProxy(socketserver.ThreadingTCPServer):
 
         def forward() -> None:
             server.sendall(data)
+            # The request may continue in further segments.
+            while server not in select.select([client, server], [], [])[0] and (rest := client.recv(1 << 20)):
+                server.sendall(rest)
             server.recv(1)
 
         self.faults.pop(marker)(forward)

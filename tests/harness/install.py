@@ -136,7 +136,9 @@ def hive(major: int) -> None:
     version = HIVE_VERSIONS[major]
     hadoop = [f"org.apache.hadoop:hadoop-client-{module}:3.4.1" for module in ("api", "runtime")]
     maven_classpath(home / "complete-hadoop", home / "hadoop", *hadoop, "commons-logging:commons-logging:1.2", "commons-cli:commons-cli:1.5.0",
-                    "commons-collections:commons-collections:3.2.2", "commons-io:commons-io:2.16.1")
+                    "commons-collections:commons-collections:3.2.2", "commons-io:commons-io:2.16.1", "javax.servlet:javax.servlet-api:3.1.0",
+                    "org.apache.httpcomponents:httpclient:4.5.13", "com.google.code.gson:gson:2.10.1")
+    maven_jar(home / "hadoop", "org.apache.hadoop:hadoop-hdfs:3.4.1")
     if not (home / f"complete-{version}").exists():
         name = "hive-standalone-metastore" if major == 3 else "hive-standalone-metastore-server"
         maven("dependency:copy", f"-Dartifact=org.apache.hive:{name}:{version}:tar.gz:bin", f"-DoutputDirectory={home}")
