@@ -26,6 +26,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
 /// The tag of the `CopyBothResponse` message, which starts a bidirectional stream.
 const COPY_BOTH: u8 = b'W';
+const SYNTAX_ERROR: &str = "42601";
+const DATA_EXCEPTION: &str = "22000";
 
 fn protocol_error(what: &str) -> DatabaseError {
     DatabaseError::settings(format!("protocol violation: the server {what}; is it a PostgreSQL server?"))
@@ -55,6 +57,12 @@ fn server_error(fields: ErrorFields<'_>) -> DatabaseError {
 
     if let Some(column) = column.filter(|column| !message.contains(column.as_str())) {
         message.push_str(&format!(", column {column}"));
+    }
+
+    // Types such as `jsonpath` and `tsquery` report an invalid value as a syntax error.
+    let is_in_value = |context: &str| context.starts_with("COPY ") || context.contains("portal parameter $");
+    if code.as_deref() == Some(SYNTAX_ERROR) && context.as_deref().is_some_and(is_in_value) {
+        code = Some(DATA_EXCEPTION.to_owned());
     }
 
     let recovery = code.as_deref().map_or(ErrorRecovery::Wrong, recovery_for);
