@@ -126,6 +126,14 @@ def test_data_streams(runner, opensearch):
     runner.fails(keyed + rows, "remove the table's PRIMARY KEY")
 
 
+def test_upserts_into_an_alias_of_several_indexes_warn(runner, opensearch):
+    script = table(opensearch.url, "rolled", "id INT PRIMARY KEY NOT ENFORCED") + "INSERT INTO rolled VALUES (1);"
+    opensearch.ask("PUT", "/rolled-1", {"aliases": {"rolled": {"is_write_index": True}}})
+    assert "several indexes" not in runner.run(script).stderr
+    opensearch.ask("POST", "/rolled/_rollover", {})
+    assert "several indexes" in runner.run(script).stderr
+
+
 def test_random_pipelines(binary, directory, postgres, opensearch):
     """The long round is in tests/sql/test_pipelines.py."""
     Round(binary, directory, postgres, OpenSearchSink, opensearch).check("2950..2952")

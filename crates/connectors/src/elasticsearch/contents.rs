@@ -1,7 +1,7 @@
 //! Counts and deletes the documents of an index. Its mappings, settings and aliases remain.
 
 use serde_json::{Value, json};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_net::blocking::{Method, Server};
 use streamkeeper_net::form::encode_component;
 use streamkeeper_net::response::ResponseClass;
@@ -18,14 +18,32 @@ pub(super) struct IndexContents {
 }
 
 impl IndexContents {
-    /// Posts to an endpoint of the index, on the first server that responds. Returns `None` if the index does
-    /// not exist.
+    /// Warns if the name stands for several indexes, as after a rollover. Document ids are unique only within each.
+    pub(super) fn warn_of_several_indexes(&self) {
+        match self.request(&Method::GET, "_field_caps?fields=_id", "") {
+            Ok(Some(response)) if response["indices"].get(1).is_some() => notice::warn(format_args!(
+                "'{}' is an alias of several indexes, but updates and deletes reach only its write index, so a key \
+                 can have several documents. Write to a single index",
+                self.index
+            )),
+            Ok(_) => {}
+            // Writing needs no privilege for this request, and reports an outage itself.
+            Err(error) => tracing::debug!("cannot inspect the index: {error}"),
+        }
+    }
+
     fn post(&self, endpoint: &str, body: &str) -> OperatorResult<Option<Value>> {
+        self.request(&Method::POST, endpoint, body)
+    }
+
+    /// Calls an endpoint of the index, on the first server that responds. Returns `None` if the index does
+    /// not exist.
+    fn request(&self, method: &Method, endpoint: &str, body: &str) -> OperatorResult<Option<Value>> {
         let path = format!("/{}/{endpoint}", encode_component(&self.index));
         let mut last_failure = String::new();
         for server in &self.servers {
             let (reason, is_transient) =
-                match server.ask(Method::POST, &path, "application/json", body.to_owned()) {
+                match server.ask(method.clone(), &path, "application/json", body.to_owned()) {
                     Ok(response) => {
                         let document: Value = serde_json::from_slice(&response.body).unwrap_or_default();
                         if document["error"]["type"] == "index_not_found_exception" {
@@ -42,7 +60,7 @@ impl IndexContents {
                     }
                     Err(error) => (error.reason.to_string(), error.is_transient()),
                 };
-            last_failure = format!("POST {path} failed at {server}: {reason}");
+            last_failure = format!("{method} {path} failed at {server}: {reason}");
             if !is_transient {
                 return Err(OperatorError::fatal(last_failure));
             }

@@ -188,6 +188,7 @@ fn table_sink(
     let max_bytes = options.memory_size("sink.bulk-flush.max-size", 2 << 20)?;
     let sink = SearchSink {
         screen: RowScreen::of_table(table, request),
+        index: index_contents(table, options).ok(),
         replaced,
         servers: parse_servers(&table.name, options)?,
         target: DocumentTarget::new(table, request, options)?,

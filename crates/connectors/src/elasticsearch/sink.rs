@@ -59,6 +59,8 @@ pub(super) struct SearchSink {
     pub(super) backoff: RetryPolicy,
     pub(super) ignores_failures: bool,
     pub(super) screen: RowScreen,
+    /// The index or alias, unless its name depends on the row.
+    pub(super) index: Option<IndexContents>,
     /// The index whose documents a resnapshot replaces.
     pub(super) replaced: Option<IndexContents>,
 }
@@ -67,6 +69,8 @@ impl Sink<RecordBatch> for SearchSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
         if !self.target.has_ids() {
             crate::at_least_once::warn_after_restart(context, "declare a PRIMARY KEY");
+        } else if let Some(index) = self.index.as_ref().filter(|_| context.subtask == 0) {
+            index.warn_of_several_indexes();
         }
         Ok(Box::new(Writer {
             sink: Arc::new(self.clone()),
