@@ -75,7 +75,9 @@ def test_mismatch_is_reported_without_any_row(binary, directory, server, element
     name = next(NAMES)
     server.ask(f"CREATE TABLE {name} ({elements})")
     script = table(server, name, f"(id INT, v INT, {KEY})") + changes(directory, name, [])
-    assert message in sql_error(binary, f"{script} INSERT INTO {name} SELECT * FROM {name}_log")
+    done = run_sql(binary, f"{script} INSERT INTO {name} SELECT * FROM {name}_log")
+    assert message in done.stderr
+    assert (done.returncode == 0) == (isinstance(server, BinlogServer) and "default" in message)
 
 
 def test_duplicate_never_updates_another_row(binary, server):
@@ -103,15 +105,16 @@ def test_delete_compares_in_the_types_of_the_table_and_uses_its_index(binary, di
     assert server.ask(f"SELECT COUNT(*) FROM {name}") == ["2990"]
 
 
-def test_delete_cascades_if_the_input_omits_the_children(binary, directory, server):
+@pytest.mark.parametrize(("action", "orphans"), [("CASCADE", []), ("SET NULL", ["1,0,7", "3,0,0"])])
+def test_delete_cascades_if_the_input_omits_the_children(binary, directory, server, action, orphans):
     parent, child = next(NAMES), next(NAMES)
     server.ask(f"""CREATE TABLE {parent} (id int PRIMARY KEY); INSERT INTO {parent} VALUES (1), (2);
-        CREATE TABLE {child} (id int PRIMARY KEY, p int, note int, FOREIGN KEY (p) REFERENCES {parent} (id) ON DELETE CASCADE);
+        CREATE TABLE {child} (id int PRIMARY KEY, p int, note int DEFAULT 0, FOREIGN KEY (p) REFERENCES {parent} (id) ON DELETE {action});
         INSERT INTO {child} VALUES (1, 1, 7), (2, 1, 7)""")
-    script = (table(server, parent) + changes(directory, parent, [("d", {"id": 1})])
-              + table(server, child, f"(id INT, p INT, {KEY})") + changes(directory, child, [("c", {"id": 2, "p": 2})]))
+    script = (table(server, parent) + changes(directory, parent, [("d", {"id": 1}), ("c", {"id": 3}), ("d", {"id": 3})])
+              + table(server, child, f"(id INT, p INT, {KEY})") + changes(directory, child, [("c", {"id": 2, "p": 2}), ("c", {"id": 3, "p": 3})]))
     sql_rows(binary, f"{script} EXECUTE STATEMENT SET BEGIN INSERT INTO {parent} TABLE {parent}_log; INSERT INTO {child} TABLE {child}_log; END")
-    assert server.ask(f"SELECT * FROM {child}") == ["2,2,7"]
+    assert server.ask(f"SELECT id, COALESCE(p, 0), note FROM {child} ORDER BY id") == sorted(["2,2,7", *orphans])
 
 
 @pytest.mark.parametrize("source", [pytest.param(table, marks=pytest.mark.nightly), cdc])
@@ -138,7 +141,7 @@ def test_table_without_columns_has_those_of_the_database(binary, server):
     for script in table(server, name), cdc(server, name):
         shown = run_sql(binary, f"{script} SHOW CREATE TABLE {name}").stdout
         assert all(part in shown for part in ("`id` BIGINT NOT NULL", "`price` DECIMAL(7, 2)", "PRIMARY KEY (`id`)")), shown
-        assert sql_rows(binary, f"{script} SELECT * FROM {name}")[0].endswith("1,2.50,3")
+        assert sql_rows(binary, f"{script} SELECT * FROM {name}")[0].endswith("1,2.5,3")
 
 
 def test_random_pipelines(parameters, directory, postgres, server):

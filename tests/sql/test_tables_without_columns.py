@@ -1,7 +1,6 @@
 """A table that declares no physical columns takes them from its files, and never has more rows than they have."""
 
 import json
-import subprocess
 
 import pytest
 
@@ -38,7 +37,7 @@ def files(path, content, elements="", **options):
 
 def test_inferred_definition_is_printed_and_rejects_inexact_values(binary, tmp_path):
     table = files(tmp_path / "a.json", '{"id": 1, "name": "ann"}')
-    shown = json.loads(subprocess.check_output([binary, "sql", "--quiet", "--format", "json", "-e", f"{table} SHOW CREATE TABLE t"]))["result"]
+    shown = run_sql(binary, f"{table} SHOW CREATE TABLE t").stdout
     assert sql_rows(binary, f"{shown}; SELECT name, id + 1 FROM t") == ["ann,2"]
 
     (tmp_path / "a.json").write_text('{"id": 1.5}')

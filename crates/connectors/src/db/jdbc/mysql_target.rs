@@ -68,10 +68,11 @@ fn query_unique_keys(session: &mut dyn Session, table: &str) -> Result<Vec<Uniqu
 
 fn foreign_keys_query(table: &str) -> String {
     format!(
-        "SELECT CONSTRAINT_NAME, {column}, {parent}, {parent_column}, CAST(CONSTRAINT_NAME AS BINARY) NOT IN ( \
-           SELECT CAST(CONSTRAINT_NAME AS BINARY) FROM information_schema.REFERENTIAL_CONSTRAINTS \
-           WHERE {is_constraint} AND DELETE_RULE IN ('RESTRICT', 'NO ACTION')) \
-         FROM information_schema.KEY_COLUMN_USAGE WHERE {is_table} AND REFERENCED_TABLE_NAME IS NOT NULL ORDER BY 1",
+        "SELECT CONSTRAINT_NAME, {column}, {parent}, {parent_column}, ( \
+           SELECT MAX(DELETE_RULE) FROM information_schema.REFERENTIAL_CONSTRAINTS AS r \
+           WHERE {is_constraint} AND HEX(r.CONSTRAINT_NAME) = HEX(k.CONSTRAINT_NAME)) \
+         FROM information_schema.KEY_COLUMN_USAGE AS k \
+         WHERE {is_table} AND REFERENCED_TABLE_NAME IS NOT NULL AND @@foreign_key_checks ORDER BY 1",
         column = quoted_sql("COLUMN_NAME"),
         parent = qualified_sql("REFERENCED_TABLE_SCHEMA", "REFERENCED_TABLE_NAME"),
         parent_column = quoted_sql("REFERENCED_COLUMN_NAME"),

@@ -62,13 +62,16 @@ fn query_unique_keys(session: &mut dyn Session, oid: &str) -> Result<Vec<UniqueK
 }
 
 fn foreign_keys_query(oid: &str) -> String {
-    // A key to a partitioned table has a subordinate constraint for each partition.
+    // A key to a partitioned table has a subordinate constraint for each partition. Also skip the keys that
+    // the session does not enforce, or whose parent rows it cannot see.
     format!(
-        "SELECT conname, {column}, confrelid::regclass, {parent_column}, confdeltype NOT IN ('a', 'r') \
+        "SELECT conname, {column}, confrelid::regclass, {parent_column}, CASE WHEN confdeltype IN ('a', 'r') THEN 'RESTRICT' \
+           WHEN confdeltype = 'c' THEN 'CASCADE' WHEN confdeltype = 'n' AND to_jsonb(k) ->> 'confdelsetcols' IS NULL THEN 'SET NULL' END \
          FROM pg_constraint AS k, unnest(conkey, confkey) AS pair (child, parent), pg_attribute AS c, pg_attribute AS p \
          WHERE conrelid = {oid} AND contype = 'f' AND (c.attrelid, c.attnum) = (conrelid, pair.child) \
            AND (p.attrelid, p.attnum) = (confrelid, pair.parent) AND NOT EXISTS ( \
              SELECT 1 FROM pg_constraint AS o WHERE o.oid = (to_jsonb(k) ->> 'conparentid')::oid AND o.conrelid = k.conrelid) \
+           AND NOT row_security_active(confrelid) AND current_setting('session_replication_role') <> 'replica' \
          ORDER BY conname",
         column = quoted_sql("c.attname"),
         parent_column = quoted_sql("p.attname")

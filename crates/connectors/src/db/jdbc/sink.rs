@@ -10,12 +10,13 @@
 //! - `registry`, `group`: the subtasks whose changes can conflict
 //! - `table_writer`: buffered changes; `waiting`: waiting changes; `replacement`: resnapshots
 //! - `rejection`: finds the rejected changes; `cycles`, `parking`: changes that wait for each other
-//! - `statements`: SQL for single rows; `connection`: retries
+//! - `orphans`: rows whose parent is already deleted; `statements`: SQL for single rows; `connection`: retries
 
 mod boundary;
 mod connection;
 mod cycles;
 mod group;
+mod orphans;
 mod parking;
 mod registry;
 mod rejection;
@@ -36,7 +37,7 @@ use streamkeeper_dataflow::{OperatorResult, notice};
 use streamkeeper_types::schema::Field;
 
 use self::connection::SinkConnection;
-use self::rejection::is_statement_error;
+use self::orphans::DeletedKeys;
 use self::replacement::Staging;
 use self::subtask::SubtaskWriter;
 use self::table_writer::{Buffer, TableWriter};
@@ -126,8 +127,8 @@ impl JdbcSink {
         let dialect = self.database.dialect.target_dialect();
         let name = &self.target.name;
         let table = match connection.run(|session| dialect.inspect(session, name)) {
-            // Other databases speak the same protocols, but have other catalogs.
-            Err(failure) if is_statement_error(&failure) => {
+            // Other databases speak the same protocols, but have other catalogs and error codes.
+            Err(failure) if failure.code.is_some() && !(failure.is_transient && failure.is_certain) => {
                 notice::warn(format_args!("cannot check the keys of table {name}: {}", failure.message));
                 None
             }
@@ -135,7 +136,8 @@ impl JdbcSink {
         };
         let Some(table) = table else { return Ok(None) };
 
-        let checked = CheckedTarget::new(dialect, table, &self.target).map_err(DatabaseError::settings)?;
+        let checked = CheckedTarget::new(dialect, table, &self.target, self.changelog.is_some())
+            .map_err(DatabaseError::settings)?;
         for warning in &checked.warnings {
             notice::warn(format_args!("table {name}: {warning}"));
         }
@@ -181,6 +183,7 @@ impl Sink<RecordBatch> for JdbcSink {
             buffer: Buffer::default(),
             flush_size: FlushSize::new(),
             waiting: BTreeMap::new(),
+            deleted_keys: DeletedKeys::default(),
             resolved_at: Instant::now(),
             is_contended: false,
             relies_on_cascades: false,

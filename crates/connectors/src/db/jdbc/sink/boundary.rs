@@ -37,7 +37,7 @@ pub(super) fn settle(own: &Member, registry: &Registry, boundary: Boundary) -> O
     // A delete from before the barrier must not cascade to a row from after it.
     let mut keys = members.iter().flat_map(|member| &member.foreign_keys);
     let has_cascades =
-        keys.any(|key| key.cascades && members.iter().any(|member| member.table == key.parent));
+        keys.any(|key| key.cascades() && members.iter().any(|member| member.table == key.parent));
     if !has_cascades && !task.iter().any(|member| member.lock().writer.is_contended) {
         return Ok(());
     }
@@ -122,9 +122,7 @@ impl Wait<'_> {
         group.flush()?;
         if is_complete {
             while group.retry()? {}
-            for locked in group.locked.iter_mut().filter(|locked| locked.state.is_at_boundary) {
-                locked.state.writer.cascade(|_| true)?;
-            }
+            group.cascade(|locked| locked.state.is_at_boundary)?;
             return self.give_up(group).map(|()| true);
         }
 
@@ -139,12 +137,10 @@ impl Wait<'_> {
         }
 
         // The changes of child rows may still be on their way, so decline the checkpoint if possible.
-        for locked in group.locked.iter_mut().filter(|locked| self.is_own(locked)) {
-            let writer = &mut locked.state.writer;
-            if is_last || writer.relies_on_cascades || !writer.defers_errors() {
-                writer.cascade(|_| true)?;
-            }
-        }
+        group.cascade(|locked| {
+            let writer = &locked.state.writer;
+            self.is_own(locked) && (is_last || writer.relies_on_cascades || !writer.defers_errors())
+        })?;
         self.give_up(group).map(|()| true)
     }
 

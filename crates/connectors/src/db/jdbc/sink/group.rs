@@ -128,6 +128,33 @@ impl<'a> Group<'a> {
         Ok(self.waiting_count() < count_before)
     }
 
+    /// Determines which waiting rows refer to deleted rows.
+    pub(super) fn mark_orphans(&mut self) {
+        let writers = self.states().map(|state| &state.writer);
+        let parents = Vec::from_iter(writers.filter(|writer| !writer.deleted_keys.is_empty()));
+        let mut keys = Vec::new();
+        for MemberState { writer, .. } in self.states() {
+            keys.extend(writer.waiting.values().map(|waiting| writer.orphaning_key(waiting, &parents)));
+        }
+
+        let waiting = self.locked.iter_mut().flat_map(|locked| locked.state.writer.waiting.values_mut());
+        waiting.zip(keys).for_each(|(waiting, key)| waiting.orphaned_by = key);
+    }
+
+    /// Writes the changes of the selected members that await a cascade.
+    pub(super) fn cascade(&mut self, is_selected: impl Fn(&LockedMember<'_>) -> bool) -> OperatorResult<()> {
+        loop {
+            self.mark_orphans();
+            let mut has_cascaded = false;
+            for locked in self.locked.iter_mut().filter(|locked| is_selected(locked)) {
+                has_cascaded |= locked.state.writer.cascade(|_| true)?;
+            }
+            if !has_cascaded {
+                return Ok(());
+            }
+        }
+    }
+
     fn retry_member(&mut self, index: usize, is_selected: fn(&WaitingChange) -> bool) -> OperatorResult<()> {
         let LockedMember { member, state } = &mut self.locked[index];
         if state.writer.waiting.is_empty() {

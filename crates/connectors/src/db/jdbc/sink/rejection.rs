@@ -278,6 +278,6 @@ fn rejection_by(obstacle: Obstacle<'_>, sql: &RowSql<'_>, change: &Change<'_>) -
 
     Rejection {
         failure: DatabaseError { code: Some(code.to_owned()), ..DatabaseError::settings(message) },
-        would_cascade: matches!(obstacle, Obstacle::Children(key) if key.cascades),
+        would_cascade: matches!(obstacle, Obstacle::Children(key) if key.cascades()),
     }
 }

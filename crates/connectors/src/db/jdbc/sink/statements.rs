@@ -106,14 +106,14 @@ impl<'a> RowSql<'a> {
 
     /// The probes for the rows that deleting a key would delete or update too.
     pub(super) fn cascade_probes(&self, change: &Change<'_>) -> Vec<Probe<'a>> {
-        let cascading = self.referrers.iter().filter(|referrer| referrer.cascades && change.row.is_none());
+        let cascading = self.referrers.iter().filter(|referrer| referrer.cascades() && change.row.is_none());
         cascading.map(|referrer| self.children_probe(referrer, change.key)).collect()
     }
 
     /// The probes for the constraints that reject a change. Some constraints have none.
     pub(super) fn conflict_probes(&self, change: &Change<'_>) -> Vec<Probe<'a>> {
         let Some(row) = change.row else {
-            let restricting = self.referrers.iter().filter(|referrer| !referrer.cascades);
+            let restricting = self.referrers.iter().filter(|referrer| !referrer.cascades());
             return restricting.map(|referrer| self.children_probe(referrer, change.key)).collect();
         };
         let row = self.checked.dialect.literals(row);

@@ -137,16 +137,18 @@ impl SubtaskWriter {
         let own = group.locked.iter().position(|locked| std::ptr::eq(locked.member, &*self.member));
         let own = own.expect("a subtask is a member of its group");
 
+        group.mark_orphans();
         let writer = &mut group.locked[own].state.writer;
         let timeout = if writer.relies_on_cascades { IDLE_TIMEOUT } else { CASCADE_TIMEOUT * factor };
         if writer.cascade(|delete| {
             delete.since.elapsed() >= if delete.is_reported { CASCADE_TIMEOUT } else { timeout }
         })? {
             group.retry()?;
+            group.mark_orphans();
         }
 
         // A later change may need a unique value of a row whose delete waits.
-        let deletes = group.waiting().filter(|waiting| waiting.rejection.would_cascade);
+        let deletes = group.waiting().filter(|waiting| waiting.awaits_cascade());
         let first_delete_at = deletes.map(|delete| delete.since).min();
 
         let writer = &mut group.locked[own].state.writer;

@@ -17,6 +17,7 @@ use super::super::dialect::{Change, JdbcWriteTarget, Rows};
 use super::super::target::{CheckedTarget, ForeignKey};
 use super::JdbcSink;
 use super::connection::{SinkConnection, is_deadlock};
+use super::orphans::DeletedKeys;
 use super::rejection::{ChangeBatch, Rejections, Steps, is_conflict, is_rejection};
 use super::replacement::Staging;
 use super::statements::RowSql;
@@ -60,6 +61,7 @@ pub(super) struct TableWriter {
     pub(super) flush_size: FlushSize,
     /// The latest change of each key that has a conflict, by its [folded](Self::folded) key.
     pub(super) waiting: BTreeMap<Vec<u8>, WaitingChange>,
+    pub(super) deleted_keys: DeletedKeys,
     /// When a waiting change was last written.
     pub(super) resolved_at: Instant,
     /// Whether the group has had a conflict or a deadlock, so that its subtasks now flush together.
@@ -189,6 +191,9 @@ impl TableWriter {
         entries.sort_unstable_by_key(|(_, (number, _))| *number);
         let changes =
             Vec::from_iter(entries.iter().map(|(key, (_, row))| Change { key, row: row.as_deref() }));
+        if referrers.iter().any(ForeignKey::cascades) || !self.deleted_keys.is_empty() {
+            self.track_deletes(&changes);
+        }
         let mut rejections = self.apply(&changes, referrers)?;
 
         let mut invalid_keys = Vec::new();

@@ -18,9 +18,11 @@ const MAX_UNREPORTED_CHANGES: usize = 400_000;
 
 pub(super) struct WaitingChange {
     key: Vec<u8>,
-    row: Option<Vec<u8>>,
-    input: RecordBatch,
+    pub(super) row: Option<Vec<u8>>,
+    pub(super) input: RecordBatch,
     pub(super) rejection: Rejection,
+    /// The index of a foreign key whose parent row the job has deleted.
+    pub(super) orphaned_by: Option<usize>,
     pub(super) since: Instant,
     /// Whether the policy for bad rows has received the error.
     pub(super) is_reported: bool,
@@ -29,6 +31,11 @@ pub(super) struct WaitingChange {
 }
 
 impl WaitingChange {
+    /// Whether an `ON DELETE` action would resolve the conflict.
+    pub(super) fn awaits_cascade(&self) -> bool {
+        self.rejection.would_cascade || self.orphaned_by.is_some()
+    }
+
     pub(super) fn change(&self) -> Change<'_> {
         Change { key: &self.key, row: self.row.as_deref() }
     }
@@ -55,6 +62,7 @@ impl TableWriter {
             row: change.row.map(<[u8]>::to_vec),
             input,
             rejection,
+            orphaned_by: None,
             since: Instant::now(),
             is_reported: false,
             is_replacement: self.is_replacing,
@@ -110,9 +118,16 @@ impl TableWriter {
         written_keys.iter().try_for_each(|key| self.on_resolved(key))
     }
 
-    /// Writes the selected deletes although they cascade. Returns whether there were any.
+    /// Writes the selected changes that await a cascade. Returns whether there were any.
     pub(super) fn cascade(&mut self, is_selected: impl Fn(&WaitingChange) -> bool) -> OperatorResult<bool> {
         let count_before = self.waiting.len();
+        let mut all = std::mem::take(&mut self.waiting);
+        let mut orphans =
+            all.values_mut().filter(|waiting| waiting.orphaned_by.is_some() && is_selected(waiting));
+        let applied = orphans.try_for_each(|waiting| self.apply_delete_action(waiting));
+        self.waiting = all;
+        applied?;
+
         self.retry(&[], |waiting| waiting.rejection.would_cascade && is_selected(waiting))?;
 
         let has_cascaded = self.waiting.len() < count_before;
@@ -152,7 +167,6 @@ impl TableWriter {
         if self.waiting.len() <= MAX_UNREPORTED_CHANGES {
             return Ok(());
         }
-        self.cascade(|_| true)?;
         self.report(|_| true)?;
         self.drop_dead_letters()
     }
