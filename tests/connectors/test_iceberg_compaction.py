@@ -1,8 +1,9 @@
 """Iceberg compaction, first loads and overwrites, beside other writers and through kills."""
 
+import contextlib
 import datetime
 import decimal
-import json
+import http.client
 import os
 import random
 import signal
@@ -14,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check, until
-from harness.iceberg import FOLLOW, Lake, stop
+from harness.iceberg import FOLLOW, Lake, serve, stop
 from harness.iceberg_java import Java
-from harness.iceberg_reader import read_table
+from harness.iceberg_reader import metadata_file, read_table, summaries
 from harness.runner import SqlRunner, with_clause
 
 pytest.importorskip("pyiceberg")
@@ -28,6 +29,8 @@ from pyiceberg.table import StaticTable
 BATCH = "SET 'execution.runtime-mode' = 'batch';"
 UPSERT = {"write.upsert.enabled": "true"}
 COMPACTION = {"flink-maintenance.rewrite.enabled": "true"}
+EQUALITY_DELETES = {"flink-maintenance.convert-equality-deletes.enabled": "false"}
+NO_COMPACTION = {"flink-maintenance.rewrite.enabled": "false"}
 KEYED = "(k BIGINT, v BIGINT, PRIMARY KEY (k) NOT ENFORCED)"
 
 
@@ -77,14 +80,6 @@ def start(sql, cleanup, script, checkpoints, fault=""):
     return process
 
 
-def metadata_file(table):
-    return max(table.glob("metadata/v*.metadata.json"), key=lambda path: int(path.name[1:].partition(".")[0]))
-
-
-def summaries(table):
-    return [snapshot["summary"] for snapshot in json.loads(metadata_file(table).read_text())["snapshots"]]
-
-
 def pairs(rows):
     return sorted((row["k"], row["v"]) for row in rows)
 
@@ -120,7 +115,8 @@ class Model:
     def upsert(self, keys=None):
         self.history.append((self.table.refresh().metadata.current_snapshot_id, dict(self.rows)))
         rows = [(key, self.rng.randrange(10**6)) for key in keys or self.rng.choices(range(70), k=self.rng.choice([1, 4, 25]))]
-        self.sql.succeeds(f"INSERT INTO t VALUES {', '.join(map(str, rows))};")
+        setting = f"SET 'flink-maintenance.convert-equality-deletes.enabled' = '{self.rng.random() < 0.5}';"
+        self.sql.succeeds(f"{setting} INSERT INTO t VALUES {', '.join(map(str, rows))};")
         self.rows.update(rows)
 
     def compact(self):
@@ -182,6 +178,41 @@ def test_compaction_changes_no_row_whatever_commits_meanwhile(parameters, direct
         assert pairs(pyiceberg_rows(model.table)) == sorted(model.rows.items())
 
 
+@pytest.mark.nightly
+@pytest.mark.needs("iceberg")
+@pytest.mark.parametrize("version", [2, 3])
+def test_compaction_carries_concurrent_deletes_over_instead_of_starting_again(binary, java, table, cleanup, version):
+    hooks = []
+    attempts = []
+
+    def forward(request):
+        if b"streamkeeper.compaction" in request.body:
+            attempts.append(request.body)
+            if hooks:
+                sql.succeeds(hooks.pop())
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", java.ports[0])) as connection:
+            connection.request(request.command, request.path, request.body)
+            response = connection.getresponse()
+            return response.status, response.read()
+
+    def upsert(keys, value, converts=True):
+        expected.update(dict.fromkeys(keys, value))
+        hint = f"/*+ OPTIONS('flink-maintenance.convert-equality-deletes.enabled' = '{converts}') */"
+        return f"INSERT INTO t {hint} VALUES {', '.join(str((key, value)) for key in keys)};"
+
+    expected = {}
+    sql = runner(binary, {"type": "iceberg", "catalog-type": "rest", "uri": serve(forward, cleanup), "default-database": "db"})
+    sql.succeeds(f"CREATE TABLE t {KEYED} {with_clause(UPSERT | NO_COMPACTION, format_version=version)}; {upsert(range(100), 0)}")
+    for step, options in enumerate([{"min_file_size_bytes": 0, "delete_ratio_threshold": 1}, {"rewrite_all": "true"}]):
+        sql.succeeds(upsert(range(step, 100, 10), 1) + upsert([2 + step, *range(2 + step, 100, 10)], 2, converts=False))
+        hooks += [upsert(range(4 + step, 100, 10), 3), upsert(range(6 + step, 100, 7), 3)]
+        sql.succeeds(compact(**options))
+
+        assert len(attempts) == 3 * (step + 1) and int(summaries(table)[-1]["added-position-deletes"]) >= 20
+        assert pairs(pyiceberg_rows(table)) == sorted(expected.items())
+        assert sorted(java.ask("read db.t k,v")) == sorted(f"{k},{v}" for k, v in expected.items())
+
+
 def test_compaction_preserves_all_types_and_evolved_columns(lake):
     time = datetime.time(1, 2, 3, 456789)
     values = {
@@ -215,7 +246,7 @@ def test_procedures_are_listed_and_reject_invalid_arguments(sql):
 
 
 def test_bounded_job_leaves_position_deletes_instead_of_rewriting_large_files(sql, table):
-    sql.succeeds(f"{sequence(0, 1000)} CREATE TABLE t {KEYED} {with_clause(UPSERT | COMPACTION)};"
+    sql.succeeds(f"{sequence(0, 1000)} CREATE TABLE t {KEYED} {with_clause(UPSERT | EQUALITY_DELETES)};"
                  "INSERT INTO t SELECT n, 0 FROM numbers; INSERT INTO t VALUES (7, 1);")
     assert pairs(pyiceberg_rows(table)) == [(k, int(k == 7)) for k in range(1000)]
     assert summaries(table)[-1]["total-position-deletes"] == "1"
@@ -251,7 +282,7 @@ def test_stalled_compaction_does_not_delay_checkpoints(lake):
 
 @pytest.mark.parametrize("key", ["n", "MOD(n * 7919, 1000003)"])
 def test_first_load_commits_no_equality_deletes_across_checkpoints_and_a_kill(sql, table, directory, cleanup, key):
-    sql.succeeds(f"CREATE TABLE t {KEYED} {with_clause(UPSERT)};")
+    sql.succeeds(f"CREATE TABLE t {KEYED} {with_clause(UPSERT | EQUALITY_DELETES | NO_COMPACTION)};")
     for commits in (3, 8):
         process = start(sql, cleanup, f"{sequence(0, 10**6, 1000)} INSERT INTO t SELECT {key}, n FROM numbers;", f"{directory}/job")
         until("the commits", lambda commits=commits: len(summaries(table)) >= commits)
@@ -285,7 +316,7 @@ def test_rolled_back_commit_of_a_first_load_is_applied_again(lake):
 
 def test_reader_and_compaction_spill_equality_deletes(sql, table):
     insert = "INSERT INTO t SELECT CAST(n AS STRING) || REPEAT('x', 100)"
-    sql.succeeds(f"{sequence(0, 30_000)} CREATE TABLE t (k STRING, v INT, PRIMARY KEY (k) NOT ENFORCED) {with_clause(UPSERT)};"
+    sql.succeeds(f"{sequence(0, 30_000)} CREATE TABLE t (k STRING, v INT, PRIMARY KEY (k) NOT ENFORCED) {with_clause(UPSERT | EQUALITY_DELETES | NO_COMPACTION)};"
                  f"{insert}, 0 FROM numbers; {insert}, 1 FROM numbers WHERE MOD(n, 3) > 0;")
     sql.preamble += f"{BATCH} SET 'taskmanager.memory.managed.size' = '1 mb';"
     for equality_deletes in ("20000", "0"):
@@ -319,7 +350,7 @@ def test_overwrite_that_reads_its_table_fails_if_its_rows_change(lake, query, co
 @pytest.mark.nightly
 @pytest.mark.needs("iceberg")
 def test_java_compaction_notices_that_equality_deletes_were_converted(sql, java):
-    sql.succeeds(f"{sequence(0, 100)} CREATE TABLE t {KEYED} {with_clause(UPSERT)}; INSERT INTO t SELECT n, 0 FROM numbers;")
+    sql.succeeds(f"{sequence(0, 100)} CREATE TABLE t {KEYED} {with_clause(UPSERT | EQUALITY_DELETES | NO_COMPACTION)}; INSERT INTO t SELECT n, 0 FROM numbers;")
     java.ask("begin-rewrite db.t")
     sql.succeeds(f"INSERT INTO t VALUES (7, 1); {compact()}")
     assert java.ask("commit-rewrite db.t") == ["conflict"]

@@ -1,6 +1,7 @@
 """Runs Iceberg's Java library, through `programs/IcebergPeer.java`, on the Hadoop catalog `lake` in a directory."""
 
 import subprocess
+import threading
 
 from harness.checks import check
 from harness.paths import FOREIGN, PROGRAMS
@@ -10,6 +11,7 @@ from server import free_port
 
 class Java:
     def __init__(self, directory: str) -> None:
+        self.lock = threading.Lock()
         self.ports = [free_port(), free_port()]
         arguments = [f"{directory}/lake", str(self.ports[0]), f"s3://{BUCKET}/rest", str(self.ports[1])]
         with open(f"{directory}/java.log", "w") as log:
@@ -20,10 +22,12 @@ class Java:
     def answer(self) -> list[str]:
         lines = []
         while (line := self.process.stdout.readline()) != "done\n":
-            check(line and not line.startswith("failed"), f"Java: {line}")
+            check(line, "Java has exited")
             lines.append(line.rstrip("\n"))
+        check(not any(line.startswith("failed") for line in lines), f"Java: {lines[-3:]}")
         return lines
 
     def ask(self, command: str) -> list[str]:
-        print(command, file=self.process.stdin, flush=True)
-        return self.answer()
+        with self.lock:
+            print(command, file=self.process.stdin, flush=True)
+            return self.answer()

@@ -54,9 +54,16 @@ def content_files(snapshot: dict, names: dict[int, str]) -> Iterator[ContentFile
                 yield ContentFile(file["file_path"], file["content"], sequence_number, file["partition"], file["equality_ids"], rows)
 
 
+def metadata_file(directory: Path) -> Path:
+    return max(directory.glob("metadata/v*.metadata.json"), key=lambda path: int(path.name[1:].partition(".")[0]))
+
+
+def summaries(directory: Path) -> list[dict[str, str]]:
+    return [snapshot["summary"] for snapshot in json.loads(metadata_file(directory).read_text())["snapshots"]]
+
+
 def read_table(directory: Path) -> list[dict]:
-    latest = max(directory.glob("metadata/v*.metadata.json"), key=lambda path: int(path.name[1:].partition(".")[0]))
-    metadata = json.loads(latest.read_text())
+    metadata = json.loads(metadata_file(directory).read_text())
     schema = next(schema for schema in metadata["schemas"] if schema["schema-id"] == metadata["current-schema-id"])
     names = {field["id"]: field["name"] for field in schema["fields"]}
     current = [snapshot for snapshot in metadata.get("snapshots", []) if snapshot["snapshot-id"] == metadata["current-snapshot-id"]]

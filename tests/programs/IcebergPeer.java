@@ -10,7 +10,10 @@ import java.lang.management.ManagementFactory;
 import java.net.InetSocketAddress;
 import java.nio.file.FileAlreadyExistsException;
 import java.nio.file.Files;
+import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.UUID;
 import java.util.stream.Collectors;
@@ -18,17 +21,25 @@ import org.apache.hadoop.conf.Configuration;
 import org.apache.hadoop.fs.LocalFileSystem;
 import org.apache.hadoop.fs.Path;
 import org.apache.hadoop.fs.RawLocalFileSystem;
+import org.apache.hadoop.fs.permission.FsPermission;
 import org.apache.iceberg.*;
 import org.apache.iceberg.catalog.*;
 import org.apache.iceberg.data.*;
+import org.apache.iceberg.data.Record;
 import org.apache.iceberg.data.parquet.GenericParquetWriter;
+import org.apache.iceberg.deletes.BaseDVFileWriter;
 import org.apache.iceberg.deletes.PositionDelete;
+import org.apache.iceberg.exceptions.CommitFailedException;
 import org.apache.iceberg.exceptions.ValidationException;
 import org.apache.iceberg.expressions.Expressions;
 import org.apache.iceberg.hadoop.HadoopCatalog;
 import org.apache.iceberg.inmemory.InMemoryCatalog;
+import org.apache.iceberg.io.DataWriter;
+import org.apache.iceberg.io.OutputFileFactory;
 import org.apache.iceberg.parquet.Parquet;
 import org.apache.iceberg.rest.*;
+import org.apache.iceberg.types.TypeUtil;
+import org.apache.iceberg.types.Types;
 import org.eclipse.jetty.server.Server;
 import org.eclipse.jetty.servlet.*;
 
@@ -40,6 +51,10 @@ public class IcebergPeer {
     public static class AtomicRenameFileSystem extends LocalFileSystem {
         public AtomicRenameFileSystem() {
             super(new RawLocalFileSystem() {
+                /** Without its native library, Hadoop would run `chmod` for each new file. */
+                @Override
+                public void setPermission(Path path, FsPermission permission) {}
+
                 @Override
                 public boolean rename(Path source, Path target) throws IOException {
                     var file = pathToFile(source).toPath();
@@ -77,9 +92,117 @@ public class IcebergPeer {
         return Arrays.stream(threads.getAllThreadIds()).map(threads::getThreadCpuTime).sum();
     }
 
+    /** Reads and changes the rows of one snapshot as Spark does: with row lineage, and with deletion vectors that share a file. */
+    record SnapshotRows(Table table, Snapshot base) {
+        boolean isVersion3() {
+            return TableUtil.formatVersion(table) >= 3;
+        }
+
+        Schema withLineage(Schema schema) {
+            return isVersion3() ? MetadataColumns.schemaWithRowLineage(schema) : schema;
+        }
+
+        List<Record> read(Schema schema) throws IOException {
+            var located = TypeUtil.join(withLineage(schema), new Schema(MetadataColumns.FILE_PATH, MetadataColumns.ROW_POSITION));
+            var result = new ArrayList<Record>();
+            try (var rows = IcebergGenerics.read(table).useSnapshot(base.snapshotId()).project(located).build()) {
+                rows.forEach(result::add);
+            }
+            return result;
+        }
+
+        Map<String, FileScanTask> tasks() throws IOException {
+            var byPath = new HashMap<String, FileScanTask>();
+            try (var tasks = table.newScan().useSnapshot(base.snapshotId()).planFiles()) {
+                tasks.forEach(task -> byPath.put(task.file().location(), task));
+            }
+            return byPath;
+        }
+
+        List<DataFile> write(List<Record> rows) throws IOException {
+            var schema = withLineage(table.schema());
+            var writers = new HashMap<PartitionKey, DataWriter<Record>>();
+            for (var row : rows) {
+                var partition = new PartitionKey(table.spec(), schema);
+                partition.partition(row);
+                if (!writers.containsKey(partition)) {
+                    var file = table.io().newOutputFile(table.location() + "/data/" + UUID.randomUUID() + ".parquet");
+                    var builder = Parquet.writeData(file).forTable(table).schema(schema).withPartition(partition);
+                    writers.put(partition, builder.createWriterFunc(GenericParquetWriter::create).build());
+                }
+                writers.get(partition).write(row);
+            }
+            for (var writer : writers.values()) {
+                writer.close();
+            }
+            return writers.values().stream().map(DataWriter::toDataFile).toList();
+        }
+
+        /** Rewrites every `step`-th data file, with the rows in reverse order. */
+        RewriteFiles compact(int step) throws IOException {
+            var update = table.newRewrite().validateFromSnapshot(base.snapshotId()).dataSequenceNumber(base.sequenceNumber());
+            var tasks = new ArrayList<>(tasks().values());
+            var allRows = read(table.schema());
+            var rows = new ArrayList<Record>();
+            for (int index = 0; index < tasks.size(); index += step) {
+                var task = tasks.get(index);
+                update.deleteFile(task.file());
+                task.deletes().stream().filter(file -> file.format() == FileFormat.PUFFIN).forEach(update::deleteFile);
+                allRows.stream().filter(row -> row.getField("_file").equals(task.file().location())).forEach(row -> rows.add(0, row));
+            }
+            write(rows).forEach(update::addFile);
+            return update;
+        }
+
+        /** Deletes the rows whose first column is one of these keys. */
+        RowDelta delete(List<String> keys) throws IOException {
+            var update = table.newRowDelta().validateFromSnapshot(base.snapshotId());
+            var tasks = tasks();
+            var loader = new BaseDeleteLoader(file -> table.io().newInputFile(file.location()));
+            var vectors = new BaseDVFileWriter(OutputFileFactory.builderFor(table, 0, 0).format(FileFormat.PUFFIN).build(),
+                    path -> tasks.get(path).deletes().isEmpty() ? null : loader.loadPositionDeletes(tasks.get(path).deletes(), path));
+            for (var row : read(table.schema()).stream().filter(row -> keys.contains(row.get(0).toString())).toList()) {
+                var task = tasks.get(row.getField("_file"));
+                long position = (Long) row.getField("_pos");
+                if (isVersion3()) {
+                    vectors.delete(task.file().location(), position, task.spec(), task.partition());
+                } else {
+                    var writer = deletes(table).rowSchema(null).withSpec(task.spec()).withPartition(task.partition()).buildPositionWriter();
+                    writer.write(PositionDelete.create().set(task.file().location(), position));
+                    writer.close();
+                    update.addDeletes(writer.toDeleteFile());
+                }
+            }
+            vectors.close();
+            vectors.result().deleteFiles().forEach(update::addDeletes);
+            vectors.result().rewrittenDeleteFiles().forEach(update::removeDeletes);
+            return update.validateDataFilesExist(tasks.keySet()).validateDeletedFiles().validateNoConflictingDataFiles().validateNoConflictingDeleteFiles();
+        }
+
+        /** Appends a row with these numbers in its first columns, and the defaults in the others. */
+        AppendFiles append(String[] numbers) throws IOException {
+            var row = GenericRecord.create(withLineage(table.schema()));
+            var columns = table.schema().columns();
+            for (int index = 0; index < columns.size(); index++) {
+                var column = columns.get(index);
+                row.set(index, index < numbers.length ? SingleValueParser.fromJson(column.type(), numbers[index]) : column.writeDefault());
+            }
+            return table.newAppend().appendFile(write(List.of(row)).get(0));
+        }
+    }
+
+    static void commit(PendingUpdate<?> update) {
+        try {
+            update.commit();
+        } catch (ValidationException | CommitFailedException conflict) {
+            System.out.println("conflict");
+        }
+    }
+
     static RewriteFiles rewrite;
 
     static void execute(Table table, String[] words) throws Exception {
+        var head = new SnapshotRows(table, table.currentSnapshot());
         switch (words[0]) {
             // read TABLE COLUMN,COLUMN [COLUMN TEXT]: the rows, or those in which the column is this text.
             case "read" -> {
@@ -110,11 +233,28 @@ public class IcebergPeer {
                 }
             }
             // commit-rewrite TABLE: commits that compaction, or prints `conflict`.
-            case "commit-rewrite" -> {
-                try {
-                    rewrite.commit();
-                } catch (ValidationException conflict) {
-                    System.out.println("conflict");
+            case "commit-rewrite" -> commit(rewrite);
+            // The next commands also print `conflict` if they fail to commit. compact TABLE STEP
+            case "compact" -> commit(head.compact(Integer.parseInt(words[2])));
+            // delete-rows TABLE KEY,KEY; append-row TABLE NUMBER,NUMBER: the snapshot's summary records the command.
+            case "delete-rows" -> commit(head.delete(List.of(words[2].split(","))).set(words[0], words[2]));
+            case "append-row" -> commit(head.append(words[2].split(",")).set(words[0], words[2]));
+            // add-column TABLE NAME DEFAULT
+            case "add-column" -> commit(table.updateSchema().addColumn(words[2], Types.LongType.get(), Expressions.lit(Long.parseLong(words[3]))));
+            // add-buckets TABLE COLUMN COUNT
+            case "add-buckets" -> commit(table.updateSpec().addField(Expressions.bucket(words[2], Integer.parseInt(words[3]))));
+            case "rewrite-manifests" -> commit(table.rewriteManifests().clusterBy(file -> 0));
+            // expire-before TABLE MILLISECONDS
+            case "expire-before" -> commit(table.expireSnapshots().expireOlderThan(Long.parseLong(words[2])));
+            // roll-back TABLE SNAPSHOT
+            case "roll-back" -> commit(table.manageSnapshots().rollbackTo(Long.parseLong(words[2])));
+            // read-snapshot TABLE SNAPSHOT: each row's values, and after a space its row id.
+            case "read-snapshot" -> {
+                var snapshot = table.snapshot(Long.parseLong(words[2]));
+                var schema = table.schemas().get(snapshot.schemaId());
+                for (var row : new SnapshotRows(table, snapshot).read(schema)) {
+                    var values = schema.columns().stream().map(column -> String.valueOf(row.getField(column.name())));
+                    System.out.println(values.collect(Collectors.joining(",")) + " " + row.getField("_row_id"));
                 }
             }
             // delete-key TABLE COLUMN NUMBER: of a table without partitions.

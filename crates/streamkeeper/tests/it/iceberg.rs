@@ -204,7 +204,7 @@ fn unsupported_operations_are_rejected_with_a_remedy() {
             "only local files",
         ),
         ("CREATE TABLE u (n INT) WITH ('write.format.default' = 'orc')", "ORC files"),
-        ("CREATE TABLE u (n INT) WITH ('format-version' = '3')", "written in version 2"),
+        ("CREATE TABLE u (n INT) WITH ('format-version' = '4')", "use '2' or '3'"),
         ("CREATE TABLE u (n INT) WITH ('connector' = 'print')", "CREATE TEMPORARY TABLE"),
         ("CREATE TABLE u (n INT, m AS n + 1)", "LIKE that table"),
         ("DROP TABLE `..`", "does not exist"),
@@ -218,8 +218,8 @@ fn unsupported_operations_are_rejected_with_a_remedy() {
     }
 
     assert_rejected("SELECT * FROM t /*+ OPTIONS('snapshot-id' = '5') */", 1, "there is no snapshot 5");
-    lake.edit_metadata("t", |metadata| metadata["format-version"] = 3.into());
-    assert_rejected("INSERT INTO t VALUES (2)", 1, "format version 3 is read-only");
+    lake.edit_metadata("t", |metadata| metadata["format-version"] = 1.into());
+    assert_rejected("INSERT INTO t VALUES (2)", 1, "format version 1 is read-only");
 
     let list = lake.metadata("t")["snapshots"][0]["manifest-list"]
         .as_str()
