@@ -75,6 +75,11 @@ def test_only_older_jobs_commit_equality_deletes_by_default(binary, directory, s
     assert compaction["total-records"] == "1" and table.load().properties["flink-maintenance.expire-snapshots.enabled"] == "true"
 
 
+def test_job_with_another_key_than_the_table_warns(binary, directory):
+    script = "CREATE TEMPORARY TABLE other (PRIMARY KEY (v) NOT ENFORCED) LIKE t (EXCLUDING CONSTRAINTS); INSERT INTO other VALUES (1, 1, '');"
+    assert "has the key (`k`)" in Table(binary, directory).sql.succeeds(script).stderr
+
+
 def test_key_index_spills_and_follows_a_compaction(parameters, directory, cleanup):
     args = parameters(rows=(10_000, 100_000))
     rng = random.Random(args.seed)

@@ -1,7 +1,7 @@
 //! Maps a job's columns to those of the table's data files and partition fields.
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
-use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::{OperatorResult, notice};
 
 use super::IcebergWriteTarget;
 use crate::iceberg::format::literal::{Literal, literals};
@@ -41,6 +41,25 @@ pub(super) fn written_columns(
         }
     }
     Ok((columns, is_provided))
+}
+
+/// Warns if the job's key, given as field ids, is not the table's.
+pub(super) fn warn_of_other_key(table: &Table, key_ids: &[i32]) {
+    let schema = &table.metadata.schema;
+    let is_same =
+        key_ids.len() == schema.identifiers.len() && key_ids.iter().all(|id| schema.identifiers.contains(id));
+    if is_same || schema.identifiers.is_empty() {
+        return;
+    }
+
+    let identifiers = schema.identifiers.iter().filter_map(|id| schema.find(*id));
+    let names: Vec<String> = identifiers.map(|column| format!("`{}`", column.name)).collect();
+    notice::warn(format_args!(
+        "Iceberg table `{}` has the key ({}), but the job declares another key or none, so it can duplicate or \
+         replace the wrong rows. Declare these columns as its PRIMARY KEY",
+        table.name,
+        names.join(", ")
+    ));
 }
 
 /// The index path to a column through nested structs, and the column's type.
