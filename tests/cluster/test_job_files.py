@@ -12,12 +12,14 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
+import zipfile
 from pathlib import Path
 
 import pytest
 
 from harness.checks import check, until
 from harness.java_udfs import FLINK_HOME, compile_udfs
+from harness.local_sql import sql_error, sql_rows
 from processes import Cluster
 
 FUNCTION = "CREATE TEMPORARY FUNCTION scale AS 'shop.scale' LANGUAGE PYTHON;"
@@ -111,6 +113,38 @@ def test_archives_are_unpacked_in_the_working_directory(cluster, directory):
 
     job = json.loads(succeed(cluster, "run", "--detached", "--json", "-f", str(laptop / "job.sql")))["jobid"]
     shutil.rmtree(laptop)
+    restart(cluster, "tm0")
+    wait_for_new_output(directory, "42")
+    succeed(cluster, "cancel", job)
+
+
+def write_project_with_requirements(laptop, query):
+    (laptop / "cache").mkdir(parents=True)
+    with zipfile.ZipFile(laptop / "cache/rates-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("rates.py", "RATE = 42\n")
+        wheel.writestr("rates-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: rates\nVersion: 1\n")
+        wheel.writestr("rates-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr("rates-1.dist-info/RECORD", "")
+    (laptop / "requirements.txt").write_text("rates\n")
+    (laptop / "shop.py").write_text("import rates\ndef scale(n: int) -> int:\n    return rates.RATE\n")
+    (laptop / "job.sql").write_text(f"SET 'python.requirements' = '{laptop}/requirements.txt#{laptop}/cache';" + FUNCTION + query)
+    return laptop / "job.sql"
+
+
+def test_requirements_are_installed_for_a_local_job(binary, tmp_path):
+    script = f"SET 'python.executable' = '{sys.executable}'; SET 'python.files' = '{tmp_path}';"
+    script += write_project_with_requirements(tmp_path, "SELECT scale(1)").read_text()
+    assert sql_rows(binary, script) == ["42"]
+
+    (tmp_path / "requirements.txt").unlink()
+    assert "('python.requirements')" in sql_error(binary, script)
+
+
+@pytest.mark.nightly
+def test_job_carries_its_requirements_and_their_cache(cluster, directory):
+    script = write_project_with_requirements(Path(directory, "laptop"), JOB.format(out=f"{directory}/out", call="scale(n)"))
+    job = json.loads(succeed(cluster, "run", "--detached", "--json", "-f", str(script)))["jobid"]
+    shutil.rmtree(script.parent)
     restart(cluster, "tm0")
     wait_for_new_output(directory, "42")
     succeed(cluster, "cancel", job)

@@ -277,7 +277,7 @@ class Schemas(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self):
         text = json.loads(self.rfile.read(int(self.headers["content-length"])))["schema"]
-        check(self.path == "/subjects/avro-value/versions", self.path)
+        check(self.path.startswith("/subjects/avro") and self.path.endswith("-value/versions"), self.path)
         if text not in self.texts:
             self.texts.append(text)
         self.answer({"id": self.texts.index(text) + 1})
@@ -344,6 +344,111 @@ def test_avro(runner):
     runner.rows(plain + "INSERT INTO `plain-avro` VALUES (1, 'a\nb'), (2, 'c'); SELECT id, CHAR_LENGTH(name) FROM `plain-avro`;", ["1,3", "2,1"])
     check(not Schemas.refusals, "the registry was not asked again")
     registry.shutdown()
+
+
+@pytest.fixture
+def avro_table(runner):
+    """Declares a table whose format uses the mock registry."""
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Schemas) as registry:
+        threading.Thread(target=registry.serve_forever, daemon=True).start()
+        yield lambda topic, columns, form, schema=None: runner.table(topic, columns, format=form, **{
+            f"{form}.url": f"http://127.0.0.1:{registry.server_port}", f"{form}.schema": schema and json.dumps(schema)})
+        registry.shutdown()
+
+
+def record_type(name, **fields):
+    return {"type": "record", "name": name, "fields": [{"name": field, "type": kind} for field, kind in fields.items()]}
+
+
+def produce(runner, topic, values):
+    producer = runner.broker.producer()
+    for value in values:
+        producer.produce(topic, value)
+    producer.flush()
+
+
+def avro_message(schema, record):
+    Schemas.texts.append(json.dumps(schema))
+    out = io.BytesIO()
+    fastavro.schemaless_writer(out, schema, record)
+    return b"\0" + len(Schemas.texts).to_bytes(4, "big") + out.getvalue()
+
+
+def read_with_apache_avro(runner, topic):
+    avro_io, avro_schema = pytest.importorskip("avro.io"), pytest.importorskip("avro.schema")
+    records = []
+    for message in runner.broker.read(topic):
+        schema = avro_schema.parse(Schemas.texts[int.from_bytes(message.value()[1:5]) - 1])
+        records.append(avro_io.DatumReader(schema).read(avro_io.BinaryDecoder(io.BytesIO(message.value()[5:]))))
+    return records
+
+
+def test_debezium_avro(runner, avro_table, tmp_path):
+    runner.broker.create("avro_changes", "avro_copy", partitions=1)
+    row = record_type("Value", id="int", n="long", at={"type": "long", "connect.name": "io.debezium.time.MicroTimestamp"})
+    envelope = record_type("Envelope", before=["null", row], after=["null", "Value"], source=record_type("Source", db="string"), op="string", ts_ms="long")
+
+    def event(op, before, after, schema=envelope):
+        before, after = (image and {"id": image[0], "n": image[1], "at": 1709285400123456} for image in (before, after))
+        return avro_message(schema, {"before": before, "after": after, "source": {"db": "d"}, "op": op, "ts_ms": 1})
+
+    # Row 3 does not fit its column until an update corrects it. The last schema is a nullable envelope.
+    produce(runner, "avro_changes", [event("r", None, (1, 10)), event("c", None, (2, 20)), event("u", (1, 10), (1, 11)), event("d", (2, 20), None), None,
+                                     event("c", None, (3, 2**40)), event("u", (3, 2**40), (3, 30), ["null", envelope])])
+    tables = "".join(avro_table(topic, "id INT NOT NULL, n INT, `at` TIMESTAMP(6)", "debezium-avro-confluent") for topic in ("avro_changes", "avro_copy"))
+    runner.succeeds(f"""{tables} CREATE TABLE bad (error_message STRING) WITH ('connector' = 'filesystem', 'path' = '{tmp_path}', 'format' = 'raw');
+        SET 'table.exec.dead-letter-table' = 'bad'; INSERT INTO avro_copy SELECT * FROM avro_changes;""")
+    [letter] = [line for path in tmp_path.glob("part*") for line in path.read_text().splitlines()]
+    assert "offset 5: column `n`" in letter
+
+    events = read_with_apache_avro(runner, "avro_copy")
+    changes = [(event["op"], *(event[image] and event[image]["n"] for image in ("before", "after"))) for event in events]
+    assert changes == [("c", None, 10), ("c", None, 20), ("d", 10, None), ("c", None, 11), ("d", 20, None), ("c", None, 30)]
+    assert events[0]["after"]["at"] == datetime.datetime.fromisoformat("2024-03-01 09:30:00.123456Z")
+    assert runner.succeeds(tables + "SELECT COUNT(*), SUM(n) FROM avro_copy;").stdout.endswith("2,41\n")
+    assert runner.succeeds(tables + "SELECT COUNT(*) FROM avro_copy;").stdout.endswith("2\n")
+
+
+def test_declared_avro_schema(runner, avro_table):
+    runner.broker.create("avro_declared", partitions=1)
+    schema = record_type("shop.Order", state={"type": "enum", "name": "State", "symbols": ["NEW", "PAID"]}, id=["int", "null"],
+                         price={"type": "fixed", "name": "Price", "size": 3, "logicalType": "decimal", "precision": 6, "scale": 3},
+                         t={"type": "long", "logicalType": "time-micros"}, tags={"type": "array", "items": "string"})
+    for field, more in zip(schema["fields"], [{"default": "NEW"}, {"aliases": ["number"]}, {}, {}, {"default": ["a"]}], strict=True):
+        field.update(more)
+
+    def declare(columns="id BIGINT, state STRING, price DECIMAL(8, 2), t TIME(3)"):
+        return avro_table("avro_declared", columns, "avro-confluent", schema)
+
+    insert = "INSERT INTO avro_declared VALUES ({}, TIME '00:10:00');".format
+    runner.succeeds(declare() + insert("1, 'PAID', -1.5"))
+    assert json.loads(Schemas.texts[-1]) == schema
+    assert read_with_apache_avro(runner, "avro_declared") == [{"state": "PAID", "id": 1, "price": -1.5, "t": datetime.time(0, 10), "tags": ["a"]}]
+    for column, values in {"id": "3000000000, 'NEW', 1", "state": "1, 'LOST', 1", "price": "1, 'NEW', 1000"}.items():
+        runner.fails(declare() + insert(values), f"column `{column}`")
+    runner.fails(declare("id INT, state INT") + "EXPLAIN INSERT INTO avro_declared VALUES (1, 1);", "column `state`: INT cannot be converted")
+    runner.fails(declare("other INT") + "SELECT * FROM avro_declared;", "does not match the table schema", "`other`")
+
+    produce(runner, "avro_declared", [avro_message(record_type("shop.Order", number="int"), {"number": 2})])
+    runner.rows(declare() + "SELECT id, state FROM avro_declared;", ["1,PAID", "2,NEW"])
+    done = runner.succeeds(avro_table("avro_declared", "ID INT", "avro-confluent") + "SELECT * FROM avro_declared;")
+    assert "did you mean `id`" in done.stderr
+
+
+@pytest.mark.parametrize(("form", "record"), [("json", '{"id": %d, "name": "%s"}'), ("csv", "%d,%s")])
+def test_record_that_is_not_utf8_is_malformed(runner, form, record):
+    topic = f"gbk_{form}"
+    runner.broker.create(topic, partitions=1)
+    produce(runner, topic, [(record % (n, "北京")).encode("gbk" if n == 1 else "utf-8") for n in range(3)])
+
+    def query(columns, **options):
+        return runner.table(topic, "id INT, name STRING", format=form, **options) + f"SELECT {columns} FROM {topic};"
+
+    runner.fails(query("*"), "offset 1: column `name`: the text is not UTF-8")
+    runner.rows(query("id"), ["0", "1", "2"])
+    runner.rows(query("*", **{f"{form}.ignore-parse-errors": "true"}), ["0,北京", "2,北京"])
+    if form == "csv":
+        runner.rows(query("name", csv__charset="GBK"), ["北京"] * 3)
 
 
 def test_dead_letter_topic(runner):

@@ -104,6 +104,42 @@ def test_copy_equals_postgresql(url, postgres):
         expect("a file on the server", copied(ours, "COPY sales TO 'sales.csv'"), "0A000")
 
 
+# The second byte of the first character is a backslash in GBK, Shift_JIS and Big5.
+@pytest.mark.parametrize(("encoding", "word"), [
+    ("GBK", "昞北京"), *(pytest.param(*case, marks=pytest.mark.nightly) for case in [
+        ("sjis", "表ｱ"), ("BIG5", "許功"), ("GB18030", "昞ß"), ("UHC", "똠서울"), ("EUC_JP", "東京"), ("win1252", "€ä"), ("LATIN1", "ä\x80"), ("KOI8R", "Да")])])
+def test_client_encoding_equals_postgresql(host, postgres, encoding, word):
+    def observe(url):
+        with connect(url) as connection:
+            connection.execute(f"SET client_encoding = '{encoding}'")
+            name = connection.info.encoding
+            seen = [connection.info.parameter_status("client_encoding"), outcome(connection, "SELECT pg_client_encoding()")]
+            for is_binary, mark in [(False, "%t"), (True, "%b")]:
+                query = f"""SELECT '{word}' AS "{word}", length({mark}::text), ARRAY['{word}', NULL], 200, {mark}::bytea"""
+                cursor = connection.execute(query, [word, b"\xff"], binary=is_binary)
+                seen += [cursor.description[0].name, [cursor.pgresult.get_value(0, at) for at in range(5)]]
+            seen.append(connection.execute(f"SELECT '{word}' = ANY(%b::text[])", [[None, word]]).fetchall())
+            seen += [outcome(connection, "SELECT chr(129408)"), outcome(connection, b"SELECT '\xe4'")]
+
+            connection.execute(f"CREATE TABLE words_{encoding} (s text)")
+            for options in ("", "(FORMAT csv, HEADER)", "(FORMAT binary)", "(ENCODING 'UTF8')"):
+                data = b"".join(copied(connection, f"""COPY (SELECT '{word}'::text AS "{word}") TO STDOUT {options}"""))
+                seen.append(data)
+                with connection.cursor().copy(f"COPY words_{encoding} FROM STDIN {options}") as copy:
+                    for byte in data:
+                        copy.write(bytes([byte]))
+            assert seen[-4] == word.encode(name) + b"\n"
+
+            connection.execute("SET client_encoding = 'UTF8'")
+            until("the copied rows", lambda: outcome(connection, f"SELECT s FROM words_{encoding}") == [(word,)] * 4)
+            connection.execute(f"DROP TABLE words_{encoding}")
+            return seen
+
+    assert observe(host.url("jm0")) == observe(f"postgresql://postgres@127.0.0.1:{postgres.port}/postgres")
+    with pytest.importorskip("psycopg").connect(host.url("jm0"), client_encoding=encoding) as connection:
+        assert connection.execute(f"SELECT '{word}', length('{word}')").fetchall() == [(word, len(word))]
+
+
 def test_polars(url):
     polars = pytest.importorskip("polars")
     pytest.importorskip("connectorx")

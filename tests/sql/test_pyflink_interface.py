@@ -65,7 +65,7 @@ SQL_TYPES = {
 }
 
 # Other tests use these keys, or `test_pythonpath_and_client_executable_take_effect`.
-WORKING_KEYS = {"python.executable", "python.client.executable", "python.files", "python.archives", "python.pythonpath"}
+WORKING_KEYS = {"python.executable", "python.client.executable", "python.files", "python.archives", "python.pythonpath", "python.requirements"}
 # Flink sets these for its own processes.
 INTERNAL_KEYS = re.compile(r"python\.(internal\..*|job-options|loopback-server\.address)")
 

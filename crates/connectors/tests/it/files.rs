@@ -151,7 +151,7 @@ fn bad_input_is_reported_with_its_location() {
     let option = read_all(&table(dir.path(), &[("csv.fieldd", ";")])).unwrap_err();
     assert!(option.starts_with("Unsupported options found for 'filesystem'"), "{option}");
     let format = read_all(&table(dir.path(), &[("format", "xml")])).unwrap_err();
-    assert!(format.contains("'xml'") && format.contains("csv, debezium-json, json"), "{format}");
+    assert!(format.contains("'xml'") && format.contains("debezium-json, json"), "{format}");
 }
 
 #[test]

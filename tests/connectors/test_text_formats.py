@@ -1,0 +1,132 @@
+"""Text that does not match its declaration: other charsets, notes around the rows, unknown fields and events, and redundant options."""
+
+import json
+import random
+
+import pytest
+
+from harness.local_sql import run_sql, sql_error, sql_rows
+from harness.runner import with_clause
+from server import free_port
+
+
+def table(path, form, columns="id INT, s STRING", **options):
+    return f"CREATE TABLE t ({columns}) {with_clause({'connector': 'filesystem', 'path': path, 'format': form}, **options)};"
+
+
+# The charsets, the header, a merchant, a note and the labels of a totals row.
+LANGUAGES = [
+    (["gbk", "utf-8"], ["交易日期", "交易对方", "收/支", "金额"], "商户", "本明细仅供个人对账使用。", ["合计", "总计：", "人民币合计", "合计金额", "【合 计】"]),
+    (["big5", "utf-16"], ["交易日期", "摘要", "備註", "金額"], "商店", "本資料僅供參考。", ["合計", "總計"]),
+    (["cp932", "euc-jp"], ["利用日", "利用店名", "支払区分", "金額"], "コンビニ", "※ご利用ありがとうございます", ["合計", "合\u3000計", "ご利用金額合計", "計"]),
+    (["cp949", "utf-8-sig"], ["거래일자", "내용", "구분", "금액"], "편의점", "주의: 참고용 자료입니다", ["합계", "총 합계", "총계"]),
+]
+
+
+def test_generated_statements(binary, tmp_path, parameters):
+    settings = parameters(count=(16, 400))
+    for seed in range(settings.count):
+        draw = random.Random(f"{settings.seed} {seed}")
+        charsets, header, merchant, note, labels = LANGUAGES[seed % len(LANGUAGES)]
+        amounts = [draw.randrange(1, 999) for _ in range(draw.choice([1, 2, 5, 40, 3000]))]
+        lines = [draw.choice([[note], [note], [], [header[1], "1234"]]) for _ in range(draw.choice([0, 3, 25, 150]))]
+        lines += [header, *(["2024-03-01", f"{merchant}{at}", merchant, str(amount)] for at, amount in enumerate(amounts))]
+        lines += draw.choice([[], [[draw.choice(labels), "", "", str(sum(amounts))]]]) + draw.choice([[], [[note]], [["-" * 20], [note]]])
+
+        delimiter, width = draw.choice(",\t"), draw.choice([0, len(header)])
+        path = tmp_path / f"{seed}.csv"
+        path.write_text("".join(delimiter.join(line + [""] * (width - len(line))) + "\r\n" for line in lines), draw.choice(charsets))
+        found = sql_rows(binary, f"SELECT COUNT(*), SUM(`{header[3]}`), MIN(`{header[2]}`) FROM '{path}'")
+        assert found == [f"{len(amounts)},{sum(amounts)},{merchant}"], path
+
+
+def test_declared_charset_wins_over_a_guess(binary, tmp_path):
+    path = tmp_path / "t.csv"
+    path.write_text("id,s\n1,元\n", "gbk")
+    assert "charset is uncertain" in run_sql(binary, f"SELECT * FROM '{path}'").stderr
+    assert sql_rows(binary, f"SELECT * FROM '{path}' /*+ OPTIONS('csv.charset' = 'GBK') */") == ["1,元"]
+
+    path.write_text("id,s\n1,北京市的交易记录\n", "gbk")
+    assert "iconv -f GB18030" in sql_error(binary, f"SELECT * FROM '{path}' /*+ OPTIONS('csv.charset' = 'UTF-8') */")
+
+
+def test_decode_and_encode_equal_python(binary):
+    texts = {"GBK": "北京镕🦀", "GB18030": "北🦀", "Big5": "許功蓋", "Shift_JIS": "表ｱ", "EUC_JP": "東京", "EUC-KR": "서울", "MS949": "똠",
+             "Cp1252": "€ä中", "ISO-8859-9": "ğ€", "ISO-8859-15": "€", "KOI8-R": "Да"}
+    encoded = {name: text.encode(name, "replace") for name, text in texts.items()}
+    rows = ", ".join(f"(CAST('{name}' AS STRING), '{texts[name]}', CAST(x'{data.hex()}' AS BYTES))" for name, data in encoded.items())
+    found = sql_rows(binary, f"SELECT name, DECODE(b, name) FROM (VALUES {rows}) AS v (name, s, b) WHERE ENCODE(TRIM(s), name) = b")
+    assert found == sorted(f"{name},{data.decode(name)}" for name, data in encoded.items())
+
+
+@pytest.mark.parametrize(("form", "header", "record", "options"), [
+    ("csv", b"", b'%d,"a\n%s"', {}),
+    ("csv", b"\xff\nid,s\n", b"%d,%s", {"csv.columns-by-name": "true"}),
+    ("json", b"", b'{"id": %d, "s": "%s"}', {}),
+    ("json", b"", b'{"id": %d,\n "s": "%s"}', {"json.multi-line": "true"}),
+    ("debezium-json", b"", b'{"before": null, "after": {"id": %d, "s": "%s"}, "op": "c"}', {}),
+    ("syslog", b"", b"Dec  2 10:00:00 host cron[%d]: %s", {}),
+])
+def test_records_that_are_not_utf8_are_ignored(binary, tmp_path, form, header, record, options, parameters):
+    settings = parameters(rows=(300, 40_000))
+    bad = {0, 1, settings.rows - 1, *random.Random(settings.seed).sample(range(settings.rows), 20)}
+    good = set(range(settings.rows)) - bad
+    path = tmp_path / "t"
+    path.write_bytes(header + b"\n".join(record % (n, b"\xe5\x8c" if n in bad else "北京市".encode()) for n in range(settings.rows)))
+
+    columns = "pid BIGINT, message STRING, id AS pid, s AS message" if form == "syslog" else "id INT, s STRING"
+    declaration = table(path, form, columns, **options, **{f"{form}.ignore-parse-errors": "true"})
+    done = run_sql(binary, declaration + "SELECT COUNT(s), SUM(id) FROM t")
+    assert done.stdout.endswith(f"{len(good)},{sum(good)}\n") and "not UTF-8; the record is skipped" in done.stderr, done.stderr
+
+
+def test_record_below_a_header_that_is_not_utf8_is_a_dead_letter(binary, tmp_path):
+    (tmp_path / "t").write_bytes(b"s,id\na,1\n\xff,2\nc,3\n")
+    declaration = table(tmp_path / "t", "csv", csv__columns_by_name="true", source__dead_letter__path=tmp_path / "bad")
+    assert sql_rows(binary, declaration + "SELECT * FROM t") == ["1,a", "3,c"]
+    assert [json.loads(path.read_text())["line"] for path in (tmp_path / "bad").iterdir()] == [3]
+
+
+def test_canal_ddl_is_skipped(binary, tmp_path):
+    events = [{"data": None, "type": kind, "isDdl": kind != "QUERY"} for kind in ("ALTER", "QUERY", "RENAME", "TRUNCATE", "FUTURE")]
+    (tmp_path / "t").write_text("\n".join(map(json.dumps, [*events, {"data": [{"id": "1", "s": "a"}], "isDdl": False, "type": "INSERT"}])))
+    done = run_sql(binary, table(tmp_path / "t", "canal-json") + "SELECT * FROM t")
+    assert done.stdout.endswith("1,a\n") and "truncated or dropped" in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize("form", ["json", "debezium-json", "avro", "parquet", "arrow"])
+def test_column_without_a_field_is_reported(binary, tmp_path, form):
+    written = table(tmp_path / "t", form, "userId INT, unset INT, r ROW<city INT, zip INT>")
+    declared = table(tmp_path / "t", form, "user_id INT, unset INT, absent INT, r ROW<cty_ INT, zip INT>, unread INT")
+    done = run_sql(binary, f"""SET 'table.dml-sync' = 'true'; {written} INSERT INTO t VALUES (1, CAST(NULL AS INT), ROW(1, 2)); DROP TABLE t;
+        {declared} SELECT user_id, unset, absent, r FROM t""")
+    reported = [line.split("column `")[1].split("`")[0] for line in done.stderr.splitlines() if "matched no field" in line]
+    assert sorted(reported) == ["absent", "r.cty_", "user_id"] and "did you mean `userId`" in done.stderr, done.stderr
+
+
+def test_field_that_appears_late_is_not_reported(binary, tmp_path):
+    (tmp_path / "a").write_text('{"id": 1}\n')
+    (tmp_path / "b").write_text('{"id": 1}\n' * 20_000 + '{"s": "late"}\n')
+    done = run_sql(binary, table(tmp_path, "json") + "SELECT * FROM t WHERE id IS NULL", "-p", "4")
+    assert "late" in done.stdout and "WARN" not in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize(("connector", "option", "redundant", "other"), [
+    ("postgres-cdc", "debezium.slot.drop.on.stop", "FALSE", "true"),
+    ("postgres-cdc", "debezium.snapshot.mode", "initial", "never"),
+    ("postgres-cdc", "property-version", "1", "2"),
+    ("mysql-cdc", "debezium.skipped.operations", "none", "d"),
+    ("kafka", "value.csv.trim-spaces", "false", "true"),
+])
+def test_option_is_judged_by_its_value(binary, connector, option, redundant, other):
+    database = {"hostname": "127.0.0.1", "port": free_port(), "username": "u", "password": "p", "database-name": "d", "table-name": "t"}
+    options = {"mysql-cdc": database, "postgres-cdc": database | {"schema-name": "s", "slot.name": "s"},
+               "kafka": {"topic": "t", "properties.bootstrap.servers": f"127.0.0.1:{free_port()}", "properties.group.id": "g", "value.format": "csv"}}
+
+    def explain(value):
+        clause = with_clause(options[connector] | {option: value}, connector=connector)
+        key = "" if connector == "kafka" else "PRIMARY KEY NOT ENFORCED"
+        return f"CREATE TABLE t (id INT {key}) {clause}; EXPLAIN SELECT * FROM t"
+
+    sql_rows(binary, explain(redundant))
+    assert option in sql_error(binary, explain(other))
