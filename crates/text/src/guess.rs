@@ -78,6 +78,7 @@ struct Score {
     encoding: &'static Encoding,
     letters: usize,
     frequent: usize,
+    has_latin: bool,
 }
 
 /// The distinct non-ASCII words of a text.
@@ -141,12 +142,19 @@ impl Sample {
             'ｦ'..='ﾟ' => has_narrow_kana,
             letter => frequent.contains(letter),
         };
-        Some(Score { encoding, letters: letters.len(), frequent: letters.iter().filter(is_frequent).count() })
+        let has_latin = text.contains(|c: char| c.is_ascii_alphabetic());
+        Some(Score {
+            encoding,
+            has_latin,
+            letters: letters.len(),
+            frequent: letters.iter().filter(is_frequent).count(),
+        })
     }
 
     /// Whether a score is too high for chance, so that it overrules `chardetng`.
     fn is_convincing(&self, score: &Score) -> bool {
-        if self.is_paired {
+        // The second byte of a Big5 or Shift_JIS character can be ASCII, so such text is not paired.
+        if self.is_paired || !score.has_latin && score.frequent >= 2 {
             return score.frequent > 0 && score.frequent * 3 >= score.letters;
         }
         score.frequent >= 2 && score.frequent * 2 > score.letters

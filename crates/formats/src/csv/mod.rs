@@ -70,6 +70,7 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
         "texts that mean NULL, as blank fields then do, in columns that are not strings: `NA;n/a`; not \
          in Flink",
     ),
+    flag("unwrap-formulas", "false", "reads `=\"007\"` as `007`; not in Flink"),
     flag("trim-blanks", "false", "trims whitespace around a value, and before a quote; not in Flink"),
     text(
         "decimal-separator",
@@ -137,6 +138,8 @@ pub struct CsvOptions {
     pub missing_values: Option<Vec<String>>,
     /// Whether whitespace around values is trimmed.
     pub trims: bool,
+    /// Whether `="007"` is the quoted value `007`.
+    pub unwraps_formulas: bool,
     /// How numbers and dates are written.
     pub written: Notation,
     /// The columns whose decimal separator differs from the table's.
@@ -172,6 +175,7 @@ impl Default for CsvOptions {
             skips_footer: true,
             missing_values: None,
             trims: false,
+            unwraps_formulas: false,
             written: Notation::default(),
             other_decimal: Vec::new(),
             charset: Charset::UTF_8,
@@ -253,6 +257,7 @@ impl CsvOptions {
                 .get(MISSING_VALUES_OPTION)
                 .map(|markers| markers.split(';').map(|marker| marker.trim().to_owned()).collect()),
             trims: options.bool("csv.trim-blanks", false)?,
+            unwraps_formulas: options.bool("csv.unwrap-formulas", false)?,
             written: parse_notation(options)?,
             other_decimal: options
                 .get(OTHER_DECIMAL_OPTION)

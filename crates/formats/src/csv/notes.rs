@@ -1,5 +1,6 @@
 //! Detects the lines of a CSV file that are not data rows: empty lines, and totals and footnotes at its end.
 
+use streamkeeper_types::text::notation::{DateOrder, moment};
 use streamkeeper_types::text::number::trim;
 
 use super::sums::TotalsCandidate;
@@ -167,7 +168,8 @@ pub(crate) fn find_footer(options: &CsvOptions, tail: &[u8], width: usize, cover
             if is_alone && width > 1 && (is_total_label(label) || is_sentence(label) && stands_apart) {
                 true
             } else if is_total_label(label) && width > 1 {
-                let adds_up = is_labelled_total(&records, at, coverage);
+                let adds_up =
+                    is_labelled_total(&records, at, coverage) || follows_gap && is_below_dates(&records, at);
                 if !adds_up && footer.start.is_none() {
                     footer.unverified_total = Some(String::from_utf8_lossy(label).into_owned());
                 }
@@ -186,6 +188,14 @@ pub(crate) fn find_footer(options: &CsvOptions, tail: &[u8], width: usize, cover
 /// The first field of a record that is not blank.
 fn first_value(records: &Records, at: usize) -> &[u8] {
     records.get(at).map(trim).find(|field| !field.is_empty()).unwrap_or_default()
+}
+
+/// Whether all rows above `row` start with a date. A labelled row below them is no transaction, even if it sums
+/// up a longer period than the file has.
+fn is_below_dates(records: &Records, row: usize) -> bool {
+    let is_date = |at: usize| moment(first_value(records, at), DateOrder::Ymd).is_some();
+    let mut above = (0..row).filter(|at| !records.is_blank(*at)).peekable();
+    above.peek().is_some() && above.all(is_date)
 }
 
 /// Whether a labelled row adds up all rows above it, or those since the previous subtotal.

@@ -69,6 +69,10 @@ pub(super) fn scan_field(
     if at >= bytes.len() {
         return Ok((incomplete(eof), false));
     }
+    if options.unwraps_formulas && options.quote.is_some_and(|quote| bytes[at..].starts_with(&[b'=', quote]))
+    {
+        at += 1;
+    }
     if options.quote == Some(bytes[at]) {
         return scan_quoted_field(options, bytes, at, eof, scratch).map(|scan| (scan, true));
     }
@@ -181,9 +185,9 @@ fn scan_quoted_field(
         }
     }
 
-    // Skip any spaces between the closing quote and the delimiter.
+    // Skip any spaces and tabs between the closing quote and the delimiter.
     let mut end = i + 1;
-    while end < bytes.len() && bytes[end] == b' ' && options.delimiter != b' ' {
+    while end < bytes.len() && matches!(bytes[end], b' ' | b'\t') && bytes[end] != options.delimiter {
         end += 1;
     }
     match bytes.get(end) {

@@ -106,12 +106,18 @@ fn mask_of<const N: usize>(simd: impl Simd, bytes: &[u8; MASK_BYTES], needles: [
 }
 
 impl Syntax {
-    /// Derives the syntax from the options. Returns `None` if one character has two roles.
+    /// Derives the syntax from the options. Returns `None` if one character has two roles, or a quote can
+    /// follow `=`.
     pub(super) fn new(options: &CsvOptions) -> Option<Self> {
         let CsvOptions { delimiter, quote, escape, trims, .. } = *options;
         let roles = [Some(delimiter), quote, escape, Some(b'\n'), Some(b'\r'), trims.then_some(b' ')];
         let is_ambiguous = (1..roles.len()).any(|i| roles[i].is_some() && roles[..i].contains(&roles[i]));
-        (!is_ambiguous).then_some(Self { delimiter, quote, escape, trims_blanks: trims })
+        (!is_ambiguous && !options.unwraps_formulas).then_some(Self {
+            delimiter,
+            quote,
+            escape,
+            trims_blanks: trims,
+        })
     }
 
     /// The end of the single field at `at`, unless it is incomplete, or may be quoted or escaped.

@@ -365,7 +365,10 @@ pub(super) fn infer(
         _ => delimiter,
     };
     let delimiter = delimiter.or_else(|| samples.iter().find_map(layout::detect_delimiter)).unwrap_or(b',');
-    let options = CsvOptions { delimiter, exact: true, ..user_options.csv.clone().unwrap_or_default() };
+    let mut options = CsvOptions { delimiter, exact: true, ..user_options.csv.clone().unwrap_or_default() };
+    if !user_options.has("csv.unwrap-formulas") {
+        options.unwraps_formulas = samples.iter().all(|sample| sample.bytes.starts_with(b"=\""));
+    }
 
     let analyze = |remainders: &[Remainder]| {
         SampledTable::read(samples, remainders, options.clone(), user_options)

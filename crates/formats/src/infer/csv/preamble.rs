@@ -19,7 +19,8 @@ const MIN_UNTYPED_ROWS: usize = 20;
 pub(super) fn length(records: &Records) -> usize {
     let mut widest = 0;
     let mut summary = None;
-    for at in 0..records.len().min(MAX_HEADER_SEARCH_RECORDS) {
+    let first = usize::from(starts_with_placeholders(records));
+    for at in first..records.len().min(MAX_HEADER_SEARCH_RECORDS) {
         let width = value_count(records, at);
         if width > 1 && width * 2 >= widest * 3 {
             match confirming_rows(records, at) {
@@ -31,6 +32,12 @@ pub(super) fn length(records: &Records) -> usize {
         widest = widest.max(width);
     }
     summary.unwrap_or(0)
+}
+
+/// Whether a title is below the names `Column1`, `Column2`, …, which Excel adds when it imports a text file.
+fn starts_with_placeholders(records: &Records) -> bool {
+    let is_placeholder = |(at, name): (usize, &[u8])| name == format!("Column{}", at + 1).as_bytes();
+    records.len() > 2 && value_count(records, 1) == 1 && records.get(0).enumerate().all(is_placeholder)
 }
 
 fn value_count(records: &Records, at: usize) -> usize {

@@ -52,6 +52,10 @@ fn add_dialect(csv: &CsvOptions, options: &mut Vec<(&'static str, String)>) -> V
         options.push(("csv.disable-quote-character", "true".to_owned()));
         details.push("quotes as text".to_owned());
     }
+    if csv.unwraps_formulas {
+        options.push(("csv.unwrap-formulas", "true".to_owned()));
+        details.push(r#"="…" as quotes"#.to_owned());
+    }
     if let Some(escape) = csv.escape.map(char::from) {
         options.push(("csv.escape-character", escape.to_string()));
         details.push(format!("{escape} as the escape character"));
