@@ -10,8 +10,8 @@ from harness.runner import with_clause
 from server import free_port
 
 
-def table(path, form, columns="id INT, s STRING", **options):
-    return f"CREATE TABLE t ({columns}) {with_clause({'connector': 'filesystem', 'path': path, 'format': form}, **options)};"
+def table(path, form, columns="id INT, s STRING", name="t", **options):
+    return f"CREATE TABLE {name} ({columns}) {with_clause({'connector': 'filesystem', 'path': path, 'format': form}, **options)};"
 
 
 # The charsets, the header, a merchant, a note and the labels of a totals row.
@@ -38,6 +38,18 @@ def test_generated_statements(binary, tmp_path, parameters):
         path.write_text("".join(delimiter.join(line + [""] * (width - len(line))) + "\r\n" for line in lines), draw.choice(charsets))
         found = sql_rows(binary, f"SELECT COUNT(*), SUM(`{header[3]}`), MIN(`{header[2]}`) FROM '{path}'")
         assert found == [f"{len(amounts)},{sum(amounts)},{merchant}"], path
+
+
+@pytest.mark.parametrize("text", [
+    '日期,金额\n"2024-03-01"\t,"5"\t\t\n"2024-03-02"\t,"7"\t\n',
+    '="日期"\t="金额"\n="2024-03-01"\t5\n="2024-03-02"\t="7"\n',
+    "Column1,Column2\n账单,\n日期,金额\n2024-03-01,5\n2024-03-02,7\n",
+    "笔数,总额\n2,12\n\n日期,摘要,对方,金额\n2024-03-01,a,b,5\n2024-03-02,a,b,7\n",
+    "日期,金额\n2024-03-01,5\n2024-03-02,7\n\n本年合计,99\n",
+], ids=["tabs after quotes", "formulas", "imported by Excel", "summary table", "total of a longer period"])
+def test_statement_layouts(binary, tmp_path, text):
+    (tmp_path / "t.csv").write_text(text, "gbk")
+    assert sql_rows(binary, f"SELECT `日期`, `金额` FROM '{tmp_path}/t.csv'") == ["2024-03-01,5", "2024-03-02,7"]
 
 
 def test_declared_charset_wins_over_a_guess(binary, tmp_path):
@@ -85,6 +97,19 @@ def test_record_below_a_header_that_is_not_utf8_is_a_dead_letter(binary, tmp_pat
     declaration = table(tmp_path / "t", "csv", csv__columns_by_name="true", source__dead_letter__path=tmp_path / "bad")
     assert sql_rows(binary, declaration + "SELECT * FROM t") == ["1,a", "3,c"]
     assert [json.loads(path.read_text())["line"] for path in (tmp_path / "bad").iterdir()] == [3]
+
+
+@pytest.mark.parametrize("form", ["parquet", "arrow"])
+def test_value_that_does_not_fit_is_a_dead_letter(binary, tmp_path, form):
+    rows = "(1, ARRAY[1], x'61'), (300, ARRAY[2], x'62'), (3, ARRAY[3, 300], x'63'), (4, ARRAY[4], x'ff'), (5, ARRAY[5], x'65')"
+    sql_rows(binary, table(tmp_path / "t", form, "id INT, a ARRAY<INT>, s BYTES") + f"INSERT INTO t VALUES {rows}", "-p", "1")
+
+    sinks = {"good": "id INT, a INT, s STRING", "bad": "source_position STRING"}
+    script = "".join(table(tmp_path / name, "csv", columns, name) for name, columns in sinks.items())
+    script += table(tmp_path / "t", form, "id TINYINT, a ARRAY<TINYINT>, s STRING")
+    sql_rows(binary, script + "SET 'table.exec.dead-letter-table' = 'bad'; INSERT INTO good SELECT id, a[1], s FROM t")
+    assert sql_rows(binary, script + "SELECT * FROM good") == ["1,1,a", "5,5,e"]
+    assert sql_rows(binary, script + "SELECT RIGHT(source_position, 5) FROM bad") == ["row 2", "row 3", "row 4"]
 
 
 def test_canal_ddl_is_skipped(binary, tmp_path):

@@ -55,6 +55,7 @@ pub mod ipc;
 pub mod json;
 mod late_charset;
 mod log;
+mod misfits;
 pub mod options;
 #[doc(hidden)]
 pub mod parquet;

@@ -272,7 +272,7 @@ impl FileReader {
                 let rows =
                     ParquetRows::with_pushdown(file, scan_config.clone(), pushdown, part, range.position)?;
                 self.check_schema(&range.path, scan_config, || rows.stored_columns())?;
-                SplitRowReader::Parquet(range, Box::new(rows))
+                SplitRowReader::Parquet(range, Box::new(rows.reporting_to(&self.bad_rows)))
             }
             (FileFormat::Records(format), _) => {
                 let format = format.clone();
@@ -281,7 +281,7 @@ impl FileReader {
             (FileFormat::Arrow, Some(scan_config)) => {
                 let rows = IpcRows::open(&range.path, &scan_config.columns, range.position.unwrap_or(0))?;
                 self.check_schema(&range.path, scan_config, || rows.stored_columns())?;
-                SplitRowReader::Arrow(range, Box::new(rows))
+                SplitRowReader::Arrow(range, Box::new(rows.reporting_to(&self.bad_rows)))
             }
             (FileFormat::Avro, Some(scan_config)) => {
                 let rows = AvroRows::open(&range.path, &scan_config.columns, range.position.unwrap_or(0))?;

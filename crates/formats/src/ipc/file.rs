@@ -7,19 +7,22 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, RecordBatch, RecordBatchOptions, new_null_array};
+use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, RecordBatchOptions, new_null_array};
 use arrow::buffer::Buffer;
+use arrow::compute::filter_record_batch;
 use arrow::datatypes::{DataType as ArrowType, SchemaRef};
 use arrow::error::ArrowError;
 use arrow::ipc::convert::try_fb_to_schema;
 use arrow::ipc::reader::{RecordBatchDecoder, read_dictionary};
 use arrow::ipc::{CompressionType, Message, RecordBatch as Header, root_as_message};
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::plain::{empty_array, to_sql_array};
 use crate::codec::BATCH_ROWS;
 use crate::file::ranges::RandomAccessFile;
+use crate::misfits::Misfits;
 use crate::parquet::{held, sql_type};
 
 /// The magic bytes at both ends of a file. A stream has none.
@@ -256,6 +259,7 @@ pub struct IpcRows {
     column_indices: Vec<Option<usize>>,
     /// Rows that were read but not yet returned.
     pending_rows: Option<RecordBatch>,
+    misfits: Misfits,
     position: u64,
 }
 
@@ -275,6 +279,7 @@ impl IpcRows {
             columns: columns.to_vec(),
             messages,
             pending_rows: None,
+            misfits: Misfits::default(),
             position: 0,
         };
         while rows.position < position {
@@ -288,6 +293,12 @@ impl IpcRows {
             }
         }
         Ok(rows)
+    }
+
+    /// Sends the rows with a value that does not fit to the job's dead-letter table, if it has one.
+    pub fn reporting_to(mut self, bad_rows: &BadRows) -> Self {
+        self.misfits = Misfits::new(bad_rows);
+        self
     }
 
     /// The columns stored in the file, except those without a SQL type or of type NULL.
@@ -307,25 +318,23 @@ impl IpcRows {
     /// When the file is corrupt, or a value does not fit its column.
     pub fn next(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
         let Some(batch) = self.take(max_rows.min(BATCH_ROWS))? else { return Ok(None) };
-        let values = |(column, column_index): (&Field, &Option<usize>)| {
-            let Some(column_index) = column_index else {
-                return Ok(new_null_array(&column.data_type.to_arrow(), batch.num_rows()));
-            };
-            let values =
-                to_sql_array(batch.column(*column_index)).and_then(|values| held(&values, &column.data_type));
-            values.map_err(|error| {
-                let reason = match error {
-                    ArrowError::CastError(reason) => reason,
-                    other => other.to_string(),
-                };
-                let path = self.messages.ranges.path.display();
-                OperatorError::fatal(format!("{path}, column `{}`: {reason}", column.name))
-            })
-        };
-        let values =
-            self.columns.iter().zip(&self.column_indices).map(values).collect::<OperatorResult<Vec<_>>>()?;
-        let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
-        Ok(Some(RecordBatch::try_new_with_options(Arc::clone(&self.schema), values, &options)?))
+        let path = &self.messages.ranges.path;
+        let row_count = batch.num_rows();
+        let mut values = Vec::with_capacity(self.columns.len());
+        for (column, index) in self.columns.iter().zip(&self.column_indices) {
+            values.push(match index {
+                Some(index) => self
+                    .misfits
+                    .convert(batch.column(*index), |stored| convert_column(stored, column, path))?,
+                None => new_null_array(&column.data_type.to_arrow(), row_count),
+            });
+        }
+
+        let options = RecordBatchOptions::new().with_row_count(Some(row_count));
+        let rows = RecordBatch::try_new_with_options(Arc::clone(&self.schema), values, &options)?;
+        let Some(fits) = self.misfits.fitting_rows(row_count) else { return Ok(Some(rows)) };
+        self.misfits.report(path, self.position - row_count as u64)?;
+        Ok(Some(filter_record_batch(&rows, &BooleanArray::new(fits, None))?))
     }
 
     /// Returns the next rows without converting their types.
@@ -346,4 +355,14 @@ impl IpcRows {
             self.pending_rows = self.messages.next().map_err(|error| read_error(path, &error))?;
         }
     }
+}
+
+fn convert_column(stored: &ArrayRef, column: &Field, path: &Path) -> OperatorResult<ArrayRef> {
+    to_sql_array(stored).and_then(|values| held(&values, &column.data_type)).map_err(|error| {
+        let reason = match error {
+            ArrowError::CastError(reason) => reason,
+            other => other.to_string(),
+        };
+        OperatorError::fatal(format!("{}, column `{}`: {reason}", path.display(), column.name))
+    })
 }

@@ -18,6 +18,7 @@ use super::flat::{FlatColumn, FlatError};
 use super::local::LocalClock;
 use super::projection::{ColumnSource, FileProjection};
 use crate::codec::BATCH_ROWS;
+use crate::misfits::Misfits;
 
 pub(super) enum ReadError {
     /// [`FlatColumn`] cannot read the scan's column with this index.
@@ -111,13 +112,17 @@ impl RowGroupReader {
         scan: &ParquetScanConfig,
         projection: &FileProjection,
         predicate: &Predicate,
+        misfits: &mut Misfits,
     ) -> Result<Option<FilteredBatch>, ReadError> {
         if self.remaining_rows == 0 {
             return Ok(None);
         }
 
-        let read_count = self.advance(file, scan, projection)?;
-        let is_selected = self.evaluate(predicate, read_count)?;
+        let read_count = self.advance(file, scan, projection, misfits)?;
+        let mut is_selected = self.evaluate(predicate, read_count)?;
+        if let Some(fits) = misfits.fitting_rows(read_count) {
+            is_selected = &is_selected & &fits;
+        }
         let row_count = is_selected.count_set_bits();
 
         let rows = if row_count < read_count {
@@ -148,6 +153,7 @@ impl RowGroupReader {
         file: &ParquetFile,
         scan: &ParquetScanConfig,
         projection: &FileProjection,
+        misfits: &mut Misfits,
     ) -> Result<usize, ReadError> {
         let row_count = self.batch_rows.min(self.remaining_rows);
         self.remaining_rows -= row_count;
@@ -166,8 +172,11 @@ impl RowGroupReader {
                 }
                 (ColumnReader::Decoded(values), ColumnSource::Decoded { index, is_int96 }) => {
                     let mut clock = (*is_int96 && !scan.options.utc).then(LocalClock::to_local);
-                    *values = coerce(&decoded[*index], &field.data_type, &mut clock)
-                        .map_err(|error| ReadError::Conversion(file.conversion_error(field, error)))?;
+                    let converted = misfits.convert(&decoded[*index], |stored| {
+                        coerce(stored, &field.data_type, &mut clock)
+                            .map_err(|error| file.conversion_error(field, error))
+                    });
+                    *values = converted.map_err(ReadError::Conversion)?;
                 }
                 (ColumnReader::Decoded(values), _) => *values = new_null_array(values.data_type(), row_count),
             }

@@ -12,6 +12,7 @@ use arrow::datatypes::{SchemaRef, TimeUnit};
 use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
 use parquet::arrow::{ProjectionMask, parquet_to_arrow_field_levels};
 use parquet::errors::ParquetError;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
@@ -24,6 +25,7 @@ use super::row_group::{FilteredBatch, ReadError, RowGroupReader};
 use super::skip::matching_row_groups;
 use super::types::columns_of;
 use crate::codec::{BATCH_ROWS, SCAN_ADVICE};
+use crate::misfits::Misfits;
 use crate::widening::limit_precision;
 
 /// Reads the rows of a file from a given position.
@@ -45,6 +47,7 @@ pub struct ParquetRows {
     reader: Option<RowGroupReader>,
     /// Rows that were read but not yet returned.
     pending_rows: Option<RecordBatch>,
+    misfits: Misfits,
     position: u64,
     /// The position after the last row group to read.
     end_position: u64,
@@ -119,10 +122,17 @@ impl ParquetRows {
             group_starts,
             reader: None,
             pending_rows: None,
+            misfits: Misfits::default(),
             position,
             file,
             scan,
         })
+    }
+
+    /// Sends the rows with a value that does not fit to the job's dead-letter table, if it has one.
+    pub fn reporting_to(mut self, bad_rows: &BadRows) -> Self {
+        self.misfits = Misfits::new(bad_rows);
+        self
     }
 
     /// The columns of the file's schema. An INT96 column declares no precision, so it is listed with
@@ -173,6 +183,7 @@ impl ParquetRows {
             let read = catch_panic(|| Ok(self.read_batch(group, max_rows)));
             match read.unwrap_or_else(|error| Err(ReadError::File(error))) {
                 Ok(Some(batch)) => {
+                    self.misfits.report(self.file.path(), self.position)?;
                     let options = RecordBatchOptions::new().with_row_count(Some(batch.row_count));
                     let rows =
                         RecordBatch::try_new_with_options(self.schema.clone(), batch.columns, &options)?;
@@ -208,7 +219,7 @@ impl ParquetRows {
         let filters_rows = self.pushdown.filters_rows && reader.batch_rows <= max_rows;
         let all_rows = Predicate::TRUE;
         let predicate = if filters_rows { &self.pushdown.predicate } else { &all_rows };
-        reader.next(&self.file, &self.scan, &self.projection, predicate)
+        reader.next(&self.file, &self.scan, &self.projection, predicate, &mut self.misfits)
     }
 
     /// Lets the `parquet` crate decode a column from the current position on.
