@@ -21,6 +21,8 @@ pytest.importorskip("pyiceberg")
 pytest.importorskip("thrift")
 
 import pyarrow as pa
+from hive_metastore.ThriftHiveMetastore import Client
+from hive_metastore.ttypes import GetTableRequest
 from pyiceberg.catalog.hive import HiveCatalog
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.exceptions import CommitFailedException
@@ -54,6 +56,8 @@ def metastores(postgres, module_directory):
 
 def hive_catalog(request, directory, cleanup):
     server = request.getfixturevalue("metastores")(int(request.param[-1]))
+    # PyIceberg calls a method that Hive 4.0.1 has replaced.
+    request.getfixturevalue("monkeypatch").setattr(Client, "get_table", lambda self, dbname, tbl_name: self.get_table_req(GetTableRequest(dbname, tbl_name)).table)
     proxy = FaultyProxy(server.port, cleanup)
     options = {"uri": f"thrift://127.0.0.1:{proxy.port}", "clients": 5, "property-version": 1, "warehouse": f"file://{directory}"}
     theirs = HiveCatalog("c", uri=server.uri, **{"lock-check-retries": "100", "lock-check-max-wait-time": "0.2"})
@@ -168,8 +172,6 @@ def test_lock_whose_response_is_lost_is_released_at_once(binary, catalog):
 
 @pytest.mark.parametrize("catalog", HIVE, indirect=True)
 def test_other_hive_tables_and_parameters_are_left_alone(binary, catalog):
-    from hive_metastore.ttypes import GetTableRequest
-
     request = GetTableRequest(catalog.database, "t")
     with catalog.theirs._client as client:
         table = client.get_table_req(request).table
