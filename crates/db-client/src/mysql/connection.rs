@@ -238,10 +238,11 @@ impl Connection {
     fn init_session(&mut self, address: &Address) -> Result<(), DatabaseError> {
         // Enable strict mode to reject values that do not fit, as the JDBC drivers do. Set long timeouts,
         // because a reader can pause and a writer can be idle.
-        // Disable the server's defaults that would alter values or cut results.
-        let defaults = "NAMES utf8mb4, sql_mode = CONCAT(REPLACE(REPLACE(@@sql_mode, 'PAD_CHAR_TO_FULL_LENGTH', ''), \
-                        'EMPTY_STRING_IS_NULL', ''), ',STRICT_TRANS_TABLES'), sql_select_limit = 18446744073709551615, \
-                        autocommit = 1, net_write_timeout = 2000000, wait_timeout = 2000000";
+        // Disable the server's defaults that would alter values or cut results. One of them makes '' NULL.
+        let defaults = "NAMES utf8mb4, sql_mode = CONCAT(REPLACE(REPLACE(@@sql_mode, \
+                        'PAD_CHAR_TO_FULL_LENGTH', 'STRICT_TRANS_TABLES'), 'EMPTY_STRING_IS_NULL', 'STRICT_TRANS_TABLES'), \
+                        ',STRICT_TRANS_TABLES'), sql_select_limit = 18446744073709551615, autocommit = 1, \
+                        net_write_timeout = 2000000, wait_timeout = 2000000";
         let settings =
             address.settings.iter().fold(defaults.to_owned(), |list, setting| list + ", " + setting);
         self.run(format!("SET {settings}").as_bytes(), &mut |_| true)

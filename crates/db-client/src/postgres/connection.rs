@@ -49,7 +49,8 @@ fn server_error(fields: ErrorFields<'_>) -> DatabaseError {
             b'C' => code = Some(text.into_owned()),
             b'M' => message = text.into_owned(),
             b'D' | b'H' => details.push_str(&format!(" ({text})")),
-            b'W' => context = Some(text.into_owned()),
+            // The position in a `COPY` names the row and the column. That within a JSON value precedes it.
+            b'W' => context = Some(text[text.find("\nCOPY ").map_or(0, |at| at + 1)..].to_owned()),
             b'c' => column = Some(text.into_owned()),
             _ => {}
         }

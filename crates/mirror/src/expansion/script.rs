@@ -111,6 +111,8 @@ impl<'a> Script<'a> {
             SinkKind::Database(_) => {
                 set("connector", "jdbc");
                 set("url", &sink.jdbc_url(&target.id.schema));
+                // A verification must read the target as CDC reads the source.
+                set("legacy-conversions", "false");
                 set("table-name", &target.id.dotted());
             }
             SinkKind::Iceberg => {

@@ -71,10 +71,7 @@ impl JdbcTable {
                     zone::take_from_url(rest, &mut address, table.time_zone)
                 };
                 let ignored = std::mem::take(&mut address.ignored);
-                (
-                    Arc::new(MySql::new(address, zone, &table.columns, rules.is_legacy)) as Arc<dyn Dialect>,
-                    ignored,
-                )
+                (Arc::new(MySql::new(address, zone, &table.columns, rules)) as Arc<dyn Dialect>, ignored)
             }),
             None => postgres::Address::of_url(url).map(|mut address| {
                 user.into_iter().for_each(|user| user.clone_into(&mut address.user));

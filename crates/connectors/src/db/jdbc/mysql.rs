@@ -23,7 +23,7 @@ use crate::db::mysql::values::zone::{ServerZone, TimeRules, ZONE_VARIABLE};
 use crate::db::mysql::values::{
     Charset, Kind, LiteralWriter, ValueReader, ZeroDates, stored_type, write_text_literal,
 };
-use crate::db::values::{Moment, Row, StoredType, TextRows};
+use crate::db::values::{Moment, ReadRules, Row, StoredType, TextRows};
 use crate::db::{DatabaseError, TargetServerType};
 
 /// Returns a row if the server rounds excess fractional digits of times.
@@ -35,22 +35,22 @@ pub(super) struct MySql {
     zone: Option<Zone>,
     /// Whether the sessions may send instants, for which they need a [fixed offset](crate::db::mysql::values::zone).
     fixes_offset: bool,
-    is_legacy: bool,
+    rules: ReadRules,
 }
 
 impl MySql {
-    pub(super) fn new(mut address: Address, zone: Option<Zone>, columns: &[Field], is_legacy: bool) -> Self {
+    pub(super) fn new(mut address: Address, zone: Option<Zone>, columns: &[Field], rules: ReadRules) -> Self {
         let has_instants =
             columns.iter().any(|column| matches!(column.data_type.kind, TypeKind::TimestampLtz(_)));
-        let fixes_offset = !is_legacy && (has_instants || zone.is_some());
-        if is_legacy && has_instants {
+        let fixes_offset = !rules.is_legacy && (has_instants || zone.is_some());
+        if rules.is_legacy && has_instants {
             address.settings.push("time_zone = '+00:00'".into());
         }
         if fixes_offset {
             // This is assigned once the URL's variables apply. It also keeps these sessions in a pool of their own.
             address.settings.push(format!("{ZONE_VARIABLE} = NULL"));
         }
-        Self { address, zone, fixes_offset, is_legacy }
+        Self { address, zone, fixes_offset, rules }
     }
 
     fn open(&self, role: TargetServerType) -> Result<MySqlSession, DatabaseError> {
@@ -60,6 +60,49 @@ impl MySql {
             session.execute(&format!("SET {ZONE_VARIABLE} = @@time_zone"))?;
         }
         Ok(session)
+    }
+
+    /// The kind of a field's column. Warns if its times depend on a doubtful zone.
+    fn checked_kind(&self, table: &StoredTable, field: &Field) -> Kind {
+        let kind =
+            table.column(&field.name).map_or(Kind::Bytes, |column| Kind::of_column_type(&column.data_type));
+        table.times.check_column(&table.name, field, &kind);
+
+        let zone = table.times.zone();
+        let is_instant = matches!(field.data_type.kind, TypeKind::TimestampLtz(_));
+        if self.rules.is_undecided && is_instant && kind == Kind::DateTime && zone != Zone::UTC {
+            table.warn_of_conversion(field, &format!("has local times in {zone}, where 0.2.0 used UTC"));
+        }
+        kind
+    }
+
+    /// Whether a column is read as the server prints it. Warns if that matters, and the table does not say.
+    fn reads_server_text(&self, table: &StoredTable, field: &Field, kind: &Kind) -> bool {
+        if !self.rules.is_undecided {
+            return self.rules.is_legacy && !matches!(kind, Kind::Bits(_));
+        }
+        let Some(column) = table.column(&field.name) else { return false };
+        let is_string = matches!(field.data_type.kind, TypeKind::Char(_) | TypeKind::Varchar(_));
+        let is_bytes = matches!(field.data_type.kind, TypeKind::Binary(_) | TypeKind::Varbinary(_));
+
+        let has_other_notation = match column.stored_type {
+            StoredType::Float(None) if field.data_type.kind != TypeKind::Float => {
+                table.warn_of_conversion(field, "has all its digits, of which 0.2.0 read six");
+                false
+            }
+            StoredType::Instant(1..) if is_string => {
+                table.warn_of_conversion(field, "has no trailing zeros, unlike in 0.2.0");
+                false
+            }
+            StoredType::Float(_) => field.data_type.kind != TypeKind::Float,
+            StoredType::Double(_) => is_string,
+            _ if is_bytes => column.collation.as_deref().is_some_and(|name| !name.starts_with("utf8")),
+            _ => is_string && column.data_type.ends_with("zerofill"),
+        };
+        if has_other_notation {
+            table.warn_of_conversion(field, "has another notation than in CDC");
+        }
+        has_other_notation
     }
 
     /// The variable with the zone in which the sessions start.
@@ -73,14 +116,6 @@ fn query_zone(session: &mut dyn Session, variable: &str) -> Result<ServerZone, D
     let row = Vec::from_iter(rows.into_iter().flatten().map(Option::unwrap_or_default));
     ServerZone::parse(&row)
         .ok_or_else(|| DatabaseError::settings(format!("unknown server time zone {row:?}")))
-}
-
-/// The kind of a field's column. Warns if its times depend on a doubtful zone.
-fn checked_kind(table: &StoredTable, field: &Field) -> Kind {
-    let kind =
-        table.column(&field.name).map_or(Kind::Bytes, |column| Kind::of_column_type(&column.data_type));
-    table.times.check_column(&table.name, field, &kind);
-    kind
 }
 
 pub(super) fn quoted(name: &str) -> String {
@@ -109,14 +144,14 @@ impl Dialect for MySql {
     fn select(&self, table: &StoredTable, field: &Field) -> SelectedColumn {
         let name = quoted(&field.name);
         let mut reader = ValueReader {
-            kind: checked_kind(table, field),
+            kind: self.checked_kind(table, field),
             charset: Charset::Utf8,
             zone: table.times.zone(),
             zero_dates: if self.address.zero_is_null { ZeroDates::Null } else { ZeroDates::Reject },
         };
 
         let sql = match (&reader.kind, &field.data_type.kind) {
-            (kind, declared) if self.is_legacy && !matches!(kind, Kind::Bits(_)) => {
+            (kind, declared) if self.reads_server_text(table, field, kind) => {
                 reader.kind = Kind::Bytes;
                 if *declared == TypeKind::Float { Kind::Float.select_sql(name) } else { name }
             }
@@ -229,9 +264,13 @@ impl Dialect for MySql {
 
     fn encoder(&self, table: &StoredTable, columns: &[Field]) -> Box<dyn Encoder> {
         for field in columns {
-            checked_kind(table, field);
+            let kind = self.checked_kind(table, field);
+            let is_bytes = matches!(field.data_type.kind, TypeKind::Binary(_) | TypeKind::Varbinary(_));
+            if self.rules.is_undecided && is_bytes && matches!(kind, Kind::Bits(9..)) {
+                table.warn_of_conversion(field, "is written big-endian, but is read little-endian");
+            }
         }
-        let literals = LiteralWriter::new(table.times, self.is_legacy);
+        let literals = LiteralWriter::new(table.times, self.rules.is_legacy || self.rules.is_undecided);
         Box::new(SqlTupleEncoder { targets: table.written_columns(columns), literals })
     }
 }
@@ -366,7 +405,7 @@ mod tests {
     use super::*;
 
     fn server() -> MySql {
-        MySql::new(Address::of_url("//h/d").expect("a URL"), None, &[], false)
+        MySql::new(Address::of_url("//h/d").expect("a URL"), None, &[], ReadRules::STRICT)
     }
 
     #[test]

@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::notice;
 use streamkeeper_db_client::AbortHandle;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::{Field, TypeKind};
@@ -33,28 +32,39 @@ impl Postgres {
         Box::new(PostgresSession { connection, output_settings, tables_without_copy: Vec::new() })
     }
 
-    fn text_bounds(&self, table: &StoredTable, column: &StoredColumn, value: &str) -> Option<SqlBounds> {
+    /// Whether a column is read through its [`legacy_cast`]. Warns if that matters, and the table does not say.
+    fn casts_on_server(&self, table: &StoredTable, field: &Field) -> bool {
+        if !self.rules.is_undecided {
+            return self.rules.is_legacy;
+        }
+        let Some(column) = table.column(&field.name) else { return false };
+        let (type_name, lengths) = split_type_parameters::<u32>(&column.data_type);
+        let element_name = match legacy_cast(&field.data_type.kind).as_deref() {
+            Some("text") => type_name.as_str(),
+            Some("text[]") => type_name.trim_end_matches("[]"),
+            _ => return false,
+        };
+
+        match element_name {
+            "boolean" | "inet" => table.warn_of_conversion(field, "has another text than in CDC"),
+            "character" if lengths != [1] => {
+                table.warn_of_conversion(field, "is padded with spaces, which 0.2.0 removed")
+            }
+            _ => {}
+        }
+        matches!(element_name, "boolean" | "inet" | "xml")
+    }
+
+    fn text_bounds(&self, column: &StoredColumn, value: &str) -> Option<SqlBounds> {
         let name = quoted(&column.name);
-        let (type_name, lengths) = split_type_parameters::<usize>(&column.data_type);
+        let (type_name, _) = split_type_parameters::<usize>(&column.data_type);
         Some(match type_name.as_str() {
             "text" | "character varying" => SqlBounds::exact(name, literal(value)),
             // Compare as `uuid` where possible, because a comparison as text cannot use an index.
             "uuid" if is_uuid(value) => SqlBounds::exact(name, format!("{}::uuid", literal(value))),
-            "character" | "bpchar" if !self.rules.is_legacy => {
-                // An empty text stands for a NULL test, and a final `%` for a prefix.
-                let is_short =
-                    lengths.first().is_some_and(|length| (1..*length).contains(&value.chars().count()));
-                if is_short && !value.ends_with('%') {
-                    notice::warn(format_args!(
-                        "table {}: column `{}` of type {} is padded with spaces, so it equals no shorter string: \
-                         compare its RTRIM instead",
-                        table.name, column.name, column.data_type
-                    ));
-                }
-                SqlBounds::exact(name, literal(value))
-            }
+            "character" | "bpchar" if !self.rules.is_legacy => SqlBounds::exact(name, literal(value)),
             // The cast of these types differs from the text that is read.
-            "boolean" | "inet" | "xml" if !self.rules.is_legacy => return None,
+            "boolean" | "inet" | "xml" if !self.rules.is_legacy && !self.rules.is_undecided => return None,
             _ => SqlBounds::exact(format!("{name}::text"), literal(value)),
         })
     }
@@ -81,7 +91,8 @@ fn money_type(session: &mut dyn Session) -> Result<StoredType, DatabaseError> {
     let values = Vec::from_iter(rows.into_iter().flatten().flatten());
     Ok(match &values[..] {
         [zero, scale] if !zero.contains("0,0") => StoredType::Decimal(scale.parse().ok()),
-        _ => StoredType::LocalizedMoney,
+        // Such a locale takes a point for a thousands separator.
+        _ => StoredType::StringsOnly,
     })
 }
 
@@ -98,9 +109,9 @@ impl Dialect for Postgres {
         quoted(name)
     }
 
-    fn select(&self, _: &StoredTable, field: &Field) -> SelectedColumn {
+    fn select(&self, table: &StoredTable, field: &Field) -> SelectedColumn {
         let mut sql = quoted(&field.name);
-        if self.rules.is_legacy
+        if self.casts_on_server(table, field)
             && let Some(cast) = legacy_cast(&field.data_type.kind)
         {
             sql = format!("{sql}::{cast}");
@@ -134,12 +145,7 @@ impl Dialect for Postgres {
         Ok(stored)
     }
 
-    fn bounds_for(
-        &self,
-        table: &StoredTable,
-        column: &StoredColumn,
-        constant: &Constant,
-    ) -> Option<SqlBounds> {
+    fn bounds_for(&self, _: &StoredTable, column: &StoredColumn, constant: &Constant) -> Option<SqlBounds> {
         let name = quoted(&column.name);
         let stored = column.data_type.as_str();
         let is_number = matches!(stored, "smallint" | "integer" | "bigint") || stored.starts_with("numeric");
@@ -166,7 +172,7 @@ impl Dialect for Postgres {
                 let low = format!("TIMESTAMPTZ '{value}+00'");
                 SqlBounds { column: name, high: format!("{low} + {millisecond}"), low }
             }
-            Constant::Text(value) => self.text_bounds(table, column, value)?,
+            Constant::Text(value) => self.text_bounds(column, value)?,
             _ => return None,
         })
     }

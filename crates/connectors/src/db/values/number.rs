@@ -84,9 +84,10 @@ impl<'a> Number<'a> {
         let float = parse_f32(self.text).filter(|float| float.is_finite())?;
         let Some(lowest_power) = self.lowest_power() else { return Some((float, Fit::Exact)) };
 
-        let error = (f64::from(float) - parse_f64(self.text)?).abs();
+        let (double, double_fit) = self.to_double()?;
+        let error = (f64::from(float) - double).abs();
         let last_digit = 10_f64.powi(lowest_power.max(-300) as i32);
-        Some((float, Fit::exact_if(float != 0.0 && error < 0.9 * last_digit)))
+        Some((float, Fit::exact_if(float != 0.0 && error < 0.9 * last_digit).max(double_fit)))
     }
 
     /// The nearest DOUBLE. It counts as exact if the text could be that of a DOUBLE.

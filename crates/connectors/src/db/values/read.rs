@@ -18,17 +18,21 @@ use super::{Fit, LEGACY_CONVERSIONS};
 pub(crate) struct ReadRules {
     /// How to handle dates and timestamps outside a column's range.
     pub(crate) infinity: InfinityMode,
-    /// Whether [`LEGACY_CONVERSIONS`] is set.
+    /// Whether [`LEGACY_CONVERSIONS`] is true.
     pub(crate) is_legacy: bool,
+    /// Whether that option is unset. The script may then rely on the notations of 0.2.0.
+    pub(crate) is_undecided: bool,
 }
 
 impl ReadRules {
-    pub(crate) const STRICT: Self = Self { infinity: InfinityMode::Fail, is_legacy: false };
+    pub(crate) const STRICT: Self =
+        Self { infinity: InfinityMode::Fail, is_legacy: false, is_undecided: false };
 
     pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
         Ok(Self {
             infinity: InfinityMode::of(options)?,
             is_legacy: options.bool(LEGACY_CONVERSIONS.name, false)?,
+            is_undecided: options.get(LEGACY_CONVERSIONS.name).is_none(),
         })
     }
 

@@ -15,7 +15,7 @@ pub(crate) enum StoredType {
     /// A 32-bit number. MySQL can round it to a scale.
     Float(Option<i64>),
     Double(Option<i64>),
-    /// MySQL's `bit`.
+    /// An unsigned number to which the server would wrap a negative one: `bit` in MySQL, `oid` in PostgreSQL.
     Bits,
     Year,
     Date,
@@ -31,8 +31,12 @@ pub(crate) enum StoredType {
     FixedBytes(usize),
     /// MySQL's `enum` or `set`, with the quoted labels.
     Labels(String),
-    /// PostgreSQL's `money`, in a locale that takes a point for a thousands separator.
-    LocalizedMoney,
+    /// A type that would misread the text of a number or a date.
+    StringsOnly,
+    /// PostgreSQL's `interval`, which takes a number for seconds.
+    Interval,
+    /// MySQL's `json`, whose numbers have 64 bits.
+    Json,
     /// MySQL's spatial types.
     Geometry,
     Array(Box<StoredType>),
@@ -59,12 +63,13 @@ impl StoredType {
 
         match (self, kind) {
             (Self::Array(stored), Array(element)) => stored.accepts(&element.kind),
-            (Self::Array(_) | Self::LocalizedMoney, _) => matches!(kind, Char(_) | Varchar(_)),
+            (Self::Array(_) | Self::StringsOnly, _) => matches!(kind, Char(_) | Varchar(_)),
             (Self::Geometry, _) => matches!(kind, Binary(_) | Varbinary(_)),
             (Self::Text(_) | Self::ShortText(_) | Self::FixedBytes(_) | Self::Labels(_) | Self::Other, _) => {
                 true
             }
             (_, Array(_)) => false,
+            (Self::Interval | Self::Json, _) => true,
             (Self::Date | Self::Timestamp(_) | Self::Instant(_), _) => !matches!(kind, Boolean | Time(_)),
             (Self::Time(_), _) => !matches!(kind, Boolean | Date),
             _ => !matches!(kind, Date | Time(_) | Timestamp(_) | TimestampLtz(_)),

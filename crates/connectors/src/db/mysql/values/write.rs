@@ -8,6 +8,7 @@ use std::io::Write as _;
 use streamkeeper_formats::cells::TypedArray;
 use streamkeeper_types::text::time::{civil_from_days, write_date, write_time};
 
+use super::geometry;
 use super::kind::Kind;
 use super::read::is_zero_date;
 use super::zone::{OFFSET_VARIABLE, TimeRules, ZONE_VARIABLE};
@@ -31,6 +32,7 @@ pub(crate) fn stored_type(data_type: &str) -> StoredType {
         (Kind::Time, _) => StoredType::Time(size),
         (Kind::DateTime, _) => StoredType::Timestamp(size),
         (Kind::Timestamp, _) => StoredType::Instant(size),
+        (Kind::Json, _) => StoredType::Json,
         (Kind::Geometry, _) => StoredType::Geometry,
         // A `char` loses all trailing spaces.
         (_, "char") => StoredType::Text(0),
@@ -44,14 +46,15 @@ pub(crate) fn stored_type(data_type: &str) -> StoredType {
 /// Writes the literals of one session.
 pub(crate) struct LiteralWriter {
     times: TimeRules,
-    is_legacy: bool,
+    /// Whether the bytes for a `bit` column are big-endian, unlike those that are read.
+    is_big_endian: bool,
     /// The text of the current value.
     text: Vec<u8>,
 }
 
 impl LiteralWriter {
-    pub(crate) fn new(times: TimeRules, is_legacy: bool) -> Self {
-        Self { times, is_legacy, text: Vec::new() }
+    pub(crate) fn new(times: TimeRules, is_big_endian: bool) -> Self {
+        Self { times, is_big_endian, text: Vec::new() }
     }
 
     /// Appends the literal of a value that is not NULL, or nothing if it does not fit. The server checks its
@@ -71,8 +74,7 @@ impl LiteralWriter {
 
         match stored {
             StoredType::Bits if matches!(cells, TypedArray::Binary(_)) => {
-                // The bytes are little-endian, as they are read.
-                if !self.is_legacy {
+                if !self.is_big_endian {
                     self.text.reverse();
                 }
                 let number = self
@@ -91,6 +93,14 @@ impl LiteralWriter {
                 self.write_datetime(cells, stored, out)
             }
             StoredType::Time(digits) => self.write_time(cells, *digits, out),
+            StoredType::Json => write_json(&self.text, out),
+            StoredType::Geometry => write_geometry(&self.text, out),
+            // Index 0 is the value that stands for an error.
+            StoredType::Labels(labels)
+                if self.text == b"0" && labels.starts_with("enum") && !labels.contains("'0'") =>
+            {
+                None
+            }
             _ => Some(self.write_string(cells, stored, out)),
         }
     }
@@ -134,10 +144,7 @@ impl LiteralWriter {
 
     fn write_time(&self, cells: &TypedArray<'_>, digits: u32, out: &mut Vec<u8>) -> Option<Fit> {
         let Some((mut time, fit)) = time_of_day(&self.text) else {
-            // A `time` can also be a duration, such as `-838:59:59`.
-            let seconds = self.text.split(|byte| *byte == b':').nth(2).and_then(Number::parse);
-            write_text_literal(str::from_utf8(&self.text).ok()?.as_bytes(), out);
-            return Some(seconds.map_or(Fit::Rounded, |seconds| seconds.fit_at_scale(digits.into())));
+            return write_duration(&self.text, digits, out);
         };
         if let TypedArray::Timestamp(.., true) = cells {
             time = Moment { days: 0, ..Moment::parse(&self.text)?.to_local(self.times.zone()) };
@@ -154,7 +161,11 @@ impl LiteralWriter {
 
     fn write_datetime(&self, cells: &TypedArray<'_>, stored: &StoredType, out: &mut Vec<u8>) -> Option<Fit> {
         let Some(mut moment) = Moment::parse(&self.text) else {
-            // The server has further notations, in which it guesses the century, for example.
+            // The server has further notations. Without a full year, it would take even a time for a date.
+            let digit_count = self.text.iter().take_while(|byte| byte.is_ascii_digit()).count();
+            if !matches!((digit_count, self.text.get(4)), (14, _) | (4, Some(b'-' | b'/'))) {
+                return None;
+            }
             write_text_literal(str::from_utf8(&self.text).ok()?.as_bytes(), out);
             return Some(Fit::exact_if(is_zero_date(&self.text)));
         };
@@ -202,6 +213,41 @@ impl LiteralWriter {
             write!(out, " + INTERVAL {OFFSET_VARIABLE} MINUTE").ok()
         }
     }
+}
+
+/// Appends a `time` such as `-838:59:59`, `9:30` or `93000`. The server would take most other texts for 0.
+fn write_duration(text: &[u8], digits: u32, out: &mut Vec<u8>) -> Option<Fit> {
+    let is_compact = matches!(text.len(), 5 | 6) && text.iter().all(u8::is_ascii_digit);
+    if !is_compact && !text.contains(&b':') {
+        return None;
+    }
+
+    write_text_literal(str::from_utf8(text).ok()?.as_bytes(), out);
+    let seconds = text.split(|byte| *byte == b':').nth(2).and_then(Number::parse);
+    Some(seconds.map_or(Fit::Exact, |seconds| seconds.fit_at_scale(digits.into())))
+}
+
+fn write_json(text: &[u8], out: &mut Vec<u8>) -> Option<Fit> {
+    let document = str::from_utf8(text).ok()?;
+    let fit = match Number::parse(text) {
+        Some(number) if document.parse::<i64>().is_err() => number.to_double()?.1,
+        _ => Fit::Exact,
+    };
+    write_text_literal(text, out);
+    Some(fit)
+}
+
+/// Validates the bytes first, because the server's error names no column.
+fn write_geometry(bytes: &[u8], out: &mut Vec<u8>) -> Option<Fit> {
+    let start = out.len();
+    let is_valid = geometry::write(bytes, out).is_some();
+    out.truncate(start);
+    if !is_valid {
+        return None;
+    }
+
+    write_hex_literal(bytes, out);
+    Some(Fit::Exact)
 }
 
 fn within_range(moment: Moment) -> Option<Moment> {

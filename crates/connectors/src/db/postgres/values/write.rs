@@ -30,6 +30,9 @@ pub(crate) fn stored_type(data_type: &str) -> StoredType {
         ("timestamp without time zone", _) => StoredType::Timestamp(digits),
         ("timestamp with time zone", _) => StoredType::Instant(digits),
         ("character varying", [length]) => StoredType::Text(*length as usize),
+        ("oid", _) => StoredType::Bits,
+        ("interval", _) => StoredType::Interval,
+        ("cidr" | "macaddr" | "macaddr8", _) => StoredType::StringsOnly,
         ("name", _) => StoredType::ShortText(63),
         ("\"char\"", _) => StoredType::ShortText(1),
         _ => StoredType::Other,
@@ -67,6 +70,9 @@ pub(crate) fn write_scalar(
             }
             Some(moment_fit(moment, stored))
         }
+        StoredType::Bits if text.starts_with(b"-") => None,
+        // An empty `money` would be 0.
+        StoredType::Decimal(_) if text.is_empty() => None,
         // A `"char"` beyond ASCII is written in octal.
         StoredType::ShortText(1) if matches!(text[..], [b'\\', b'0'..=b'3', b'0'..=b'7', b'0'..=b'7']) => {
             Some(Fit::Exact)
@@ -88,6 +94,7 @@ fn moment_fit(moment: Moment, stored: &StoredType) -> Fit {
 fn predict_fit(text: &[u8], stored: &StoredType) -> Option<Fit> {
     Some(match stored {
         StoredType::Decimal(Some(scale)) => Number::parse(text)?.fit_at_scale(*scale),
+        StoredType::Interval => Number::parse(text)?.fit_at_scale(6),
         StoredType::Float(_) => Number::parse(text)?.to_float()?.1,
         StoredType::Double(_) => Number::parse(text)?.to_double()?.1,
         StoredType::Time(digits) => {
