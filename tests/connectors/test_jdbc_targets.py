@@ -213,7 +213,8 @@ def test_random_mirrors_span_processes_and_backfill(parameters, directory, clean
 
         # The new query gives each row the unique value of another.
         Path(directory, "new.sql").write_text(script.replace("SELECT * FROM items", "SELECT id + 1, u, parent FROM items"))
-        command = [args.binary, "upgrade", job, "-f", f"{directory}/new.sql", "-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+        command = [args.binary, "upgrade", job, "--savepoint-dir", f"{directory}/savepoints",
+                   "-f", f"{directory}/new.sql", "-m", f"127.0.0.1:{cluster.rest['jm0']}"]
         subprocess.run(command, check=True, timeout=200)
         expected = postgres.ask(f"SELECT id + 1, u FROM {mirror.name}_items ORDER BY 1")
         query = f"SELECT id, u FROM {mirror.name}_copy_items ORDER BY 1"

@@ -10,6 +10,7 @@ use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::group::{Group, LockedMember, references_of};
 use super::registry::{Boundary, Member, Registry};
+use super::waiting::CASCADE_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -80,6 +81,16 @@ fn publish_in_order(task: &[Arc<Member>], members: &[Arc<Member>], boundary: Bou
     Ok(())
 }
 
+/// Whether to cascade although the changes of child rows may still arrive, instead of declining the checkpoint.
+fn is_cascade_due(locked: &LockedMember<'_>) -> bool {
+    let writer = &locked.state.writer;
+    writer.relies_on_cascades
+        || writer
+            .waiting
+            .values()
+            .any(|waiting| waiting.awaits_cascade() && waiting.since.elapsed() >= CASCADE_TIMEOUT)
+}
+
 /// The wait of one task at a boundary.
 struct Wait<'a> {
     own: &'a Member,
@@ -121,8 +132,10 @@ impl Wait<'_> {
 
         group.flush()?;
         if is_complete {
-            while group.retry()? {}
-            group.cascade(|locked| locked.state.is_at_boundary)?;
+            if group.states().all(|state| state.is_at_boundary) {
+                while group.retry()? {}
+                group.cascade(|locked| !locked.member.may_replay || is_cascade_due(locked))?;
+            }
             return self.give_up(group).map(|()| true);
         }
 
@@ -136,17 +149,20 @@ impl Wait<'_> {
             return Ok(false);
         }
 
-        // The changes of child rows may still be on their way, so decline the checkpoint if possible.
-        group.cascade(|locked| {
-            let writer = &locked.state.writer;
-            self.is_own(locked) && (is_last || writer.relies_on_cascades || !writer.defers_errors())
-        })?;
+        if have_all_arrived {
+            group.cascade(|locked| self.is_own(locked) && is_cascade_due(locked))?;
+        }
         self.give_up(group).map(|()| true)
     }
 
     /// Reports the task's changes that still cannot be written.
     fn give_up(&self, group: &mut Group<'_>) -> OperatorResult<()> {
-        while group.retry()? {}
+        group.cascade(|locked| {
+            let can_decline = !locked.state.has_input_ended && locked.state.writer.defers_errors();
+            self.is_own(locked) && !can_decline
+        })?;
+        while self.has_waiting_changes(group) && group.retry()? {}
+
         let mut own = group.locked.iter_mut().filter(|locked| self.is_own(locked));
         own.try_for_each(|locked| locked.state.writer.report(|_| true))
     }

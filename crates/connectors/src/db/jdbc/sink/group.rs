@@ -16,6 +16,8 @@ use crate::db::references::References;
 /// While input arrives, the time between two retries is this multiple of a retry's duration.
 const RETRY_BACKOFF_FACTOR: u32 = 4;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The backoff ends early if the group has done nothing for this long.
+const IDLE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How long a change waits before its row's unique values are released to other processes.
 const RELEASE_DELAY: Duration = Duration::from_millis(400);
@@ -83,8 +85,11 @@ impl<'a> Group<'a> {
         self.states().map(|state| state.active_at.elapsed()).min().unwrap_or_default()
     }
 
+    /// A retry blocks all members, so retries must leave time for the input that resolves the conflicts.
     pub(super) fn is_retry_due(&self) -> bool {
-        self.states().all(|state| state.next_retry_at <= Instant::now())
+        let is_idle =
+            self.states().all(|state| state.active_at.max(state.retried_at).elapsed() >= IDLE_RETRY_DELAY);
+        is_idle || self.states().all(|state| state.next_retry_at <= Instant::now())
     }
 
     /// Writes the buffered rows of all members.
@@ -125,6 +130,7 @@ impl<'a> Group<'a> {
         let next_retry_at = Instant::now() + MIN_RETRY_DELAY.max(started_at.elapsed() * RETRY_BACKOFF_FACTOR);
         self.locked.iter_mut().for_each(|locked| locked.state.next_retry_at = next_retry_at);
         self.release_if_due()?;
+        self.locked.iter_mut().for_each(|locked| locked.state.retried_at = Instant::now());
         Ok(self.waiting_count() < count_before)
     }
 

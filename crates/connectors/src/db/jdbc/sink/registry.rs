@@ -33,6 +33,8 @@ pub(super) struct Member {
     pub(super) table: String,
     pub(super) foreign_keys: Vec<ForeignKey>,
     pub(super) opened_at: Instant,
+    /// Whether the input may be a replay, so that the table can have rows from later in the input.
+    pub(super) may_replay: bool,
     /// Identifies the task by the address of its waker.
     task: Arc<dyn Send + Sync>,
     state: Mutex<MemberState>,
@@ -47,6 +49,8 @@ pub(super) struct MemberState {
     pub(super) is_at_boundary: bool,
     /// When the subtask last processed input.
     pub(super) active_at: Instant,
+    /// When the latest retry has ended.
+    pub(super) retried_at: Instant,
     /// Retries back off until this time, while input arrives.
     pub(super) next_retry_at: Instant,
     pub(super) next_release_at: Instant,
@@ -77,6 +81,7 @@ impl Member {
             table: table.map_or(&writer.sink.target.name, |table| &table.name).clone(),
             foreign_keys: table.map(|table| table.foreign_keys.clone()).unwrap_or_default(),
             opened_at: now,
+            may_replay: context.attempt > 0 || !context.is_fresh_start(),
             task: context.waker.clone(),
             state: Mutex::new(MemberState {
                 writer,
@@ -84,6 +89,7 @@ impl Member {
                 has_input_ended: false,
                 is_at_boundary: false,
                 active_at: now,
+                retried_at: now,
                 next_retry_at: now,
                 next_release_at: now,
             }),

@@ -180,9 +180,66 @@ pub(super) struct ChangeBatch<'a> {
 impl<'a> ChangeBatch<'a> {
     /// Writes the changes that the table accepts.
     pub(super) fn apply(&self, steps: &mut Steps<'_>) -> Result<Rejections, DatabaseError> {
-        let mut rejections = Rejections::new();
-        self.probe(steps, RowSql::cascade_probes, &mut rejections)?;
+        let Some(sql) = self.sql.filter(|sql| sql.referrers.iter().any(|key| key.cascades())) else {
+            return self.apply_except(steps, Rejections::new());
+        };
 
+        let mut rejections = Rejections::new();
+        for is_delete in [true, false] {
+            let indices = Vec::from_iter(
+                (0..self.changes.len()).filter(|index| self.changes[*index].row.is_none() == is_delete),
+            );
+            let changes = Vec::from_iter(indices.iter().map(|index| self.changes[*index]));
+            let batch = ChangeBatch {
+                target: self.target,
+                sql: self.sql,
+                changes: &changes,
+                isolates_bad_rows: self.isolates_bad_rows,
+            };
+            let rejected = if is_delete {
+                batch.delete_childless(steps, &sql)?
+            } else {
+                batch.apply_except(steps, Rejections::new())?
+            };
+            rejections.extend(rejected.into_iter().map(|(index, rejection)| (indices[index], rejection)));
+        }
+        Ok(rejections)
+    }
+
+    /// Writes the deletes that cascade to no row. It locks their rows first, so that no child is added meanwhile.
+    fn delete_childless(&self, steps: &mut Steps<'_>, sql: &RowSql<'_>) -> Result<Rejections, DatabaseError> {
+        let mut rejections = Rejections::new();
+        if self.changes.is_empty() {
+            return Ok(rejections);
+        }
+        if !steps.is_in_transaction {
+            steps.session.execute("BEGIN")?;
+            if let Some(statement) = sql.checked.dialect.immediate_constraints_sql() {
+                steps.session.execute(statement)?;
+            }
+            let deleted = self
+                .delete_childless(&mut Steps { session: &mut *steps.session, is_in_transaction: true }, sql);
+            return match deleted {
+                Ok(rejections) => steps.session.execute("COMMIT").map(|()| rejections),
+                Err(failure) if is_statement_error(&failure) => {
+                    steps.session.execute("ROLLBACK").and(Err(failure))
+                }
+                Err(failure) => Err(failure),
+            };
+        }
+
+        let locks = Vec::from_iter(self.changes.iter().map(|change| sql.lock_condition(change.key)));
+        steps.evaluate(locks.iter().map(String::as_str).collect())?;
+        self.probe(steps, RowSql::cascade_probes, &mut rejections)?;
+        self.apply_except(steps, rejections)
+    }
+
+    /// Writes the accepted changes among those that are not in `rejections`, and adds the others.
+    fn apply_except(
+        &self,
+        steps: &mut Steps<'_>,
+        mut rejections: Rejections,
+    ) -> Result<Rejections, DatabaseError> {
         let Err(failure) = self.write(steps, &self.remaining(&rejections)) else { return Ok(rejections) };
         if is_conflict(&failure) {
             // A trigger may change the values that the probes would ask for.

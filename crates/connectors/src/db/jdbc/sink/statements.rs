@@ -43,6 +43,11 @@ impl<'a> RowSql<'a> {
         equalities(&self.target.keys, &Vec::from_iter(values)).join(" AND ")
     }
 
+    /// A condition whose evaluation locks the row of a key.
+    pub(super) fn lock_condition(&self, key: &[u8]) -> String {
+        format!("EXISTS (SELECT 1 FROM {} WHERE {} FOR UPDATE)", self.target.name, self.key_condition(key))
+    }
+
     pub(super) fn upsert(&self, values: &[String]) -> String {
         let JdbcWriteTarget { name, columns, .. } = self.target;
         let clause = self.checked.dialect.upsert_clause(self.target);
@@ -154,9 +159,12 @@ impl<'a> RowSql<'a> {
         if child == parent {
             is_child = format!("{is_child} AND NOT ({has_key})");
         }
+
+        // In a MySQL transaction, only a locking read sees the rows that others have committed since its start.
+        let lock = if referrer.cascades() { " FOR UPDATE" } else { "" };
         Probe {
             obstacle: Obstacle::Children(referrer),
-            condition: format!("EXISTS (SELECT 1 FROM {child} WHERE {is_child})"),
+            condition: format!("EXISTS (SELECT 1 FROM {child} WHERE {is_child}{lock})"),
         }
     }
 }

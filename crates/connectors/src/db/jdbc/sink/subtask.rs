@@ -16,21 +16,18 @@ use super::boundary::settle;
 use super::group::{Group, referrers_of};
 use super::registry::{Boundary, Member, MemberState, Registry};
 use super::table_writer::{Buffer, TableWriter};
+use super::waiting::CASCADE_TIMEOUT;
 
-/// How often waiting changes are retried while no input arrives.
+/// How often a subtask with waiting changes checks whether a retry is due.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A group that has had no input for this long has caught up.
+/// A parent table that has had no input for this long has caught up.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long a cascading delete waits for the changes of its child rows. It is below the default timeout for
-/// deferred errors.
-const CASCADE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a change of insert-only input waits. The policy for bad rows limits the wait of other changes.
 const INSERT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The factor by which these two timeouts grow while input arrives.
+/// The factor by which the timeouts of inserts and cascades grow while input arrives.
 const BACKLOG_FACTOR: u32 = 12;
 
 /// With this many waiting changes, a subtask takes no input while its parent tables catch up.
@@ -87,7 +84,7 @@ impl SubtaskWriter {
 
         let mut group = Group::lock(&members);
         group.flush()?;
-        if group.is_retry_due() || group.idle_time() >= RETRY_INTERVAL {
+        if group.is_retry_due() {
             group.retry()?;
         }
         drop(group);
@@ -133,16 +130,15 @@ impl SubtaskWriter {
 
     /// Cascades the deletes, and reports the other changes, that have waited long enough.
     fn expire(&self, group: &mut Group<'_>) -> OperatorResult<()> {
-        let factor = if group.idle_time() >= IDLE_TIMEOUT { 1 } else { BACKLOG_FACTOR };
+        let factor = if group.idle_time() >= CASCADE_TIMEOUT { 1 } else { BACKLOG_FACTOR };
         let own = group.locked.iter().position(|locked| std::ptr::eq(locked.member, &*self.member));
         let own = own.expect("a subtask is a member of its group");
 
         group.mark_orphans();
         let writer = &mut group.locked[own].state.writer;
-        let timeout = if writer.relies_on_cascades { IDLE_TIMEOUT } else { CASCADE_TIMEOUT * factor };
-        if writer.cascade(|delete| {
-            delete.since.elapsed() >= if delete.is_reported { CASCADE_TIMEOUT } else { timeout }
-        })? {
+        writer.withdraw_cascade_errors()?;
+        let timeout = if writer.relies_on_cascades { CASCADE_TIMEOUT } else { CASCADE_TIMEOUT * factor };
+        if writer.cascade(|waiting| waiting.since.elapsed() >= timeout)? {
             group.retry()?;
             group.mark_orphans();
         }
@@ -175,6 +171,8 @@ impl SubtaskWriter {
         drop(state);
 
         settle(&self.member, &self.registry, boundary)?;
+        // Input may have queued up meanwhile.
+        self.member.lock().active_at = Instant::now();
         self.schedule_retry();
         Ok(())
     }

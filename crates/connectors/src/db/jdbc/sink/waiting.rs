@@ -3,7 +3,7 @@
 //! Invariant: when a task acknowledges a checkpoint, none of its changes waits. Each was written, or was
 //! reported, so that it declines the checkpoint, fails the job or is a dead letter.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
@@ -15,6 +15,10 @@ use super::table_writer::TableWriter;
 
 /// Maximum number of changes that wait without the limits of the policy for bad rows.
 const MAX_UNREPORTED_CHANGES: usize = 400_000;
+
+/// How long a cascading delete waits for the changes of its child rows. It is below the default timeout for
+/// deferred errors.
+pub(super) const CASCADE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct WaitingChange {
     key: Vec<u8>,
@@ -160,6 +164,17 @@ impl TableWriter {
 
         reported?;
         if self.defers_errors() { Ok(()) } else { self.drop_dead_letters() }
+    }
+
+    /// Cancels the errors with which changes that await a cascade have declined a checkpoint. They are no bad rows.
+    pub(super) fn withdraw_cascade_errors(&mut self) -> OperatorResult<()> {
+        for waiting in self.waiting.values_mut() {
+            if waiting.is_reported && waiting.awaits_cascade() && self.screen.is_pending(&waiting.input)? {
+                self.screen.clear(&waiting.input)?;
+                waiting.is_reported = false;
+            }
+        }
+        Ok(())
     }
 
     /// Gives up all changes if there are too many.
