@@ -34,10 +34,11 @@ pub(super) fn most_frequent(counts: impl Iterator<Item = usize>) -> usize {
 }
 
 /// Scores a delimiter. Returns how many records per thousand have the most frequent width, and that width.
-fn score_delimiter(sample: &Sample, delimiter: u8) -> (usize, usize) {
+/// The records before `first_record` do not count.
+fn score_delimiter(sample: &Sample, delimiter: u8, first_record: fn(&Records) -> usize) -> (usize, usize) {
     let options = CsvOptions { delimiter, ..CsvOptions::default() };
     let records = Records::read(&options, &sample.bytes, sample.is_whole_file, DELIMITER_SAMPLE_RECORDS);
-    let widths: Vec<usize> = (preamble::length(&records)..records.len())
+    let widths: Vec<usize> = (first_record(&records)..records.len())
         .filter(|at| records.filled_width(*at) > 0)
         .map(|at| records.get(at).len())
         .collect();
@@ -53,14 +54,18 @@ pub(super) fn detect_delimiter(sample: &Sample) -> Option<u8> {
     if let Some((delimiter, _)) = parse_sep_line(&sample.bytes) {
         return Some(delimiter);
     }
-    let found = DELIMITERS.iter().rev().map(|delimiter| (score_delimiter(sample, *delimiter), *delimiter));
+    let found = DELIMITERS
+        .iter()
+        .rev()
+        .map(|delimiter| (score_delimiter(sample, *delimiter, preamble::length), *delimiter));
     found.filter(|((_, width), _)| *width > 1).max_by_key(|(score, _)| *score).map(|(_, delimiter)| delimiter)
 }
 
 /// Whether a delimiter splits all lines consistently. This identifies CSV when the file name does not.
 pub(in crate::infer) fn is_csv(sample: &Sample) -> bool {
     parse_sep_line(&sample.bytes).is_some()
-        || detect_delimiter(sample).is_some_and(|delimiter| score_delimiter(sample, delimiter).0 == 1_000)
+        || detect_delimiter(sample)
+            .is_some_and(|delimiter| score_delimiter(sample, delimiter, |_| 0).0 == 1_000)
 }
 
 /// Whether a space follows each delimiter.
