@@ -392,14 +392,14 @@ def test_debezium_avro(runner, avro_table, tmp_path):
         before, after = (image and {"id": image[0], "n": image[1], "at": 1709285400123456} for image in (before, after))
         return avro_message(schema, {"before": before, "after": after, "source": {"db": "d"}, "op": op, "ts_ms": 1})
 
-    # Row 3 does not fit its column until an update corrects it. The last schema is a nullable envelope.
+    # Row 3 does not fit its column until an update corrects it, and row 4 never does. One schema is a nullable envelope.
     produce(runner, "avro_changes", [event("r", None, (1, 10)), event("c", None, (2, 20)), event("u", (1, 10), (1, 11)), event("d", (2, 20), None), None,
-                                     event("c", None, (3, 2**40)), event("u", (3, 2**40), (3, 30), ["null", envelope])])
+                                     event("c", None, (3, 2**40)), event("u", (3, 2**40), (3, 30), ["null", envelope]), event("c", None, (4, 2**40))])
     tables = "".join(avro_table(topic, "id INT NOT NULL, n INT, `at` TIMESTAMP(6)", "debezium-avro-confluent") for topic in ("avro_changes", "avro_copy"))
     runner.succeeds(f"""{tables} CREATE TABLE bad (error_message STRING) WITH ('connector' = 'filesystem', 'path' = '{tmp_path}', 'format' = 'raw');
         SET 'table.exec.dead-letter-table' = 'bad'; INSERT INTO avro_copy SELECT * FROM avro_changes;""")
     [letter] = [line for path in tmp_path.glob("part*") for line in path.read_text().splitlines()]
-    assert "offset 5: column `n`" in letter
+    assert "offset 7: column `n`" in letter
 
     events = read_with_apache_avro(runner, "avro_copy")
     changes = [(event["op"], *(event[image] and event[image]["n"] for image in ("before", "after"))) for event in events]

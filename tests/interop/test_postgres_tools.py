@@ -119,7 +119,7 @@ def test_client_encoding_equals_postgresql(host, postgres, encoding, word):
                 cursor = connection.execute(query, [word, b"\xff"], binary=is_binary)
                 seen += [cursor.description[0].name, [cursor.pgresult.get_value(0, at) for at in range(5)]]
             seen.append(connection.execute(f"SELECT '{word}' = ANY(%b::text[])", [[None, word]]).fetchall())
-            seen += [outcome(connection, "SELECT chr(129408)"), outcome(connection, b"SELECT '\xe4'")]
+            seen += [outcome(connection, "SELECT chr(129408)"), outcome(connection, b"SELECT 1 -- \xe4")]
 
             connection.execute(f"CREATE TABLE words_{encoding} (s text)")
             for options in ("", "(FORMAT csv, HEADER)", "(FORMAT binary)", "(ENCODING 'UTF8')"):
