@@ -137,6 +137,8 @@ def test_copy_permutes_unique_values_and_loads_children_after_parents(parameters
 
 def test_table_without_columns_has_those_of_the_database(binary, server):
     name = next(NAMES)
+    assert "no columns to read" in sql_error(binary, f"{table(server, name)} TABLE {name}")
+
     server.ask(f"CREATE TABLE {name} (id bigint PRIMARY KEY, price decimal(7, 2), wide decimal(50, 0)); INSERT INTO {name} VALUES (1, 2.5, 3)")
     for script in table(server, name), cdc(server, name):
         shown = run_sql(binary, f"{script} SHOW CREATE TABLE {name}").stdout

@@ -298,7 +298,7 @@ def test_table_without_columns_samples_its_topic(runner):
     runner.write("sampled", [(0, '{"id": 1}', {"n": 1}), (1, '{"id": 2}', '{"n": 2,\n"t": "2026-01-02T03:04:05"}'), (0, '{"id": 1}', None)])
     runner.rows(runner.table("sampled", "") + "SELECT n + 1, HOUR(t) FROM sampled", ["2,", "3,3"])
     upserts = runner.table("sampled", "", "upsert-kafka", **{"key.format": "json", "value.format": "json"})
-    runner.rows(upserts + "SELECT id, n FROM sampled WHERE id = 2", ["+I,2,2"])
+    runner.rows(upserts + "SELECT id, n FROM sampled WHERE id = 2", ["2,2"])
 
     runner.write("sampled_csv", [(0, "k", "a;1"), (1, "l", "b;2")])
     runner.rows(runner.table("sampled_csv", "", **{"key.format": "raw", "format": "csv"}) + "TABLE sampled_csv", ["k,a,1", "l,b,2"])

@@ -72,6 +72,13 @@ impl JdbcSource {
         request: &ScanRequest,
         partitions: Option<ScanPartitioning>,
     ) -> Result<Self, ConnectorError> {
+        if table.columns.is_empty() {
+            return Err(ConnectorError::invalid(format!(
+                "table `{}` has no columns to read: drop it, and create it again with columns or a reachable source",
+                table.name
+            )));
+        }
+
         let projection = request.projection.as_slice();
         let has_keys = !table.primary_key.is_empty()
             && table.primary_key.iter().all(|at| is_comparable(&table.columns[*at].data_type.kind));
