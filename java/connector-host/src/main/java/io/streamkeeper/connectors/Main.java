@@ -35,6 +35,7 @@ public final class Main {
         try {
             Thread.currentThread().setContextClassLoader(classLoader(jars));
             new Thread(main::readFrames, "frames").start();
+            NoisyLoggers.mute(TableDefinition.classLoader());
             while (!main.isClosing) {
                 main.mailbox.runNext();
             }
