@@ -217,14 +217,14 @@ def test_paimon_is_read_as_a_snapshot_and_as_a_changelog(binary: str, directory:
     warehouse = f"{directory}/warehouse"
     preamble = settings(*downloaded("paimon"), flink=OLD_FLINK) + catalog("lake", "paimon", warehouse=warehouse) + "USE CATALOG lake;"
     sql = SqlRunner(binary, preamble)
-    sql.fails("""
+    sql.succeeds("""
         CREATE DATABASE shop; USE shop;
         CREATE TABLE orders (
             region STRING, id INT COMMENT 'the id', amount BIGINT, ts TIMESTAMP(3), twice AS amount * 2, WATERMARK FOR ts AS ts,
             PRIMARY KEY (region, id) NOT ENFORCED
         ) PARTITIONED BY (region) WITH ('bucket' = '2');
         ALTER TABLE orders SET ('continuous.discovery-interval' = '200 ms');
-        CREATE TABLE copied AS SELECT 1 AS n;""", "cannot write table `lake.shop.copied`", "needs more of Flink's runtime")
+        CREATE TABLE copied AS SELECT 1 AS n;""")
     write_to_paimon(warehouse, "+I,eu,1,10 +I,eu,2, +I,us,3,30", "+U,eu,1,11 -D,us,3,30 +I,us,4,40")
 
     assert output(sql, """
@@ -232,7 +232,7 @@ def test_paimon_is_read_as_a_snapshot_and_as_a_changelog(binary: str, directory:
         SELECT id, twice FROM orders ORDER BY id;
         SELECT SUM(amount) AS first_total FROM orders /*+ OPTIONS('scan.snapshot-id' = '1') */;
         SELECT COUNT(*) AS snapshots FROM `orders$snapshots`;""") == [
-        "table name", "orders", "partition name", "region=eu", "region=us",
+        "table name", "copied", "orders", "partition name", "region=eu", "region=us",
         "name,type,null,key,extras,watermark,comment", 'id,INT,FALSE,"PRI(region, id)",,,the id',
         "id,twice", "1,22", "2,", "4,80", "first_total", "40", "snapshots", "2",
     ]

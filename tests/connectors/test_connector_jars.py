@@ -8,7 +8,6 @@ import contextlib
 import http.server
 import json
 import os
-import random
 import subprocess
 import threading
 import time
@@ -21,7 +20,17 @@ import psutil
 import pytest
 
 from harness.checks import until
-from harness.connector_jars import FLINK, OLD_FLINK, compile_ledger, downloaded, is_alive, jvms, settings
+from harness.connector_jars import (
+    FLINK,
+    OLD_FLINK,
+    await_checkpoints,
+    compile_ledger,
+    compile_routed,
+    downloaded,
+    jvms,
+    kill_and_rescale,
+    settings,
+)
 from harness.install import PGJDBC_VERSION
 from harness.job import KEYS, Job, wait_for
 from harness.paths import FOREIGN
@@ -83,6 +92,43 @@ def test_readers_lookups_and_sinks_run_their_own_copies(binary: str, directory: 
     script = table("t", "n BIGINT, pt AS PROCTIME()", "unshared") + table("d", "n BIGINT", "unshared") + table("o", "n BIGINT", "ledger", path=directory)
     sql.succeeds(script + "INSERT INTO o SELECT d.n FROM t JOIN d FOR SYSTEM_TIME AS OF t.pt ON t.n = d.n;", "-p", "1")
     assert sorted(row for file in Path(directory).glob("*.done") for row in file.read_text().split()) == ["1", "2", "3", "4"]
+
+
+def routed_numbers(directory: str) -> list[int]:
+    """Checks that each committed number has reached the writer that the partitioner chose."""
+    numbers = []
+    for file in Path(directory).glob("*.done"):
+        subtask, parallelism = map(int, file.name.split("_")[:2])
+        written = [int(line) for line in file.read_text().split()]
+        assert all(n % parallelism == subtask for n in written), file
+        numbers += written
+    return sorted(numbers)
+
+
+def test_steps_after_a_source_and_a_partitioner_before_a_sink_are_applied(binary: str, directory: str) -> None:
+    script = table("t", "n BIGINT", "routed", path=directory, sink__parallelism=3) + "INSERT INTO t SELECT * FROM t;"
+    SqlRunner(binary, settings(compile_routed(Path(directory)))).succeeds(script, "-p", "2")
+    assert routed_numbers(directory) == list(range(100, 120))
+    assert {file.name[:3] for file in Path(directory).glob("*.done")} == {"0_3", "1_3", "2_3"}
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(1800)
+def test_a_sink_that_partitions_is_exactly_once(binary: str, directory: str, parameters: Parameters, cleanup: contextlib.ExitStack) -> None:
+    given = parameters(faults=(4, 20))
+    inputs = Path(directory, "in")
+    inputs.mkdir()
+    count = 1000 * given.faults
+    (inputs / "numbers").write_text("".join(f"{n}\n" for n in range(count)))
+    script = settings(compile_routed(Path(directory))) + KEYS.format(directory=directory) + table("t", "n BIGINT", "routed", path=directory)
+    script += files("numbers", "n BIGINT", inputs, "csv", source__monitor_interval="1 s", source__max_rows_per_second=150)
+    job = Job(binary, script + "INSERT INTO t SELECT * FROM numbers;", directory)
+    cleanup.callback(job.kill)
+
+    kill_and_rescale(job, given.faults, given.seed, 1)
+    wait_for(lambda: count - 1 in routed_numbers(directory), "the last number is committed", job)
+    await_checkpoints(job, 2)
+    assert_each_once(routed_numbers(directory), count)
 
 
 def test_a_sink_with_its_own_operators_is_rejected_by_name(binary: str, directory: str) -> None:
@@ -150,39 +196,6 @@ def test_backpressure_stops_the_connector(binary: str, directory: str, cleanup: 
     assert 0 < before < file.stat().st_size / 2
     assert process.stdout and sum(1 for _ in process.stdout) == 1 + rows
     print(f"the connector stopped after {before >> 20} MiB")
-
-
-def latest_checkpoint(job: Job) -> list[bytes]:
-    return [pointer.read_bytes() for pointer in Path(job.checkpoints).glob("*/_latest")]
-
-
-def await_checkpoints(job: Job, count: int) -> None:
-    for _ in range(count):
-        before = latest_checkpoint(job)
-        wait_for(lambda: latest_checkpoint(job) != before, "a checkpoint completes", job)  # noqa: B023
-
-
-def kill_and_rescale(job: Job, faults: int, seed: int, parallelism: int) -> None:
-    """Kills one of the job's JVMs, or the job's process, which then restarts with another parallelism."""
-    rng, command = random.Random(seed), job.command
-    job.start()
-    for fault in range(faults):
-        # The second checkpoint begins after the restart, whatever was in flight at the fault.
-        await_checkpoints(job, 2)
-        time.sleep(rng.uniform(0, 0.3))
-        assert job.process is not None
-        workers = jvms(job.process.pid)
-        assert workers
-        if fault % 2:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                # The first may be the planner's.
-                rng.choice(sorted(workers, key=psutil.Process.create_time)[-parallelism:] if fault % 4 == 1 else workers).kill()
-            continue
-        job.kill()
-        until("no JVM outlives its process", lambda: not any(map(is_alive, workers)))  # noqa: B023
-        parallelism = rng.choice([other for other in (1, 2, 3) if other != parallelism])
-        job.command = [*command, "-p", str(parallelism)]
-        job.start()
 
 
 def assert_each_once(ids: list[int], count: int) -> None:
@@ -405,10 +418,43 @@ def mongodb(directory: str, cleanup: contextlib.ExitStack) -> tuple[str, Any]:
     port, data = free_port(), Path(directory, "mongodb")
     data.mkdir()
     options = ["--bind_ip=127.0.0.1", f"--port={port}", f"--dbpath={data}", f"--logpath={data}.log", "--nounixsocket", "--wiredTigerCacheSizeGB=0.25"]
-    server = cleanup.enter_context(subprocess.Popen([FOREIGN / "mongodb/bin/mongod", *options]))
+    server = cleanup.enter_context(subprocess.Popen([FOREIGN / "mongodb/bin/mongod", "--replSet=shop", *options]))
     cleanup.callback(server.kill)
     uri = f"mongodb://127.0.0.1:{port}"
-    return uri, cleanup.enter_context(pymongo.MongoClient(uri, serverSelectionTimeoutMS=240_000)).shop
+    client = cleanup.enter_context(pymongo.MongoClient(uri, serverSelectionTimeoutMS=240_000, directConnection=True))
+    # Change streams need a replica set.
+    client.admin.command("replSetInitiate", {"_id": "shop", "members": [{"_id": 0, "host": f"127.0.0.1:{port}"}]})
+    until("MongoDB is the primary", lambda: client.admin.command("hello")["isWritablePrimary"])
+    return uri, client.shop
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("mongodb-cdc-jar", "old-pyflink")
+def test_mongodb_cdc_resumes_after_a_kill(binary: str, directory: str, mongodb: tuple[str, Any], cleanup: contextlib.ExitStack) -> None:
+    uri, shop = mongodb
+    shop.orders.insert_many([{"_id": name, "amount": 1} for name in "abc"])
+    columns = "_id STRING PRIMARY KEY NOT ENFORCED, amount INT"
+    script = settings(*downloaded("mongodb-cdc"), flink=OLD_FLINK) + KEYS.format(directory=directory)
+    script += table("orders", columns, "mongodb-cdc", hosts=uri.removeprefix("mongodb://"), database="shop", collection="orders")
+    job = Job(binary, script + files("copies", columns, f"{directory}/out", "debezium-json") + "INSERT INTO copies SELECT * FROM orders;", directory)
+    cleanup.callback(job.kill)
+
+    def amounts() -> dict[str, int]:
+        totals: collections.Counter[str] = collections.Counter()
+        for file in Path(directory).glob("out/part-*"):
+            for event in map(json.loads, file.read_text().splitlines()):
+                row = event["after"] or event["before"]
+                totals[row["_id"]] += row["amount"] if event["after"] else -row["amount"]
+        return totals
+
+    job.start()
+    wait_for(lambda: amounts() == {"a": 1, "b": 1, "c": 1}, "the snapshot is copied", job)
+    shop.orders.update_one({"_id": "a"}, {"$set": {"amount": 5}})
+    wait_for(lambda: amounts()["a"] == 5, "the update is copied", job)
+    job.kill()
+    shop.orders.delete_one({"_id": "b"})
+    job.start()
+    wait_for(lambda: amounts() == {"a": 5, "b": 0, "c": 1}, "the delete is copied", job)
 
 
 @pytest.mark.nightly

@@ -15,7 +15,8 @@ from harness import flink_cdc_cases
 from harness.binlog_server import BinlogServer
 from harness.checks import expect, until
 from harness.local_sql import run_sql
-from harness.paths import FOREIGN
+from harness.paimon import needs_paimon, paimon_settings
+from harness.paths import FOREIGN, ROOT
 from processes import Cluster
 
 pytestmark = pytest.mark.needs("postgres", "mariadb")
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.needs("postgres", "mariadb")
 NAMES = (f"d{n}" for n in itertools.count())
 CHECKPOINTS = "execution.checkpointing.interval=300 ms"
 PASSWORD = "pa55'w0rd"
-ENVIRONMENT = os.environ | {"PGPASSWORD": PASSWORD, "MYSQL_PWD": "secret"}
+ENVIRONMENT = os.environ | {"PGPASSWORD": PASSWORD, "MYSQL_PWD": "secret", "STREAMKEEPER_JARS": str(ROOT / "java")}
 FLINK_CDC_RESULTS = Path(__file__).with_name("flink_cdc_results.json")
 nightly = pytest.mark.nightly
 
@@ -87,6 +88,19 @@ class Lake:
         catalog = f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{self.url}')"
         name = table.replace("`", "``").replace('""', '"')
         return list(csv.DictReader(run_sql(self.binary, f"{catalog}; SELECT * FROM lake.`public`.`{name}`").stdout.splitlines()))
+
+
+class PaimonLake:
+    schema = "public"
+
+    def __init__(self, reader, directory):
+        self.reader = reader
+        self.warehouse = Path(directory, "lake")
+        self.options = {"type": "paimon", "catalog.properties.metastore": "filesystem", "catalog.properties.warehouse": str(self.warehouse)}
+        self.settings = [f"--set={key}={value}" for key, value in paimon_settings().items()]
+
+    def rows(self, table):
+        return [{name: "" if value is None else value for name, value in row.items()} for row in self.reader.read(self.warehouse / "public.db" / table)]
 
 
 class Topics:
@@ -154,7 +168,7 @@ class Commands:
         def normalize(rows):
             return sorted(sorted((name, str(value)) for name, value in row.items() if value != "" or not isinstance(target, Topics)) for row in rows)
 
-        deadline = time.monotonic() + 120
+        deadline = time.monotonic() + (600 if isinstance(target, PaimonLake) else 120)
         while (actual := normalize(target.rows(table))) != normalize(expected) and time.monotonic() < deadline:
             self.is_alive()
             time.sleep(0.7)
@@ -373,6 +387,41 @@ def test_leader_follows_the_source(create, mirror, cluster):
     until("the problem is shown", lambda: "cannot mirror public.keyless" in mirror.run("info", job, *address), 120)
     assert "public.added | streaming" in mirror.run("info", job, *address)
     assert not any(b"w0rd" in file.read_bytes() for name in ("zookeeper", "logs") for file in Path(cluster.directory, name).rglob("*") if file.is_file())
+
+
+@nightly
+@needs_paimon
+@pytest.mark.timeout(1800)
+def test_paimon_follows_ddl_through_a_kill(create, mirror, paimon, directory):
+    source, target = create("postgres"), PaimonLake(paimon, directory)
+    source.run(table("t") + "ALTER TABLE t ADD a int DEFAULT 1, ADD b int DEFAULT 2")
+    mirror.define(source, target)
+    mirror.start("pipeline.yaml", *target.settings)
+    mirror.await_copy(source, target, "t")
+
+    mirror.kill()
+    source.run("ALTER TABLE t RENAME v TO name; ALTER TABLE t ALTER n TYPE bigint, ALTER a TYPE text, DROP b, ADD w text DEFAULT 'w'; DELETE FROM t WHERE id = 1")
+    mirror.start("pipeline.yaml", *target.settings)
+    mirror.await_copy(source, target, "t")
+    for statements in ["UPDATE t SET id = 3, n = 5000000000", "TRUNCATE t; INSERT INTO t (id) VALUES (4)"]:
+        source.run(statements)
+        mirror.await_copy(source, target, "t")
+
+
+@nightly
+@needs_paimon
+@pytest.mark.timeout(1800)
+def test_leader_alters_a_paimon_target_with_the_jobs_jars(create, mirror, cluster, paimon, directory):
+    source, target = create("postgres"), PaimonLake(paimon, directory)
+    source.run(table("t"))
+    mirror.define(source, target, "lenient")
+    address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+    job = json.loads(mirror.run("run", "pipeline.yaml", "-d", "--json", *address, *target.settings))["jobid"]
+    mirror.await_copy(source, target, "t")
+
+    source.run("ALTER TABLE t DROP n, ADD w int DEFAULT 7")
+    mirror.await_rows(target, "t", [row | {"n": ""} for row in source.rows("t")])
+    print(mirror.run("verify", job, *address, *target.settings))
 
 
 @nightly

@@ -1,12 +1,17 @@
 """Flink installations and connector JARs for the tests of JVM workers."""
 
+import contextlib
+import random
 import subprocess
+import time
 import zipfile
 from pathlib import Path
 
 import psutil
 
+from harness.checks import until
 from harness.install import CONNECTOR_JARS, OLD_FLINK_VERSION
+from harness.job import Job, wait_for
 from harness.paths import FOREIGN, PROGRAMS
 
 FLINK = FOREIGN / "flink/pyflink"
@@ -36,6 +41,10 @@ def compile_shelf(directory: Path) -> Path:
     return compile_jar(PROGRAMS / "Shelf.java", directory / "shelf.jar", FLINK, ["com.acme.Shelf"])
 
 
+def compile_routed(directory: Path) -> Path:
+    return compile_jar(PROGRAMS / "Routed.java", directory / "routed.jar", FLINK, ["com.acme.Routed$In", "com.acme.Routed$Out"])
+
+
 def compile_jar(source: Path, jar: Path, flink: Path, factories: list[str]) -> Path:
     classes = jar.with_suffix(".classes")
     subprocess.run(["javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", f"{flink}/lib/*", "-d", classes, source], check=True, capture_output=True)
@@ -56,3 +65,36 @@ def is_alive(process: psutil.Process) -> bool:
         return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False
+
+
+def latest_checkpoint(job: Job) -> list[bytes]:
+    return [pointer.read_bytes() for pointer in Path(job.checkpoints).glob("*/_latest")]
+
+
+def await_checkpoints(job: Job, count: int) -> None:
+    for _ in range(count):
+        before = latest_checkpoint(job)
+        wait_for(lambda: latest_checkpoint(job) != before, "a checkpoint completes", job)  # noqa: B023
+
+
+def kill_and_rescale(job: Job, faults: int, seed: int, parallelism: int) -> None:
+    """Kills one of the job's JVMs, or the job's process, which then restarts with another parallelism."""
+    rng, command = random.Random(seed), job.command
+    job.start()
+    for fault in range(faults):
+        # The second checkpoint begins after the restart, whatever was in flight at the fault.
+        await_checkpoints(job, 2)
+        time.sleep(rng.uniform(0, 0.3))
+        assert job.process is not None
+        workers = jvms(job.process.pid)
+        assert workers
+        if fault % 2:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                # The first may be the planner's.
+                rng.choice(sorted(workers, key=psutil.Process.create_time)[-parallelism:] if fault % 4 == 1 else workers).kill()
+            continue
+        job.kill()
+        until("no JVM outlives its process", lambda: not any(map(is_alive, workers)))  # noqa: B023
+        parallelism = rng.choice([other for other in (1, 2, 3) if other != parallelism])
+        job.command = [*command, "-p", str(parallelism)]
+        job.start()

@@ -16,6 +16,7 @@ import pytest
 from harness.checks import check
 from harness.mariadb import MariaDb
 from harness.opensearch import OpenSearch
+from harness.paimon import PaimonReader
 from harness.paths import BINARY, FOREIGN, ROOT
 from harness.postgres import Postgres
 
@@ -95,6 +96,12 @@ def postgres(request: pytest.FixtureRequest) -> Iterator[Postgres]:
         stack.callback(server.stop)
         server.start()
         yield server
+
+
+@pytest.fixture(scope="module")
+def paimon() -> Iterator[PaimonReader]:
+    with contextlib.closing(PaimonReader()) as reader:
+        yield reader
 
 
 @pytest.fixture(scope="module")

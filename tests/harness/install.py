@@ -274,6 +274,11 @@ def paimon_jars() -> None:
         maven_jar(CONNECTOR_JARS / "paimon", artifact)
 
 
+def fluss() -> None:
+    maven_jar(CONNECTOR_JARS / "fluss", "org.apache.fluss:fluss-flink-1.20:0.9.1-incubating")
+    maven_jar(FOREIGN / "fluss", "org.apache.fluss:fluss-server:0.9.1-incubating")
+
+
 def dbt() -> None:
     venv = FOREIGN / "dbt-venv"
     if (venv / "complete-1.3.11").exists():
@@ -350,10 +355,12 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "busybox": lambda: debian("busybox", "busybox"),
     "chromium": lambda: run(REST_SCRIPTS / "setup.sh", "chromium", attempts=1),
     "dbt": dbt,
+    "doris-jar": lambda: released_connector("doris", "org.apache.doris:flink-doris-connector-1.20:25.0.0"),
     "flink": flink,
     "flink-cdc-composer": flink_cdc_composer,
     "flink-gateway": flink_gateway,
     "flink-jdbc": flink_jdbc,
+    "fluss": fluss,
     "hdfs": hdfs,
     "hive3": lambda: hive(3),
     "hive4": lambda: hive(4),
@@ -370,8 +377,10 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "mariadb": mariadb,
     "mdbook": lambda: conda("mdbook", "mdbook=0.5.2"),
     "mongodb": lambda: conda("mongodb", "mongodb=8.0"),
+    "mongodb-cdc-jar": lambda: released_connector("mongodb-cdc", "org.apache.flink:flink-sql-connector-mongodb-cdc:3.5.0"),
     "mongodb-jar": lambda: released_connector("mongodb", "org.apache.flink:flink-sql-connector-mongodb:2.0.0-1.20"),
     "mysql": lambda: conda("mysql8", "mysql-server=8.4", "mysql-client=8.4"),
+    "new-paimon-jar": lambda: released_connector("new-paimon", "org.apache.paimon:paimon-flink-2.0:2.0.0"),
     "nft": lambda: debian("nft", "nftables"),
     "netns": netns,
     "node-postgres": node_postgres,
@@ -392,6 +401,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "scala": scala,
     "schema-registry": schema_registry,
     "sqllogictest": sqllogictest,
+    "starrocks-jar": lambda: released_connector("starrocks", "com.starrocks:flink-connector-starrocks:1.2.10_flink-1.19"),
     "superset": superset,
     "zookeeper": lambda: run(KEEPER_SCRIPTS / "setup.sh", attempts=1),
 }

@@ -5,6 +5,7 @@ A failure prints its script and the command that repeats it. `--param operators=
 
 import pytest
 
+from harness.paimon import needs_paimon
 from harness.pipelines import sinks
 from harness.pipelines.pipeline import MAX_OPERATORS
 from harness.pipelines.rounds import Round
@@ -50,6 +51,13 @@ def test_upsert_kafka(check_pipelines, kafka):
 @pytest.mark.nightly
 def test_opensearch(check_pipelines, opensearch):
     check_pipelines(sinks.OpenSearchSink, "2950..3000", opensearch)
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(3600)
+@needs_paimon
+def test_paimon(check_pipelines, paimon):
+    check_pipelines(sinks.PaimonSink, "3000..3050", paimon)
 
 
 def test_generator_finds_the_lost_and_stale_rows_of_plan_version_2(binary, directory, postgres):

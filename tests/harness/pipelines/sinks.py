@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from harness.paimon import paimon_options, paimon_settings
 from harness.pipelines.context import POSTGRES_CREDENTIALS, Context
 from harness.pipelines.jobs import ClusterJob, Job, LocalJob
 from harness.runner import with_clause
@@ -89,6 +90,36 @@ class IcebergSink(Sink):
         from harness.iceberg_reader import read_table
 
         return self.rows_of(read_table(self.context.directory / "lake/db" / self.table))
+
+
+class PaimonSink(Sink):
+    """The round's server is a `PaimonReader`."""
+
+    label = "paimon"
+    unbounded_share = 0.4
+
+    def create(self) -> None:
+        rng = self.context.rng
+        self.path = self.context.directory / self.table
+        buckets = rng.choice([-1, -1, 1, 3])
+        producer = rng.choice(["none", "input", "lookup", "full-compaction"])
+        self.options = paimon_options(self.path) | {
+            "bucket": buckets, "dynamic-bucket.target-row-num": rng.choice([None, 3]), "changelog-producer": producer,
+            "deletion-vectors.enabled": "true" if producer != "full-compaction" and rng.random() < 0.25 else None,
+            "file.format": rng.choice(["parquet", "avro", "avro"]), "sink.parallelism": rng.choice([None, None, 3]),
+        }
+
+        # The key needs a column besides the partition's. Only dynamic buckets can move a key to another partition.
+        candidates = self.pipeline.key[1:] + (self.pipeline.values if buckets == -1 else [])
+        self.partitioning = f"PARTITIONED BY ({rng.choice(candidates)}) " if candidates and rng.random() < 0.3 else ""
+
+    def declarations(self) -> list[str]:
+        settings = [f"SET '{key}' = '{value}'" for key, value in paimon_settings().items()]
+        elements = f"{self.columns()}, {self.primary_key()} NOT ENFORCED"
+        return [*settings, f"CREATE TEMPORARY TABLE {self.table} ({elements}) {self.partitioning}{with_clause(self.options)}"]
+
+    def rows(self) -> Iterable[Sequence]:
+        return self.rows_of(self.context.server.read(self.path))
 
 
 class JdbcSink(Sink):
