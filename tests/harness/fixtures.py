@@ -16,12 +16,12 @@ import pytest
 from harness.checks import check
 from harness.mariadb import MariaDb
 from harness.opensearch import OpenSearch
-from harness.paimon import PaimonReader
 from harness.paths import BINARY, FOREIGN, ROOT
 from harness.postgres import Postgres
 
 if TYPE_CHECKING:
     from harness.kafka import Broker
+    from harness.paimon import PaimonReader
     from harness.s3 import S3
 
 
@@ -99,7 +99,9 @@ def postgres(request: pytest.FixtureRequest) -> Iterator[Postgres]:
 
 
 @pytest.fixture(scope="module")
-def paimon() -> Iterator[PaimonReader]:
+def paimon() -> Iterator["PaimonReader"]:
+    from harness.paimon import PaimonReader
+
     with contextlib.closing(PaimonReader()) as reader:
         yield reader
 
