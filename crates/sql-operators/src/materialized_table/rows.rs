@@ -172,6 +172,14 @@ impl KeyedOperator<TableRows> {
         rows.gather(&ids.into_iter().map(slot).collect::<Vec<_>>())
     }
 
+    /// Whether a single key has an entry, which may mark it as deleted.
+    pub(super) fn has_entry(&mut self, key: &[ArrayRef]) -> OperatorResult<bool> {
+        self.tiers.reload_for_lookup(key, 1)?;
+        let mut ids = Vec::new();
+        self.tiers.state.table.lookup(key, 1, &mut ids)?;
+        Ok(ids != [NO_GROUP])
+    }
+
     /// Takes a snapshot of all rows, without copying them.
     pub(super) fn snapshot_rows(&self) -> OperatorResult<Snapshot> {
         Ok(Snapshot {

@@ -323,4 +323,18 @@ impl Shard {
         arrays.push(Arc::new(Int64Array::from_iter_values(positions.iter().map(count_of))));
         Ok(RecordBatch::try_new(Arc::new(current.schema().project(columns_with_count)?), arrays)?)
     }
+
+    /// Whether `keys` is a single key that is unknown at `read_epoch`, as in the check before a row's INSERT.
+    fn is_unknown_key(
+        &self,
+        state: &mut ShardState,
+        read_epoch: Epoch,
+        keys: &RecordBatch,
+    ) -> OperatorResult<bool> {
+        if keys.num_rows() != 1 || state.rows.has_entry(keys.columns())? {
+            return Ok(false);
+        }
+        let replaced = state.history.find_replaced_rows(read_epoch, &self.key, keys.columns(), 1)?;
+        Ok(replaced.iter().all(Option::is_none))
+    }
 }

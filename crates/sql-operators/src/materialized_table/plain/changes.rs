@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use arrow::array::{Array, AsArray, Int64Array, RecordBatch};
+use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::compute::interleave;
 use arrow::datatypes::{Int64Type, SchemaRef};
 use streamkeeper_dataflow::queryable::writes::StagedRows;
@@ -135,6 +135,13 @@ impl TableChanges {
 
     fn has_key(&self) -> bool {
         !self.shape.key.is_empty()
+    }
+
+    /// Whether the transaction has inserted, updated or deleted any of these keys.
+    pub(super) fn has_changed_any(&self, keys: &[ArrayRef], count: usize) -> OperatorResult<bool> {
+        let mut ids = Vec::new();
+        self.index.lookup(keys, count, &mut ids)?;
+        Ok(ids.iter().any(|id| *id != NO_GROUP))
     }
 
     pub(super) fn truncate(&mut self) -> OperatorResult<()> {

@@ -270,7 +270,9 @@ impl TableTransaction {
     /// When there is such a key, or the table cannot be read.
     pub fn check_keys_are_new(&self, rows: &RecordBatch) -> OperatorResult<()> {
         let Some(key) = self.shape.key.first() else { return Ok(()) };
-        if self.look_up(key_columns(rows, &self.shape.key)?)?.num_rows() == 0 {
+        let keys = key_columns(rows, &self.shape.key)?;
+        let has_changed_any = lock(&self.changes).has_changed_any(&keys, rows.num_rows())?;
+        if !has_changed_any && self.reader.look_up(keys, &|| true)?.is_empty() {
             return Ok(());
         }
 

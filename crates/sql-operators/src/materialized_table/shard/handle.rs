@@ -102,7 +102,11 @@ impl queryable::Shard for ShardHandle {
                     ResponseBody::Rows(None)
                 }
                 ShardQuery::Keys(keys) => {
-                    ResponseBody::Rows(Some(shard.look_up(state, selected.epoch, keys, &columns)?))
+                    if shard.is_unknown_key(state, selected.epoch, keys)? {
+                        ResponseBody::Rows(None)
+                    } else {
+                        ResponseBody::Rows(Some(shard.look_up(state, selected.epoch, keys, &columns)?))
+                    }
                 }
                 ShardQuery::All | ShardQuery::Follow => {
                     shard.snapshot_count.fetch_add(1, Ordering::Relaxed);

@@ -83,6 +83,7 @@ impl DirectQuery {
         transaction: &TableTransaction,
     ) -> OperatorResult<Option<RecordBatch>> {
         let mut rows = match &self.source {
+            Source::Values(rows) if rows.len() == 1 => rows[0].apply(arguments)?,
             Source::Values(rows) => {
                 let batches =
                     rows.iter().map(|row| row.apply(arguments)).collect::<OperatorResult<Vec<_>>>()?;

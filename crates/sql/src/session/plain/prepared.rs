@@ -8,9 +8,12 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions, new_null_array};
+use arrow::array::{
+    ArrayRef, Int16Array, Int32Array, Int64Array, RecordBatch, RecordBatchOptions, StringArray,
+    new_null_array,
+};
 use arrow::datatypes::SchemaRef;
-use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
+use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind, to_arrow_schema};
 
 use super::binding::bind_write;
 use super::direct_query::DirectQuery;
@@ -48,27 +51,48 @@ pub struct WriteArguments {
 impl WriteArguments {
     /// Parses values in PostgreSQL's text format. Returns `None` if one is invalid, or is not a constant.
     pub fn parse(kinds: &[TypeKind], texts: &[Option<String>], zone: Zone) -> Option<Self> {
-        let ctx = EvalContext::new(zone);
         let mut arguments = Self { types: Vec::new(), values: Vec::new() };
         for (kind, text) in kinds.iter().zip(texts) {
-            let untyped = match text.as_deref() {
-                // As literals, these texts can be cast to the current time.
-                Some("now" | "today") => return None,
-                Some(text) => literal_string(text),
-                None => literal_null(TypeKind::Null.into()),
-            };
-            let mut typed = cast_to(untyped, &Target::without_modifiers(kind), &ctx).ok()?;
-            if let TypeKind::Decimal { precision, scale } = typed.data_type().kind {
-                let precision = (MIN_INTEGER_DIGITS + scale).clamp(precision, MAX_PRECISION);
-                typed = cast_to(typed, &Target::Exact(TypeKind::Decimal { precision, scale }), &ctx).ok()?;
+            let text = text.as_deref();
+            // As literals, these texts can be cast to the current time.
+            if matches!(text, Some("now" | "today")) {
+                return None;
             }
 
-            let ScalarExpr::Literal { value, data_type } = typed else { return None };
-            arguments.types.push(DataType { nullable: true, ..data_type });
+            let (value, kind) = match text.and_then(|text| parse_common(text, kind)) {
+                Some(value) => (value, kind.clone()),
+                None => parse_as_literal(text, kind, zone)?,
+            };
+            arguments.types.push(DataType { kind, nullable: true });
             arguments.values.push(text.is_some().then_some(value));
         }
         Some(arguments)
     }
+}
+
+/// A shortcut of [`parse_as_literal`] for texts and plain decimal integers.
+fn parse_common(text: &str, kind: &TypeKind) -> Option<ArrayRef> {
+    match kind {
+        TypeKind::SmallInt => Some(Arc::new(Int16Array::from_value(text.parse().ok()?, 1))),
+        TypeKind::Int => Some(Arc::new(Int32Array::from_value(text.parse().ok()?, 1))),
+        TypeKind::BigInt => Some(Arc::new(Int64Array::from_value(text.parse().ok()?, 1))),
+        TypeKind::Varchar(MAX_LENGTH) => Some(Arc::new(StringArray::from_iter_values([text]))),
+        _ => None,
+    }
+}
+
+/// The value and the type of `CAST('text' AS kind)`, where the type has no modifiers.
+fn parse_as_literal(text: Option<&str>, kind: &TypeKind, zone: Zone) -> Option<(ArrayRef, TypeKind)> {
+    let ctx = EvalContext::new(zone);
+    let untyped = text.map_or_else(|| literal_null(TypeKind::Null.into()), literal_string);
+    let mut typed = cast_to(untyped, &Target::without_modifiers(kind), &ctx).ok()?;
+    if let TypeKind::Decimal { precision, scale } = typed.data_type().kind {
+        let precision = (MIN_INTEGER_DIGITS + scale).clamp(precision, MAX_PRECISION);
+        typed = cast_to(typed, &Target::Exact(TypeKind::Decimal { precision, scale }), &ctx).ok()?;
+    }
+
+    let ScalarExpr::Literal { value, data_type } = typed else { return None };
+    Some((value, data_type.kind))
 }
 
 /// The plan of a write for arguments of certain types.
