@@ -79,6 +79,8 @@ def write(db: Any, statement: str, values: dict[str, Any]) -> str:
         return str(db.execute(statement, values).statusmessage)
     except (psycopg.DataError, psycopg.IntegrityError):
         return "rejected"
+    except psycopg.Error as error:
+        return str(error)
 
 
 @pytest.mark.needs("postgres")
@@ -144,7 +146,7 @@ def test_prepared_write_follows_the_clock_the_time_zone_and_its_table(host: Post
 
     db.execute("CREATE TEMPORARY TABLE visits (seen timestamptz, at text)")
     db.execute(insert, [noon])
-    assert outcome(db, "SELECT at FROM visits") == [("2024-01-01 21:00:00+09",)]
+    assert outcome(db, "SELECT at FROM visits", prepare=False) == [("2024-01-01 21:00:00+09",)]
     with connect(host.url("jm0", user="see")) as viewer:
         assert outcome(viewer, insert, noon) == "42501"
 

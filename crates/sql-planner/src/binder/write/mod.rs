@@ -196,8 +196,13 @@ impl Binder<'_> {
     ) -> Result<BoundWrite> {
         let is_postgres = postgres_source(&query).is_some();
         let is_update = assignments.is_some();
-        let (names, values): (Vec<&Ident>, Vec<Expr>) = assignments.into_iter().flatten().unzip();
+        let (names, mut values): (Vec<&Ident>, Vec<Expr>) = assignments.into_iter().flatten().unzip();
         let targets = column_positions(&table, names, is_postgres)?;
+        if is_postgres {
+            for (value, kind) in values.iter_mut().zip(column_type_kinds(&table, &targets)) {
+                self.infer_assigned_parameter(value, &kind)?;
+            }
+        }
 
         let quote = if is_postgres { '"' } else { '`' };
         let old_value = |field: &Field| {

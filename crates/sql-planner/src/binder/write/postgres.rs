@@ -10,12 +10,13 @@ use sqlparser::ast::{
 };
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_types::schema::TypeKind;
 
 use super::{BoundWrite, ConflictAction, Result, RowChange, column_positions, invalid, null_row, query_of};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
 use crate::error::SqlError;
-use crate::expr::postgres::PgType;
+use crate::expr::postgres::{PgType, assign};
 use crate::parser::{Statement, postgres_source, walk};
 use crate::plan::{Column, Table, all_columns};
 
@@ -125,6 +126,21 @@ impl Binder<'_> {
             );
             invalid(SqlState::FeatureNotSupported, message, name.span())
         })
+    }
+
+    /// Gives the untyped parameter of `SET column = $1` the column's type. The statement is then only being
+    /// described, so NULL takes the parameter's place.
+    pub(super) fn infer_assigned_parameter(&mut self, value: &mut Expr, column: &TypeKind) -> Result<()> {
+        if !matches!(&*value, Expr::Value(literal) if matches!(literal.value, ast::Value::Placeholder(_))) {
+            return Ok(());
+        }
+
+        let parameter = self.standalone_expression(value.clone(), &Scope::default())?;
+        if PgType::of_expr(&parameter) == PgType::Unknown {
+            assign(parameter, column, self.ctx)?;
+            *value = Expr::value(ast::Value::Null);
+        }
+        Ok(())
     }
 
     fn postgres_update(&mut self, statement: &Query, update: &ast::Update) -> Result<BoundWrite> {
