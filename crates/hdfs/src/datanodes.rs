@@ -24,9 +24,12 @@ use crate::proto::{
 };
 use crate::sasl::{self, Credentials};
 
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The minimum time between two probes of a failed node.
-const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// A DataNode that has just restarted can take seconds for its first response.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum time between two probes of a failed node. It limits the time that writers wait for a frozen one.
+const PROBE_INTERVAL: Duration = Duration::from_secs(20);
+/// The time from a node's failure to its first probe.
+const FIRST_PROBE_DELAY: Duration = Duration::from_secs(2);
 /// Hadoop trusts a DataNode on a lower port without a handshake, because only root can listen there.
 const FIRST_UNPRIVILEGED_PORT: u32 = 1024;
 
@@ -46,7 +49,7 @@ impl FailedNodes {
         self.0.push(FailedNode {
             node: node.clone(),
             expires_at: now + exclusion_time,
-            next_probe_at: now + PROBE_INTERVAL,
+            next_probe_at: now + FIRST_PROBE_DELAY,
         });
     }
 
