@@ -106,6 +106,18 @@ def test_file_of_several_parts_is_read_back(sql):
     sql.rows("SET 'execution.runtime-mode' = 'batch'; SELECT COUNT(DISTINCT n), SUM(CHAR_LENGTH(s)) FROM big", ["2000,20000000"])
 
 
+def test_transfers_are_encrypted_with_aes(sql, directory, cleanup):
+    encrypted = Hdfs(directory, properties={"dfs.block.access.token.enable": "true", "dfs.encrypt.data.transfer": "true",
+                                            "dfs.encrypt.data.transfer.cipher.suites": "AES/CTR/NoPadding"})
+    cleanup.callback(encrypted.stop)
+    encrypted.wait()
+    sql.environment["HADOOP_CONF_DIR"] = str(encrypted.config)
+    sql.preamble = "CREATE TABLE t (n BIGINT) WITH ('connector' = 'filesystem', 'path' = 'hdfs:///t', 'format' = 'csv');"
+
+    sql.rows(numbers(10**6, 50_000) + "INSERT INTO t SELECT * FROM numbers; SELECT * FROM t", [str(n) for n in range(1, 50_001)])
+    assert len(set(encrypted.rows("/t"))) == 50_000
+
+
 def test_silent_name_node_is_skipped(sql):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         sql.preamble = f"""SET 'flink.hadoop.dfs.ha.namenodes.test' = 'silent,a,b'; SET 'flink.hadoop.ipc.client.rpc-timeout.ms' = '10000';

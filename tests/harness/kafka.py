@@ -173,6 +173,34 @@ class Broker:
         return found
 
 
+class Node(Broker):
+    """A broker or the controller of a cluster."""
+
+    def __init__(self, directory: str, number: int, address: str, settings: list[str]) -> None:
+        self.number = number
+        self.address = address
+        self.directory = f"{directory}/kafka{number}"
+        self.config = f"{self.directory}/server.properties"
+        self.process = None
+        os.makedirs(self.directory)
+        with open(self.config, "w") as file:
+            file.write("\n".join([f"node.id={number}", f"log.dirs={self.directory}/data", *settings]))
+        subprocess.run([*JAVA, "kafka.tools.StorageTool", "format", "-t", "4L6g3nShT-eMCtK--X86sw", "-c", self.config], check=True, capture_output=True)
+
+
+def cluster_nodes(directory: str) -> list[Node]:
+    """A controller and three brokers, which are not started yet. A write needs two of its three replicas."""
+    controller = f"127.0.0.1:{free_port()}"
+    shared = [f"controller.quorum.voters=0@{controller}", "controller.listener.names=CONTROLLER", "min.insync.replicas=2",
+              "offsets.topic.num.partitions=3", "transaction.state.log.num.partitions=3", "log.cleaner.dedupe.buffer.size=8000000",
+              "auto.create.topics.enable=false", "auto.leader.rebalance.enable=false", "initial.broker.registration.timeout.ms=240000"]
+    nodes = [Node(directory, 0, controller, [*shared, "process.roles=controller", f"listeners=CONTROLLER://{controller}"])]
+    for number in (1, 2, 3):
+        address = f"127.0.0.1:{free_port()}"
+        nodes.append(Node(directory, number, address, [*shared, "process.roles=broker", f"listeners=PLAINTEXT://{address}"]))
+    return nodes
+
+
 class KafkaRunner(SqlRunner):
     def __init__(self, binary, broker):
         super().__init__(binary)

@@ -1,8 +1,12 @@
 """Runs SQL scripts with the binary under test, and checks their rows or their errors."""
 
 import subprocess
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
 
-from harness.checks import check
+from harness.checks import check, until
 
 SCRIPT_TIMEOUT_S = 120
 
@@ -44,3 +48,27 @@ class SqlRunner:
         done = self.run(script)
         check(done.returncode != 0, f"{script}\ndid not fail")
         check(all(part in done.stderr for part in parts), f"{script}\nthe error lacks one of {parts}:\n{done.stderr}")
+
+
+class BackgroundScript:
+    """A script that runs while the test continues. Its rows and its messages go to one log."""
+
+    def __init__(self, runner: SqlRunner, script: str, directory: str, cleanup: ExitStack) -> None:
+        self.log = Path(directory, "script.log")
+        command = [runner.binary, "sql", "--quiet", "--format", "csv", "-e", runner.preamble + script]
+        with open(self.log, "w") as log:
+            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=runner.environment)
+        cleanup.callback(self.process.wait)
+        cleanup.callback(self.process.kill)
+
+    def until(self, what: str, condition: Callable[[], object]) -> None:
+        """Waits for a condition, and fails if the script ends first."""
+        def is_met() -> object:
+            time.sleep(0.5)
+            check(self.process.poll() is None, f"{what}: the script has ended\n{self.log.read_text()}")
+            return condition()
+
+        until(what, is_met, 2 * SCRIPT_TIMEOUT_S)
+
+    def succeeds(self) -> None:
+        check(self.process.wait(2 * SCRIPT_TIMEOUT_S) == 0, self.log.read_text())

@@ -155,6 +155,38 @@ def test_the_java_example_prints_a_znode(binary, directory, cleanup):
     run.finish(143)
 
 
+@nightly
+def test_the_most_znodes_allowed_are_committed_at_parallelism_2(binary, directory, cleanup):
+    keeper = cleanup.enter_context(Server(f"keeper:{binary}"))
+    client = KazooClient(keeper.address, timeout=40)
+    client.start(60)
+    cleanup.callback(client.stop)
+    client.create("/devices")
+    names = [f"{number:036}" for number in range(100_000)]
+    for start in range(0, len(names), 1000):
+        transaction = client.transaction()
+        for name in names[start:start + 1000]:
+            transaction.create(f"/devices/{name}", b'{"n":1}')
+        transaction.commit()
+
+    jar = compile_jar(PROGRAMS / "flink_engine/Statements.java", directory, FLINK_VERSION)
+    run = Run(binary, directory, cleanup, f"-Dhigh-availability.zookeeper.quorum={keeper.address}", "-Dparallelism.default=2",
+              "-Dexecution.checkpointing.interval=5s", "-c", "Statements", jar,
+              "CREATE TABLE z (k STRING PRIMARY KEY NOT ENFORCED, n INT) WITH ('connector' = 'zookeeper', 'path' = '/devices', 'mode' = 'children', 'format' = 'json')",
+              f"""CREATE TABLE o (k STRING, n INT) WITH ('connector' = 'filesystem', 'path' = '{directory}/out', 'format' = 'debezium-json',
+                  'sink.rolling-policy.rollover-interval' = '1 s', 'sink.rolling-policy.check-interval' = '1 s')""",
+              "INSERT INTO o SELECT * FROM z")
+
+    def committed():
+        return [line for path in Path(directory).glob("out/part*") for line in path.read_text().splitlines()]
+
+    run.until("all rows are committed", lambda: len(committed()) >= len(names))
+    assert sorted(json.loads(line)["after"]["k"] for line in committed()) == names
+    assert "Completed checkpoint" in next(Path(directory).glob("tmp/*/log/jobmanager.log")).read_text()
+    run.process.terminate()
+    run.finish(143)
+
+
 class Workload:
     """Changes the configuration and the znodes that Counter.java reads, and waits for all of its outputs."""
 

@@ -3,28 +3,37 @@ import java.io.File;
 import java.io.InputStreamReader;
 import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
 import org.apache.hadoop.conf.Configuration;
+import org.apache.hadoop.fs.FSDataOutputStream;
 import org.apache.hadoop.fs.FileStatus;
 import org.apache.hadoop.fs.FileSystem;
 import org.apache.hadoop.fs.Path;
+import org.apache.hadoop.hdfs.DistributedFileSystem;
 import org.apache.hadoop.hdfs.HdfsConfiguration;
 import org.apache.hadoop.hdfs.MiniDFSCluster;
 import org.apache.hadoop.hdfs.MiniDFSNNTopology;
+import org.apache.hadoop.hdfs.protocol.ErasureCodingPolicy;
+import org.apache.hadoop.io.erasurecode.ECSchema;
 import org.apache.hadoop.security.UserGroupInformation;
 
 /**
- * MiniDfs DIRECTORY PORT PORT: an HDFS on 127.0.0.1 with two NameNodes, configured by the site files on the class path.
- * Each line of the input is a command, whose response is one line of tab-separated values.
+ * MiniDfs DIRECTORY PORT PORT DATANODES: an HDFS on 127.0.0.1 with two NameNodes, configured by the site files on the
+ * class path. Each line of the input is a command, whose response is one line of tab-separated values.
  */
 public final class MiniDfs {
+    private static final Map<Path, FSDataOutputStream> OPEN_FILES = new HashMap<>();
+
     public static void main(String[] args) throws Exception {
         Configuration configuration = new HdfsConfiguration();
         UserGroupInformation.setConfiguration(configuration);
         MiniDFSNNTopology topology = new MiniDFSNNTopology().addNameservice(new MiniDFSNNTopology.NSConf("test")
             .addNN(new MiniDFSNNTopology.NNConf("a").setIpcPort(Integer.parseInt(args[1])))
             .addNN(new MiniDFSNNTopology.NNConf("b").setIpcPort(Integer.parseInt(args[2]))));
-        MiniDFSCluster cluster = new MiniDFSCluster.Builder(configuration, new File(args[0])).nnTopology(topology).build();
+        MiniDFSCluster cluster = new MiniDFSCluster.Builder(configuration, new File(args[0])).nnTopology(topology)
+            .numDataNodes(Integer.parseInt(args[3])).build();
         int active = 0;
         cluster.transitionToActive(active);
         cluster.waitActive();
@@ -32,7 +41,7 @@ public final class MiniDfs {
 
         BufferedReader input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String line = input.readLine(); line != null; line = input.readLine()) {
-            String[] words = line.split(" ", 2);
+            String[] words = line.split("\t");
             List<String> response = new ArrayList<>();
             if (words[0].equals("failover")) {
                 cluster.shutdownNameNode(active);
@@ -40,11 +49,48 @@ public final class MiniDfs {
                 cluster.restartNameNode(active, false);
                 active = 1 - active;
             } else {
-                visit(cluster.getFileSystem(active), new Path(words[1]), words[0].equals("rows"), response);
+                execute(cluster.getFileSystem(active), words, response);
             }
             System.out.println(String.join("\t", response));
         }
         Runtime.getRuntime().halt(0);
+    }
+
+    private static void execute(DistributedFileSystem files, String[] words, List<String> response) throws Exception {
+        Path path = new Path(words[1]);
+        switch (words[0]) {
+            case "flush" -> {
+                if (!OPEN_FILES.containsKey(path)) {
+                    OPEN_FILES.put(path, files.create(path, (short) 3));
+                }
+                OPEN_FILES.get(path).writeBytes(words[2].replace(';', '\n'));
+                OPEN_FILES.get(path).hflush();
+            }
+            case "close" -> OPEN_FILES.remove(path).close();
+            case "policy" -> {
+                ECSchema schema = new ECSchema(words[2], Integer.parseInt(words[3]), Integer.parseInt(words[4]));
+                ErasureCodingPolicy policy = new ErasureCodingPolicy(schema, 1 << 20);
+                files.addErasureCodingPolicies(new ErasureCodingPolicy[] {policy});
+                files.enableErasureCodingPolicy(policy.getName());
+                files.mkdirs(path);
+                files.setErasureCodingPolicy(path, policy.getName());
+            }
+            case "blocks" -> {
+                for (var block : files.getClient().getLocatedBlocks(words[1], 0, Long.MAX_VALUE).getLocatedBlocks()) {
+                    StringBuilder description = new StringBuilder().append(block.getBlock().getBlockId());
+                    for (var node : block.getLocations()) {
+                        description.append(' ').append(node.getXferPort());
+                    }
+                    response.add(description.toString());
+                }
+            }
+            case "reports" -> {
+                for (var node : files.getDataNodeStats()) {
+                    response.add(node.getXferPort() + " " + node.getLastBlockReportTime());
+                }
+            }
+            default -> visit(files, path, words[0].equals("rows"), response);
+        }
     }
 
     /** Collects the paths below a directory, or the lines of its visible files. */
