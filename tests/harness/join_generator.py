@@ -101,7 +101,8 @@ class Query:
 
 
 class JoinGenerator:
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, is_batch: bool) -> None:
+        self.is_batch = is_batch
         self.choose = random.Random(seed)
         shapes = [self.joins, self.exists, self.membership, self.as_of, self.comma_joins, self.aggregate, self.top_n]
         self.shape = shapes[seed % len(shapes)]
@@ -156,10 +157,13 @@ class JoinGenerator:
                     ("a.email", "lower(b.login)"), ("CAST(a.code AS INT)", "b.opt")]
         operand, value = self.choose.choice(operands)
         where = self.choose.choice(["b.tenant = a.tenant", "b.tenant = a.tenant", "b.tenant = 2"])
-        return self.using(f"{operand} {self.choose.choice(['IN', 'NOT IN', 'NOT IN'])} (SELECT {value} FROM b WHERE {where})")
+        operator = self.choose.choice(["IN", "NOT IN", "NOT IN"])
+        # On streams, NOT IN with an operand that can fail has no summary, and may cause a warning.
+        self.is_linear = self.is_batch or operator == "IN" or not ("CAST" in operand or "+" in value)
+        return self.using(f"{operand} {operator} (SELECT {value} FROM b WHERE {where})")
 
     def as_of(self) -> str:
-        value, limit = self.choose.choice([("b.ts", "a.ts"), ("b.dt", "a.ts"), ("b.opt", "a.opt"), ("b.hot", "a.fk2")])
+        value, limit = self.choose.choice([("b.ts", "a.ts"), ("CAST(b.dt AS TIMESTAMP(3))", "a.ts"), ("b.opt", "a.opt"), ("b.hot", "a.fk2")])
         operator = self.choose.choice(["<", "<=", ">", ">="])
         direction, extreme = ("DESC", "MAX") if "<" in operator else ("ASC", "MIN")
         key = self.choose.choice(["b.tenant = a.tenant", "upper(b.status) = upper(a.status)", "b.fk = a.fk"])

@@ -59,8 +59,8 @@ class Trial:
         choose = random.Random(f"settings {seed}")
         self.runner = runner
         self.directory = directory
-        self.query = JoinGenerator(seed).query()
         self.mode = list(MODES)[seed % len(MODES)]
+        self.query = JoinGenerator(seed, self.mode == "batch").query()
         self.dialect = ["default", "postgres"][seed % 2]
         self.key = choose.choice(["", ", PRIMARY KEY (tenant, id) NOT ENFORCED"])
         self.has_warning = False

@@ -162,7 +162,11 @@ pub(crate) fn has_few_rows(plan: &Plan) -> bool {
         {
             true
         }
-        Node::Calc { .. } | Node::Aggregate { .. } | Node::Union { .. } | Node::Join { .. } => {
+        Node::Calc { .. }
+        | Node::Aggregate { .. }
+        | Node::Sort { .. }
+        | Node::Union { .. }
+        | Node::Join { .. } => {
             plan.input_refs().iter().all(|input| input.property(|input| HasFewRows(has_few_rows(input))).0)
         }
         _ => false,

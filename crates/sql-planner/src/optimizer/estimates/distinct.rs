@@ -27,7 +27,12 @@ impl Estimator<'_> {
         if is_unique(plan, keys) {
             return Some(1.0);
         }
-        Some((self.estimate(plan)?.rows / self.distinct_count(plan, keys)?).max(1.0))
+
+        // The errors of estimates multiply with each join, so assume that no join exceeds its largest table.
+        let scans = plan.nodes().into_iter().filter(|node| matches!(node.node, Node::Scan { .. }));
+        let max_rows = scans.filter_map(|scan| self.estimate(scan)).map(|scan| scan.rows).fold(1.0, f64::max);
+        let rows = self.estimate(plan)?.rows.min(max_rows);
+        Some((rows / self.distinct_count(plan, keys)?).max(1.0))
     }
 
     /// The number of distinct `keys` in the unfiltered tables of a plan. `None` if there is no evidence.
