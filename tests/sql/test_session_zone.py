@@ -30,7 +30,7 @@ def run(binary, host_zone, script, *options):
     ("UTC", ["env.java.opts=-Duser.timezone=GMT+3", "table.plan.version=3"], "00", 1),
 ])
 def test_zone_follows_the_settings(binary, host_zone, settings, hour, warning_count):
-    done = run(binary, host_zone, QUERY * 2, *(f"-D{setting}" for setting in settings))
+    done = run(binary, host_zone, QUERY * 2, *(f"--set={setting}" for setting in settings))
     assert (done.stdout.split()[-1], done.stderr.count(WARNING)) == (hour, warning_count), done.stderr
 
 

@@ -1,0 +1,315 @@
+"""Every column type of PostgreSQL, MySQL and MariaDB, as every declared type, on every path.
+
+Each value is equal, or is a bad row that names its column, or is rounded with a warning that names its column. A table has
+one column per type, and each row has one value, so that one job tries all of them.
+"""
+
+import base64
+import collections
+import itertools
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from harness.binlog_server import APPEND, MYSQL, BinlogServer
+from harness.job import KEYS, Job, wait_for
+from harness.runner import SqlRunner, with_clause
+from harness.values.databases import HOST_ZONE, MySqlValues, PostgresValues, Zones
+from harness.values.oracle import EQUAL, ROUNDED, WRONG, compare
+from harness.values.types import DECLARED, TEMPORAL, never_fits
+
+NAMES = (f"t{n}" for n in itertools.count())
+EAST = Zones("+08:00", "America/New_York")
+ZONES = [EAST, Zones(HOST_ZONE, "Asia/Kathmandu", HOST_ZONE), Zones("-03:30", "UTC", "America/New_York")]
+SAMPLE = [kind for kind in DECLARED if kind.name in ("DECIMAL(10, 2)", "STRING", "TIMESTAMP_LTZ(6)")]
+MATRIX = [pytest.param(ZONES[1], SAMPLE, id="sample"), *(pytest.param(zones, DECLARED, id=zones.server, marks=pytest.mark.nightly) for zones in ZONES)]
+REJECTED = ("rejected",)
+
+
+@pytest.fixture(scope="module", params=[
+    pytest.param("postgres", marks=pytest.mark.needs("postgres")), pytest.param("mariadb", marks=pytest.mark.needs("mariadb")),
+    pytest.param("mysql", marks=MYSQL)])
+def database(request, module_directory):
+    if request.param == "postgres":
+        yield PostgresValues(request.getfixturevalue("postgres"))
+        return
+    server = BinlogServer(request.param, f"{module_directory}/{request.param}")
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", HOST_ZONE)
+            server.start()
+        server.create_users()
+        yield MySqlValues(server)
+    finally:
+        server.stop()
+
+
+def runner_in(zones, binary, database):
+    database.use(zones)
+    return SqlRunner(binary, f"SET 'table.local-time-zone' = '{zones.session}'; SET 'parallelism.default' = '1';")
+
+
+class Table:
+    """A database table with a column for each type. Row n has only the value `cells[n]`, a column's index and its value."""
+
+    def __init__(self, database, types, values=lambda stored: stored.values):
+        self.database, self.types, self.name = database, types, next(NAMES)
+        self.cells = [(at, value) for at, stored in enumerate(types) for value in values(stored)]
+        self.columns = [f"c{at}" for at in range(len(types))]
+        database.run(f"CREATE TABLE {self.name} (id int PRIMARY KEY, {', '.join(f'c{at} {stored.name} NULL' for at, stored in enumerate(types))})")
+
+    def fill(self):
+        inserts = (f"INSERT INTO {self.name} (id, c{at}) VALUES ({row}, {self.database.literal(value, self.types[at])});"
+                   for row, (at, value) in enumerate(self.cells))
+        self.database.run(f"BEGIN; {' '.join(inserts)} COMMIT")
+
+    def declared_as(self, kind):
+        return "id INT, " + ", ".join(f"{column} {kind.name}" for column in self.columns)
+
+    def fetch(self):
+        texts = ", ".join(map(self.database.text_sql, self.columns, self.types))
+        query = f"SELECT CONCAT(id, ' ', v) FROM (SELECT id, COALESCE({texts}) AS v FROM {self.name}) AS t WHERE v IS NOT NULL"
+        rows = (line.split(" ", 1) for line in self.database.run(query))
+        return {int(row): self.database.decode(text, self.types[self.cells[int(row)][0]]) for row, text in rows}
+
+
+def declare(name, columns, options):
+    return f"CREATE TABLE {name} ({columns}) {with_clause(options)};\n"
+
+
+def statement_set(inserts):
+    return f"EXECUTE STATEMENT SET BEGIN {' '.join(inserts)} END;"
+
+
+class Files:
+    """The JSON tables of one job, including its dead letters."""
+
+    def __init__(self, directory):
+        self.path = Path(directory, next(NAMES))
+        self.path.mkdir()
+        self.policy = self.table("letters", "source_table STRING, row_data STRING, error_message STRING")
+        self.policy += "SET 'table.exec.dead-letter-table' = 'letters';"
+
+    def table(self, name, columns, rows=None):
+        if rows is not None:
+            (self.path / name).write_text("".join(json.dumps(row) + "\n" for row in rows))
+        return declare(name, columns, {"connector": "filesystem", "path": self.path / name, "format": "json",
+                                       "sink.rolling-policy.rollover-interval": "1 ms", "sink.rolling-policy.check-interval": "100 ms"})
+
+    def rows(self, name):
+        return [json.loads(line, parse_int=str, parse_float=str) for file in self.path.glob(f"{name}/part-*") for line in file.read_bytes().splitlines()]
+
+    def rejected(self, table, source):
+        """The rows of a source that are dead letters. Each error must name the column before it quotes the row."""
+        rows = {}
+        for letter in self.rows("letters"):
+            if re.search(rf"\b{source}\b", letter["source_table"]):
+                row = int(re.search(r"\d+", letter["row_data"])[0])
+                error = letter["error_message"].partition("(id, ")[0]
+                rows[row] = REJECTED if re.search(rf"\bc{table.cells[row][0]}\b", error) else f"the error names no column: {error}"
+        return rows
+
+
+def from_json(value, kind):
+    if isinstance(value, bool):
+        return str(value).lower()
+    return base64.b64decode(value) if kind.family == "bytes" and value is not None else value
+
+
+def to_json(value, kind):
+    if kind.family == "bytes":
+        return base64.b64encode(value).decode()
+    return f"{value}Z" if kind.family == "instant" else value
+
+
+def read_script(files, table, kinds, options, is_lookup=False):
+    script, inserts = files.policy, []
+    for at, kind in enumerate(kinds):
+        source = f"in{at}"
+        script += declare(f"dim{at}" if is_lookup else source, table.declared_as(kind), options) + files.table(f"out{at}", f"id INT, v {kind.name}")
+        if is_lookup:
+            script += files.table(source, "k INT, p AS PROCTIME()", [{"k": row} for row in range(len(table.cells))])
+            source += f" JOIN dim{at} FOR SYSTEM_TIME AS OF {source}.p ON id = k"
+        inserts.append(f"INSERT INTO out{at} SELECT id, COALESCE({', '.join(table.columns)}) FROM {source};")
+    return script + statement_set(inserts)
+
+
+def read_results(files, table, kinds):
+    return [{int(row["id"]): from_json(row["v"], kind) for row in files.rows(f"out{at}")} | files.rejected(table, f"in{at}")
+            for at, kind in enumerate(kinds)]
+
+
+class Report:
+    def __init__(self):
+        self.counts, self.problems = collections.Counter(), []
+
+    def add(self, what, outcome, has_warning, must_fit=False):
+        self.counts[outcome] += 1
+        if outcome == WRONG or (outcome == ROUNDED and not has_warning) or (must_fit and (outcome != EQUAL or has_warning)):
+            self.problems.append(f"{what[:400]}: {outcome}, {'with' if has_warning else 'without'} a warning")
+
+    def check(self):
+        print(dict(self.counts))
+        if self.problems:
+            pytest.fail("\n".join(self.problems), pytrace=False)
+
+
+@pytest.mark.parametrize(("zones", "kinds"), MATRIX)
+def test_scan_lookup_snapshot_and_log_read_equal_values(binary, directory, cleanup, database, zones, kinds):
+    runner = runner_in(zones, binary, database)
+    table = Table(database, [stored for stored in database.types if kinds is DECLARED or "gbk" not in stored.name])
+    log_start = database.start_log(table.name)
+    table.fill()
+
+    # A job shows a limited number of warnings, so each type is scanned on its own.
+    report, scans = Report(), []
+    for kind in kinds:
+        files = Files(directory)
+        warnings = runner.succeeds(read_script(files, table, [kind], database.jdbc(table.name))).stderr
+        scans += read_results(files, table, [kind])
+        for row, (at, value) in enumerate(table.cells):
+            stored, found = table.types[at], scans[-1].get(row)
+            outcome = "rejected" if found is REJECTED else compare(value, stored, found, kind, database.zone_of(stored))
+            report.add(f"{stored.name} {value!r} as {kind.name} is {found!r}", outcome, f"`c{at}` of type" in warnings, stored.fitting == kind.name)
+
+    paths = {path: Files(directory) for path in ("lookup", "snapshot", "log")}
+    runner.succeeds(read_script(paths["lookup"], table, kinds, database.jdbc(table.name), is_lookup=True))
+    runner.succeeds(read_script(paths["snapshot"], table, kinds, database.cdc(table.name) | APPEND | {"scan.startup.mode": "snapshot"}))
+    script = read_script(paths["log"], table, kinds, database.cdc(table.name) | APPEND | log_start)
+    job = Job(binary, runner.preamble + KEYS.format(directory=directory) + script, directory)
+    cleanup.callback(job.kill)
+    job.start()
+    wait_for(lambda: len(paths["log"].rows("*")) >= len(kinds) * len(table.cells), "the log has every value", job)
+    job.kill()
+
+    for path, files in paths.items():
+        for kind, scanned, results in zip(kinds, scans, read_results(files, table, kinds), strict=True):
+            report.problems += [f"{table.types[at].name} {value!r} as {kind.name}: the {path} has {results.get(row)!r}, the scan {scanned.get(row)!r}"
+                                for row, (at, value) in enumerate(table.cells) if results.get(row) != scanned.get(row)]
+    report.check()
+
+
+@pytest.mark.parametrize(("zones", "kinds"), MATRIX)
+def test_sink_writes_equal_values(binary, directory, database, zones, kinds):
+    runner = runner_in(zones, binary, database)
+    report = Report()
+    for kind in kinds:
+        types = [stored for stored in database.types if not never_fits(kind, stored)]
+        if zones != EAST:
+            types = [stored for stored in types if stored.family in TEMPORAL or kind.family in TEMPORAL or stored.fitting == kind.name != "STRING"]
+        table = Table(database, types, lambda _, kind=kind: kind.values)
+        files = Files(directory)
+        rows = [{"id": row, f"c{at}": to_json(value, kind)} for row, (at, value) in enumerate(table.cells)]
+        script = files.policy + files.table("s", table.declared_as(kind), rows) + declare("t", table.declared_as(kind), database.jdbc(table.name))
+        warnings = runner.succeeds(script + "INSERT INTO t SELECT * FROM s").stderr
+
+        results = table.fetch() | files.rejected(table, "s")
+        for row, (at, value) in enumerate(table.cells):
+            stored, found = types[at], results.get(row)
+            outcome = "rejected" if found is REJECTED else compare(value, kind, found, stored, database.zone_of(stored))
+            report.add(f"{kind.name} {value!r} in {stored.name} is {found!r}", outcome, f"`c{at}` of type" in warnings)
+    report.check()
+
+
+@pytest.mark.parametrize("zones", [Zones(HOST_ZONE, "UTC"), *(pytest.param(zones, marks=pytest.mark.nightly) for zones in ZONES)])
+def test_copy_with_fitting_types_is_identical(binary, database, zones):
+    runner = runner_in(zones, binary, database)
+    types = [stored for stored in database.types if stored.fitting]
+    original, copy = Table(database, types), Table(database, types)
+    original.fill()
+
+    columns = "id INT PRIMARY KEY NOT ENFORCED, " + ", ".join(f"c{at} {stored.fitting}" for at, stored in enumerate(types))
+    script = declare("s", columns, database.jdbc(original.name)) + declare("t", columns, database.jdbc(copy.name))
+    assert "of type" not in runner.succeeds(script + "INSERT INTO t SELECT * FROM s").stderr
+    assert copy.fetch() == original.fetch()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("zones", [Zones(HOST_ZONE, "UTC"), ZONES[2]])
+def test_key_of_each_type_finds_and_deletes_its_own_row(binary, directory, database, zones):
+    runner = runner_in(zones, binary, database)
+    types = [stored for stored in database.types
+             if stored.fitting and stored.family not in ("notation", "geometry") and not stored.name.endswith(("text", "blob"))]
+    names = [next(NAMES) for _ in types]
+    files = Files(directory)
+    setup, script, lookups, copies = [], "", [], []
+    for name, stored in zip(names, types, strict=True):
+        rows = ", ".join(f"({row}, {database.literal(value, stored)})" for row, value in enumerate(stored.values))
+        for table, key in [(name, "id"), (f"{name}_copy", "k")]:
+            setup.append(f"CREATE TABLE {table} (id int, k {stored.name}, PRIMARY KEY ({key})); INSERT INTO {table} VALUES {rows}")
+        columns = f"id INT, k {stored.fitting}"
+        script += declare(name, f"{columns}, p AS PROCTIME()", database.jdbc(name))
+        script += declare(f"{name}_copy", f"{columns} PRIMARY KEY NOT ENFORCED", database.jdbc(f"{name}_copy"))
+        lookups.append(f"INSERT INTO matches SELECT '{name}', s.id, t.id FROM {name} s JOIN {name}_copy FOR SYSTEM_TIME AS OF s.p t ON s.k = t.k;")
+        # Each key is written, and those of even rows are then retracted.
+        copies.append(f"INSERT INTO {name}_copy SELECT MAX(id), k FROM {name} CROSS JOIN UNNEST(ARRAY[1, 2]) AS u (n) "
+                      "GROUP BY k HAVING COUNT(*) = 1 OR MOD(MAX(id), 2) = 1;")
+    database.run("; ".join(setup))
+
+    script += files.table("matches", "name STRING, a INT, b INT") + "SET 'table.optimizer.disabled-rules' = 'all';"
+    runner.succeeds(script + statement_set(lookups) + statement_set(copies))
+    matches = sorted((row["name"], row["a"], row["b"]) for row in files.rows("matches"))
+    remaining = database.run(" UNION ALL ".join(f"SELECT CONCAT('{name} ', id) FROM {name}_copy" for name in names))
+    for name, stored in zip(names, types, strict=True):
+        ids = [str(row) for row in range(len(stored.values))]
+        assert [match[1:] for match in matches if match[0] == name] == [(row, row) for row in ids], stored.name
+        assert sorted(line.split()[1] for line in remaining if line.split()[0] == name) == ids[1::2], stored.name
+
+
+@pytest.mark.nightly
+def test_sink_rejects_a_type_that_never_fits_before_it_writes(binary, database):
+    runner = runner_in(EAST, binary, database)
+    table = Table(database, database.types)
+    pairs = {(kind.family, stored.family): (kind, at) for kind in DECLARED for at, stored in enumerate(table.types) if never_fits(kind, stored)}
+    for kind, at in pairs.values():
+        script = declare("t", f"id INT, c{at} {kind.name}", database.jdbc(table.name)) + f"INSERT INTO t VALUES (0, CAST(NULL AS {kind.name}))"
+        runner.fails(script, f"column `c{at}` is declared as")
+    assert table.fetch() == {}
+
+
+def test_script_of_the_last_release_retains_its_notations_or_is_warned(binary, database):
+    runner = runner_in(EAST, binary, database)
+    name = next(NAMES)
+    if isinstance(database, PostgresValues):
+        kept, changed, expected = "boolean", "char(3)", 'true,"1  "'
+    else:
+        kept, changed, expected = "int(3) zerofill", "float", "001,1.0"
+    database.run(f"CREATE TABLE {name} (a {kept}, b {changed}); INSERT INTO {name} VALUES ('1', '1')")
+
+    done = runner.succeeds(declare("t", "a STRING, b STRING", database.jdbc(name) | {"legacy-conversions": None}) + "SELECT * FROM t")
+    assert done.stdout.splitlines()[1:] == [expected]
+    assert set(re.findall(r"column `(\w)`.*'legacy-conversions'", done.stderr)) == {"a", "b"}
+
+
+def test_load_time_changes_neither_other_columns_nor_defaults(binary, database):
+    runner = runner_in(Zones(HOST_ZONE, "UTC"), binary, database)
+    name = next(NAMES)
+    local, instant = ("timestamp", "timestamptz") if isinstance(database, PostgresValues) else ("datetime", "timestamp")
+    database.run(f"CREATE TABLE {name} (paid {instant} NULL, loaded {instant} NULL, created {local} DEFAULT CURRENT_TIMESTAMP)")
+
+    script = declare("a", "paid TIMESTAMP(0)", database.jdbc(name)) + declare("b", "paid TIMESTAMP(0), loaded TIMESTAMP_LTZ(3)", database.jdbc(name))
+    times = "(VALUES (TIMESTAMP '2024-01-01 09:30:00'), (TIMESTAMP '2024-07-01 09:30:00')) AS v (paid)"
+    runner.succeeds(script + statement_set([f"INSERT INTO a SELECT paid FROM {times};", f"INSERT INTO b SELECT paid, NOW() FROM {times};"]))
+    assert database.run(f"SELECT COUNT(DISTINCT paid) FROM {name} HAVING MAX(created) < MIN(created) + INTERVAL '10' MINUTE") == ["2"]
+
+
+def test_job_of_plan_version_3_retracts_the_values_that_it_has_read(binary, directory, cleanup, database):
+    """The overflowing decimal was NULL, and so must its retraction be after a restore."""
+    runner = runner_in(EAST, binary, database)
+    name = next(NAMES)
+    database.run(f"CREATE TABLE {name} (id int PRIMARY KEY, n decimal(12, 2)); CREATE TABLE {name}_count (id int PRIMARY KEY, n bigint)")
+    script = declare("s", "id INT, n DECIMAL(4, 2)", database.cdc(name) | database.start_log(name))
+    script += declare("t", "id INT PRIMARY KEY NOT ENFORCED, n BIGINT", database.jdbc(f"{name}_count"))
+    script = runner.preamble + KEYS.format(directory=directory) + script + "INSERT INTO t SELECT 0, COUNT(*) FROM s WHERE n IS NULL"
+
+    for setting, change, count in [("SET 'table.plan.version' = '3';", f"INSERT INTO {name} VALUES (1, 1000), (2, 1000)", "2"),
+                                   ("", f"UPDATE {name} SET n = 1 WHERE id = 1", "1")]:
+        database.run(change)
+        job = Job(binary, setting + script, directory)
+        cleanup.callback(job.kill)
+        job.start()
+        wait_for(lambda job=job, count=count: job.has_checkpoint() and database.run(f"SELECT n FROM {name}_count") == [count], "the count is right", job)
+        job.kill()
+    assert "column `n` of type DECIMAL(4, 2) cannot hold" in Path(job.log).read_text()
