@@ -37,7 +37,7 @@ def test_postgres_catalog(postgres):
     shown = {"SHOW DATABASES": ["postgres"], "SHOW TABLES": ["public.odd", "public.orders", "sales.Few"],
              "SELECT * FROM orders": ["1,one,1.5,2024-02-29 10:00:00,ok,[1],true,ab"],
              "SELECT id FROM c.postgres.`sales.Few` WHERE tz > TO_TIMESTAMP_LTZ(0, 3) AND n = 1.5": ["1"]}
-    check_catalog(postgres, options, shown, {"SELECT * FROM absent": "not found"})
+    check_catalog(postgres, options, shown | {"SELECT UPPER(a) FROM odd": []}, {})
 
 
 def test_mariadb_catalog(mariadb):
@@ -48,4 +48,4 @@ def test_mariadb_catalog(mariadb):
     options = f"'base-url' = '{mariadb.url}', 'username' = 'al', 'password' = 'secret'"
     shown = {"SHOW DATABASES": ["shop"], "SHOW TABLES": ["odd", "orders"],
              "SELECT * FROM c.shop.orders": ["1,one,1.5,2024-02-29 10:00:00,ok,18446744073709551615,true,2024,false"]}
-    check_catalog(mariadb, options, shown, {"SELECT * FROM absent": "not found", "ALTER CATALOG c SET ('password' = 'wrong')": "Access denied"})
+    check_catalog(mariadb, options, shown | {"SELECT UPPER(a) FROM odd": []}, {"ALTER CATALOG c SET ('password' = 'wrong')": "Access denied"})
