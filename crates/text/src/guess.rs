@@ -6,13 +6,15 @@
 use std::collections::BTreeSet;
 
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
-use encoding_rs::{BIG5, EUC_JP, EUC_KR, Encoding, GBK, SHIFT_JIS, WINDOWS_1252};
+use encoding_rs::{BIG5, EUC_JP, EUC_KR, Encoding, GBK, SHIFT_JIS, WINDOWS_1251, WINDOWS_1252};
 
 use crate::charset::{Charset, is_utf8};
 use crate::frequent;
 
 /// Maximum total size of the distinct words that are scored.
 const MAX_SAMPLE_BYTES: usize = 8 << 10;
+/// Exports cut fields at a byte limit, so one invalid sequence is tolerated per this many distinct letters.
+const MIN_LETTERS_PER_ERROR: usize = 16;
 /// The lead in frequent characters with which an East Asian charset is certain.
 const MIN_CERTAIN_LEAD: usize = 4;
 /// The number of distinct non-ASCII bytes with which `chardetng` is reliable for an alphabet.
@@ -44,6 +46,11 @@ impl CharsetGuess {
         {
             let lead = best.frequent - scores.get(1).map_or(0, |second| second.frequent);
             return Self { charset: Charset(best.encoding), is_certain: lead >= MIN_CERTAIN_LEAD };
+        }
+
+        // Windows-1252 is also the result when no charset is plausible. Cyrillic is the likeliest other alphabet.
+        if detected == WINDOWS_1252 && !sample.may_be_latin() {
+            return Self { charset: Charset(WINDOWS_1251), is_certain: false };
         }
 
         let may_be_east_asian = !detected.is_single_byte() || sample.is_paired && !scores.is_empty();
@@ -114,11 +121,18 @@ impl Sample {
         Self { words, is_paired }
     }
 
+    /// Whether most non-ASCII bytes are in short runs, as accented letters are.
+    fn may_be_latin(&self) -> bool {
+        let runs = || self.words.split(u8::is_ascii);
+        let is_word = |run: &&[u8]| run.iter().filter(|byte| **byte >= 0xc0).count() > 3;
+        runs().filter(is_word).flatten().count() * 2 <= runs().flatten().count()
+    }
+
     fn distinct_high_bytes(&self) -> usize {
         self.words.iter().filter(|byte| !byte.is_ascii()).collect::<BTreeSet<_>>().len()
     }
 
-    /// The scores of the East Asian charsets in which the sample is valid.
+    /// The scores of the East Asian charsets in which the sample is valid, or nearly so.
     fn scores(&self) -> Vec<Score> {
         let candidates = [
             (GBK, frequent::SIMPLIFIED_CHINESE),
@@ -131,9 +145,12 @@ impl Sample {
     }
 
     fn score(&self, encoding: &'static Encoding, frequent: &str) -> Option<Score> {
-        let text = encoding.decode_without_bom_handling_and_without_replacement(&self.words)?;
+        let (text, _) = encoding.decode_without_bom_handling(&self.words);
         let is_punctuation = |c: char| matches!(c, '\u{3000}'..'\u{3020}' | '！'..='～');
         let letters: BTreeSet<char> = text.chars().filter(|c| !c.is_ascii() && !is_punctuation(*c)).collect();
+        if text.matches(char::REPLACEMENT_CHARACTER).count() * MIN_LETTERS_PER_ERROR > letters.len() {
+            return None;
+        }
 
         let has_kana = encoding == SHIFT_JIS || encoding == EUC_JP;
         let has_narrow_kana = has_kana && !self.is_paired && is_narrow_katakana(&text);
@@ -201,6 +218,14 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn field_that_is_cut_within_a_character_does_not_change_the_guess() {
+        let mut bytes = GBK.encode("交易时间,商品说明,金额,付款方式,订单号,备注\n北京").0.into_owned();
+        bytes.pop();
+        bytes.extend(b",1\n");
+        assert_eq!(CharsetGuess::of(&bytes).charset.name(), "GBK");
     }
 
     #[test]
