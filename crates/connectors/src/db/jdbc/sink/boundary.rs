@@ -23,8 +23,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a boundary waits for subtasks that process input, but resolve no conflict.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A subtask with little input can reach its end before the job's other sinks have opened.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the job's other sinks may take to open after this one.
+pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handles the arrival of `own` at a boundary. The last member of a task to arrive acts for all of them.
 pub(super) fn settle(own: &Member, registry: &Registry, boundary: Boundary) -> OperatorResult<()> {

@@ -10,9 +10,9 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, SinkWriter};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorResult, interrupt};
-use streamkeeper_types::row_kind::UPDATE_BEFORE;
+use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
-use super::boundary::settle;
+use super::boundary::{STARTUP_TIMEOUT, settle};
 use super::group::{Group, referrers_of};
 use super::registry::{Boundary, Member, MemberState, Registry};
 use super::table_writer::{Buffer, TableWriter};
@@ -41,6 +41,7 @@ pub(super) struct SubtaskWriter {
     retry_at: Option<Timestamp>,
     /// The number of waiting changes that the latest backpressure has left.
     unresolved_count: usize,
+    has_received_delete: bool,
 }
 
 impl SubtaskWriter {
@@ -60,7 +61,31 @@ impl SubtaskWriter {
             flush_at: None,
             retry_at: None,
             unresolved_count: 0,
+            has_received_delete: false,
         }
+    }
+
+    /// Delays an early delete from a referenced table until the sinks of its child tables have joined the group.
+    fn wait_for_children(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        let remaining = STARTUP_TIMEOUT.saturating_sub(self.member.opened_at.elapsed());
+        if self.has_received_delete || remaining.is_zero() {
+            return Ok(());
+        }
+
+        let state = self.member.lock();
+        let writer = &state.writer;
+        let (Some(checked), Some(at)) = (&writer.checked, writer.sink.changelog) else { return Ok(()) };
+        let kinds = batch.column(at).as_primitive::<Int8Type>().values();
+        if !kinds.iter().any(|kind| matches!(*kind, UPDATE_BEFORE | DELETE)) {
+            return Ok(());
+        }
+
+        let query = checked.dialect.referenced_columns_query(&writer.sink.target.name);
+        let referenced_columns = writer.connection.write(|session| session.query(&query))?;
+        drop(state);
+
+        self.has_received_delete = true;
+        if referenced_columns.is_empty() { Ok(()) } else { interrupt::sleep(remaining) }
     }
 
     /// Flushes without the other members, unless the group has conflicts. Returns whether that has sufficed.
@@ -190,6 +215,8 @@ impl Drop for SubtaskWriter {
 
 impl SinkWriter<RecordBatch> for SubtaskWriter {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        self.wait_for_children(&batch)?;
+
         let mut state = self.member.lock();
         let MemberState { writer, is_at_boundary, active_at, .. } = &mut *state;
         *is_at_boundary = false;
