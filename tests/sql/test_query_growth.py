@@ -46,7 +46,8 @@ def rule_names(runner: SqlRunner) -> list[str]:
 
 @functools.cache
 def oracle(directory: Path) -> duckdb.DuckDBPyConnection:
-    database = duckdb.connect(config={"threads": 1})
+    # With this optimizer, DuckDB 1.5 finds a row for `EXISTS (… b.x <> a.x)` even if `a.x` is NULL.
+    database = duckdb.connect(config={"threads": 1, "disabled_optimizers": "deliminator"})
     for table in TABLES:
         database.execute(f"CREATE TABLE {table} ({COLUMN_LIST}); COPY {table} FROM '{directory / table}.json'")
     return database

@@ -66,10 +66,12 @@ pub(super) fn advice(
     let cause = if residual.is_empty() {
         format!("the join on {} is many-to-many: it emits all {pairs}", and_all(condition.clone()))
     } else {
-        format!("a join has to test {} on up to all {pairs}", and_all(residual))
+        format!("a join has to test {} on up to all {pairs}", and_all(residual.clone()))
     };
     let remedy = if is_append_join(plan) {
         "compute the operands in subqueries, so that they become keys"
+    } else if residual.iter().any(|condition| BareComparison::of(condition).accepts_null) {
+        "if the operands of NOT IN are often NULL, use NOT EXISTS"
     } else {
         "add an equality that fewer rows share, or aggregate an input first"
     };
@@ -154,7 +156,7 @@ fn has_many_pairs(
     keys: &[Vec<ScalarExpr>; 2],
     estimator: &mut Estimator<'_>,
 ) -> Option<bool> {
-    let rows = [estimator.estimate(inputs[0])?.rows, estimator.estimate(inputs[1])?.rows];
+    let rows = [estimator.cautious_rows(inputs[0])?, estimator.cautious_rows(inputs[1])?];
     if rows[0] * rows[1] < MIN_PAIRS {
         return Some(false);
     }

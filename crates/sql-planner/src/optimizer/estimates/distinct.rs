@@ -13,6 +13,7 @@ use crate::expr::{EvalContext, ScalarExpr, compile, literal_int};
 use crate::optimizer::calc::node_count;
 use crate::plan::digest::{digest, expressions};
 use crate::plan::keys::Keys;
+use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, Table};
 
 /// A key is traced to its table only up to this size. Each level of nested views could double it.
@@ -21,18 +22,40 @@ const MAX_KEY_NODES: usize = 100;
 /// Numbers are assumed to fill their range if it has at most this many values per row.
 const MAX_DENSE_RANGE_PER_ROW: f64 = 16.0;
 
+/// The share of its larger input that a join is cautiously assumed to retain.
+const MIN_JOIN_SHARE: f64 = 0.25;
+
 impl Estimator<'_> {
     /// The number of rows that share the `keys` of a random row. `None` if there is no evidence.
     pub(in crate::optimizer) fn rows_per_key(&mut self, plan: &Plan, keys: &[ScalarExpr]) -> Option<f64> {
         if is_unique(plan, keys) {
             return Some(1.0);
         }
+        Some((self.cautious_rows(plan)? / self.distinct_count(plan, keys)?).max(1.0))
+    }
 
-        // The errors of estimates multiply with each join, so assume that no join exceeds its largest table.
-        let scans = plan.nodes().into_iter().filter(|node| matches!(node.node, Node::Scan { .. }));
-        let max_rows = scans.filter_map(|scan| self.estimate(scan)).map(|scan| scan.rows).fold(1.0, f64::max);
-        let rows = self.estimate(plan)?.rows.min(max_rows);
-        Some((rows / self.distinct_count(plan, keys)?).max(1.0))
+    /// An estimated row count in which each join stays close to its larger input. The errors of plain estimates
+    /// multiply with each join, in either direction.
+    pub(in crate::optimizer) fn cautious_rows(&mut self, plan: &Plan) -> Option<f64> {
+        let digest = digest(plan);
+        if let Some(cached) = self.cautious_row_counts.get(&digest) {
+            return Some(*cached);
+        }
+
+        let mut rows = self.estimate(plan)?.rows;
+        match &plan.node {
+            Node::Calc { input, .. } => rows *= self.cautious_rows(input)? / self.estimate(input)?.rows,
+            Node::Join { left, right, kind, .. } => {
+                let mut input_rows = self.cautious_rows(left)?;
+                if !matches!(kind, JoinKind::Semi | JoinKind::Anti) {
+                    input_rows = input_rows.max(self.cautious_rows(right)?);
+                }
+                rows = rows.clamp(input_rows * MIN_JOIN_SHARE, input_rows);
+            }
+            _ => {}
+        }
+        self.cautious_row_counts.insert(digest, rows);
+        Some(rows)
     }
 
     /// The number of distinct `keys` in the unfiltered tables of a plan. `None` if there is no evidence.

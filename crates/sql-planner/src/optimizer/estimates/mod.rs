@@ -143,11 +143,19 @@ pub(super) struct Estimator<'a> {
     plans: HashMap<String, Option<Rc<Estimate>>>,
     /// The cached distinct counts, by plan digest and key expressions.
     distinct_counts: HashMap<String, Option<f64>>,
+    /// The cached results of [`Self::cautious_rows`], by plan digest.
+    cautious_row_counts: HashMap<String, f64>,
 }
 
 impl<'a> Estimator<'a> {
     pub(super) fn new(source: &'a dyn StatisticsSource) -> Self {
-        Self { source, tables: HashMap::new(), plans: HashMap::new(), distinct_counts: HashMap::new() }
+        Self {
+            source,
+            tables: HashMap::new(),
+            plans: HashMap::new(),
+            distinct_counts: HashMap::new(),
+            cautious_row_counts: HashMap::new(),
+        }
     }
 
     /// Estimates a plan's output. Returns `None` if the plan reads a table without statistics.

@@ -11,6 +11,7 @@ use crate::optimizer::estimates::{
 };
 use crate::plan::column;
 use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::join_keys::split_equality;
 
 /// The cost of storing a row of the smaller input, relative to the cost of a lookup.
 const BUILD_COST: f64 = 2.0;
@@ -85,11 +86,8 @@ impl CostModel {
             let relations = predicate.weakened_at.unwrap_or(predicate.required);
             let rows = members(relations).map(|at| model.relation_rows[at]).fold(f64::INFINITY, f64::min);
             let mut share = join_selectivity(std::slice::from_ref(&predicate.condition), &columns, rows);
-            if measures_keys
-                && let Some(count) = computed_key_count(graph, predicate, estimator)
-                && count * share * MIN_CORRECTION < 1.0
-            {
-                share = 1.0 / count;
+            if measures_keys && let Some(count) = computed_key_count(graph, predicate, estimator) {
+                share = share.max(1.0 / count);
             }
             model.factors.push((relations, clamped_ln(share)));
         }
@@ -185,14 +183,17 @@ fn computed_key_count(
     predicate: &Predicate,
     estimator: &mut Estimator<'_>,
 ) -> Option<f64> {
-    let owners =
-        predicate.key_operands.filter(|owners| owners.iter().all(|owners| owners.is_power_of_two()))?;
-    let mut count = |operand: &ScalarExpr, owner: RelationSet| {
-        let relation = &graph.relations[owner.trailing_zeros() as usize];
+    let (_, first, second) = split_equality(&predicate.condition)?;
+    let mut count = |operand: &ScalarExpr| {
+        let columns = operand.columns();
+        let owner = graph.owners[*columns.first()?];
+        if columns.iter().any(|column| graph.owners[*column] != owner) {
+            return None;
+        }
+        let relation = &graph.relations[owner];
         estimator.distinct_count(&relation.plan, &[operand.remap_columns(&|at| at - relation.offset)])
     };
-    let operands = predicate.condition.children();
-    Some(count(&operands[0], owners[0])?.max(count(&operands[1], owners[1])?))
+    Some(count(first)?.max(count(second)?))
 }
 
 /// The cost of one join, excluding the cost of its inputs. Its output rows are charged to the join that
