@@ -26,7 +26,7 @@ impl ScratchDirectory {
     pub fn create(parent: &Path, prefix: &str) -> io::Result<Self> {
         let parent = std::path::absolute(parent)?;
         std::fs::create_dir_all(&parent)?;
-        remove_abandoned(&parent, prefix);
+        remove_abandoned(&parent, prefix, MIN_ABANDONED_AGE);
 
         let directory = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?;
         let lock = File::open(directory.path())?;
@@ -42,12 +42,13 @@ impl ScratchDirectory {
     }
 }
 
-fn remove_abandoned(parent: &Path, prefix: &str) {
+/// Removes the unlocked directories with this prefix that are older than `min_age`.
+pub(super) fn remove_abandoned(parent: &Path, prefix: &str, min_age: Duration) {
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         if !entry.file_name().to_string_lossy().starts_with(prefix) {
             continue;
         }
-        if let Some(_lock) = lock_if_abandoned(&entry)
+        if let Some(_lock) = lock_if_abandoned(&entry, min_age)
             && let Err(error) = std::fs::remove_dir_all(entry.path())
         {
             tracing::warn!("cannot remove {}: {error}", entry.path().display());
@@ -55,10 +56,10 @@ fn remove_abandoned(parent: &Path, prefix: &str) {
     }
 }
 
-fn lock_if_abandoned(entry: &DirEntry) -> Option<File> {
+fn lock_if_abandoned(entry: &DirEntry, min_age: Duration) -> Option<File> {
     let metadata = entry.metadata().ok()?;
     let age = metadata.modified().ok()?.elapsed().ok()?;
-    if !metadata.is_dir() || age <= MIN_ABANDONED_AGE {
+    if !metadata.is_dir() || age <= min_age {
         return None;
     }
 

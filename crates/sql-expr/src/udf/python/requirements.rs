@@ -1,18 +1,22 @@
 //! `python.requirements`: the packages that pip installs for Python UDFs.
 //!
-//! They go to a temporary directory that the workers of a runtime share, so the interpreter's environment does
-//! not change. A failed installation is a warning, because the interpreter may already have the packages.
+//! They go to a temporary directory, so the interpreter's environment does not change. A job is planned several
+//! times on each host, so processes share that directory, under a digest of the requirements. A failed
+//! installation is a warning, because the interpreter may already have the packages.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use sha2::{Digest, Sha256};
 use streamkeeper_dataflow::interrupt;
 
 use crate::udf::ScratchDirectory;
+use crate::udf::scratch::remove_abandoned;
 use crate::udf::worker::lock_ignoring_poison;
 
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -22,7 +26,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_LOG_BYTES: u64 = 16 << 20;
 /// Equivalent to `-m pip`. The launcher of the Python package supports only `-c`.
 const RUN_PIP: &str = "import runpy; runpy.run_module('pip', run_name='__main__')";
-const PACKAGES_DIRECTORY: &str = "packages";
+const PACKAGES_PREFIX: &str = "streamkeeper-packages-";
+/// The age after which unused packages are installed again, so that unpinned versions are updated.
+const MAX_UNUSED_AGE: Duration = Duration::from_secs(10 * 60);
 
 /// The value of `python.requirements`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,10 +60,32 @@ impl std::fmt::Display for Requirements {
     }
 }
 
+/// A directory of installed packages. The lock protects it from removal.
+#[derive(Debug)]
+struct Packages {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Packages {
+    /// Opens an installation. Its name is predictable, so it must belong to `owner`.
+    fn open(path: &Path, owner: u32) -> io::Result<Self> {
+        if std::fs::symlink_metadata(path)?.uid() != owner {
+            return Err(io::Error::other(format!("{} belongs to another user", path.display())));
+        }
+        let lock = File::open(path)?;
+        // Ignore a failure. On a file system without locks, other processes do not remove the directory.
+        let _ = lock.lock_shared();
+        // Another process may have removed it before it was locked.
+        std::fs::metadata(path)?;
+        Ok(Self { path: path.to_owned(), _lock: lock })
+    }
+}
+
 #[derive(Debug)]
 enum State {
     Pending,
-    Installed(ScratchDirectory),
+    Installed(Packages),
     FailedAt(Instant),
 }
 
@@ -78,16 +106,16 @@ impl Installation {
     pub(super) fn directory(&self, executable: &str) -> Option<PathBuf> {
         let mut state = lock_ignoring_poison(&self.state);
         match &*state {
-            State::Installed(directory) => return Some(directory.path().join(PACKAGES_DIRECTORY)),
+            State::Installed(packages) => return Some(packages.path.clone()),
             State::FailedAt(time) if time.elapsed() < RETRY_DELAY => return None,
             State::FailedAt(_) | State::Pending => {}
         }
 
         match self.install(executable) {
-            Ok(directory) => {
-                let packages = directory.path().join(PACKAGES_DIRECTORY);
-                *state = State::Installed(directory);
-                Some(packages)
+            Ok(packages) => {
+                let path = packages.path.clone();
+                *state = State::Installed(packages);
+                Some(path)
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => None,
             Err(error) => {
@@ -101,11 +129,56 @@ impl Installation {
         }
     }
 
-    fn install(&self, executable: &str) -> io::Result<ScratchDirectory> {
-        std::fs::metadata(&self.requirements.file)?;
-        let directory = ScratchDirectory::create(&self.parent, "streamkeeper-requirements-")?;
-        let log = directory.path().join("pip.log");
+    fn install(&self, executable: &str) -> io::Result<Packages> {
+        let digest = self.digest(executable)?;
+        let scratch = ScratchDirectory::create(&self.parent, "streamkeeper-requirements-")?;
+        let owner = std::fs::metadata(scratch.path())?.uid();
+        let prefix = format!("{PACKAGES_PREFIX}{owner}-");
+        remove_abandoned(&self.parent, &prefix, MAX_UNUSED_AGE);
 
+        let path = scratch.path().with_file_name(format!("{prefix}{digest:032x}"));
+        match Packages::open(&path, owner) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            opened => return opened,
+        }
+
+        let staged = scratch.path().join("packages");
+        std::fs::DirBuilder::new().mode(0o700).create(&staged)?;
+        self.run_pip(executable, &staged, &scratch.path().join("pip.log"))?;
+        match std::fs::rename(&staged, &path) {
+            // If the directory exists, another process has installed the same packages meanwhile.
+            Err(error) if !path.exists() => Err(error),
+            _ => Packages::open(&path, owner),
+        }
+    }
+
+    /// A digest of the interpreter, the requirements file and the files in the cache.
+    fn digest(&self, executable: &str) -> io::Result<u128> {
+        let mut files = Vec::new();
+        if let Some(cache) = &self.requirements.cache {
+            for entry in std::fs::read_dir(cache)? {
+                files.push(entry?.path());
+            }
+        }
+        files.retain(|file| file.is_file());
+        files.sort();
+        files.push(self.requirements.file.clone());
+
+        let mut digest = Sha256::new();
+        digest.update(executable.as_bytes());
+        // The search path decides which interpreter a plain name means.
+        digest.update(std::env::var("PATH").unwrap_or_default().as_bytes());
+        let mut buffer = vec![0u8; 64 << 10];
+        for path in files {
+            let mut file = File::open(path)?;
+            while let length @ 1.. = file.read(&mut buffer)? {
+                digest.update(&buffer[..length]);
+            }
+        }
+        Ok(digest.finalize().iter().take(16).fold(0u128, |value, byte| (value << 8) | u128::from(*byte)))
+    }
+
+    fn run_pip(&self, executable: &str, target: &Path, log: &Path) -> io::Result<()> {
         let mut command = Command::new(executable);
         command.args([
             "-c",
@@ -116,21 +189,21 @@ impl Installation {
             "--no-compile",
             "--disable-pip-version-check",
         ]);
-        command.arg("--target").arg(directory.path().join(PACKAGES_DIRECTORY));
+        command.arg("--target").arg(target);
         command.arg("--requirement").arg(&self.requirements.file);
         if let Some(cache) = &self.requirements.cache {
             command.args(["--no-index", "--find-links"]).arg(cache);
         }
 
         let mut pip =
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?).spawn()?;
+            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(log)?).spawn()?;
         let status = wait(&mut pip);
         if status.is_err() {
             pip.kill()?;
             pip.wait()?;
         }
         if status?.success() {
-            return Ok(directory);
+            return Ok(());
         }
 
         let log = streamkeeper_text::read_file(log, MAX_LOG_BYTES)?;
