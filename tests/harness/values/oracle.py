@@ -115,6 +115,9 @@ def compare(old: str | bytes, source: Type, new: str | bytes | None, target: Typ
         return NOTATIONS[old, new]
     if target.name.startswith("set") and isinstance(old, str) and SET_MASKS.get(parse_number(old)) == new:
         return ROUNDED
+    if target.name in ("tsvector", "tsquery"):
+        lexemes = [word[1:-1].replace("''", "'") for word in new.split()]
+        return EQUAL if lexemes == old.replace("\\", "").split() else WRONG
     if target.name == "interval" and parse_number(old) is not None:
         return compare_numbers(parse_number(old), source, parse_time(new.lstrip("-")) * (-1 if new[0] == "-" else 1), target)
     if "bits" in (source.family, target.family):

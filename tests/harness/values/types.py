@@ -135,7 +135,7 @@ TEMPORAL = ("date", "time", "timestamp", "instant")
 
 def never_fits(declared: Type, stored: Type) -> bool:
     """Whether a sink must reject the pair before it writes."""
-    if stored.name.endswith(("[]", "cidr", "macaddr", "macaddr8")):
+    if stored.name.endswith(("[]", "cidr", "macaddr", "macaddr8", "jsonpath", "tsvector", "tsquery")):
         return declared.family != "text"
     if stored.family == "geometry":
         return declared.family != "bytes"

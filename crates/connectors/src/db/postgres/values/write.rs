@@ -32,7 +32,7 @@ pub(crate) fn stored_type(data_type: &str) -> StoredType {
         ("character varying", [length]) => StoredType::Text(*length as usize),
         ("oid", _) => StoredType::Bits,
         ("interval", _) => StoredType::Interval,
-        ("cidr" | "macaddr" | "macaddr8", _) => StoredType::StringsOnly,
+        ("cidr" | "macaddr" | "macaddr8" | "jsonpath" | "tsvector" | "tsquery", _) => StoredType::StringsOnly,
         ("name", _) => StoredType::ShortText(63),
         ("\"char\"", _) => StoredType::ShortText(1),
         _ => StoredType::Other,
