@@ -106,6 +106,7 @@ def test_file_of_several_parts_is_read_back(sql):
     sql.rows("SET 'execution.runtime-mode' = 'batch'; SELECT COUNT(DISTINCT n), SUM(CHAR_LENGTH(s)) FROM big", ["2000,20000000"])
 
 
+@pytest.mark.needs("bouncy-castle")
 def test_transfers_are_encrypted_with_aes(sql, directory, cleanup):
     encrypted = Hdfs(directory, properties={"dfs.block.access.token.enable": "true", "dfs.encrypt.data.transfer": "true",
                                             "dfs.encrypt.data.transfer.cipher.suites": "AES/CTR/NoPadding"})

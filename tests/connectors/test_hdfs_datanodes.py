@@ -60,8 +60,9 @@ def table(name, path, is_monitored=False):
 
 
 def random_rows(count):
+    """Rows of `ROW_BYTES` with their line end. They have the quotes that the CSV writer gives to long values."""
     generator = random.Random(count)
-    return [generator.randbytes(ROW_BYTES // 2).hex()[1:] for _ in range(count)]
+    return [f'"{generator.randbytes(ROW_BYTES // 2).hex()[3:]}"' for _ in range(count)]
 
 
 def lines(rows):

@@ -11,6 +11,7 @@ import pytest
 
 from harness.checks import until
 from harness.kafka import JAVA, cluster_nodes
+from harness.paths import PROGRAMS
 from harness.runner import BackgroundScript, SqlRunner, with_clause
 
 kafka = pytest.importorskip("confluent_kafka")
@@ -55,11 +56,13 @@ def restore_leaders(brokers):
 
     def are_preferred():
         time.sleep(1)
-        admin.elect_leaders(kafka.ElectionType.PREFERRED).result()
         partitions = [partition for topic in admin.list_topics(timeout=60).topics.values() for partition in topic.partitions.values()]
-        return all(len(partition.isrs) == 3 and partition.leader == partition.replicas[0] for partition in partitions)
+        if any(len(partition.isrs) < 3 for partition in partitions):
+            return False
+        admin.elect_leaders(kafka.ElectionType.PREFERRED).result()
+        return all(partition.leader == partition.replicas[0] for partition in partitions)
 
-    until("the preferred leaders", are_preferred, 240)
+    until("the preferred leaders", are_preferred, 600)
 
 
 class Numbers(threading.Thread):
@@ -128,11 +131,10 @@ def test_job_keeps_committing_while_each_broker_fails_in_turn(binary, brokers, d
 
 def test_quotas_cause_no_timeouts_and_no_duplicates(binary, brokers):
     create(brokers, "slow")
-    quota = ["--add-config", "producer_byte_rate=30000,consumer_byte_rate=30000", "--entity-type", "clients", "--entity-name", "slow"]
-    subprocess.run([*JAVA, "kafka.admin.ConfigCommand", "--bootstrap-server", brokers[0].address, "--alter", *quota], check=True)
+    subprocess.run([*JAVA, PROGRAMS / "KafkaQuota.java", brokers[0].address, "slow", "30000"], check=True)
     sql = SqlRunner(binary, "SET 'parallelism.default' = '1';" + table(
         brokers, "slow", scan__bounded__mode="latest-offset", properties__client__id="slow", properties__enable__idempotence="false",
-        properties__request__timeout__ms=3000, properties__batch__size=250_000))
+        properties__request__timeout__ms=3000, properties__batch__size=250_000, properties__max__partition__fetch__bytes=250_000))
     sql.environment = os.environ | {"STREAMKEEPER_LOG": "streamkeeper_kafka=debug"}
 
     written = sql.succeeds("""CREATE TABLE g (s STRING) WITH ('connector' = 'datagen', 'number-of-rows' = '2200', 'fields.s.length' = '1000');

@@ -76,7 +76,7 @@ class Hdfs:
         write_site(self.config, client)
         self.datanodes = [DataNode(self.directory / f"datanode{number}", client | server) for number in range(datanodes)]
 
-        command = [*JAVA, *([kdc.java_option] if kdc else []), "-cp", f"{self.directory}/server:{FOREIGN}/hdfs/lib/*",
+        command = [*JAVA, *([kdc.java_option] if kdc else []), "-cp", f"{self.directory}/server:{FOREIGN}/hdfs/lib/*:{FOREIGN}/hdfs/crypto/*",
                    str(ROOT / "tests/programs/MiniDfs.java"), str(self.directory / "data"), *map(str, ports), "0" if datanodes else "1"]
         with open(self.directory / "log", "w") as log:
             self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True, cwd=self.directory)
