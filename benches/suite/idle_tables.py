@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from harness.postgres_cluster import PostgresCluster
 
 TABLES = 300
+CLIENTS = 4
 # Longer than the five minutes after which an idle job checks whether it needs a checkpoint.
 IDLE_S = 330
 SETTLING_S = 10
@@ -35,18 +37,29 @@ def modification_times(directory: str) -> dict[str, int]:
     return times
 
 
+def definition(number: int) -> str:
+    """An aggregation of a monitored directory, of a plain table, or of the previous materialized table, in turn."""
+    source = ["files", "plain", f"t{number - 1}"][number % 3]
+    return f"CREATE MATERIALIZED TABLE t{number} AS SELECT k, SUM(n) AS n FROM {source} GROUP BY k"
+
+
 def create_tables(cluster: PostgresCluster, count: int) -> None:
-    """Creates aggregations of a monitored directory, of a plain table, and of another materialized table in turn."""
     from harness.checks import until
     from harness.postgres_drivers import connect
+
+    def create_share(client: int) -> None:
+        with connect(cluster.url("jm0")) as connection:
+            for number in range(count):
+                if number // 3 % CLIENTS == client:
+                    connection.execute(definition(number))
 
     with connect(cluster.url("jm0")) as db:
         db.execute(cluster.folder("files", "k INT, n INT", [{"k": 1, "n": 1}]))
         db.execute("CREATE TABLE plain (k int PRIMARY KEY, n int)")
         db.execute("INSERT INTO plain VALUES (1, 1)")
-        for number in range(count):
-            source = ["files", "plain", f"t{number - 1}"][number % 3]
-            db.execute(f"CREATE MATERIALIZED TABLE t{number} AS SELECT k, SUM(n) AS n FROM {source} GROUP BY k")
+
+        with ThreadPoolExecutor(CLIENTS) as executor:
+            list(executor.map(create_share, range(CLIENTS)))
         until("the last table has its row", lambda: db.execute(f"SELECT n FROM t{count - 1}").fetchall() == [(1,)])
 
 
@@ -73,7 +86,7 @@ def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     from harness.postgres_cluster import PostgresCluster
 
     count = max(round(TABLES * settings.scale), 3)
-    cluster = PostgresCluster(str(settings.binary), str(settings.directory / "idle-tables"), job_managers=1, task_managers=1, slots=2)
+    cluster = PostgresCluster(str(settings.binary), str(settings.directory / "idle-tables"), job_managers=1, task_managers=1, slots=4)
     try:
         cluster.start_all()
         create_tables(cluster, count)
