@@ -61,7 +61,7 @@ class PostgresValues:
 
     def cdc(self, table: str) -> dict[str, object]:
         return {"connector": "postgres-cdc", "hostname": "127.0.0.1", "port": self.server.port, "username": "job", "password": "",
-                "database-name": "postgres", "schema-name": "public", "table-name": table, "slot.name": table} | STRICT
+                "database-name": "postgres", "schema-name": "public", "table-name": table, "slot.name": table, "scan.infinity.mode": "FAIL"}
 
     def start_log(self, table: str) -> dict[str, str]:
         self.run(f"ALTER TABLE {table} REPLICA IDENTITY FULL; CREATE PUBLICATION {table} FOR TABLE {table}; "
