@@ -127,6 +127,10 @@ impl SinkWriter<RecordBatch> for UpsertWriter {
         self.inner.write(without_superseded(changes, &self.primary_key)?)
     }
 
+    fn declines_checkpoint(&self) -> bool {
+        self.inner.declines_checkpoint()
+    }
+
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
         self.write_deferred()?;
         if std::mem::take(&mut self.has_input_ended) {
