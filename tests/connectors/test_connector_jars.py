@@ -33,6 +33,7 @@ from harness.connector_jars import (
 )
 from harness.install import PGJDBC_VERSION
 from harness.job import KEYS, Job, wait_for
+from harness.paimon import needs_paimon
 from harness.paths import FOREIGN
 from harness.postgres import Postgres
 from harness.runner import SqlRunner, with_clause
@@ -85,6 +86,16 @@ def test_flinks_file_source_returns_the_rows_of_the_built_in_one(binary: str, di
     expected = JsonRunner(binary, settings()).lines(script)
     assert len(expected) == len(RECORDS)
     assert JsonRunner(binary, settings(forced="filesystem")).lines(script) == expected
+
+
+@pytest.mark.nightly
+@needs_paimon
+def test_paimon_stores_all_types(binary: str, directory: str) -> None:
+    script = typed_file(directory)
+    expected = JsonRunner(binary, settings()).lines(script + "SELECT * FROM typed;")
+    script += table("t", TYPES, "paimon", path=f"{directory}/t", auto_create="true")
+    script += "SET 'execution.runtime-mode' = 'batch'; INSERT INTO t SELECT * FROM typed; SELECT * FROM t;"
+    assert JsonRunner(binary, settings(*downloaded("paimon"), flink=OLD_FLINK)).lines(script) == expected
 
 
 def test_readers_lookups_and_sinks_run_their_own_copies(binary: str, directory: str) -> None:

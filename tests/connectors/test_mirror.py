@@ -421,7 +421,8 @@ def test_leader_alters_a_paimon_target_with_the_jobs_jars(create, mirror, cluste
 
     source.run("ALTER TABLE t DROP n, ADD w int DEFAULT 7")
     mirror.await_rows(target, "t", [row | {"n": ""} for row in source.rows("t")])
-    print(mirror.run("verify", job, *address, *target.settings))
+    report = mirror.run("verify", job, *address, *target.settings)
+    assert "public.t" in report and "cannot read" not in report, report
 
 
 @nightly

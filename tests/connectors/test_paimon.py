@@ -241,7 +241,7 @@ def test_a_cluster_rescales_backfills_and_stops_a_job(binary: str, directory: st
     wait_for(lambda: paimon.rows(path) == numbers.sums(), "the sums after the rescale")
 
     Path(directory, "next.sql").write_text(script.replace("GROUP BY", "WHERE n % 20 < 5 GROUP BY"))
-    run("upgrade", job, "-f", f"{directory}/next.sql")
+    run("upgrade", job, "-f", f"{directory}/next.sql", "--savepoint-dir", f"{directory}/savepoints")
     numbers.add(30)
     wait_for(lambda: paimon.rows(path) == numbers.sums()[:5], "the sums after the backfill")
     run("stop", job, "-p", f"{directory}/savepoints")

@@ -92,8 +92,9 @@ def serve_stream_loads(cleanup: contextlib.ExitStack, delete_column: str, rows: 
                 pending.clear()
 
             status = "OK" if "/transaction/" in self.path else "Success"
+            schema = {"status": 200, "keysType": "UNIQUE_KEYS", "properties": []} if self.path.endswith("_schema") else None
             response = json.dumps({"Status": status, "status": status, "TxnId": 1, "TwoPhaseCommit": "true", "Label": self.headers.get("label"), "Message": "OK",
-                                   "msg": "success", "code": 0, "data": {"status": 200, "keysType": "UNIQUE_KEYS", "properties": []}}).encode()
+                                   "msg": "success", "code": 0, "data": schema}).encode()
             self.send_response(200)
             self.send_header("Content-Length", str(len(response)))
             self.end_headers()
