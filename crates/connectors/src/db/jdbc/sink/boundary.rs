@@ -74,7 +74,10 @@ fn publish_in_order(task: &[Arc<Member>], members: &[Arc<Member>], boundary: Bou
             }
         }
 
-        let mut state = member.lock();
+        // Exclude the other members, because a deadlock in the database would lose the staging table.
+        let mut group = Group::lock(members);
+        let locked = group.locked.iter_mut().find(|locked| std::ptr::eq(locked.member, Arc::as_ptr(member)));
+        let state = &mut locked.expect("a subtask is a member of its group").state;
         state.writer.publish()?;
         state.active_at = Instant::now();
     }
