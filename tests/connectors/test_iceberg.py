@@ -186,6 +186,7 @@ def test_alter_and_truncate_table(runner, catalog):
         PARTITIONED BY (p) WITH ('write.upsert.enabled' = 'true');
         INSERT INTO {name} VALUES (1, 7, 0.5, 1.25, 'old', ROW(1)), (2, 7, 0.5, 1.25, 'old', ROW(2));
         INSERT INTO {name} VALUES (1, 7, 1.5, 1.25, 'old', ROW(1));
+        {alter} ADD undone INT; {alter} DROP undone;
         {alter} MODIFY (id BIGINT, p BIGINT, f DOUBLE, d DECIMAL(20, 2), r ROW<b STRING, a BIGINT>);
         {alter} DROP gone; {alter} ADD gone STRING COMMENT 'again' FIRST; {alter} RENAME id TO k; {alter} RENAME p TO q;
         INSERT INTO {name} VALUES ('new', 2, 7, 2.5, 123456789012.25, ROW('b', 5000000000));

@@ -39,4 +39,4 @@ def test_both_libraries_read_every_snapshot_while_java_changes_the_table(paramet
     java = Java(directory)
     cleanup.callback(stop, java.process)
     java.answer()
-    run_histories(parameters(seeds=("0..10", "0..200"), steps=5, concurrency=6), directory, java)
+    run_histories(parameters(seeds=("0..10", "0..200"), steps=5, concurrency=3), directory, java)

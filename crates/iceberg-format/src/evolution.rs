@@ -72,10 +72,15 @@ impl SchemaUpdate {
 
     /// The `requirements` and `updates` of a REST commit.
     pub fn to_request(&self, base: &Metadata) -> Value {
-        let mut updates = vec![
-            json!({"action": "add-schema", "schema": base.schema_json(&self.schema), "last-column-id": self.last_column_id}),
-            json!({"action": "set-current-schema", "schema-id": -1}),
-        ];
+        let schema = base.schema_json(&self.schema);
+        let mut updates = match self.identical_schema_id(base, &schema) {
+            // A server does not add a schema that it already has, and then rejects the id -1.
+            Some(id) => vec![json!({"action": "set-current-schema", "schema-id": id})],
+            None => vec![
+                json!({"action": "add-schema", "schema": schema, "last-column-id": self.last_column_id}),
+                json!({"action": "set-current-schema", "schema-id": -1}),
+            ],
+        };
         if !self.properties.set.is_empty() {
             updates.push(json!({"action": "set-properties", "updates": self.properties.set}));
         }
@@ -91,6 +96,20 @@ impl SchemaUpdate {
             ],
             "updates": updates,
         })
+    }
+
+    /// The id of an earlier schema that equals the new one, as when a column is added and dropped again.
+    fn identical_schema_id(&self, base: &Metadata, new_json: &Value) -> Option<i32> {
+        for (earlier, json) in base.schemas.iter().zip(items(&base.document["schemas"])) {
+            let has_same_defaults = base.version < 3 || json["fields"] == new_json["fields"];
+            if has_same_defaults
+                && earlier.columns == self.schema.columns
+                && earlier.identifiers == self.schema.identifiers
+            {
+                return Some(earlier.id);
+            }
+        }
+        None
     }
 
     /// Like [`Update::apply`], returns the next metadata document and the files that were dropped from its
