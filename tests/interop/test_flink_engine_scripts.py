@@ -68,7 +68,7 @@ def command_line(record: Path) -> tuple[list[str], list[str]]:
     words = record.read_text().splitlines()
     flag = words.index("-cp" if "-cp" in words else "-classpath")
     class_path = [entry for entry in words[flag + 1].split(":") if entry and not entry.endswith("streamkeeper-flink.jar")]
-    options = words[:flag] + words[flag + 2:words.index("--configDir")]
+    options = words[:flag] + words[flag + 2:next(at for at, word in enumerate(words) if word.endswith(record.name))]
     return [option for option in options if not option.startswith(("-Dlog", "--add-opens", "io.streamkeeper"))], class_path
 
 
