@@ -86,11 +86,14 @@ def data_blocks(hdfs, path):
 @pytest.mark.timeout(2400)
 def test_job_keeps_committing_while_each_datanode_fails_in_turn(sql, hdfs, directory, cleanup):
     hdfs.request("policy", "/turns/striped", "xor", 2, 1)
+    # This policy needs every node, so the NameNode also offers the failed one.
+    hdfs.request("policy", "/turns/wide", "rs", 2, 2)
+    sinks = ("replicated", "striped", "wide")
     source = Path(directory, "in")
     source.touch()
     script = f"""SET 'execution.checkpointing.interval' = '2 s'; SET 'execution.checkpointing.dir' = 'hdfs:///turns/checkpoints';
-        {table("i", source, is_monitored=True)} {table("r", "hdfs:///turns/replicated")} {table("e", "hdfs:///turns/striped")}
-        EXECUTE STATEMENT SET BEGIN INSERT INTO r SELECT * FROM i; INSERT INTO e SELECT * FROM i; END"""
+        {table("i", source, is_monitored=True)} {"".join(table(sink, f"hdfs:///turns/{sink}") for sink in sinks)}
+        EXECUTE STATEMENT SET BEGIN {"".join(f"INSERT INTO {sink} SELECT * FROM i;" for sink in sinks)} END"""
     job = BackgroundScript(sql, script, directory, cleanup)
     rows = []
 
@@ -100,7 +103,7 @@ def test_job_keeps_committing_while_each_datanode_fails_in_turn(sql, hdfs, direc
             rows.append(str(len(rows)))
             with open(source, "a") as file:
                 file.write(lines(rows[-1:]))
-            job.until(what, lambda: sum("/part-" in path for sink in ("replicated", "striped") for path in hdfs.paths(f"/turns/{sink}")) >= 2 * len(rows))
+            job.until(what, lambda: sum("/part-" in path for sink in sinks for path in hdfs.paths(f"/turns/{sink}")) >= len(sinks) * len(rows))
         print(f"{what}: {time.monotonic() - started:.0f} s")
 
     commit_rows("the first commits")
@@ -110,7 +113,7 @@ def test_job_keeps_committing_while_each_datanode_fails_in_turn(sql, hdfs, direc
                 commit_rows(f"commits while DataNode {node.port} is {fault}")
     commit_rows("the last commits")
 
-    for sink in ("replicated", "striped"):
+    for sink in sinks:
         assert sorted(hdfs.rows(f"/turns/{sink}"), key=int) == rows
 
 

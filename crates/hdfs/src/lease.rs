@@ -58,7 +58,7 @@ impl LeasedFile {
     }
 
     /// Allocates the block after `previous`. It avoids the nodes in `failed`, and the client's other excluded
-    /// nodes unless the block needs them.
+    /// nodes unless the block needs them. For a block group, a NameNode that is short of nodes ignores both.
     pub(crate) async fn allocate_block(
         &self,
         previous: Option<&ExtendedBlock>,
@@ -74,7 +74,8 @@ impl LeasedFile {
             result => result?,
         };
 
-        if located.nodes.len() < self.width
+        let healthy_nodes = located.nodes.iter().filter(|node| !self.client.is_excluded(node)).count();
+        if healthy_nodes < self.width
             && self.client.readmit_responsive_nodes(&located.block, &located.token).await
         {
             self.abandon_block(&located.block).await?;

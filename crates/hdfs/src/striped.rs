@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use crate::erasure::Coding;
 use crate::lease::LeasedFile;
 use crate::pipeline::{NodeFailure, Pipeline, Placement, Setup, Stage, Target};
-use crate::proto::{ExtendedBlock, LocatedBlock};
+use crate::proto::{DatanodeInfo, ExtendedBlock, LocatedBlock};
 
 /// A block group that is being written.
 pub(crate) struct GroupWriter {
@@ -28,26 +28,30 @@ pub(crate) struct GroupWriter {
 
 impl GroupWriter {
     /// Connects to the DataNodes of a new group. If `first_bytes` is less than a stripe, no more data may follow,
-    /// because units without data are not created.
+    /// because units without data are not created. Units on the nodes in `failed` are lost.
     pub(crate) async fn open(
         file: &LeasedFile,
         coding: &Coding,
         located: &LocatedBlock,
         first_bytes: u64,
+        failed: &[DatanodeInfo],
     ) -> Result<Self, NodeFailure> {
-        let mut losses = Vec::new();
+        let mut placements = Vec::new();
+        for unit in (0..coding.units()).filter(|unit| coding.unit_length(*unit, first_bytes) > 0) {
+            let mut placement = Placement::from(coding.locate_unit(located, unit));
+            placement.targets.retain(|target| failed.iter().all(|node| node.id != target.node.id));
+            placements.push((unit, placement));
+        }
+        let needed_units = placements.len();
+        retain_usable(file, coding, &mut placements);
+        let losses = vec!["too few DataNodes are available".to_owned(); needed_units - placements.len()];
+
         let mut units = Vec::new();
         let mut setups = Vec::new();
-        for unit in (0..coding.units()).filter(|unit| coding.unit_length(*unit, first_bytes) > 0) {
-            let placement = Placement::from(coding.locate_unit(located, unit));
-            if placement.targets.is_empty() {
-                losses.push("too few DataNodes are available".to_owned());
-            } else {
-                units.push(unit);
-                setups.push(Pipeline::open(&file.client, placement, Setup::create(&located.block)));
-            }
+        for (unit, placement) in placements {
+            units.push(unit);
+            setups.push(Pipeline::open(&file.client, placement, Setup::create(&located.block)));
         }
-
         let opened = join_all(setups).await.into_iter().collect::<Result<Vec<_>, _>>()?;
         let pipelines = units.into_iter().zip(opened).collect();
         Ok(Self { coding: coding.clone(), group: located.block.clone(), pipelines, losses })
@@ -146,6 +150,18 @@ impl GroupWriter {
             "cannot write {}: more blocks have failed than it has parity: {causes}",
             file.path
         )))
+    }
+}
+
+/// Removes the units without a node. Also removes those on excluded nodes, if the parity covers all of them.
+fn retain_usable(file: &LeasedFile, coding: &Coding, placements: &mut Vec<(usize, Placement)>) {
+    let is_healthy =
+        |placement: &Placement| placement.targets.iter().any(|target| !file.client.is_excluded(&target.node));
+    let healthy: Vec<_> = placements.iter().filter(|(_, placement)| is_healthy(placement)).cloned().collect();
+    if placements.len() - healthy.len() <= coding.units() - coding.data_units {
+        *placements = healthy;
+    } else {
+        placements.retain(|(_, placement)| !placement.targets.is_empty());
     }
 }
 

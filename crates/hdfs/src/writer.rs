@@ -156,9 +156,9 @@ impl BlockStream {
         let mut located = file.allocate_block(self.previous.as_ref(), &failed).await?;
         loop {
             let opened = match &file.coding {
-                Some(coding) => {
-                    GroupWriter::open(file, coding, &located, first_bytes).await.map(OpenBlock::Striped)
-                }
+                Some(coding) => GroupWriter::open(file, coding, &located, first_bytes, &failed)
+                    .await
+                    .map(OpenBlock::Striped),
                 None => {
                     let opened =
                         Pipeline::open(&file.client, located.clone().into(), Setup::create(&located.block))
