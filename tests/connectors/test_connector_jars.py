@@ -118,7 +118,8 @@ def routed_numbers(directory: str) -> list[int]:
 
 def test_steps_after_a_source_and_a_partitioner_before_a_sink_are_applied(binary: str, directory: str) -> None:
     script = table("t", "n BIGINT", "routed", path=directory, sink__parallelism=3) + "INSERT INTO t SELECT * FROM t;"
-    SqlRunner(binary, settings(compile_routed(Path(directory)))).succeeds(script, "-p", "2")
+    # A cluster's queries have this interval, which Flink's environment rejects.
+    SqlRunner(binary, settings(compile_routed(Path(directory)))).succeeds(script, "-p", "2", "--set=execution.checkpointing.interval=0 ms")
     assert routed_numbers(directory) == list(range(100, 120))
     assert {file.name[:3] for file in Path(directory).glob("*.done")} == {"0_3", "1_3", "2_3"}
 

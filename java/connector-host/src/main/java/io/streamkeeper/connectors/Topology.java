@@ -1,5 +1,6 @@
 package io.streamkeeper.connectors;
 
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
@@ -10,6 +11,7 @@ import org.apache.flink.api.connector.sink2.Sink;
 import org.apache.flink.api.connector.source.Source;
 import org.apache.flink.api.connector.source.lib.NumberSequenceSource;
 import org.apache.flink.api.dag.Transformation;
+import org.apache.flink.configuration.CheckpointingOptions;
 import org.apache.flink.configuration.Configuration;
 import org.apache.flink.streaming.api.connector.sink2.SupportsPostCommitTopology;
 import org.apache.flink.streaming.api.connector.sink2.SupportsPreCommitTopology;
@@ -43,7 +45,12 @@ final class Topology {
     private final StreamExecutionEnvironment environment;
 
     Topology(Configuration configuration) {
-        environment = new StreamExecutionEnvironment(configuration, TableDefinition.classLoader());
+        // An interval of zero disables checkpoints, as in a cluster's queries. Flink rejects it.
+        Configuration accepted = new Configuration(configuration);
+        if (Duration.ZERO.equals(accepted.get(CheckpointingOptions.CHECKPOINTING_INTERVAL))) {
+            accepted.removeConfig(CheckpointingOptions.CHECKPOINTING_INTERVAL);
+        }
+        environment = new StreamExecutionEnvironment(accepted, TableDefinition.classLoader());
     }
 
     /** Names the interface that a runtime provider implements. */
