@@ -65,14 +65,12 @@ pub enum ParseWarning {
     Charset,
     /// A column or field is missing from the inferred schema, and is not read.
     UnknownColumn,
-    /// Totals or notes at the end of a file were skipped.
+    /// Input that holds no rows was skipped: totals or notes at the end of a file, or a TRUNCATE event.
     Footer,
     /// A marker such as `NA` became NULL.
     MissingValue,
     /// A value has a higher precision than its column.
     Precision,
-    /// A change event that empties a table was skipped.
-    Truncate,
 }
 
 /// The remedy for input that does not match its inferred schema.

@@ -28,7 +28,7 @@ pub enum Format {
     Protobuf(protobuf::ProtobufOptions),
 }
 
-/// A format's name, options and factory. New formats are registered in [`FORMATS`].
+/// A format's name, options and factory. New formats are registered in `LATER_FORMATS`.
 pub struct NamedFormat {
     pub name: &'static str,
     /// The format's options, named without the `<format>.` prefix.
@@ -37,7 +37,18 @@ pub struct NamedFormat {
 }
 
 /// All formats, by name.
-pub const FORMATS: [NamedFormat; 16] = [
+pub fn all_formats() -> impl Iterator<Item = &'static NamedFormat> + Clone {
+    const LISTS: [&[NamedFormat]; 2] = [&FORMATS, LATER_FORMATS];
+
+    let mut formats: Vec<&'static NamedFormat> = LISTS.into_iter().flatten().collect();
+    formats.sort_by_key(|format| format.name);
+    formats.into_iter()
+}
+
+const LATER_FORMATS: &[NamedFormat] = &[avro_format(avro::DEBEZIUM_NAME, &[avro::CONFLUENT_OPTIONS])];
+
+/// The formats of release 0.2.0, whose number is part of this type. [`all_formats`] includes the later ones.
+pub const FORMATS: [NamedFormat; 15] = [
     log_format("apache"),
     NamedFormat { name: "arrow", options: &[], create: |name, _| Err(files_only_error(name)) },
     avro_format("avro", &[avro::OPTIONS]),
@@ -48,7 +59,6 @@ pub const FORMATS: [NamedFormat; 16] = [
         options: &[csv::OPTIONS],
         create: |_, options| Ok(Format::Csv(csv::CsvOptions::from_options(options)?)),
     },
-    avro_format(avro::DEBEZIUM_NAME, &[avro::CONFLUENT_OPTIONS]),
     changelog_format("debezium-json", &[json::DEBEZIUM_OPTIONS, json::OPTIONS]),
     NamedFormat {
         name: "json",
@@ -103,8 +113,8 @@ impl Format {
     /// format's name.
     pub fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
         let name = options.required("format")?;
-        let format = FORMATS.iter().find(|format| format.name == name).ok_or_else(|| {
-            let names: Vec<&str> = FORMATS.iter().map(|format| format.name).collect();
+        let format = all_formats().find(|format| format.name == name).ok_or_else(|| {
+            let names: Vec<&str> = all_formats().map(|format| format.name).collect();
             ConnectorError::invalid(format!(
                 "Could not find any format that matches '{name}'. Available formats are: {}. For another \
                  one, add Flink's JARs of the format and of its connector with ADD JAR",

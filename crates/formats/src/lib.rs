@@ -17,7 +17,7 @@
 //!
 //! The other modules are internal to Streamkeeper and hidden from these pages. `codec` has the `Decoder` and
 //! `Encoder` traits, `format` lists all formats, and `file` reads compressed files, archives and pipes. To add a
-//! format, implement the traits in a new module and list it in `format::FORMATS`.
+//! format, implement the traits in a new module and list it in `format::LATER_FORMATS`.
 //!
 //! # Cargo features
 //!

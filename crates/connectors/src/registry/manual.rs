@@ -53,8 +53,7 @@ fn render_table(options: &[OptionSpec], prefix: &str) -> String {
 fn the_manual_has_all_options() {
     let mut lists: Vec<(String, String, &[OptionSpec])> = Vec::new();
     let connectors = super::BUILT_IN.iter().map(|(c, _)| (c.name, String::new(), c.options));
-    let formats = streamkeeper_formats::format::FORMATS
-        .iter()
+    let formats = streamkeeper_formats::format::all_formats()
         .map(|format| (format.name, format!("{}.", format.name), format.options));
     let models = ("openai", String::new(), crate::openai::OPTIONS);
     for (name, prefix, options) in connectors.chain(formats).chain([models]) {

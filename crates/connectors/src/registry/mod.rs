@@ -4,7 +4,7 @@ use std::sync::{PoisonError, RwLock};
 
 use streamkeeper_dataflow::config::secret::declare;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
-use streamkeeper_formats::format::{FORMATS, NamedFormat};
+use streamkeeper_formats::format::{NamedFormat, all_formats};
 use streamkeeper_types::ConnectorError;
 
 use crate::api::capabilities::Capabilities;
@@ -99,7 +99,7 @@ pub fn options(connector: Option<&str>) -> Vec<(String, Kind)> {
     let connector_options = connectors.flat_map(|candidate| {
         candidate.options.iter().copied().flatten().map(|o| (o.name.to_owned(), o.kind))
     });
-    let format_options = FORMATS.iter().flat_map(|format| {
+    let format_options = all_formats().flat_map(|format| {
         format.options.iter().copied().flatten().map(|o| (format!("{}.{}", format.name, o.name), o.kind))
     });
     connector_options.chain(format_options).collect()
@@ -109,7 +109,7 @@ pub fn options(connector: Option<&str>) -> Vec<(String, Kind)> {
 pub fn all_names() -> (Vec<&'static str>, Vec<&'static str>) {
     (
         all_connectors().map(|connector| connector.name).collect(),
-        FORMATS.iter().map(|format| format.name).collect(),
+        all_formats().map(|format| format.name).collect(),
     )
 }
 
@@ -144,7 +144,7 @@ pub fn describe() -> (Vec<ConnectorDescription>, Vec<ConnectorDescription>) {
         can: Vec::new(),
         options: effective_options(format.options),
     };
-    (all_connectors().map(connector).collect(), FORMATS.iter().map(format).collect())
+    (all_connectors().map(connector).collect(), all_formats().map(format).collect())
 }
 
 /// Finds a built-in or registered connector by name.

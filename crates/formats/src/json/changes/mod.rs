@@ -336,7 +336,7 @@ impl ChangeDecoder {
             _ if record.is_other_table => return Ok(record_end),
             Some(Change::Ignored) => return Ok(record_end),
             Some(Change::Truncate) => {
-                parser.warn(ParseWarning::Truncate, || {
+                parser.warn(ParseWarning::Footer, || {
                     "a table was truncated or dropped; the event lists no rows, so none are retracted".into()
                 });
                 return Ok(record_end);
