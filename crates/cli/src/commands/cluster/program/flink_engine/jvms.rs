@@ -41,7 +41,6 @@ const LOG_CONFIGURATION: &str = "rootLogger.level = ${env:ROOT_LOG_LEVEL}\n\
 /// The paths and settings that all JVMs of a run share.
 pub(super) struct JvmEnvironment {
     pub(super) java: PathBuf,
-    pub(super) java_version: Option<u32>,
     pub(super) flink: Flink,
     /// Streamkeeper's Java library for Flink, built from `java/flink`.
     pub(super) library_jar: PathBuf,
@@ -67,9 +66,9 @@ pub(super) fn flink_directory(flink: &Flink, variable: &str, name: &str) -> Path
     path_variable(variable).unwrap_or_else(|| flink_home(flink).join(name))
 }
 
-/// Java's major version. If `java` does not run, the memory tool reports that later.
-pub(super) fn java_version(java: &Path) -> Option<u32> {
-    let output = Command::new(java).args(["-XshowSettings:properties", "-version"]).output().ok()?;
+/// Java's major version.
+fn java_version(mut java: Command) -> Option<u32> {
+    let output = java.args(["-XshowSettings:properties", "-version"]).output().ok()?;
     let properties = String::from_utf8_lossy(&output.stderr);
     properties
         .lines()
@@ -122,8 +121,9 @@ impl JvmEnvironment {
             Role::Client => ("org.apache.flink.client.cli.CliFrontend", MemoryOptions::default()),
         };
 
+        let version = java_version(self.java_command(&config_directory, &inputs));
         let mut command = java(&class_path);
-        command.args(OPEN_PACKAGES).args(inputs.jvm_options(role, memory.jvm_options, self.java_version));
+        command.args(OPEN_PACKAGES).args(inputs.jvm_options(role, memory.jvm_options, version));
         command.args([SUPERVISED_MAIN, main_class]);
         if role != Role::Client {
             command.arg("--configDir").arg(&config_directory).args(memory.arguments);

@@ -36,7 +36,7 @@ use streamkeeper_net::blocking::{Body, Client, Request};
 use streamkeeper_net::client::{ClientSettings, trusting};
 use streamkeeper_net::reserved_port::ReservedPort;
 
-use self::jvms::{JvmEnvironment, Jvms, flink_directory, java_version, memory_tool_jar, path_variable};
+use self::jvms::{JvmEnvironment, Jvms, flink_directory, memory_tool_jar, path_variable};
 use self::settings::{LOOPBACK, RunIdentity, Settings};
 use self::supervisor::{Effect, Event, JobState, MAX_RESTARTS, Outcome, RESTART_WINDOW, Role, Supervisor};
 use self::zookeeper::HaZooKeeper;
@@ -97,10 +97,8 @@ pub(crate) fn run(
     let merged = settings::merge(flink_file_settings, &overrides, directory.path());
     let logs = path_variable("FLINK_LOG_DIR").or_else(|| merged.get("env.log.dir").map(PathBuf::from));
     let logs = logs.unwrap_or_else(|| directory.path().join("log"));
-    let java = find_java(&config, &merged);
     let environment = JvmEnvironment {
-        java_version: java_version(&java),
-        java,
+        java: find_java(&config, &merged),
         flink,
         library_jar: library,
         directory: directory.path().to_owned(),
