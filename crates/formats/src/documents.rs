@@ -59,7 +59,9 @@ impl DocumentDecoder {
             validates_unread_fields: false,
             ignores_parse_errors: format.ignores_parse_errors(),
             charset: match format {
-                Format::Csv(options) => options.declared_charset.filter(|charset| *charset != Charset::UTF_8),
+                Format::Csv(options) => {
+                    options.charset.declared().filter(|charset| *charset != Charset::UTF_8)
+                }
                 _ => None,
             },
             transcoded: String::new(),

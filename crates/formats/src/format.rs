@@ -222,7 +222,9 @@ impl Format {
         let what = match self {
             Self::Log(options) => format!("the format '{}'", options.name),
             Self::Csv(options)
-                if options.by_name || options.charset != Charset::UTF_8 || options.sheet.is_some() =>
+                if options.by_name
+                    || options.charset.without_settings() != Charset::UTF_8
+                    || options.sheet.is_some() =>
             {
                 "a table with 'csv.columns-by-name', 'csv.charset' or 'csv.sheet'".to_owned()
             }
@@ -305,7 +307,9 @@ impl Format {
         match self {
             Self::Raw(_) if columns.iter().any(is_binary) => Content::Bytes,
             Self::Avro(..) | Self::Protobuf(_) => Content::Bytes,
-            Self::Csv(options) => options.sheet.map_or(Content::Text(options.charset), Content::Sheet),
+            Self::Csv(options) => {
+                options.sheet.map_or(Content::Text(options.charset.without_settings()), Content::Sheet)
+            }
             Self::Raw(options) if options.exact => Content::Lines(options.charset),
             Self::Raw(options) => Content::Text(options.charset),
             Self::Log(_) => Content::Lines(Charset::UTF_8),

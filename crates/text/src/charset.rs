@@ -17,11 +17,51 @@ const MAX_UNDECIDED_BYTES: usize = 256;
 
 /// The encoding of a text.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Charset(pub(crate) &'static Encoding);
+pub struct Charset(pub(crate) &'static Encoding, ReadSettings);
+
+/// Settings that travel with the charset of `CsvOptions`, which is released and exhaustive, and so cannot
+/// gain fields.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ReadSettings {
+    declared: Option<&'static Encoding>,
+    unwraps_formulas: bool,
+}
 
 impl Charset {
     /// The charset of Unicode text. UTF-16 is detected from its first bytes.
-    pub const UTF_8: Self = Self(UTF_8);
+    pub const UTF_8: Self = Self::new(UTF_8);
+
+    pub(crate) const fn new(encoding: &'static Encoding) -> Self {
+        Self(encoding, ReadSettings { declared: None, unwraps_formulas: false })
+    }
+
+    /// Attaches the settings of a CSV reader. They take part in comparisons.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_settings(self, declared: Option<Self>, unwraps_formulas: bool) -> Self {
+        let declared = declared.filter(|_| self.0 == UTF_8).map(|charset| charset.0);
+        Self(self.0, ReadSettings { declared, unwraps_formulas })
+    }
+
+    /// The encoding alone.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_settings(self) -> Self {
+        Self::new(self.0)
+    }
+
+    /// The charset that the user has declared. Any other than UTF-8 counts as declared.
+    #[doc(hidden)]
+    pub fn declared(self) -> Option<Self> {
+        if self.0 == UTF_8 { self.1.declared.map(Self::new) } else { Some(self.without_settings()) }
+    }
+
+    /// Whether `="007"` is the quoted value `007`.
+    #[doc(hidden)]
+    #[inline]
+    pub fn unwraps_formulas(self) -> bool {
+        self.1.unwraps_formulas
+    }
 
     /// Looks up an encoding by its WHATWG or Java name.
     pub fn named(name: &str) -> Option<Self> {
@@ -29,7 +69,7 @@ impl Charset {
         if found.name().starts_with("UTF-16") {
             return Some(Self::UTF_8);
         }
-        found.is_ascii_compatible().then_some(Self(found))
+        found.is_ascii_compatible().then_some(Self::new(found))
     }
 
     /// Guesses a text's encoding from its content. A truncated last character is ignored.

@@ -45,17 +45,17 @@ impl CharsetGuess {
             && (best.encoding == detected || sample.is_convincing(best))
         {
             let lead = best.frequent - scores.get(1).map_or(0, |second| second.frequent);
-            return Self { charset: Charset(best.encoding), is_certain: lead >= MIN_CERTAIN_LEAD };
+            return Self { charset: Charset::new(best.encoding), is_certain: lead >= MIN_CERTAIN_LEAD };
         }
 
         // Windows-1252 is also the result when no charset is plausible. Cyrillic is the likeliest other alphabet.
         if detected == WINDOWS_1252 && !sample.may_be_latin() {
-            return Self { charset: Charset(WINDOWS_1251), is_certain: false };
+            return Self { charset: Charset::new(WINDOWS_1251), is_certain: false };
         }
 
         let may_be_east_asian = !detected.is_single_byte() || sample.is_paired && !scores.is_empty();
         let has_evidence = detected == WINDOWS_1252 || sample.distinct_high_bytes() >= MIN_CERTAIN_LETTERS;
-        Self { charset: Charset(detected), is_certain: has_evidence && !may_be_east_asian }
+        Self { charset: Charset::new(detected), is_certain: has_evidence && !may_be_east_asian }
     }
 }
 

@@ -138,15 +138,12 @@ pub struct CsvOptions {
     pub missing_values: Option<Vec<String>>,
     /// Whether whitespace around values is trimmed.
     pub trims: bool,
-    /// Whether `="007"` is the quoted value `007`.
-    pub unwraps_formulas: bool,
     /// How numbers and dates are written.
     pub written: Notation,
     /// The columns whose decimal separator differs from the table's.
     pub other_decimal: Vec<String>,
+    /// The charset of files. It also carries `csv.unwrap-formulas`, and the `csv.charset` of messages.
     pub charset: Charset,
-    /// The value of `csv.charset`. Unlike `charset`, it is also set for messages.
-    pub declared_charset: Option<Charset>,
     /// The workbook sheet to read; `None` selects the first that contains a table.
     pub sheet: Option<SheetName>,
     /// The types were inferred: a value that cannot be stored losslessly is malformed, and empty lines are
@@ -175,11 +172,9 @@ impl Default for CsvOptions {
             skips_footer: true,
             missing_values: None,
             trims: false,
-            unwraps_formulas: false,
             written: Notation::default(),
             other_decimal: Vec::new(),
             charset: Charset::UTF_8,
-            declared_charset: None,
             sheet: None,
             exact: false,
             cuts_times: false,
@@ -191,7 +186,7 @@ impl Default for CsvOptions {
 impl CsvOptions {
     /// Whether values that are not UTF-8 are converted instead of rejected.
     pub(crate) fn guesses_charset(&self) -> bool {
-        self.exact && self.declared_charset != Some(Charset::UTF_8)
+        self.exact && self.charset.declared() != Some(Charset::UTF_8)
     }
 
     /// Whether `csv.missing-values` makes this field NULL in a column that is not a string.
@@ -257,7 +252,6 @@ impl CsvOptions {
                 .get(MISSING_VALUES_OPTION)
                 .map(|markers| markers.split(';').map(|marker| marker.trim().to_owned()).collect()),
             trims: options.bool("csv.trim-blanks", false)?,
-            unwraps_formulas: options.bool("csv.unwrap-formulas", false)?,
             written: parse_notation(options)?,
             other_decimal: options
                 .get(OTHER_DECIMAL_OPTION)
@@ -265,8 +259,10 @@ impl CsvOptions {
                 .flat_map(|names| names.split(';'))
                 .map(str::to_owned)
                 .collect(),
-            charset,
-            declared_charset: options.get("csv.charset").and_then(Charset::named),
+            charset: charset.with_settings(
+                options.get("csv.charset").and_then(Charset::named),
+                options.bool("csv.unwrap-formulas", false)?,
+            ),
             sheet,
             exact: false,
             cuts_times: false,

@@ -95,7 +95,7 @@ impl CsvDecoder {
                 .collect(),
             projection: projection.to_vec(),
             schema: projected_schema(columns, projection),
-            charset: options.declared_charset,
+            charset: options.charset.declared(),
             canonical: CanonicalParser::new(&options),
             runs: Runs::new(&options),
             options,

@@ -367,7 +367,8 @@ pub(super) fn infer(
     let delimiter = delimiter.or_else(|| samples.iter().find_map(layout::detect_delimiter)).unwrap_or(b',');
     let mut options = CsvOptions { delimiter, exact: true, ..user_options.csv.clone().unwrap_or_default() };
     if !user_options.has("csv.unwrap-formulas") {
-        options.unwraps_formulas = samples.iter().all(|sample| sample.bytes.starts_with(b"=\""));
+        let has_formulas = samples.iter().all(|sample| sample.bytes.starts_with(b"=\""));
+        options.charset = options.charset.with_settings(options.charset.declared(), has_formulas);
     }
 
     let analyze = |remainders: &[Remainder]| {
