@@ -38,7 +38,7 @@ MUTATIONS = [
     ("who comes back has missed nothing", "jobmanager/dispatcher/task_managers.rs", "for job in &assigned_jobs {", "for job in assigned_jobs.iter().take(0) {"),
     ("nobody waits for inventories", "jobmanager/job/phase.rs", "let waited = now_ms.saturating_sub(self.since_ms);", "let waited = now_ms.saturating_sub(self.since_ms) + CONNECTED_TIMEOUT_MS;"),
     ("slots that come are not told of", "jobmanager/dispatcher/task_managers.rs", "        self.probe_and_offer(&id);\n        if !has_reconnected {", "        if !has_reconnected {"),
-    ("a job that is cancelled goes on", "jobmanager/dispatcher/jobs.rs", "                if request.state == DesiredState::Canceled {\n", "                if id.0[0] == 0 && request.state == DesiredState::Canceled {\n"),
+    ("a job that is cancelled goes on", "jobmanager/dispatcher/jobs.rs", "            if request.state == DesiredState::Canceled {\n", "            if id.0[0] == 0 && request.state == DesiredState::Canceled {\n"),
     ("a query stays without its client", "jobmanager/dispatcher/requests.rs", "is_some_and(|at| at <= now)", "is_some_and(|at| at <= now && job.cancelled)"),
     ("an answer that is lost costs rows", "../../dataflow/src/api/results.rs", "buffer.acknowledge(request.from);", "buffer.acknowledge(next);"),
     ("a query ends before its client knows", "../../dataflow/src/api/results.rs", "        buffer.frames.is_empty()\n", "        buffer.has_end\n"),

@@ -40,7 +40,7 @@ MUTATIONS = [
     ("timers in memory overtake those on disk", "datastream/src/state/spill/mod.rs", "next_timer(resident).is_none_or(|first| due < first)", "next_timer(resident).is_none_or(|first| first > now)"),
     ("rows of side outputs stay behind", "datastream/src/process/keyed.rs", "        self.runtime.sides.flush();\n        Ok(())\n", "        Ok(())\n"),
     ("the barrier overtakes rows of side outputs", "dataflow/src/processing/output.rs", "        self.drain_sides()?;\n        self.edges.broadcast(control)?;", "        self.edges.broadcast(control)?;"),
-    ("the barrier overtakes rows that wait to be coalesced", "dataflow/src/transport/exchange.rs", "        self.flush()?;\n        let control = ||", "        let control = ||"),
+    ("the barrier overtakes rows that wait to be coalesced", "dataflow/src/transport/exchange.rs", "        self.flush_rows()?;\n        for channel", "        for channel"),
     ("channels are not aligned", "dataflow/src/processing/gate.rs", "if is_ahead || channel.is_blocked() || (channel.has_begun && !self.has_begun) {", "if is_ahead || (channel.has_begun && !self.has_begun) {"),
     ("output is committed before the pointer is written", "dataflow/src/api/sink.rs", "        if !committables.is_empty() {\n", "        if let Some(committer) = self.sink.committer() { committer.commit(&committables)?; }\n        if !committables.is_empty() {\n"),
     ("output is not in the checkpoint", "dataflow/src/api/sink.rs", "        if !committables.is_empty() {\n", "        if false {\n"),
