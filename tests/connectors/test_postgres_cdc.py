@@ -249,6 +249,7 @@ def test_source_identity_is_verified(runner, directory):
         other.port = database.port
         other.start()
         try:
+            other.ask("CREATE TABLE known_copy (id bigint PRIMARY KEY)")
             job.start()
             ends_with(job, "not the database cluster")
         finally:
