@@ -106,7 +106,7 @@ def test_random_prepared_writes_have_postgresqls_results(db: Any, postgres: Any,
             assert tables[0] == tables[1], f"{statement}\n{values}"
 
 
-@pytest.mark.parametrize("prepare_threshold", [0, None], ids=["named", "unnamed"])
+@pytest.mark.parametrize("prepare_threshold", [0, pytest.param(None, marks=pytest.mark.nightly)], ids=["named", "unnamed"])
 def test_executemany_costs_a_fraction_of_literal_statements(host: PostgresCluster, db: Any, prepare_threshold: int | None) -> None:
     db.prepare_threshold = prepare_threshold
     db.execute("CREATE TABLE stock (id bigint PRIMARY KEY, n numeric(10, 2))")

@@ -60,7 +60,6 @@ use self::moves::Balancer;
 use self::operations::{Operation, Operations};
 use self::pending_requests::PendingRequests;
 use self::pending_trigger::PendingTrigger;
-use self::sweep::SweepSchedule;
 use super::job::ManagedJob;
 use super::job::messages::{MasterCommand, MasterId};
 use super::job::phase::Phase;
@@ -114,6 +113,15 @@ pub(crate) struct Dispatcher {
     now: ClockReading,
     /// The effects of the current step.
     effects: Vec<Effect>,
+}
+
+/// When the dispatcher [sweeps](sweep) next.
+#[derive(Default)]
+struct SweepSchedule {
+    /// A routine event causes no sweep before this time.
+    not_before: u64,
+    /// The earliest timer of any job, or the time of a postponed sweep.
+    due: Option<u64>,
 }
 
 /// A registered TaskManager.

@@ -6,7 +6,7 @@
 
 use streamkeeper_dataflow::executor::order::Report;
 
-use super::{Dispatcher, Event};
+use super::{Dispatcher, Event, SweepSchedule};
 use crate::jobmanager::job::messages::MasterAction;
 use crate::rpc::message::FromTaskManager;
 
@@ -15,15 +15,6 @@ const MAX_SWEEP_DELAY_MS: u64 = 250;
 
 /// How often waiting upgrades and stops are checked for a fallback to the last checkpoint.
 const FALLBACK_CHECK_INTERVAL_MS: u64 = 250;
-
-/// When the dispatcher sweeps next.
-#[derive(Default)]
-pub(super) struct SweepSchedule {
-    /// A routine event causes no sweep before this time.
-    not_before: u64,
-    /// The earliest timer of any job, or the time of a postponed sweep.
-    pub(super) due: Option<u64>,
-}
 
 impl Dispatcher {
     /// Whether an event only reports the progress of a healthy cluster.
