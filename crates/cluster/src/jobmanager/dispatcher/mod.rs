@@ -148,15 +148,6 @@ impl TaskManager {
     }
 }
 
-/// When the dispatcher sweeps next.
-#[derive(Default)]
-struct SweepSchedule {
-    /// A routine event causes no sweep before this time.
-    not_before: u64,
-    /// The earliest timer of any job, or the time of a postponed sweep.
-    due: Option<u64>,
-}
-
 impl Dispatcher {
     pub(crate) fn new(
         slots: Arc<Mutex<SlotManager>>,
