@@ -53,7 +53,9 @@ impl CharsetGuess {
             return Self { charset: Charset::new(WINDOWS_1251), is_certain: false };
         }
 
-        let may_be_east_asian = !detected.is_single_byte() || sample.is_paired && !scores.is_empty();
+        // A single character of Shift_JIS or Big5 can look like a sign and a Latin letter.
+        let is_plausible = |score: &Score| sample.is_paired || score.frequent > 0 && !score.has_latin;
+        let may_be_east_asian = !detected.is_single_byte() || scores.iter().any(is_plausible);
         let has_evidence = detected == WINDOWS_1252 || sample.distinct_high_bytes() >= MIN_CERTAIN_LETTERS;
         Self { charset: Charset::new(detected), is_certain: has_evidence && !may_be_east_asian }
     }
