@@ -39,8 +39,8 @@ def cargo_json(*arguments: str) -> Any:
     return json.loads(subprocess.check_output(["cargo", "-q", *arguments], cwd=ROOT, env=environment))
 
 
-def resolved_features(*selection: str) -> dict[Library, list[str]]:
-    graph = cargo_json("test", *selection, "--target", TARGET, "-Zunstable-options", "--unit-graph")
+def resolved_features(*selection: str, command: str = "test") -> dict[Library, list[str]]:
+    graph = cargo_json(command, *selection, "--target", TARGET, "-Zunstable-options", "--unit-graph")
     return {
         Library(unit["pkg_id"], unit["platform"] is None): unit["features"]
         for unit in graph["units"]
@@ -49,12 +49,15 @@ def resolved_features(*selection: str) -> dict[Library, list[str]]:
 
 
 def rebuilt_libraries(crates: list[str], unified: dict[Library, list[str]]) -> dict[Library, list[str]]:
-    """Returns the libraries whose features differ from `unified`, each with the crates whose tests cause that."""
+    """Returns the libraries whose features differ from `unified`, each with the commands that cause that."""
     rebuilt: dict[Library, list[str]] = {}
-    for crate in crates:
-        for library, features in resolved_features("-p", crate).items():
+    commands = {f"cargo test -p {crate}": resolved_features("-p", crate) for crate in crates}
+    # A plain build lacks `test-features`, so it differs if that crate retains the features of a removed dependency.
+    commands["cargo build"] = resolved_features(command="build")
+    for command, libraries in commands.items():
+        for library, features in libraries.items():
             if features != unified.get(library):
-                rebuilt.setdefault(library, []).append(crate)
+                rebuilt.setdefault(library, []).append(command)
     return rebuilt
 
 
@@ -103,7 +106,7 @@ def main() -> int:
     rebuilt = rebuilt_libraries(crates, resolved_features("--workspace")) if arguments.check else unify(crates)
 
     for library, causes in sorted(rebuilt.items()):
-        print(f"{library.package_id.split('#')[1]} is rebuilt for the tests of {', '.join(causes)}")
+        print(f"{library.package_id.split('#')[1]} is rebuilt by {', '.join(causes)}")
     if rebuilt:
         print("Run dist/unify_features.py. Enable the features of our own crates in the [dev-dependencies] of those listed.")
     return 1 if rebuilt else 0
