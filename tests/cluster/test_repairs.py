@@ -21,7 +21,7 @@ psycopg = pytest.importorskip("psycopg")
 SUMS = "SELECT k, CAST(SUM(v) AS STRING) FROM src GROUP BY k"
 TIMED = "k INT, ts TIMESTAMP(3), WATERMARK FOR ts AS ts"
 FUTURE = {"k": 1, "ts": "2099-01-01 00:00:30"}
-GUIDE = Path(ROOT, "docs/guides/repairing-a-job.md")
+GUIDE = Path(ROOT, "docs/tasks/repair-a-job.md")
 INTERVAL = "execution.checkpointing.interval"
 
 

@@ -82,7 +82,7 @@ pub const JOBS: &[Setting] = &[
         Kind::Duration,
         "10 s",
         "how long `upgrade` and `stop` wait for the barrier of their savepoint, before they \
-         [use the last checkpoint](../guides/repairing-a-job.md); `0`: they never use it",
+         [use the last checkpoint](../tasks/repair-a-job.md); `0`: they never use it",
     ),
     setting(
         "execution.checkpointing.dir",
@@ -142,7 +142,8 @@ pub const JOBS: &[Setting] = &[
         UNALIGNED,
         Kind::Boolean,
         "",
-        "whether a late barrier [overtakes the rows](../operations/backpressure.md) that wait for a slow operator",
+        "whether a late barrier [overtakes the rows](../operations/troubleshooting.md#checkpoints-under-backpressure) \
+         that wait for a slow operator",
     )
     .or_by(&["execution.checkpointing.unaligned"])
     .otherwise("`true` for jobs that call user code or a database"),
@@ -218,7 +219,7 @@ pub const JOBS: &[Setting] = &[
         super::RESET_EVENT_TIME,
         Kind::Checked(|value| super::EventTimeReset::parse(value, 0).map(drop)),
         "false",
-        "`true`: a restore [clears the watermarks](../guides/repairing-a-job.md#resetting-event-time) that are \
+        "`true`: a restore [clears the watermarks](../tasks/repair-a-job.md#resetting-event-time) that are \
          in the future; a timestamp: it lowers later watermarks to that time",
     ),
 ];

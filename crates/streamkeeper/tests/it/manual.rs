@@ -58,8 +58,9 @@ fn anchors(page: &str) -> Vec<String> {
 fn manual_links_resolve() {
     let root = repository_root();
     let mut pages = Vec::new();
-    collect_files(&root.join("docs"), "md", &mut pages);
-    collect_files(&root.join("examples"), "md", &mut pages);
+    for directory in ["docs", "examples", "crates"] {
+        collect_files(&root.join(directory), "md", &mut pages);
+    }
     pages.extend(["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"].map(|page| root.join(page)));
     let mut broken = Vec::new();
     for page in &pages {
