@@ -122,7 +122,8 @@ class Trial:
 
 
 def test_work_of_random_queries_grows_linearly(parameters: Callable[..., SimpleNamespace], directory: str) -> None:
-    args = parameters(seeds=("0..7", "0..420"), rules_every=(7, 1))
+    # The quick round takes only the seeds of batch mode, whose work does not depend on the order of the threads.
+    args = parameters(seeds=("0..7", "0..420"), seed_step=(len(MODES), 1), rules_every=(7, 1))
     runner = SqlRunner(args.binary)
     runner.environment = {**os.environ, "STREAMKEEPER_LOG": "warn,streamkeeper_sql_expr::work=debug"}
     rules = rule_names(runner)
@@ -130,7 +131,7 @@ def test_work_of_random_queries_grows_linearly(parameters: Callable[..., SimpleN
     for size in (SMALL_ROWS, LARGE_ROWS):
         write_tables(Path(directory, str(size)), size)
 
-    seeds = range(*map(int, args.seeds.split("..")))
+    seeds = range(*map(int, args.seeds.split("..")), args.seed_step)
     failed = []
     warned = 0
     for seed in seeds:

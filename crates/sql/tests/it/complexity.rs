@@ -15,10 +15,10 @@ use crate::session::run;
 const CHILD_PROCESS_VARIABLE: &str = "STREAMKEEPER_COUNTS_STEPS";
 const ROWS: u64 = 300;
 const GROWTH_FACTOR: u64 = 4;
-const MAX_REPETITIONS: usize = 100;
 
-/// Each query emits a bounded number of rows per input row. `{size}` is a window that grows with the input.
-const QUERIES: &[&str] = &[
+/// The steps of a join differ by a constant factor, depending on which input arrives first. Two runs therefore
+/// cannot be compared. `{size}` is a window that grows with the input.
+const JOIN_QUERIES: &[&str] = &[
     "SELECT a.id FROM t a JOIN t b ON a.k = b.id",
     "SELECT a.id FROM t a LEFT JOIN t b ON a.id = b.id + 1",
     "SELECT a.id FROM t a JOIN t b ON a.few = b.few AND a.s = LOWER(b.s)",
@@ -37,6 +37,13 @@ const QUERIES: &[&str] = &[
     "SELECT id FROM t WHERE k NOT IN (SELECT id FROM updates)",
     "SELECT id FROM t WHERE s NOT IN (SELECT s FROM t WHERE few = 1)",
     "SELECT id FROM t a WHERE NOT EXISTS (SELECT 1 FROM t b WHERE b.few = a.few)",
+];
+const JOIN_ROWS: u64 = 9_600;
+/// A join exceeds this limit if each row visits half a percent of the [`JOIN_ROWS`].
+const MAX_JOIN_STEPS_PER_ROW: u64 = 40;
+
+/// Each query has one input, and emits a bounded number of rows per input row.
+const QUERIES: &[&str] = &[
     "SELECT k FROM (SELECT *, ROW_NUMBER() OVER (ORDER BY n DESC) r FROM counts) WHERE r <= 10",
     "SELECT k FROM (SELECT *, ROW_NUMBER() OVER (ORDER BY few) r FROM updates) WHERE r <= 3",
     "SELECT id FROM (SELECT *, ROW_NUMBER() OVER (ORDER BY id DESC) r FROM t) WHERE r <= few",
@@ -55,8 +62,7 @@ const QUERIES: &[&str] = &[
      PATTERN (A B) DEFINE B AS B.k > A.k)",
 ];
 
-/// Queries that may re-emit their outer rows once per batch of the subquery. Their step counts depend on
-/// which join input arrives first, so they are compared with a fixed bound, and not with another run.
+/// Queries that may re-emit their outer rows once per batch of the subquery.
 const COALESCED_QUERIES: &[&str] = &[
     "SELECT id, id IN (SELECT k FROM t) v FROM t",
     "SELECT id, EXISTS (SELECT 1 FROM t b WHERE b.few = a.few) v FROM t a",
@@ -130,19 +136,11 @@ fn check_growth(queries: &[&str], rows_per_file: u64) {
     tables.iter().for_each(|(path, rows)| write_table(path, *rows, rows_per_file));
     let mut superlinear = String::new();
     for query in queries {
-        let [mut small, large] = tables.each_ref().map(|(path, rows)| steps_of(path, *rows, query));
+        let [small, large] = tables.each_ref().map(|(path, rows)| steps_of(path, *rows, query));
         assert!(small >= ROWS / 2, "only {small} steps were counted in {query}");
 
         // The bound allows for a logarithmic factor.
-        let is_superlinear = |small: u64| 2 * large > 3 * GROWTH_FACTOR * small;
-        // The steps of a join depend on which input arrives first, so the runs must have the same order.
-        // Repeating the large run instead would hide an order that is quadratic.
-        for _ in 0..MAX_REPETITIONS {
-            if is_superlinear(small) {
-                small = small.max(steps_of(&tables[0].0, ROWS, query));
-            }
-        }
-        if is_superlinear(small) {
+        if 2 * large > 3 * GROWTH_FACTOR * small {
             writeln!(superlinear, "{small} steps, and {large} for {GROWTH_FACTOR} times the rows: {query}")
                 .unwrap();
         }
@@ -150,26 +148,30 @@ fn check_growth(queries: &[&str], rows_per_file: u64) {
     assert!(superlinear.is_empty(), "{superlinear}");
 }
 
+fn check_limit(queries: &[&str], rows: u64, rows_per_file: u64, max_steps_per_row: u64) {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("t");
+    write_table(&path, rows, rows_per_file);
+
+    for query in queries {
+        let steps = steps_of(&path, rows, query);
+        assert!(steps >= rows / 2, "only {steps} steps were counted in {query}");
+        assert!(steps <= max_steps_per_row * rows, "{steps} steps for {rows} rows: {query}");
+    }
+}
+
 fn check_all() {
     check_growth(QUERIES, u64::MAX);
     check_growth(BATCHED_QUERIES, SMALL_BATCH_ROWS);
 
+    let rows = GROWTH_FACTOR * ROWS;
+    check_limit(JOIN_QUERIES, JOIN_ROWS, u64::MAX, MAX_JOIN_STEPS_PER_ROW);
+    check_limit(COALESCED_QUERIES, rows, u64::MAX, MAX_COALESCED_STEPS_PER_ROW);
+    check_limit(MOVING_EXTREME_QUERIES, rows, SMALL_BATCH_ROWS / 4, MAX_COALESCED_STEPS_PER_ROW);
+
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("t");
-    let rows = GROWTH_FACTOR * ROWS;
     write_table(&path, rows, u64::MAX);
-    for query in COALESCED_QUERIES {
-        let steps = steps_of(&path, rows, query);
-        assert!(steps <= MAX_COALESCED_STEPS_PER_ROW * rows, "{steps} steps for {rows} rows: {query}");
-    }
-
-    let small_batches = directory.path().join("small");
-    write_table(&small_batches, rows, SMALL_BATCH_ROWS / 4);
-    for query in MOVING_EXTREME_QUERIES {
-        let steps = steps_of(&small_batches, rows, query);
-        assert!(steps <= MAX_COALESCED_STEPS_PER_ROW * rows, "{steps} steps for {rows} rows: {query}");
-    }
-
     let three_json_calls =
         "SELECT JSON_VALUE(s, '$.a') a, JSON_VALUE(s, '$.b') b, JSON_EXISTS(s, '$[0]') c FROM t";
     assert_eq!(steps_of(&path, rows, three_json_calls), rows, "each row is parsed once");
