@@ -3,9 +3,9 @@
 //! The rewrite descends from the subquery's root. It stops at a node that has no rule. Errors further down are
 //! raised at once.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
-use super::failed_rows::{FailedRows, can_read_twice};
+use super::failed_rows::{FailedRows, can_read_twice, merge_paths};
 use super::groups::{capture_aggregate, capture_sort, capture_union};
 use super::postpone::without_checks;
 use super::unchecked::UncheckedPlan;
@@ -78,22 +78,33 @@ pub(crate) fn capture_errors(
         return UncheckedPlan::plain(subquery.clone()).into();
     }
 
-    let capture = |may_divert| {
-        let capturer =
-            Capturer { usage, is_bounded, may_divert, has_join_checks: false, results: HashMap::new() };
-        capturer.capture_root(subquery, width)
-    };
     let can_join = |failed: &FailedRows| {
         // The filters of the outer query are not known yet, and may exclude the failed rows.
         let may_be_excluded = usage == SubqueryUse::Lateral && failed.columns.iter().any(Option::is_some);
         !may_be_excluded && (failed.is_scalable() || is_bounded())
     };
 
-    let captured = capture(!may_join_by_time(subquery, width, outer));
-    if captured.failed.len() <= MAX_FAILURE_PATHS && captured.failed.iter().all(can_join) {
-        return captured;
+    // Each further attempt raises more errors at once.
+    let may_divert = !may_join_by_time(subquery, width, outer);
+    let mut attempts = vec![(may_divert, true), (may_divert, false), (false, false)];
+    attempts.dedup();
+    for (may_divert, may_rewrite_shared) in attempts {
+        let mut capturer = Capturer {
+            usage,
+            is_bounded,
+            may_divert,
+            has_join_checks: false,
+            has_lost_paths: false,
+            shared_nodes: may_rewrite_shared.then(HashSet::new),
+            results: HashMap::new(),
+        };
+        let captured = capturer.capture_root(subquery, width);
+        let is_complete = !capturer.has_lost_paths && !capturer.has_split_shared_node(&captured.rows.plan);
+        if is_complete && captured.failed.iter().all(can_join) {
+            return captured;
+        }
     }
-    capture(false)
+    unreachable!("the last attempt has neither failed rows nor rewritten shared nodes")
 }
 
 /// Whether the subquery may become a window or interval join. A regular join with its failed rows would make
@@ -104,7 +115,7 @@ fn may_join_by_time(subquery: &Plan, width: usize, outer: &[Column]) -> bool {
         || correlated_columns(&mut subquery.clone()).into_iter().any(|at| outer[at].is_time())
 }
 
-fn can_raise_in(plan: &Plan) -> bool {
+pub(super) fn can_raise_in(plan: &Plan) -> bool {
     #[derive(Clone)]
     struct CanRaise(bool);
 
@@ -164,12 +175,16 @@ pub(super) struct Capturer<'a> {
     may_divert: bool,
     /// Whether a condition of the join with the outer rows checks an error column.
     pub(super) has_join_checks: bool,
+    /// Whether [`FailedRows`] above the limit were dropped, so that the result must be discarded.
+    has_lost_paths: bool,
+    /// The digests of the rewritten [`Node::Shared`] nodes. `None` if they must not be rewritten.
+    pub(super) shared_nodes: Option<HashSet<String>>,
     /// The results by node address. The node is retained, so that its address is not reused.
     results: HashMap<(usize, Demand), (PlanRef, CapturedPlan)>,
 }
 
 impl Capturer<'_> {
-    fn capture_root(mut self, subquery: &Plan, width: usize) -> CapturedPlan {
+    fn capture_root(&mut self, subquery: &Plan, width: usize) -> CapturedPlan {
         let consumer = if let SubqueryUse::Value(consumer) = self.usage { consumer } else { Consumer::Join };
         let is_filtered = self.usage == SubqueryUse::SemiJoin && width > 0;
         let demand = Demand { consumer, columns: (0..width).collect(), is_filtered };
@@ -177,6 +192,7 @@ impl Capturer<'_> {
 
         let is_usable =
             self.usage != SubqueryUse::AllRows || self.divert(&mut captured, &Vec::from_iter(0..width));
+        self.limit_paths(&mut captured.failed);
         let can_fail = captured.rows.error_in(0..width).is_some() || !captured.failed.is_empty();
         if is_usable && (can_fail || self.has_join_checks) {
             return captured;
@@ -191,8 +207,7 @@ impl Capturer<'_> {
         }
 
         let mut captured = self.capture_node(plan, demand);
-        // One path above the limit is enough to make `capture_errors` discard the result.
-        captured.failed.truncate(MAX_FAILURE_PATHS + 1);
+        self.limit_paths(&mut captured.failed);
         // The rest of the job can share a node that is unchanged.
         if !captured.has_errors() && !is_correlated_plan(plan) {
             captured = UncheckedPlan::plain(Plan::clone(plan)).into();
@@ -211,6 +226,7 @@ impl Capturer<'_> {
         let mut captured = match &plan.node {
             Node::Calc { .. } => return self.capture_calc(plan, demand),
             Node::Join { .. } => return self.capture_join(plan, demand),
+            Node::Shared { input } => return self.capture_shared(plan, input),
             Node::Aggregate { input, .. } => {
                 let input = self.capture(input, &demand.below(plan));
                 CapturedPlan { rows: capture_aggregate(plan.clone(), input.rows), ..input }
@@ -241,6 +257,12 @@ impl Capturer<'_> {
 
         captured.failed.iter_mut().for_each(|failed| failed.pass(plan));
         captured
+    }
+
+    fn limit_paths(&mut self, paths: &mut Vec<FailedRows>) {
+        merge_paths(paths, MAX_FAILURE_PATHS);
+        self.has_lost_paths |= paths.len() > MAX_FAILURE_PATHS;
+        paths.truncate(MAX_FAILURE_PATHS);
     }
 
     pub(super) fn can_divert(&self, rows: &Plan) -> bool {

@@ -11,6 +11,7 @@ use crate::expr::error_values::{error_if, is_capturable, is_error, is_null, true
 use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::columns::RowDependency;
 use crate::plan::correlated::{equalities, is_correlated, is_correlated_plan};
+use crate::plan::digest::digest;
 use crate::plan::volatile::contains_volatile;
 use crate::plan::{Node, Plan, PlanRef, all_columns};
 
@@ -108,6 +109,16 @@ impl FailedRows {
         below.chain(&self.conditions).flat_map(conjuncts).any(|part| correlation_key(&part).is_some())
     }
 
+    /// Includes the rows of `other`, which has the same source and error, by retaining only what holds for both.
+    fn include(&mut self, other: &Self) {
+        self.conditions.retain(|condition| other.conditions.contains(condition));
+        for (column, of_other) in self.columns.iter_mut().zip(&other.columns) {
+            if column != of_other {
+                *column = None;
+            }
+        }
+    }
+
     fn condition(&self) -> ScalarExpr {
         let mut conditions = vec![is_error(self.error.clone())];
         conditions.extend_from_slice(&self.conditions);
@@ -118,6 +129,22 @@ impl FailedRows {
     pub(crate) fn into_subquery(self) -> Plan {
         let condition = self.condition();
         self.source.calc(Some(condition), vec![self.error], vec![error_column(0).name])
+    }
+}
+
+/// If there are more than `limit` paths, merges those that carry the same errors. A nested subquery multiplies
+/// them, because its domain is a copy of its outer rows. A merged path may concern more outer rows.
+pub(super) fn merge_paths(paths: &mut Vec<FailedRows>, limit: usize) {
+    if paths.len() <= limit {
+        return;
+    }
+
+    for path in std::mem::take(paths) {
+        let source = digest(&path.source);
+        match paths.iter_mut().find(|other| other.error == path.error && digest(&other.source) == source) {
+            Some(other) => other.include(&path),
+            None => paths.push(path),
+        }
     }
 }
 

@@ -13,7 +13,8 @@
 //!
 //! - `unchecked`: a plan with error columns
 //! - `failed_rows`: a second path for the errors that a node cannot forward in columns
-//! - `capture`: moves the errors inside a subquery to these two, with the rules of `calc`, `joins` and `groups`
+//! - `capture`: moves the errors inside a subquery to these two, with the rules of `calc`, `joins`, `groups`
+//!   and `shared`
 //! - `postpone`: moves each check up to the expression that reads the value
 //!
 //! Invariant: no result depends on a value whose error is set. An error that can take neither path is raised at
@@ -25,6 +26,7 @@ mod failed_rows;
 mod groups;
 mod joins;
 mod postpone;
+mod shared;
 mod unchecked;
 
 pub(crate) use self::capture::{CapturedPlan, Consumer, SubqueryUse, capture_errors};
