@@ -1,4 +1,4 @@
-"""The benchmark suite behind docs/reference/benchmark.md. `python -m benches.suite --help` describes the command.
+"""The benchmark suite behind benches/README.md. `python -m benches.suite --help` describes the command.
 
 - `nexmark`, `kafka`, `freshness`, `dbsp`, `functions`, `everyday`, `backpressure`, `tpch`, `tpch_changelog`: the parts. Each has
   `measure`, and `describe` for its section.

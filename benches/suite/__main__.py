@@ -6,7 +6,7 @@
     python -m benches.suite --publish FILE                              # only writes the pages
 
 Each part's results are printed, and saved to --output. They are also published, which updates benches/suite/results.json,
-docs/reference/benchmark.md, its chart and the README, unless the run was partial or scaled down, the machine was busy, Streamkeeper
+benches/README.md, its summary, the chart and the README, unless the run was partial or scaled down, the machine was busy, Streamkeeper
 failed, or two engines' results differed. The exit code is 1 if results differed. Only on Linux.
 """
 

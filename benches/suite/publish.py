@@ -1,4 +1,4 @@
-"""Turns results into docs/reference/benchmark.md, its chart and the README's headline.
+"""Turns results into benches/README.md, the manual's summary, the chart and the README's headline.
 
 A part's figures and its method are written together, between `<!-- NAME -->` and `<!-- /NAME -->`. A part without results
 leaves its text as it is.
@@ -40,7 +40,18 @@ PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog, "unbounded": unbounded
 PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap, "freshness": freshness, "mirror": mirror}
 PARTS |= {"large-state": large_state, "latency": latency, "idle-tables": idle_tables}
 RESULTS = HERE / "results.json"
-PAGE, CHART, README = ROOT / "docs/reference/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
+PAGE, CHART, README = ROOT / "benches/README.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
+MANUAL_PAGE = ROOT / "docs/reference/benchmark.md"
+# The rows of the manual's summary: a label, a part, and the suffix of the queries that count.
+WORKLOADS = [
+    ("Nexmark, Kafka to Kafka on two TaskManagers", "production", ""),
+    ("Nexmark on files", "nexmark", ""),
+    ("Nexmark on files, parallelism 4", "nexmark-parallel", ""),
+    ("Nexmark on Kafka, exactly-once", "kafka", ""),
+    ("TPC-H over changelogs", "tpch-changelog", ""),
+    ("TPC-H on Parquet, batch mode", "tpch", "/batch"),
+    ("TPC-H on Parquet, streaming mode", "tpch", "/streaming"),
+]
 
 
 def section(name: str, part: Part) -> str:
@@ -70,12 +81,39 @@ def summary(part: Part, setting: str = "") -> str:
         {max(row.ours.peak_mib for row in rows):,.0f} MiB."""
 
 
-def headline(part: Part, deployed: Part | None) -> str:
-    """Leads with the production benchmark if that has results. `part` is Nexmark on files."""
+def workload_table(parts: dict[str, Part]) -> str:
+    """The manual's summary, with the builds and machines that it was measured on."""
+    rows = []
+    runs = set()
+    for label, name, suffix in WORKLOADS:
+        if name not in parts:
+            continue
+        part = parts[name]
+        ratios = [row.ratio for row in part.comparisons if row.ratio and row.query.endswith(suffix)]
+        if not ratios:
+            continue
+
+        digits = 2 if min(ratios) < 1 else 1
+        extremes = f"{min(ratios):.{digits}f} to {max(ratios):.{digits}f}"
+        rows.append([label, part.other_engine, str(len(ratios)), extremes, f"{statistics.geometric_mean(ratios):.{digits}f}"])
+        runs.add(f"{part.environment.build} on {part.environment.machine}")
+
+    table = markdown.table(["workload", "beside", "queries", "ratio", "geometric mean"], rows)
+    return table + "\n\n" + markdown.paragraph(f"Measured with {'; '.join(sorted(runs))}.")
+
+
+def headline(parts: dict[str, Part]) -> str:
+    """Leads with the production benchmark if that has results."""
+    part = parts["nexmark"]
     lead = summary(part)
-    if deployed:
+    if deployed := parts.get("production"):
         lead = summary(deployed, ", from Kafka to Kafka, exactly-once and on two TaskManagers")
         lead += f" On files, as in the chart, the mean is {statistics.geometric_mean(markdown.ratios(part)):.1f}."
+
+    settings = {"nexmark-parallel": "at parallelism 4", "kafka": "with Kafka"}
+    means = [f"{statistics.geometric_mean(markdown.ratios(parts[name])):.1f} {setting}" for name, setting in settings.items() if name in parts]
+    if means:
+        lead += f" The mean ratio is {', and '.join(means)}."
     return "\n\n".join([
         markdown.paragraph(lead),
         "![Streamkeeper's CPU efficiency beside Flink, and its peak memory, for each Nexmark query](docs/images/nexmark.svg)",
@@ -97,7 +135,7 @@ def replace_blocks(path: Path, blocks: dict[str, str]) -> str:
 def pages(parts: dict[str, Part]) -> dict[Path, str]:
     """The contents of the files that depend on the results."""
     blocks = {name: section(name, part) for name, part in parts.items()} | ({"environment": environments(parts)} if parts else {})
-    files = {PAGE: replace_blocks(PAGE, blocks)}
+    files = {PAGE: replace_blocks(PAGE, blocks), MANUAL_PAGE: replace_blocks(MANUAL_PAGE, {"summary": workload_table(parts)})}
     if part := parts.get("nexmark"):
-        files |= {README: replace_blocks(README, {"headline": headline(part, parts.get("production"))}), CHART: chart.draw(part)}
+        files |= {README: replace_blocks(README, {"headline": headline(parts)}), CHART: chart.draw(part)}
     return files

@@ -44,6 +44,7 @@ def test_headline_covers_all_queries_that_both_engines_run(tmp_path):
     readme = " ".join(pages[publish.README].split())
     for figure in ["the 2 of 3 Nexmark queries", "4.0 to 25.0 times", "geometric mean of **10.0**", "5,000 MiB"]:
         assert figure in readme
+    assert "| Flink 2.3.0 | 2 | 4.0 to 25.0 | 10.0 |" in pages[publish.MANUAL_PAGE]
     assert "Flink cannot run q6: `unsupported`" in pages[publish.PAGE]
     assert "Flink cannot run it" in ElementTree.fromstring(pages[publish.CHART]).itertext()
 
