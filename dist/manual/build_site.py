@@ -4,7 +4,7 @@
     dist/manual/build_site.py [DESTINATION]   # default: target/manual
 
 The site's navigation is the index in docs/README.md. Pages keep their paths in the repository, so their links need no
-rewriting.
+rewriting. The internals that the manual links to are an appendix, which the search omits.
 """
 
 from __future__ import annotations
@@ -37,6 +37,13 @@ enable = false
 
 [output.html.playground]
 runnable = false
+
+[output.html.search.chapter]
+"ARCHITECTURE.md" = { enable = false }
+"CONTRIBUTING.md" = { enable = false }
+"benches" = { enable = false }
+"crates" = { enable = false }
+"crates/streamkeeper/examples" = { enable = true }
 """
 
 
@@ -65,8 +72,11 @@ def summary(pages: set[Path]) -> str:
             lines.append(f"- [{entry[1]}]({page.relative_to(ROOT)})")
     if missing := [page.name for page in unlisted if page.is_relative_to(INDEX.parent)]:
         raise RuntimeError(f"docs/README.md does not list {missing}")
-    lines += ["", "# Examples", ""]
-    lines += [f"- [{page.read_text().partition(chr(10))[0].lstrip('# ')}]({page.relative_to(ROOT)})" for page in sorted(unlisted)]
+
+    examples = {page for page in unlisted if "examples" in page.relative_to(ROOT).parts}
+    for title, appendix in [("Examples", examples), ("Internals", unlisted - examples)]:
+        lines += ["", f"# {title}", ""]
+        lines += [f"- [{page.read_text().partition(chr(10))[0].lstrip('# ')}]({page.relative_to(ROOT)})" for page in sorted(appendix)]
     return "\n".join(lines) + "\n"
 
 
@@ -77,6 +87,8 @@ def for_mdbook(page: str) -> str:
         edges = re.findall(r"(?m)^ *(\S+) --> (.+)$", diagram[1])
         return "".join(f"- `{source}` → `{targets.replace(' & ', '`, `')}`\n" for source, targets in edges) or diagram[0]
 
+    # The index becomes the front page, at the site's root.
+    page = re.sub(r"(\]\([./]*)docs/README\.md", r"\1index.md", page)
     # mdBook renders README.md as index.html, but does not adjust the links to it.
     page = re.sub(r"(\]\([^)\s]*)README\.md", r"\1index.md", page)
     return re.sub(r"(?ms)^```mermaid\n(.*?)^```$", edge_list, page)

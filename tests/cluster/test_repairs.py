@@ -21,7 +21,7 @@ psycopg = pytest.importorskip("psycopg")
 SUMS = "SELECT k, CAST(SUM(v) AS STRING) FROM src GROUP BY k"
 TIMED = "k INT, ts TIMESTAMP(3), WATERMARK FOR ts AS ts"
 FUTURE = {"k": 1, "ts": "2099-01-01 00:00:30"}
-GUIDE = Path(ROOT, "docs/tasks/repair-a-job.md")
+DOCS = Path(ROOT, "docs")
 INTERVAL = "execution.checkpointing.interval"
 
 
@@ -151,7 +151,7 @@ def test_materialized_table_resumes_with_a_new_password(new_job, cluster, databa
         return next(table for table in cluster.get("/v1/streamkeeper/tables")["tables"] if table["name"] == "totals")
 
     refresh_job = table()["jobid"]
-    script = re.search(r"(?s)```sql(.*?)```", GUIDE.read_text())[1]
+    script = re.search(r"(?s)```sql\n(ALTER TABLE.*?)```", (DOCS / "guides/materialized-tables.md").read_text())[1]
     if alters:
         script = script.split(";")[0] + "; CREATE OR ALTER MATERIALIZED TABLE totals AS SELECT * FROM orders WHERE k > 0"
     early_changes = cluster.post("/v1/streamkeeper/sql", {"script": script})["changes"]
@@ -428,7 +428,8 @@ def test_reset_to_a_time_keeps_earlier_windows_closed(new_job, binary, cleanup, 
 
 
 def test_commands_of_the_guide(new_job, database):
-    text = GUIDE.read_text()
+    section = (DOCS / "operations/operations.md").read_text().partition("## Running a failed job again")[2].partition("\n## ")[0]
+    text = section + (DOCS / "tasks/repair-a-job.md").read_text()
     blocks = iter(re.findall(r"```sh\n(.*?)```", text, re.DOTALL))
     job = new_job(windows("TUMBLE", 5), TIMED)
 
@@ -446,7 +447,7 @@ def test_commands_of_the_guide(new_job, database):
     database.execute(f"ALTER TABLE {job.name} ADD CONSTRAINT small CHECK (k < 10)")
     job.put(*at(6, 10))
     job.await_error()
-    assert "small" in run_next_block()
+    assert "small" in job.command("info JOB") + job.command("events JOB")
     database.execute(f"ALTER TABLE {job.name} DROP CONSTRAINT small")
     run_next_block()
     job.await_rows({5: 1, 10: 2})

@@ -167,7 +167,7 @@ def test_each_example_is_in_one_group_here_and_in_the_guide(version):
     installed = {str(path.relative_to(directory)) for path in directory.rglob("*.py")}
     assert sorted(installed | {ONLY_IN_FLINK_2}) == sorted([*NATIVE, *ON_FLINK])
 
-    section = (ROOT / "docs/guides/from-flink.md").read_text().partition("## PyFlink's examples")[2].partition("\n## ")[0]
+    section = (ROOT / "crates/cli/INTERNALS.md").read_text().partition("## PyFlink's examples")[2].partition("\n## ")[0]
     native, on_flink = section.split("**On Flink**")
     assert set(re.findall(r"`([\w/]+\.py)`", native)) == set(NATIVE)
     assert set(re.findall(r"`([\w/]+\.py)`", on_flink)) == set(ON_FLINK)

@@ -1,88 +1,28 @@
-"""Follows each tutorial literally, in an empty directory.
+"""Follows each tutorial literally, in an empty directory."""
 
-A block after "Save this as `NAME`:" becomes that file. The commands of all `console` blocks run in one shell, and must succeed. A
-command with output is repeated until it prints that, as a reader would; `…` stands for any text within a line.
-"""
-
-import contextlib
 import json
-import os
 import random
-import re
-import signal
 import subprocess
 import time
-from pathlib import Path
 
 import pytest
 
 from harness.job import Job, wait_for
+from harness.manual import BLOCK, LOOPBACK_UP, OUTPUT_TIMEOUT_S, follow
 from harness.paths import ROOT
 from harness.runner import SqlRunner
-
-BLOCK = re.compile(r"(?ms)(?:^Save this as `([^`]+)`:\n\n)?^```(\w+)\n(.*?)^```$")
-OUTPUT_TIMEOUT_S = 120
-# Tutorials with fixed ports run in a network namespace of their own.
-LOOPBACK_UP = ["ip", "link", "set", "lo", "up"]
-
-
-class Shell:
-    def __init__(self, process, output):
-        self.process, self.output = process, output
-
-    def run(self, command):
-        """Returns the exit code and the output, without trailing spaces."""
-        self.process.stdin.write(f"{{ {command}\n}} </dev/null >{self.output} 2>&1; echo $?\n")
-        self.process.stdin.flush()
-        code = int(self.process.stdout.readline())
-        return code, re.sub(r"(?m) +$", "", self.output.read_text()).strip("\n")
-
-    def expect(self, command, expected):
-        pattern, deadline = ".*".join(map(re.escape, expected.split("…"))), time.monotonic() + OUTPUT_TIMEOUT_S
-        while True:
-            code, output = self.run(command)
-            if code == 0 and (not expected or re.fullmatch(pattern, output)):
-                return
-            assert expected, f"$ {command}\nexited with {code}:\n{output}"
-            assert time.monotonic() < deadline, f"$ {command}\nprinted:\n{output}\ninstead of:\n{expected}"
-            time.sleep(0.5)
-
-
-def follow(page, binary, directory, replacements=()):
-    text = (ROOT / "docs/tutorials" / page).read_text()
-    for old, new in replacements:
-        text = text.replace(old, new)
-    programs, work = Path(directory, "bin"), Path(directory, "work")
-    programs.mkdir()
-    work.mkdir()
-    (programs / "streamkeeper").symlink_to(binary)
-    environment = os.environ | {"PATH": f"{programs}:{os.environ['PATH']}"}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(["bash"], cwd=work, env=environment, start_new_session=True, **pipes) as process:
-        shell = Shell(process, Path(directory, "output"))
-        try:
-            for name, language, content in BLOCK.findall(text):
-                if name:
-                    (work / name).write_text(content)
-                elif language == "console":
-                    for step in re.split(r"(?m)^\$ ", content)[1:]:
-                        command, _, expected = step.partition("\n")
-                        shell.expect(command, expected.rstrip("\n"))
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
 
 
 @pytest.mark.netns
 @pytest.mark.needs("postgres")
 def test_first_job(binary, directory):
     subprocess.run(LOOPBACK_UP, check=True)
-    follow("first-job.md", binary, directory)
+    follow("tutorials/first-job.md", binary, directory)
 
 
 def test_lakehouse(binary, directory, kafka, postgres):
     kafka.create("orders")
-    follow("lakehouse.md", binary, directory, [("localhost:9092", kafka.address), ("5432", str(postgres.port))])
+    follow("tutorials/lakehouse.md", binary, directory, [("localhost:9092", kafka.address), ("5432", str(postgres.port))])
 
 
 def lakehouse_with_updated_orders(directory, kafka, postgres):
@@ -168,4 +108,4 @@ def test_lakehouse_at_parallelism_4_while_foreign_keys_change(parameters, direct
 @pytest.mark.netns
 def test_high_availability(binary, directory):
     subprocess.run(LOOPBACK_UP, check=True)
-    follow("high-availability.md", binary, directory)
+    follow("tutorials/high-availability.md", binary, directory)

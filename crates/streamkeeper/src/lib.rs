@@ -102,6 +102,7 @@ pub use streamkeeper_datastream as datastream;
 /// Compiles the manual's examples as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guides/datastream.md")]
+#[doc = include_str!("../examples/README.md")]
 struct Manual;
 
 #[cfg(feature = "cluster")]

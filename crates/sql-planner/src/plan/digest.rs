@@ -2,8 +2,8 @@
 //! identical subplans are recognized.
 //!
 //! Invariants: the text covers everything that a plan's rows depend on, so plans with equal digests produce
-//! the same rows. The text is built explicitly here, without `Debug` output or names that a user can change
-//! without changing the rows. A checkpoint can be restored only while its operators' texts stay the same.
+//! the same rows. It has no name that a user can change without changing the rows. A checkpoint can be
+//! restored only while its operators' texts stay the same, including the few parts that are `Debug` output.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -58,7 +58,7 @@ fn anchors(page: &str) -> Vec<String> {
 fn manual_links_resolve() {
     let root = repository_root();
     let mut pages = Vec::new();
-    for directory in ["docs", "examples", "crates"] {
+    for directory in ["docs", "examples", "crates", "benches"] {
         collect_files(&root.join(directory), "md", &mut pages);
     }
     pages.extend(["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"].map(|page| root.join(page)));
