@@ -20,7 +20,7 @@ use crate::plan::changelog::is_changelog;
 use crate::plan::digest::{fingerprint, table_text};
 use crate::plan::features::Feature;
 use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Table};
+use crate::plan::{Node, Plan, Table};
 use crate::planner_config::PlannerConfig;
 
 /// The hexadecimal digits of a table's id. Ids are short because a job's spec has one for each table.
@@ -109,10 +109,23 @@ fn declared_slot(table: &Table) -> Option<&String> {
     table.options.get(table.capabilities().sharing?.slot_option?)
 }
 
+/// Whether the user wants checkpoints to fall between the table's transactions. `None` if the user has not chosen.
+/// The table's option overrides the job's setting.
+fn wants_whole_transactions(table: &Table, config: &PlannerConfig) -> Option<bool> {
+    match table.options.get(MAX_CHECKPOINT_DELAY) {
+        Some(delay) => Some(!parse_duration(delay).is_ok_and(|delay| delay.is_zero())),
+        None => config.pacing.is_unaligned.map(|is_unaligned| !is_unaligned),
+    }
+}
+
 /// Whether the user lets checkpoints fall within the table's transactions.
-pub(crate) fn tears_transactions(table: &Table) -> bool {
-    let delay = table.options.get(MAX_CHECKPOINT_DELAY);
-    delay.is_some_and(|delay| parse_duration(delay).is_ok_and(|delay| delay.is_zero()))
+pub(crate) fn tears_transactions(table: &Table, config: &PlannerConfig) -> bool {
+    wants_whole_transactions(table, config) == Some(false)
+}
+
+fn is_remote_lookup(plan: &Plan) -> bool {
+    let Node::LookupJoin { table, .. } = &plan.node else { return false };
+    tables(table).into_iter().any(|table| table.capabilities().is_remote)
 }
 
 impl Readers {
@@ -161,7 +174,7 @@ impl Readers {
         for plan in sink.plan.nodes() {
             match &plan.node {
                 Node::Scan { table, .. }
-                    if tears_transactions(table) || watermark_options::is_aligned(table) =>
+                    if tears_transactions(table, config) || watermark_options::is_aligned(table) =>
                 {
                     return false;
                 }
@@ -176,9 +189,14 @@ impl Readers {
 
         // The changelog of a query on one table is deterministic, and its readers may rely on each change.
         let shows_history = delivery.kind != SinkKind::Upsert || sink.table.capabilities().needs_every_change;
+        // A lookup reads outside the table's transactions, so no boundary makes its rows consistent. It is also
+        // slow, and aligned checkpoints would wait for its whole backlog.
+        let prefers_unaligned = sink.plan.nodes().into_iter().any(is_remote_lookup)
+            && tables(&sink.plan).into_iter().all(|table| wants_whole_transactions(table, config).is_none());
+
         let has_one_reader = keys.len() == 1 && !keys.contains(&None);
         let names = BTreeSet::from_iter(tables(&sink.plan).into_iter().map(Table::name));
-        combines_rows && has_one_reader && (names.len() > 1 || !shows_history)
+        combines_rows && has_one_reader && (names.len() > 1 || !(shows_history || prefers_unaligned))
     }
 
     /// Adds the tables that a sink reads.

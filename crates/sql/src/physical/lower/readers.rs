@@ -231,7 +231,8 @@ impl Lowering<'_> {
         has_undo_log: bool,
     ) -> Option<PhysicalNode> {
         if has_committer {
-            let is_aligned = |table: &Table| self.reader_of(table).is_some() && !tears_transactions(table);
+            let is_aligned =
+                |table: &Table| self.reader_of(table).is_some() && !tears_transactions(table, self.config);
             let reads_transactions = tables(&sink.plan).into_iter().any(is_aligned);
             self.plan.requires_alignment |= reads_transactions;
             return None;
