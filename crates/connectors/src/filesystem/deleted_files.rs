@@ -4,23 +4,31 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use streamkeeper_dataflow::backfill::SourceProgress;
+use streamkeeper_dataflow::source::Split;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk;
 use streamkeeper_formats::file::files::{self, InputFile};
 use streamkeeper_types::ConnectorError;
 
-use super::relocation::root;
+use super::relocation::{ListedObject, root};
 use super::shares::{FileNameHash, FileShare, name_hash};
-use super::source::FileEnumeratorState;
-use super::version::Version;
+use super::source::{FileEnumeratorState, decode_split};
+use super::version::{Ending, Version};
+
+/// How far an object store's clock may be ahead of the job's.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// What a checkpoint records about the contents of a file.
 #[derive(Default)]
 struct KnownFile {
     version: Option<Version>,
     min_length: u64,
+    ending: Option<Ending>,
+    /// The location and the listing of a bounded table's object. A copy at another location is newer.
+    object: Option<(PathBuf, ListedObject)>,
 }
 
 impl KnownFile {
@@ -29,10 +37,23 @@ impl KnownFile {
             return Ok(false);
         }
 
-        let Some(version) = &self.version else { return Ok(true) };
-        let tag = if matches!(version, Version::Tagged(_)) { disk::about(&file.path)?.tag } else { None };
-        version.matches_file(&file.path, tag.as_deref())
+        if let Some(ending) = self.ending
+            && !ending.matches_file(&file.path)?
+        {
+            return Ok(false);
+        }
+        if let Some((path, listed)) = &self.object
+            && (file.length != listed.length || (file.path == *path && is_modified_since(path, listed)?))
+        {
+            return Ok(false);
+        }
+        self.version.as_ref().map_or(Ok(true), |version| version.is_current(&file.path))
     }
+}
+
+fn is_modified_since(path: &Path, listed: &ListedObject) -> std::io::Result<bool> {
+    let listed_at = UNIX_EPOCH + Duration::from_millis(listed.listed_ms.unsigned_abs());
+    Ok(disk::about(path)?.modified > Some(listed_at + MAX_CLOCK_SKEW))
 }
 
 type KnownFiles = HashMap<FileNameHash, KnownFile>;
@@ -75,8 +96,14 @@ fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, Know
         Some(FileEnumeratorState::Files { known, .. }) => {
             let of_root = files.entry(known.root.clone()).or_default();
             for (name, (bytes, checksum)) in known.files {
-                let file = KnownFile { version: Some(Version::Begins(bytes, checksum)), min_length: 0 };
-                of_root.insert(name_hash(&known.root, &known.root.join(name)), file);
+                let path = known.root.join(&name);
+                let file = KnownFile {
+                    version: Some(Version::Begins(bytes, checksum)),
+                    min_length: 0,
+                    ending: known.endings.get(&name).copied(),
+                    object: known.objects.get(&name).map(|listed| (path.clone(), *listed)),
+                };
+                of_root.insert(name_hash(&known.root, &path), file);
             }
         }
         Some(FileEnumeratorState::Splits(splits)) => unassigned.extend(splits),
@@ -85,13 +112,19 @@ fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, Know
 
     for split in source.splits.iter().chain(&unassigned) {
         if let Some(share) = FileShare::of(split)? {
-            let of_root = files.entry(share.root).or_default();
+            let of_root = files.entry(share.root.clone()).or_default();
             of_root.extend(share.known.into_iter().map(|name| (name, KnownFile::default())));
+            for payload in share.open {
+                let range =
+                    decode_split(&Split { id: split.id.clone(), payload, watermark: split.watermark })?;
+                if range.position > Some(0) {
+                    of_root.entry(name_hash(&share.root, &range.path)).or_default().version = range.version;
+                }
+            }
             for (name, tail) in share.tails {
-                of_root.insert(
-                    name,
-                    KnownFile { version: tail.version, min_length: tail.position.unwrap_or(0) },
-                );
+                let min_length = tail.position.unwrap_or(0);
+                let ending = share.endings.get(&name).copied();
+                of_root.insert(name, KnownFile { version: tail.version, min_length, ending, object: None });
             }
         }
     }

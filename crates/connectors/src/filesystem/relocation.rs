@@ -9,20 +9,33 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::source::Split;
+use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::file::files::{InputFile, is_glob};
 
 use super::source::{FileRange, decode_split, encode_split};
-use super::version::{FINGERPRINT_BYTES, PrefixChecksum, prefix_checksum};
+use super::version::{Ending, FINGERPRINT_BYTES, PrefixChecksum, prefix_checksum};
 
 /// Fingerprints of files, by name relative to a root directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileFingerprints {
     /// The table's path.
     path: PathBuf,
     pub(super) root: PathBuf,
     pub(super) files: BTreeMap<PathBuf, PrefixChecksum>,
+    /// The endings of the local files that are longer than their fingerprints.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) endings: BTreeMap<PathBuf, Ending>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) objects: BTreeMap<PathBuf, ListedObject>,
+}
+
+/// What a listing has shown of an object. Its ETag would take a request for each object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ListedObject {
+    pub(super) length: u64,
+    pub(super) listed_ms: Timestamp,
 }
 
 /// The directory to which file names are relative: the table's directory, the parent of its single file, or
@@ -39,8 +52,8 @@ pub(super) fn root(path: &Path) -> PathBuf {
 impl FileFingerprints {
     /// Fingerprints the files of the table at `path`.
     pub(super) fn compute(path: &Path, files: &[InputFile]) -> OperatorResult<Self> {
-        let mut fingerprints = Self { path: path.to_owned(), root: root(path), files: BTreeMap::new() };
-        files.iter().try_for_each(|file| fingerprints.add(&file.path))?;
+        let mut fingerprints = Self { path: path.to_owned(), root: root(path), ..Self::default() };
+        files.iter().try_for_each(|file| fingerprints.add(file))?;
         Ok(fingerprints)
     }
 
@@ -54,11 +67,23 @@ impl FileFingerprints {
         self.path == path
     }
 
-    fn add(&mut self, path: &Path) -> OperatorResult<()> {
-        let prefix_checksum = prefix_checksum(path, FINGERPRINT_BYTES)
-            .map_err(|e| OperatorError::recoverable(format!("cannot read {}: {e}", path.display())))?;
+    fn add(&mut self, file: &InputFile) -> OperatorResult<()> {
+        let path = &file.path;
+        let read_error =
+            |error| OperatorError::recoverable(format!("cannot read {}: {error}", path.display()));
         let name = path.strip_prefix(&self.root).unwrap_or(path).to_owned();
-        self.files.insert(name, prefix_checksum);
+
+        self.endings.remove(&name);
+        self.objects.remove(&name);
+        if is_remote(path) {
+            self.objects
+                .insert(name.clone(), ListedObject { length: file.length, listed_ms: SystemClock.now_ms() });
+        } else if file.length > FINGERPRINT_BYTES
+            && let Some(ending) = Ending::of_file(path, None).map_err(read_error)?
+        {
+            self.endings.insert(name.clone(), ending);
+        }
+        self.files.insert(name, prefix_checksum(path, FINGERPRINT_BYTES).map_err(read_error)?);
         Ok(())
     }
 
@@ -78,7 +103,7 @@ impl FileFingerprints {
         };
         let new: Vec<InputFile> = files.into_iter().filter(is_new).collect();
         (self.path, self.root) = (path.to_owned(), root);
-        new.iter().try_for_each(|file| self.add(&file.path))?;
+        new.iter().try_for_each(|file| self.add(file))?;
         Ok(new)
     }
 

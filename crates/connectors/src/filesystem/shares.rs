@@ -1,6 +1,7 @@
 //! Divides the files of a monitored table into shares: disjoint subsets by name hash, one per reader at the
 //! job's start. Each share is an unbounded split.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::relocation::root;
 use super::source::{FileRange, encode_split};
 use super::tail::Tail;
+use super::version::Ending;
 
 /// The magic bytes at the start of a share's payload.
 const MAGIC: &[u8] = b"share2";
@@ -36,6 +38,10 @@ pub(super) struct FileShare {
     pub(super) open: Vec<Vec<u8>>,
     /// The files that were read to their end.
     pub(super) tails: Vec<(FileNameHash, Tail)>,
+    /// The endings of the files in `tails`. They follow the other fields in a payload, where earlier releases
+    /// ignore them.
+    #[serde(skip)]
+    pub(super) endings: HashMap<FileNameHash, Ending>,
 }
 
 /// The state of a share, as stored by earlier builds.
@@ -64,7 +70,7 @@ impl FileShareV1 {
             encode_split(&range).map(|split| split.payload)
         };
         let open = open.into_iter().map(range).collect::<OperatorResult<_>>()?;
-        Ok(FileShare { number, of, root, known, open, tails: Vec::new() })
+        Ok(FileShare { number, of, root, known, open, tails: Vec::new(), endings: HashMap::new() })
     }
 }
 
@@ -91,7 +97,15 @@ impl FileShare {
             let known_names = Vec::new();
             let open = Vec::new();
             let tails = Vec::new();
-            let mut share = Self { number, of, root: root.clone(), known: known_names, open, tails };
+            let mut share = Self {
+                number,
+                of,
+                root: root.clone(),
+                known: known_names,
+                open,
+                tails,
+                endings: HashMap::new(),
+            };
             share.known =
                 known.iter().map(|path| name_hash(&root, path)).filter(|name| share.owns(name)).collect();
             share.to_split()
@@ -108,7 +122,7 @@ impl FileShare {
     }
 
     pub(super) fn to_split(&self) -> OperatorResult<Split> {
-        let payload = postcard::to_extend(self, MAGIC.to_vec()).map_err(|e| {
+        let payload = postcard::to_extend(&(self, &self.endings), MAGIC.to_vec()).map_err(|e| {
             OperatorError::fatal(format!("cannot serialize the list of processed files: {e}"))
         })?;
         Ok(Split { id: self.id(), payload, watermark: MIN_WATERMARK })
@@ -122,7 +136,11 @@ impl FileShare {
             return share.upgrade().map(Some);
         }
         let Some(payload) = split.payload.strip_prefix(MAGIC) else { return Ok(None) };
-        postcard::from_bytes(payload).map(Some).map_err(corrupt)
+        let (mut share, rest): (Self, _) = postcard::take_from_bytes(payload).map_err(corrupt)?;
+        if !rest.is_empty() {
+            share.endings = postcard::from_bytes(rest).map_err(corrupt)?;
+        }
+        Ok(Some(share))
     }
 }
 

@@ -1,10 +1,11 @@
-//! Detects that a file was replaced under the same name, from its first bytes or from an object's ETag.
+//! Detects that a file was replaced under the same name, from its first and last bytes or from an object's ETag.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::tag::continues;
 use streamkeeper_formats::file::zip;
@@ -28,6 +29,44 @@ pub(super) fn prefix_checksum(path: &Path, bytes: u64) -> io::Result<PrefixCheck
     Ok((read.len() as u64, crc32fast::hash(&read)))
 }
 
+/// The number of bytes that an [`Ending`] covers.
+const ENDING_BYTES: u64 = 4096;
+
+/// The end of the part of a local file that a job has read. It distinguishes files with the same leading bytes,
+/// such as two exports of one table. Appending to the file preserves it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Ending {
+    offset: u64,
+    /// The CRC-32 of the bytes just before `offset`.
+    crc: u32,
+}
+
+impl Ending {
+    /// The ending at `offset`, or else at the end of the file. An object, a pipe and a shorter file have none.
+    pub(super) fn of_file(path: &Path, offset: Option<u64>) -> io::Result<Option<Self>> {
+        if is_remote(path) {
+            return Ok(None);
+        }
+        let path = zip::stored_at(path);
+        let metadata = std::fs::metadata(path)?;
+        let offset = offset.unwrap_or(metadata.len());
+        if !metadata.is_file() || metadata.len() < offset {
+            return Ok(None);
+        }
+
+        let mut file = File::open(path)?;
+        let start = file.seek(SeekFrom::Start(offset.saturating_sub(ENDING_BYTES)))?;
+        let mut bytes = Vec::with_capacity(ENDING_BYTES as usize);
+        file.take(offset - start).read_to_end(&mut bytes)?;
+        Ok(Some(Self { offset, crc: crc32fast::hash(&bytes) }))
+    }
+
+    /// Whether the file still has these bytes. A file that has moved to an object store is not verified.
+    pub(super) fn matches_file(self, path: &Path) -> io::Result<bool> {
+        Ok(is_remote(path) || Self::of_file(path, Some(self.offset))? == Some(self))
+    }
+}
+
 /// The identity of a file that has been partly read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Version {
@@ -46,6 +85,12 @@ impl Version {
         }
         let (bytes, hash) = prefix_checksum(path, FINGERPRINT_BYTES)?;
         Ok((bytes > 0).then_some(Self::Begins(bytes, hash)))
+    }
+
+    /// Like [`Self::matches_file`], but fetches an object's ETag.
+    pub(super) fn is_current(&self, path: &Path) -> io::Result<bool> {
+        let tag = if matches!(self, Self::Tagged(_)) { disk::about(path)?.tag } else { None };
+        self.matches_file(path, tag.as_deref())
     }
 
     /// Whether the file at `path` still has this version.

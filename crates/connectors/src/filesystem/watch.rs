@@ -9,6 +9,7 @@
 //! complete when it gets its name.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::path::Path;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
@@ -24,6 +25,7 @@ use super::relocation::root;
 use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, name_hash, replaced_hash};
 use super::source::{FileRange, FileSource, decode_split, encode_split};
 use super::tail::{Change, Tail};
+use super::version::Ending;
 use crate::rate_limit::MonotonicTime;
 
 /// Maximum number of files per share. That many name hashes take 160 MB in each checkpoint.
@@ -220,13 +222,37 @@ impl MonitoredShare {
     fn on_file_finished(&mut self, FinishedFile { path, tail }: FinishedFile) {
         let name = name_hash(&self.share.root, &path);
         let Some(ObservedLength { length, since_ms }) = self.open.remove(&name) else { return };
+        if let Err(error) = self.update_ending(name, &path, tail.position) {
+            // The file may have just been deleted, which a backfill notices too.
+            tracing::debug!("cannot read the end of {}: {error}", path.display());
+        }
+
         self.tails.insert(name, (Tail { length, ..tail }, since_ms));
         if self.tails.len() > 2 * MAX_TAILS {
             let mut tails: Vec<_> = std::mem::take(&mut self.tails).into_iter().collect();
             tails.sort_by_key(|(_, (_, since_ms))| std::cmp::Reverse(*since_ms));
             tails.truncate(MAX_TAILS);
             self.tails = tails.into_iter().collect();
+            self.share.endings.retain(|name, _| self.tails.contains_key(name));
         }
+    }
+
+    /// Moves a file's ending to `position`. A file that has lost its previous ending only seemed to grow.
+    fn update_ending(
+        &mut self,
+        name: FileNameHash,
+        path: &Path,
+        position: Option<u64>,
+    ) -> std::io::Result<()> {
+        if let Some(previous) = self.share.endings.get(&name)
+            && !previous.matches_file(path)?
+        {
+            self.known.insert(replaced_hash(name));
+        }
+        if let Some(ending) = Ending::of_file(path, position)? {
+            self.share.endings.insert(name, ending);
+        }
+        Ok(())
     }
 }
 
@@ -254,8 +280,15 @@ impl SourceReader<RecordBatch> for WatchingReader {
                 range.path = root.join(name);
             }
             files.add_split(encode_split(&range)?)?;
-            let seen = ObservedLength { length: None, since_ms: Timestamp::MIN };
-            open.insert(name_hash(&root, &range.path), seen);
+            let name = name_hash(&root, &range.path);
+            open.insert(name, ObservedLength { length: None, since_ms: Timestamp::MIN });
+
+            // The reader reports a file that cannot be read.
+            if range.position > Some(0)
+                && range.version.is_some_and(|version| matches!(version.is_current(&range.path), Ok(false)))
+            {
+                share.known.push(replaced_hash(name));
+            }
         }
 
         let known = std::mem::take(&mut share.known).into_iter().collect();
