@@ -207,7 +207,8 @@ def test_reader_of_a_join_without_a_key_survives_an_added_column(new_job, cluste
     assert "no longer complete" in cluster.cli("upgrade", table["jobid"], "-e", definition.format(""), succeeds=False)
 
 
-def test_upgrade_before_the_first_checkpoint_undoes_the_rows_that_it_does_not_replay(new_job):
+@pytest.mark.parametrize(("summand", "action", "total"), [("TRY_CAST", "keeps its state", 1), nightly("2 * CAST", "is backfilled", 2)])
+def test_upgrade_before_the_first_checkpoint_undoes_the_rows_that_it_does_not_replay(new_job, summand, action, total):
     job = new_job("SELECT k, CAST(SUM(CAST(v AS INT)) AS STRING) FROM src GROUP BY k", "k INT, v STRING")
     job.edit("'json'", "'debezium-json'")
     job.set(INTERVAL, "1 h")
@@ -218,10 +219,10 @@ def test_upgrade_before_the_first_checkpoint_undoes_the_rows_that_it_does_not_re
     job.command("cancel JOB")
 
     (job.input / "0002").unlink()
-    job.edit("SUM(CAST", "SUM(TRY_CAST")
+    job.edit("SUM(CAST", f"SUM({summand}")
     job.edit("127.0.0.1", "localhost")
-    assert "keeps its state" in job.command("upgrade JOB -d -f job.sql")
-    job.await_rows({1: 1})
+    assert action in job.command("upgrade JOB -d -f job.sql")
+    job.await_rows({1: total})
 
 
 @pytest.mark.parametrize("how", ["upgrade", nightly("stop")])
@@ -335,6 +336,31 @@ def test_rerun_uses_the_newest_live_configuration(new_job, cluster):
     cluster.cli("config", "rollback", "rates", "1")
     job.command("rerun JOB")
     job.await_rows({1: 1, 2: 2, 3: 3})
+
+
+@pytest.mark.nightly
+def test_in_flight_row_that_fails_with_the_checkpointed_configuration_gets_the_newest(new_job, cluster, database):
+    bad = "CAST(CONFIG('keys', 'bad') AS INT)"
+    job = new_job(f"""SELECT s.k, CAST(n / (s.k - {bad}) AS STRING) FROM (SELECT * FROM src WHERE k > -{bad}) s
+        LEFT JOIN slow FOR SYSTEM_TIME AS OF s.pt ON s.k = slow.k""", "k INT, pt AS PROCTIME()")
+    database.execute(f"""CREATE TABLE pause AS SELECT 0.1 AS seconds; CREATE TABLE ids (k int PRIMARY KEY);
+        INSERT INTO ids SELECT generate_series(1, 3000); ANALYZE ids;
+        CREATE FUNCTION nap() RETURNS int STABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(seconds) FROM pause; RETURN 0; END';
+        CREATE VIEW slow AS SELECT k, nap() AS n FROM ids; GRANT SELECT ON slow, pause TO {job.name}""")
+    job.edit("INSERT INTO", "CREATE TEMPORARY TABLE slow (k INT, n INT) WITH ('connector' = 'jdbc', 'table-name' = 'slow', 'username' = 'postgres', "
+             f"'password' = 'unused', 'url' = 'jdbc:postgresql://127.0.0.1:{database.info.port}/postgres'); INSERT INTO")
+    cluster.cli("config", "set", "keys", "bad=3000")
+    job.put(*({"k": k} for k in range(1, 3001)))
+    job.run("-p", "1")
+    until("the rows are queued", job.rows)
+    job.checkpoint()
+
+    cluster.cli("config", "set", "keys", "bad=0")
+    cluster.kill()
+    database.execute("DELETE FROM pause")
+    cluster.start()
+    until("all rows are written", lambda: len(job.rows()) == 3000)
+    assert "retrying with the newest" in (cluster.directory / "log").read_text()
 
 
 def test_ended_job_is_resumed_only_once(new_job):

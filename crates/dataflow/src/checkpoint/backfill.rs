@@ -203,14 +203,31 @@ pub fn unneeded_operators(
     manifest.operators.iter().filter(is_unneeded).cloned().collect()
 }
 
+/// The checkpoints of 0.2.0 and earlier do not describe their sinks, so only the uids show a change.
+fn changed_operator_warnings(sinks: &[SinkResult], manifest: &Manifest) -> Vec<String> {
+    let stored = BTreeSet::from_iter(manifest.operators.iter().cloned());
+    let changed = sinks.iter().filter(|sink| !sink.is_append_only && !sink.operators.is_subset(&stored));
+    let warning = |sink: &SinkResult| {
+        format!(
+            "sink {} may differ from its query's result: its query or a table option has changed, and the state of \
+             an earlier release does not show which. A restore neither corrects nor deletes existing rows. To \
+             rebuild them, run `streamkeeper upgrade JOB -f FILE --reread` on a cluster",
+            sink.name
+        )
+    };
+    changed.map(warning).collect()
+}
+
 /// A warning for each sink that will not hold its query's result if `graph` restores this checkpoint.
 pub fn restore_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
-    let (Some(info), Some(stored)) = (graph.plan_info(), StoredPlan::from_manifest(manifest)) else {
-        return Vec::new();
-    };
-    if stored.results.is_empty() || has_unpublished_backfill(graph, manifest) {
+    let Some(info) = graph.plan_info() else { return Vec::new() };
+    if has_unpublished_backfill(graph, manifest) {
         return Vec::new();
     }
+    let stored = match StoredPlan::from_manifest(manifest) {
+        Some(stored) if !stored.results.is_empty() => stored,
+        _ => return changed_operator_warnings(&info.results, manifest),
+    };
 
     let mut warnings = Vec::new();
     let replaced = resnapshotted_sinks(&info.results, manifest);
@@ -219,11 +236,12 @@ pub fn restore_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
             info.results.iter().any(|sink| sink.name == change.sink && !sink.undo_targets.is_empty());
         let remedy = match change.action {
             _ if replaced.iter().any(|sink| sink.name == change.sink) => continue,
-            // The undo log of the changes after a savepoint expires with the job's checkpoints.
+            // The history of a savepoint is limited, and belongs to one checkpoint directory.
             SinkAction::Keep if needs_undo_log && manifest.kind == BarrierKind::Savepoint => {
                 warnings.push(format!(
-                    "sink {} can retain rows that were written after this savepoint, if its job continued. To remove \
-                     them, run `streamkeeper upgrade JOB -f FILE --reread` on the restored job",
+                    "sink {} is reverted to this savepoint as far as its undo log reaches: at most a day, and up to a \
+                     change of the query. To remove later rows, run `streamkeeper upgrade JOB -f FILE --reread` on \
+                     the restored job",
                     change.sink
                 ));
                 continue;

@@ -185,6 +185,12 @@ impl CheckpointStorage {
         })
     }
 
+    /// A handle of another lineage in the same directory.
+    pub(super) fn of_lineage(&self, lineage: &str) -> Result<Self, Error> {
+        let location = FilePath::new(&self.location).with_file_name(lineage).display().to_string();
+        Ok(Self { location, lineage: lineage.to_owned(), local: None, ..self.with_own_runtime()? })
+    }
+
     /// Enables local recovery: written state is also copied to `directory`, and a restore reads the copy if
     /// it is intact.
     #[doc(hidden)]

@@ -4,20 +4,24 @@
 //!   checkpoints.
 //! - `_undo/<target>/` has the *initial* segments, which precede a job's first completed
 //!   checkpoint. They belong to no lineage, so that a new run with the same result finds them.
+//! - `_history/<savepoint>/` has copies of the segments that follow a recent savepoint; see `history`.
 //!
 //! Invariant: a segment names the last barrier before it, and the id of that barrier is never reused. The
 //! segments with at least a checkpoint's id are therefore exactly those that were written after it.
 
+mod history;
 mod segment;
 mod subtask_log;
 
-use std::io;
 use std::path::Path as FilePath;
+use std::{fmt, io};
 
-use object_store::ObjectStoreExt;
+use bytes::Bytes;
 use object_store::path::Path;
+use object_store::{ObjectMeta, ObjectStoreExt};
 use streamkeeper_files::{disk, explain};
 
+pub(crate) use self::history::SavepointHistories;
 use self::segment::SegmentName;
 pub use self::subtask_log::StoredUndoLogs;
 use super::listing::LineageListing;
@@ -55,6 +59,10 @@ fn group_segments(mut segments: Vec<Segment>) -> Vec<Vec<SegmentName>> {
         }
     }
     groups
+}
+
+fn child(directory: &Path, name: impl fmt::Display) -> Path {
+    directory.parts().chain(Path::from(name.to_string()).parts()).collect()
 }
 
 /// Treats a missing file or directory as empty.
@@ -105,10 +113,32 @@ pub(super) fn expired_segments(
 }
 
 impl CheckpointStorage {
-    fn list_segments(&self, directory: &Path) -> Result<Vec<Segment>, Error> {
+    fn list_log_files(&self, directory: &Path) -> Result<Vec<ObjectMeta>, Error> {
         let objects = self.runtime.block_on(disk::list_objects(&*self.store, directory));
+        objects.map_err(|error| self.read_error(LOG_DIRECTORY, explain(&error)))
+    }
+
+    fn read_log_file(&self, path: &Path) -> Result<Bytes, Error> {
+        let bytes = self.runtime.block_on(async { self.store.get(path).await?.bytes().await });
+        bytes.map_err(|error| self.read_error(LOG_DIRECTORY, explain(&error)))
+    }
+
+    fn put_log_file(&self, path: &Path, bytes: Vec<u8>, checkpoint: CheckpointId) -> Result<(), Error> {
+        let written = self.runtime.block_on(self.store.put(path, bytes.into()));
+        written.map(drop).map_err(|error| Error::CheckpointWrite {
+            checkpoint,
+            location: self.location.clone(),
+            reason: explain(&error),
+        })
+    }
+
+    fn read_segments(&self, directory: &Path, names: &[SegmentName]) -> Result<Vec<Bytes>, Error> {
+        self.request_all(names, |name| self.read_log_file(&child(directory, name)))
+    }
+
+    fn list_segments(&self, directory: &Path) -> Result<Vec<Segment>, Error> {
         let mut segments = Vec::new();
-        for object in objects.map_err(|error| self.read_error(LOG_DIRECTORY, explain(&error)))? {
+        for object in self.list_log_files(directory)? {
             if let Some(name) = object.location.filename().and_then(SegmentName::parse) {
                 segments.push(Segment { name, bytes: object.size });
             }
@@ -157,10 +187,7 @@ impl CheckpointStorage {
             let merged = self.request_all(&group, read)?.concat();
             let path =
                 self.path(&format!("{LOG_DIRECTORY}/{}", SegmentName { barrier: checkpoint, ..group[0] }));
-            if let Err(error) = self.runtime.block_on(self.store.put(&path, merged.into())) {
-                let location = self.location.clone();
-                return Err(Error::CheckpointWrite { checkpoint, location, reason: explain(&error) });
-            }
+            self.put_log_file(&path, merged, checkpoint)?;
         }
         Ok(())
     }

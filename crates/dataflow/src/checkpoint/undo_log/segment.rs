@@ -23,9 +23,21 @@ pub(super) struct Writer {
     pub(super) first_key_group: u64,
     pub(super) end_key_group: u64,
     pub(super) max_parallelism: u64,
+    /// The hash of the log's target. The names of earlier builds lack it.
+    pub(super) target: Option<u64>,
 }
 
 impl Writer {
+    /// The writer of a segment that is imported from a savepoint's history. Its target stands for its operator,
+    /// whose uid may have changed several times since the savepoint.
+    pub(super) fn in_history(self) -> Option<Self> {
+        self.target.map(|target| Self { operator: target, restored_operator: target, ..self })
+    }
+
+    pub(super) fn is_from_history(&self) -> bool {
+        self.target == Some(self.operator)
+    }
+
     /// Whether the two writers can own the same key.
     pub(super) fn shares_keys_with(&self, other: &Self) -> bool {
         self.max_parallelism != other.max_parallelism
@@ -48,7 +60,7 @@ impl SegmentName {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let mut parts = name.split('-');
         let mut next = || u64::from_str_radix(parts.next()?, 16).ok();
-        let parsed = Self {
+        let mut parsed = Self {
             barrier: next()?,
             writer: Writer {
                 restored: next()?,
@@ -58,9 +70,13 @@ impl SegmentName {
                 first_key_group: next()?,
                 end_key_group: next()?,
                 max_parallelism: next()?,
+                target: None,
             },
             sequence: next()?,
         };
+        if let Some(target) = parts.next() {
+            parsed.writer.target = Some(u64::from_str_radix(target, 16).ok()?);
+        }
         parts.next().is_none().then_some(parsed)
     }
 }
@@ -71,7 +87,8 @@ impl fmt::Display for SegmentName {
         write!(f, "{barrier:x}-{:x}-{:x}-", writer.restored, writer.id)?;
         write!(f, "{:x}-{:x}-", writer.operator, writer.restored_operator)?;
         write!(f, "{:x}-{:x}-", writer.first_key_group, writer.end_key_group)?;
-        write!(f, "{:x}-{sequence:x}", writer.max_parallelism)
+        write!(f, "{:x}-{sequence:x}", writer.max_parallelism)?;
+        writer.target.map_or(Ok(()), |target| write!(f, "-{target:x}"))
     }
 }
 

@@ -13,7 +13,7 @@ use object_store::path::Path;
 use streamkeeper_files::{disk, explain};
 
 use super::segment::{SegmentName, Writer, decode_records, encode_record, name_hash};
-use super::{LOG_DIRECTORY, Segment, group_segments};
+use super::{LOG_DIRECTORY, Segment, child, group_segments};
 use crate::base::error::{Error, OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
 use crate::base::notice;
@@ -110,6 +110,7 @@ impl UndoLogStore for StoredUndoLogs {
             first_key_group: scope.key_groups.start.into(),
             end_key_group: scope.key_groups.end.into(),
             max_parallelism: scope.max_parallelism.into(),
+            target: Some(name_hash(&scope.target)),
         };
         let initial_name = format!("{INITIAL_DIRECTORY}/{:x}", name_hash(&scope.target));
         Ok(Box::new(SubtaskLog {
@@ -121,10 +122,6 @@ impl UndoLogStore for StoredUndoLogs {
             has_completed_checkpoint: false,
         }))
     }
-}
-
-fn child(directory: &Path, name: impl fmt::Display) -> Path {
-    directory.parts().chain(Path::from(name.to_string()).parts()).collect()
 }
 
 struct SubtaskLog {
@@ -143,6 +140,7 @@ impl SubtaskLog {
         // The initial segments are selected by their directory, because a changed option changes the uid.
         let is_same_operator = self.is_fresh_start
             || other.operator == own.operator
+            || (other.is_from_history() && other.target == own.target)
             || [other.operator, other.restored_operator].contains(&own.restored_operator);
         is_same_operator && other.shares_keys_with(own)
     }
@@ -167,12 +165,6 @@ impl SubtaskLog {
             *listing = Some(self.task.storage.list_segments(&self.directory)?);
         }
         Ok(listing.iter().flatten().copied().filter(is_needed).collect())
-    }
-
-    fn get(&self, path: &Path) -> Result<Bytes, Error> {
-        let storage = &self.task.storage;
-        let bytes = storage.runtime.block_on(async { storage.store.get(path).await?.bytes().await });
-        bytes.map_err(|error| storage.read_error(LOG_DIRECTORY, explain(&error)))
     }
 
     fn put(&self, directory: &Path, segment: &Bytes) -> OperatorResult<()> {
@@ -227,7 +219,7 @@ impl UndoLog for SubtaskLog {
 
         for group in group_segments(segments).iter().rev() {
             interrupt::check()?;
-            let contents = self.task.storage.request_all(group, |name| self.get(&child(directory, name)));
+            let contents = self.task.storage.read_segments(directory, group);
             for (name, bytes) in group.iter().zip(contents.map_err(OperatorError::recoverable)?).rev() {
                 let Some(records) = decode_records(&bytes) else {
                     return Err(OperatorError::fatal(format!(

@@ -9,9 +9,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, StopReason};
+use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, RestoredConfig, StopReason};
 use crate::base::error::Error;
 use crate::base::ids::{CheckpointId, TaskId};
+use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 use crate::checkpoint::coordinator::{Effect, Event};
 use crate::checkpoint::plan::manifest_entry;
@@ -78,6 +79,9 @@ impl Master {
                     self.broadcast(&Order::Kept(barrier.checkpoint));
                 }
                 Effect::Completed(barrier) => {
+                    if barrier.config == *self.coordinator.snapshot() {
+                        self.restored_config = RestoredConfig::Newest;
+                    }
                     self.broadcast(&Order::Completed(barrier.checkpoint));
                     if barrier.kind.ends_job() {
                         stop = Some(StopReason::Finished);
@@ -229,7 +233,15 @@ impl Master {
         let storage = self.storage.clone();
         let handover = self.handover.clone();
         let events = self.events.clone();
+        let histories = self.histories.clone();
+        let latest = self.latest;
         let write = move || {
+            if let Some(histories) = histories
+                && let Err(error) = lock(&histories).on_checkpoint(&mut manifest, latest)
+            {
+                tracing::warn!("cannot retain the undo log that follows the job's savepoints: {error}");
+            }
+
             let write_all = || {
                 let savepoint_storage = savepoint.as_deref().map(savepoint::storage).transpose()?;
                 let target = savepoint_storage.as_ref().unwrap_or(&*storage);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use streamkeeper_files::path::is_remote;
 
-use super::{ENUMERATOR, Event, Master, StopReason, Task};
+use super::{ENUMERATOR, Event, Master, RestoredConfig, StopReason, Task};
 use crate::api::committer::{Committable, Committer};
 use crate::api::sink::COMMITTABLES;
 use crate::api::source::{Assignment, Split, SplitEnumerator};
@@ -134,6 +134,7 @@ impl Master {
                 self.coordinator.start_replay(config, self.clock.steady_ms());
             }
         }
+        self.restore_histories(latest.as_ref().map(|latest| &latest.manifest));
         let splits = self.track_lost_commits(|master| master.prepare_all(vertices, latest.as_ref()))?;
 
         let mut limits = BTreeMap::new();
@@ -191,16 +192,32 @@ impl Master {
         Ok(true)
     }
 
+    /// A savepoint is complete without its history, so a failure does not prevent the restore.
+    fn restore_histories(&self, restored: Option<&Manifest>) {
+        if let Some(histories) = &self.histories
+            && let Err(error) = lock(histories).on_restore(restored, self.clock.now_ms())
+        {
+            self.notices.warn(format_args!(
+                "cannot copy the undo log that follows the savepoint, so upsert sinks can retain later rows: \
+                 {error}. To remove them, run `streamkeeper upgrade JOB -f FILE --reread`"
+            ));
+        }
+    }
+
     /// The live configuration with which restored tasks start. It is the newest one, because the checkpointed
     /// one may be what failed them.
     ///
     /// An in-flight row between two readers of the configuration would then see two revisions. Such a checkpoint
-    /// keeps its configuration, unless it was imported, as by the rerun of a failed job.
-    fn initial_config(&self, restored: Option<&Manifest>) -> Arc<ConfigSnapshot> {
+    /// keeps its configuration until the next barrier, unless that has failed the tasks, or the checkpoint was
+    /// imported, as by the rerun of a failed job.
+    fn initial_config(&mut self, restored: Option<&Manifest>) -> Arc<ConfigSnapshot> {
         let has_several_readers = self.graph.pacing().is_some_and(|plan| plan.config_readers > 1);
+        let may_keep = has_several_readers && !matches!(self.restored_config, RestoredConfig::Rejected);
         match restored {
-            Some(manifest) if has_several_readers && has_in_flight(manifest) && manifest.origin.is_none() => {
-                manifest.config.clone().into()
+            Some(manifest) if may_keep && has_in_flight(manifest) && manifest.origin.is_none() => {
+                let config = Arc::new(manifest.config.clone());
+                self.restored_config = RestoredConfig::Checkpointed(Arc::clone(&config));
+                config
             }
             _ => self.coordinator.snapshot().clone(),
         }

@@ -45,6 +45,7 @@ use crate::base::time::{Clock, Timestamp};
 use crate::checkpoint::cleaner::CheckpointCleaner;
 use crate::checkpoint::coordinator::{CheckpointCoordinator, Event};
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
+use crate::checkpoint::undo_log::SavepointHistories;
 use crate::data::element::Barrier;
 use crate::data::live_config::ConfigSnapshot;
 use crate::executor::order::{Order, Report, Worker};
@@ -98,6 +99,15 @@ struct PendingRestart {
     waits_for_slots: bool,
 }
 
+/// The live configuration of the tasks that have restored a checkpoint.
+enum RestoredConfig {
+    Newest,
+    /// They finish their in-flight rows with this configuration of the checkpoint.
+    Checkpointed(Arc<ConfigSnapshot>),
+    /// They have failed with the checkpoint's configuration, so their restart uses the newest one.
+    Rejected,
+}
+
 /// A checkpoint between its trigger and its completion or abort.
 struct PendingCheckpoint {
     barrier: Barrier,
@@ -123,6 +133,9 @@ pub(super) struct Master {
     /// The checkpoints that are exempt from retention because rows were lost after them.
     pinned_checkpoints: Vec<CheckpointId>,
     cleaner: Arc<CheckpointCleaner>,
+    /// Shared with the thread that writes a checkpoint. `None` if the job has no undo log.
+    histories: Option<Arc<Mutex<SavepointHistories>>>,
+    restored_config: RestoredConfig,
     rescue: Rescue,
     /// Whether the next checkpoint must be a full one, because the files of `latest` are lost or hold too
     /// much superseded state.
@@ -267,6 +280,8 @@ impl Master {
         let regions = graph.regions();
         let start = PendingRestart { restart_at: now, waits_for_slots: false };
         let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
+        // Without periodic checkpoints, the sinks log nothing.
+        let histories = job.checkpointing.interval_ms.and_then(|_| SavepointHistories::new(&graph, &storage));
         Ok(Self {
             coordinator: CheckpointCoordinator::new(job.checkpointing.clone(), subtasks, first, now, config)
                 .staying(graph.stays)
@@ -275,6 +290,8 @@ impl Master {
             retained,
             pinned_checkpoints: pinned,
             cleaner: CheckpointCleaner::new(storage.clone(), has_threads, first_known),
+            histories: histories.map(|histories| Arc::new(Mutex::new(histories))),
+            restored_config: RestoredConfig::Newest,
             rescue: Rescue::default(),
             needs_full_checkpoint: false,
             lost_file_failures: 0,
@@ -559,6 +576,13 @@ impl Master {
     fn on_failure(&mut self, task: TaskId, failure: OperatorError) -> Option<StopReason> {
         let is_recoverable = failure.is_recoverable();
         let error = self.task_error(task, failure);
+
+        let is_outdated = matches!(&self.restored_config, RestoredConfig::Checkpointed(config) if config != self.coordinator.snapshot());
+        if is_outdated && !is_recoverable {
+            tracing::warn!("the checkpoint's live configuration is outdated; retrying with the newest one");
+            self.restored_config = RestoredConfig::Rejected;
+            return self.schedule_restart(self.regions.iter().copied().collect(), &error, 0);
+        }
         self.restart_regions(BTreeSet::from([self.regions[task.vertex]]), error, is_recoverable)
     }
 
@@ -572,7 +596,15 @@ impl Master {
     ) -> Option<StopReason> {
         let delay = if is_recoverable { self.count_failure() } else { None };
         let Some(delay_ms) = delay else { return Some(StopReason::Failed(error)) };
+        self.schedule_restart(regions, &error, delay_ms)
+    }
 
+    fn schedule_restart(
+        &mut self,
+        regions: BTreeSet<VertexId>,
+        error: &Error,
+        delay_ms: i64,
+    ) -> Option<StopReason> {
         let what = if regions.len() == 1 { "its region restarts" } else { "all regions restart" };
         tracing::warn!("{error}; {what} in {delay_ms} ms");
         self.metrics.num_restarts.add(1);
