@@ -20,6 +20,7 @@ from harness.shop import COPY, FILTERED, JOINED, NEGATED, TOTALS, open_shop, run
 pytestmark = pytest.mark.needs("postgres")
 
 GUIDE = Path(__file__).parents[2] / "docs/operations/job-upgrades.md"
+LOOKUP = "(SELECT *, PROCTIME() AS pt FROM orders) o JOIN b FOR SYSTEM_TIME AS OF o.pt ON o.id = b.id"
 
 cluster = pytest.fixture(running_cluster, name="cluster", scope="module")
 shop = pytest.fixture(open_shop, name="shop")
@@ -355,6 +356,29 @@ def test_backfill_is_refused_while_a_consumed_file_is_missing(shop, options):
     assert shop.holds("a", "SELECT 3, -3")
 
 
+@pytest.mark.parametrize(("options", "rows"), [
+    ({"source.monitor-interval": "100 ms"}, 401),
+    pytest.param({"source.monitor-interval": "100 ms"}, 400, marks=pytest.mark.nightly),
+    pytest.param({}, 400, marks=pytest.mark.nightly),
+], ids=["longer", "same length", "bounded"])
+def test_backfill_is_refused_if_an_overwritten_file_has_the_same_first_rows(shop, options, rows):
+    def export(ids):
+        Path(shop.directory, "new").write_text("".join(f"{n},1\n" for n in ids))
+        Path(shop.directory, "new").rename(Path(shop.directory, "export"))
+
+    export(range(1, 401))
+    shop.declare("files", "v INT", {"connector": "filesystem", "path": f"{shop.directory}/export", "format": "csv"} | options)
+    shop.run(a="SELECT * FROM files", b=COPY)
+    shop.follows(a="SELECT generate_series(1, 400), 1")
+    shop.command("checkpoint", shop.job)
+    assert "a: is backfilled" in shop.upgrade("--dry-run", a="SELECT id, -v FROM files", b=COPY).stdout
+
+    export(999 if n == 399 else n for n in range(1, rows + 1))
+    shop.follows(a=f"SELECT generate_series(1, {rows}), 1")
+    shop.command("checkpoint", shop.job)
+    assert "overwritten" in shop.upgrade(a="SELECT id, -v FROM files", b=COPY, code=2).stderr
+
+
 @pytest.mark.parametrize("loss", ["deleted", pytest.param("rotated", marks=pytest.mark.nightly)])
 def test_takeover_is_refused_if_a_file_is_lost_during_the_backfill(shop, loss):
     file = Path(shop.directory, "in/log")
@@ -380,6 +404,20 @@ def test_takeover_is_refused_if_a_file_is_lost_during_the_backfill(shop, loss):
     assert "no longer complete" in shop.backfill()["upgrade"]["reason"]
     assert shop.holds("a", expected)
     shop.wait_for_slots(0)
+
+
+@pytest.mark.parametrize(("unaligned", "source", "is_buffered"), [
+    (None, "orders o", True),
+    ("true", "orders o", False),
+    ("true", "orders /*+ OPTIONS('scan.transaction.max-checkpoint-delay' = '1 min') */ o", True),
+    (None, LOOKUP, False),
+    ("false", LOOKUP, True),
+    (None, LOOKUP + " JOIN customers c ON c.id = o.customer", True),
+])
+def test_transactions_stay_whole_unless_checkpoints_must_be_unaligned(shop, unaligned, source, is_buffered):
+    setting = f"SET 'execution.checkpointing.unaligned.enabled' = '{unaligned}';" if unaligned else ""
+    plan = shop.command("sql", "-e", f"{setting} {shop.tables} EXPLAIN INSERT INTO a SELECT customer, SUM(amount) FROM {source} GROUP BY customer")
+    assert ("TransactionBuffer" in plan.stdout) == is_buffered
 
 
 def test_unchanged_insert_keeps_the_state_that_it_has_shared(shop):
@@ -496,14 +534,42 @@ def test_rerun_repairs_the_sink_of_a_rolled_back_takeover(shop):
     shop.wait_for_slots(1)
 
 
+def test_backfill_of_a_materialized_table_is_reported_and_cancelled(shop, cleanup):
+    def table():
+        return next(table for table in shop.cluster.ask("/v1/streamkeeper/tables", timeout=30)["tables"] if table["name"] == "altered")
+
+    definition = "CREATE OR ALTER MATERIALIZED TABLE altered AS "
+    shop.command("sql", "-e", shop.tables.splitlines()[0].replace("TEMPORARY ", "") + definition + COPY)
+    cleanup.callback(shop.command, "sql", "-e", "DROP MATERIALIZED TABLE altered; DROP TABLE orders")
+    shop.run(a="SELECT * FROM altered")
+    shop.follows(a=COPY)
+    shop.job = table()["jobid"]
+
+    with shop.hold_backfills():
+        shop.command("sql", "-e", f"ALTER MATERIALIZED TABLE altered AS {FILTERED}")
+        until("the backfill", lambda: shop.backfill().get("phase") == "FILLING")
+        shop.command("upgrade", shop.job, "--cancel")
+    until("the end of the backfill", lambda: shop.backfill().get("phase") == "DONE")
+    shop.follows(a=COPY)
+    assert not table()["stale"]
+
+    failing = "SET 'table.exec.deferred-errors.timeout' = '100 ms';" + definition + "SELECT id, 1 / amount AS amount FROM orders"
+    assert f"job {shop.job} was not upgraded" in shop.command("upgrade", shop.job, "-e", failing, code=1).stderr
+    upgraded = shop.command("upgrade", shop.job, "-e", definition + FILTERED)
+    assert f"Job {table()['jobid']} runs the new version" in upgraded.stdout
+    shop.follows(a=FILTERED)
+    shop.wait_for_slots(1)
+
+
 @pytest.mark.nightly
-def test_next_leader_retires_a_replaced_refresh_job(shop, monkeypatch):
+@pytest.mark.parametrize("fault", ["table-updated:1", "backfill-phase:2"])
+def test_next_leader_retires_a_replaced_refresh_job(shop, monkeypatch, fault):
     cluster = shop.cluster
     shop.command("sql", "-e", shop.tables.splitlines()[0].replace("TEMPORARY ", "") + f"CREATE MATERIALIZED TABLE swapped AS {COPY}")
     shop.run(a="SELECT * FROM swapped")
     shop.follows(a=COPY)
     with monkeypatch.context() as patch:
-        patch.setenv("STREAMKEEPER_FAULT", "table-updated:1")
+        patch.setenv("STREAMKEEPER_FAULT", fault)
         cluster.kill("jm0")
         cluster.start("jm0")
     cluster.wait_running(shop.job)

@@ -94,6 +94,12 @@ impl JobManagerHandle {
         Ok(selected.filter_map(|intent| T::deserialize(intent).ok()).collect())
     }
 
+    /// Whether an intent is stored. Only an unknown one costs a read.
+    pub(super) fn has_intent(&self, kind: IntentKind, name: &str) -> Result<bool> {
+        let is_cached = self.cache_of(kind).documents.contains_key(name);
+        Ok(is_cached || self.intents::<Value>(kind)?.contains_key(name))
+    }
+
     pub(super) fn write_intent<T: Serialize + Sync>(
         &self,
         kind: IntentKind,

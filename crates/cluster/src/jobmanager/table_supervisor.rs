@@ -1,6 +1,6 @@
 //! The leader's periodic maintenance of materialized tables:
 //!
-//! - A job that recomputes a table replaces the serving job once it has caught up, or is dropped if it fails.
+//! - A job that recomputes a table becomes the shadow job of a [backfill](super::backfill).
 //! - A serving job that fails is replaced by a suspended job, which serves its last checkpoint.
 //! - A plain table's job that has ended is replaced by one that restores its rows.
 //! - A new leader retires the jobs that its predecessor has replaced, but not cancelled.
@@ -16,20 +16,14 @@ use std::time::{Duration, Instant};
 use streamkeeper_coordination::catalog::{Catalog, CatalogObject, Change};
 use streamkeeper_coordination::jobs::{Job, JobState, JobsView};
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardQuery, TableName};
+use streamkeeper_dataflow::queryable::TableName;
 
 use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
 use super::tables::NextRefreshJob;
 use crate::error::Result;
 use crate::job_id::JobId;
-use crate::tables::{
-    RefreshAction, RefreshRequest, Replacement, Staleness, TableDetails, TableMarker, plain,
-};
-use crate::time::now_ms;
-
-/// How long a replacement job may take to catch up with its input. After that it is swapped in anyway.
-const FILL_TIMEOUT_MS: i64 = 3_600_000;
+use crate::tables::{RefreshAction, RefreshRequest, Staleness, TableDetails, TableMarker, plain};
 
 /// The delay before a table whose maintenance has failed is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -48,11 +42,11 @@ pub(super) struct TableSupervisor {
 }
 
 /// A table's catalog object, at the version that was read.
-struct TableEntry<'a> {
-    name: TableName,
-    object: &'a CatalogObject,
-    version: i32,
-    details: TableDetails,
+pub(super) struct TableEntry<'a> {
+    pub(super) name: TableName,
+    pub(super) object: &'a CatalogObject,
+    pub(super) version: i32,
+    pub(super) details: TableDetails,
 }
 
 impl TableSupervisor {
@@ -75,12 +69,10 @@ impl TableSupervisor {
         }
 
         self.failed_at.retain(|_, at| at.elapsed() < RETRY_DELAY);
-        let mut is_filling = false;
         let mut result = Ok(());
         for (database, name, object) in catalog.objects() {
             let Some(details) = TableDetails::from_object(&object.value) else { continue };
             let name = TableName { database: database.to_owned(), name: name.to_owned() };
-            is_filling |= details.next.is_some();
             let table = TableEntry { name, object: &object.value, version: object.version, details };
             if self.failed_at.contains_key(&table.name) {
                 continue;
@@ -99,7 +91,7 @@ impl TableSupervisor {
                 result = Err(error);
             }
         }
-        self.last_idle_inputs = (!is_filling && self.failed_at.is_empty()).then_some(inputs);
+        self.last_idle_inputs = self.failed_at.is_empty().then_some(inputs);
         result
     }
 }
@@ -131,8 +123,8 @@ impl JobManagerHandle {
         if let Some(failed) = serving.filter(|job| has_failed_with_rows(job)) {
             return self.serve_last_checkpoint(table, failed);
         }
-        if let Some(next) = &details.next {
-            return self.check_replacement(table, next);
+        if details.next.is_some() {
+            return self.start_table_backfill(table);
         }
         if details.inputs.is_some() {
             return Ok(());
@@ -148,7 +140,7 @@ impl JobManagerHandle {
     }
 
     /// Writes a table's definition and details, and cancels the jobs that it no longer references.
-    fn update_table(
+    pub(super) fn update_table(
         &self,
         table: &TableEntry<'_>,
         definition: &CatalogObject,
@@ -194,62 +186,6 @@ impl JobManagerHandle {
         let details = TableDetails { job: job.to_string(), stale: Some(stale), ..table.details.clone() };
         self.update_table(table, table.object, &details)
     }
-
-    fn check_replacement(&self, table: &TableEntry<'_>, next: &Replacement) -> Result<()> {
-        let id = next.job.parse::<JobId>().ok();
-        let job = id.map(|id| self.read_job_documents(id)).transpose()?.flatten();
-        let (Some(id), Some(running)) = (id, job.as_ref().filter(|job| job.result.is_none())) else {
-            let reason = format!(
-                "the job of its last ALTER or REFRESH {}. Its previous definition and rows stay in effect",
-                job.as_ref().map_or_else(|| "has disappeared".to_owned(), describe_ending)
-            );
-            let frozen = table.details.stale.clone().filter(|stale| stale.frozen_ms.is_some());
-            let stale = Some(Staleness { reason, frozen_ms: frozen.and_then(|stale| stale.frozen_ms) });
-            return self.update_table(
-                table,
-                table.object,
-                &TableDetails { stale, next: None, ..table.details.clone() },
-            );
-        };
-        if !self.is_filled(&next.job, running) && !self.needs_slots_of(id, &table.details.job)? {
-            return Ok(());
-        }
-        let inputs = Some(next.inputs.clone());
-        let details = TableDetails { job: next.job.clone(), inputs, ..TableDetails::default() };
-        self.update_table(table, &next.definition, &details)
-    }
-
-    /// Whether all shards of a job are readable and have caught up with its input.
-    fn is_filled(&self, id: &str, job: &Job) -> bool {
-        let started_ms = job.status.as_ref().map_or(0, |status| status.value.started_ms);
-        let is_overdue = now_ms().saturating_sub_unsigned(started_ms) > FILL_TIMEOUT_MS;
-        let query_shards = || -> std::result::Result<bool, ShardError> {
-            let location = self.directory().locate_job(id, job)?;
-            let mut is_filled = true;
-            for (_, response) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
-                // Count a shard without details as caught up: an earlier release does not report them.
-                is_filled &= response.details().is_none_or(|details| details.is_caught_up);
-                response.read(&mut |_| true)?;
-            }
-            Ok(is_filled || is_overdue)
-        };
-        // Treat an error as not caught up: a job that is starting or restarting does not respond.
-        query_shards().unwrap_or(false)
-    }
-
-    /// Whether the replacement job `id` can start only if it gets the slots of the serving job. Such a
-    /// replacement takes over at once.
-    fn needs_slots_of(&self, id: JobId, serving: &str) -> Result<bool> {
-        let Some(job) = self.job(id)? else { return Ok(false) };
-        if job.started_ms > 0 || job.slot_shortage().is_none() {
-            return Ok(false);
-        }
-        let view = self.view()?;
-        let free: usize = view.task_managers.iter().map(|task_manager| task_manager.free_slots).sum();
-        let serving_parallelism =
-            view.jobs.iter().find(|job| job.id == serving).map_or(0, |job| job.parallelism as usize);
-        Ok(serving_parallelism > 1 && free + serving_parallelism >= job.parallelism as usize)
-    }
 }
 
 /// Whether a job has failed and left a checkpoint. Suspended jobs are excluded, because a suspended
@@ -266,7 +202,7 @@ fn has_failed_with_rows(job: &Job) -> bool {
 }
 
 /// Describes how a job has ended, as a verb phrase.
-fn describe_ending(job: &Job) -> String {
+pub(super) fn describe_ending(job: &Job) -> String {
     match job.result.as_ref().and_then(|result| result.value.error.as_ref()) {
         Some(error) => format!("has failed ({})", error.chars().take(MAX_ERROR_CHARS).collect::<String>()),
         None => "was cancelled or stopped".to_owned(),

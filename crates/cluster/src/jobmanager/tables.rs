@@ -2,7 +2,7 @@
 //!
 //! The new job is submitted first, then the catalog is updated to reference it, and then the previous job is
 //! cancelled. A job that recomputes a readable table is referenced as its replacement instead, and
-//! `table_supervisor` swaps it in later. If a JobManager dies in between, it leaves an unreferenced job,
+//! takes over through a `backfill`. If a JobManager dies in between, it leaves an unreferenced job,
 //! which the leader cancels later.
 //!
 //! Invariant: a job's checkpoints are deleted only after ZooKeeper has confirmed that its table has another

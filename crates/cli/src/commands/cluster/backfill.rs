@@ -33,6 +33,12 @@ pub(super) fn has_backfill(response: &Value) -> bool {
     sink_changes(response).any(|change| change.action == SinkAction::Backfill)
 }
 
+/// The id of the upgrade that has started the job's latest backfill.
+pub(super) fn latest_id(client: &Client, job: &str) -> Result<Option<String>, Failure> {
+    let response = client.get_optional(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?.unwrap_or_default();
+    Ok(response["backfill"]["upgrade"]["id"].as_str().map(str::to_owned))
+}
+
 pub(super) fn cancel(client: &Client, target: &ClusterTarget, job: &str) -> Result<(), Failure> {
     let response = client.delete(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?;
     if target.json {

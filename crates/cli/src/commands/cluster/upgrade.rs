@@ -148,10 +148,9 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         let response = client.post(&path, &preview)?;
         // Storing the table's definition together with its job recomputes it.
         if backfill::has_backfill(&response) {
+            let earlier = backfill::latest_id(&client, &job)?;
             catalog::store(&loaded_catalog, &client, &session)?;
-            let text = backfill::describe_sinks(&response)
-                + "A new job takes over once it has recomputed the table.\n";
-            return print(&if args.target.json { format!("{response}\n") } else { text });
+            return follow_table_backfill(args, &client, &job, earlier.as_deref(), &response);
         }
         session.take_table_jobs();
     }
@@ -199,6 +198,29 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         outcome => outcome?,
     };
     print_outcome(&args.target, &job, &outcome)
+}
+
+/// Waits for the backfill that a changed materialized table has started. `earlier` is the job's previous backfill.
+fn follow_table_backfill(
+    args: &UpgradeArgs,
+    client: &Client,
+    job: &str,
+    earlier: Option<&str>,
+    preview: &Value,
+) -> Result<(), Failure> {
+    let sinks = backfill::describe_sinks(preview);
+    match backfill::latest_id(client, job)? {
+        Some(id) if !args.detached && Some(&*id) != earlier => {
+            if !args.target.json {
+                print_message(sinks.trim_end());
+            }
+            let outcome = backfill::wait_for_outcome(client, &args.target, job, &id)?;
+            print_outcome(&args.target, str_field(&outcome, "jobid"), &outcome)
+        }
+        // A table that has no rows to serve is replaced without a backfill.
+        _ if args.target.json => print(&format!("{preview}\n")),
+        _ => print(&(sinks + "A new job recomputes the table.\n")),
+    }
 }
 
 pub(super) fn print_outcome(target: &ClusterTarget, job: &str, outcome: &Value) -> Result<(), Failure> {

@@ -2,12 +2,14 @@
 //!
 //! The changed INSERTs run in a *shadow job*, which reads their input from the beginning and stores the result.
 //! Once it has caught up, an ordinary upgrade takes over its state, and replaces the sinks' contents as a
-//! resnapshot does. A second upgrade then returns to the sinks' normal writers.
+//! resnapshot does. A second upgrade then returns to the sinks' normal writers. ALTER and REFRESH of a
+//! materialized table are backfills too.
 //!
 //! - `analysis`: chooses the action for each sink, and plans the new version
 //! - `phases`: the state machine; `record`: its document in ZooKeeper
 //! - `requests`: starts, cancels and reports backfills; `supervisor`: executes their steps
 //! - `inheritance`: passes the repair of a failed takeover on to the job that resumes an ended one
+//! - `tables`: the takeover of a materialized table
 
 mod analysis;
 mod inheritance;
@@ -15,6 +17,7 @@ mod phases;
 mod record;
 mod requests;
 mod supervisor;
+mod tables;
 
 pub(crate) use self::analysis::BackfillScope;
 pub(crate) use self::requests::BackfillStatus;

@@ -1,6 +1,6 @@
 //! The phases of a backfill. A pure state machine: the stored phase and the observed jobs yield the next step.
 //!
-//! Invariants: every step is idempotent, so a new leader repeats it. The shadow job has ended before the takeover
+//! Invariants: every step is idempotent, so a new leader repeats it. The shadow job has ended before another job
 //! reads its replication slots. The old version's slots are released only once no rollback can need them.
 
 use serde::{Deserialize, Serialize};
@@ -49,6 +49,15 @@ impl Phase {
     }
 }
 
+/// How the shadow job's result replaces that of the old version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Takeover {
+    /// The shadow job ends, and the job continues with its state.
+    Graft,
+    /// The shadow job keeps running, and replaces the job. The cleanup ends whichever of the two is unused.
+    Promotion,
+}
+
 /// The state of the shadow job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Shadow {
@@ -89,10 +98,13 @@ pub(super) enum Step {
     CleanUp(Outcome),
 }
 
-pub(super) fn next_step(phase: &Phase, shadow: Shadow, target: Target) -> Step {
+pub(super) fn next_step(phase: &Phase, takeover: Takeover, shadow: Shadow, target: Target) -> Step {
     let abandon = |reason: String| Step::Enter(Phase::CleaningUp(Outcome::Abandoned(reason)));
     if phase.can_abandon() && matches!(target, Target::Ended(_)) {
-        return abandon("the job has ended".to_owned());
+        return abandon(match target {
+            Target::Ended(Outcome::Abandoned(reason)) => reason,
+            _ => "the job has ended".to_owned(),
+        });
     }
 
     let is_shadow_live = !matches!(shadow, Shadow::Missing | Shadow::Ended(_));
@@ -103,7 +115,9 @@ pub(super) fn next_step(phase: &Phase, shadow: Shadow, target: Target) -> Step {
             Shadow::CaughtUp => Step::Enter(Phase::CaughtUp),
             Shadow::Failing(reason) | Shadow::Ended(reason) => abandon(reason),
         },
-        Phase::CaughtUp | Phase::CleaningUp(_) if is_shadow_live => Step::CancelShadow,
+        Phase::CaughtUp | Phase::CleaningUp(_) if is_shadow_live && takeover == Takeover::Graft => {
+            Step::CancelShadow
+        }
         Phase::CaughtUp => Step::Enter(Phase::TakingOver),
         Phase::TakingOver => match target {
             Target::Live => Step::RequestTakeover,

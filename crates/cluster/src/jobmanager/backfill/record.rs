@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::backfill::SinkChange;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
+use streamkeeper_dataflow::queryable::TableName;
 
-use super::phases::Phase;
+use super::phases::{Phase, Takeover};
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::UpgradeRequest;
 use crate::plan_version::{generations, store_generations};
@@ -50,9 +51,19 @@ pub(super) struct BackfillRecord {
     pub(super) merged_slots: Vec<ReplicationSlot>,
     /// The savepoint of the old version.
     pub(super) savepoint: Option<std::path::PathBuf>,
+    /// The materialized table that is recomputed. Its shadow job is also the successor.
+    #[serde(default)]
+    pub(super) table: Option<TableName>,
+    /// When the supervisor has entered the phase.
+    #[serde(default)]
+    pub(super) phase_since_ms: i64,
 }
 
 impl BackfillRecord {
+    pub(super) fn takeover(&self) -> Takeover {
+        if self.table.is_some() { Takeover::Promotion } else { Takeover::Graft }
+    }
+
     pub(super) fn concerns(&self, job: JobId) -> bool {
         self.job == job || self.successor == job
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
-use streamkeeper_coordination::jobs::{JobSpec, JobStore};
+use streamkeeper_coordination::jobs::{Job, JobSpec, JobStore};
 use streamkeeper_dataflow::backfill::{Generations, SinkAction, SinkChange, SourceProgress, source_progress};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
@@ -351,6 +351,40 @@ impl JobManagerHandle {
         Ok(())
     }
 
+    /// The record of a backfill that starts now, without its sinks and slots.
+    pub(super) fn new_record(
+        &self,
+        job: JobId,
+        documents: Option<&Job>,
+        request: UpgradeRequest,
+    ) -> Result<BackfillRecord> {
+        let earliest_ms = self.backfills_of(job)?.pop().map_or(0, |last| last.value.requested_ms + 1);
+        let requested_ms = earliest_ms.max(now_ms());
+        Ok(BackfillRecord {
+            job,
+            shadow: JobId::random(),
+            successor: request.id.parse().unwrap_or_else(|_| JobId::random()),
+            previous_upgrade: documents.and_then(last_upgrade).map(|upgrade| upgrade.id),
+            phase: Phase::Filling,
+            phase_since_ms: requested_ms,
+            sinks: Vec::new(),
+            requested_ms,
+            parallelism: 0,
+            resumes_job: documents.is_some_and(|documents| documents.result.is_some()),
+            repair_attempt: 0,
+            is_superseded: false,
+            targets: BTreeSet::new(),
+            mixed_targets: BTreeSet::new(),
+            addresses: BTreeSet::new(),
+            old_slots: Vec::new(),
+            new_slots: Vec::new(),
+            merged_slots: Vec::new(),
+            savepoint: None,
+            table: None,
+            request,
+        })
+    }
+
     /// Validates a backfill, and returns its record.
     pub(super) fn new_backfill(&self, job: JobId, planned: &PlannedUpgrade) -> Result<BackfillRecord> {
         let store = JobStore::new(self.cluster().clone());
@@ -378,29 +412,14 @@ impl JobManagerHandle {
             planned.sinks.iter().any(|change| change.sink == sink.name && change.deletes_other_rows)
         });
         let mut record = BackfillRecord {
-            job,
-            shadow: JobId::random(),
-            successor: request.id.parse().unwrap_or_else(|_| JobId::random()),
-            previous_upgrade: last_upgrade(&documents).map(|upgrade| upgrade.id),
-            phase: Phase::Filling,
             sinks: planned.sinks.clone(),
-            requested_ms: self
-                .backfills_of(job)?
-                .pop()
-                .map_or(0, |last| last.value.requested_ms + 1)
-                .max(now_ms()),
             parallelism,
-            resumes_job: documents.result.is_some(),
-            repair_attempt: 0,
-            is_superseded: false,
             targets: planned.targets.clone(),
             mixed_targets: planned.mixed_targets.clone(),
             addresses: old_sinks.chain(replaced_sinks).map(|sink| sink.address.clone()).collect(),
             old_slots: self.retired_slots(planned)?,
             new_slots,
-            merged_slots: Vec::new(),
-            savepoint: None,
-            request,
+            ..self.new_record(job, Some(&documents), request)?
         };
         if !record.new_slots.is_empty() {
             record.merged_slots =
@@ -426,7 +445,8 @@ impl JobManagerHandle {
         records.retain(|record| !record.is_superseded);
         records.sort_by_key(|record| record.requested_ms);
         // A repair follows the upgrade that was rolled back.
-        let (Some(requested), Some(latest)) = (records.first(), records.last()) else { return Ok(None) };
+        let Some(latest) = records.last() else { return Ok(None) };
+        let requested = if latest.table.is_none() { &records[0] } else { latest };
 
         let shadow = self.job(latest.shadow)?;
         let rows_read = shadow.as_ref().map_or(0, rows_read);
@@ -451,7 +471,9 @@ impl JobManagerHandle {
             message.extend(shadow.problems.iter().chain(&failure).map(|problem| format!("; {problem}")));
         }
 
-        let successor = self.job(latest.successor)?;
+        // A table's successor exists before it has taken over.
+        let is_replaced = latest.table.is_none() || latest.phase == Phase::Done(Outcome::Completed);
+        let successor = if is_replaced { self.job(latest.successor)? } else { None };
         Ok(Some(BackfillStatus {
             upgrade: upgrade_status(requested),
             is_last_upgrade: view

@@ -37,6 +37,12 @@ const MAX_REPAIR_ATTEMPTS: u32 = 3;
 /// How long all tasks must have run before a repair takes over.
 const RECOVERY_MS: i64 = 5_000;
 
+/// For how long clients can read the outcome of a table's backfill. The table itself keeps reporting a failure.
+const TABLE_OUTCOME_RETENTION_MS: i64 = 60_000;
+
+/// The limit for the steps of one backfill in one check.
+const MAX_STEPS_PER_CHECK: usize = 8;
+
 impl JobManagerHandle {
     /// Advances all backfills. An error in one does not affect the others.
     pub(in crate::jobmanager) fn supervise_backfills(&self) -> Result<()> {
@@ -50,6 +56,13 @@ impl JobManagerHandle {
             if !matches!(record.phase, Phase::Done(_)) {
                 self.revisit_intents(IntentKind::Backfill);
                 result = self.advance_backfill(record.clone(), *version).and(result);
+                continue;
+            }
+
+            if record.table.is_some() {
+                if now_ms() > record.phase_since_ms + TABLE_OUTCOME_RETENTION_MS {
+                    self.delete_intent(IntentKind::Backfill, name, *version)?;
+                }
                 continue;
             }
 
@@ -75,11 +88,34 @@ impl JobManagerHandle {
         }
     }
 
+    /// Executes steps for as long as each enters a new phase.
     fn advance_backfill(&self, mut record: BackfillRecord, version: i32) -> Result<()> {
+        for version in (version..).take(MAX_STEPS_PER_CHECK) {
+            let previous = record.phase.clone();
+            self.step_backfill(&mut record, version)?;
+            if record.phase == previous {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn step_backfill(&self, record: &mut BackfillRecord, version: i32) -> Result<()> {
         let shadow = self.read_job_documents(record.shadow)?;
-        let (job, documents) = self.upgraded_job(&record)?;
-        let target = observe_target(&record, job, documents.as_ref());
-        let step = next_step(&record.phase, self.observe_shadow(record.shadow, shadow.as_ref())?, target);
+        let (job, documents) = self.upgraded_job(record)?;
+        let (replaced_job, progress, target) = match &record.table {
+            Some(table) => self.observe_table(record, table, shadow.as_ref())?,
+            None => (
+                record.job,
+                self.observe_shadow(record.shadow, shadow.as_ref())?,
+                observe_target(record, job, documents.as_ref()),
+            ),
+        };
+        if replaced_job != record.job {
+            record.job = replaced_job;
+            return self.store_backfill(record, Some(version));
+        }
+        let step = next_step(&record.phase, record.takeover(), progress, target);
 
         // The outage that has caused a rollback would fail its repair too, so wait for the job to recover.
         if record.repair_attempt > 0 && step == Step::Enter(Phase::CaughtUp) && !self.has_recovered(job)? {
@@ -88,7 +124,7 @@ impl JobManagerHandle {
 
         let is_end_of_takeover =
             record.phase == Phase::TakingOver && documents.as_ref().is_some_and(|job| job.result.is_some());
-        record.phase = match self.execute_step(&record, job, shadow.as_ref(), step) {
+        record.phase = match self.execute_step(record, job, shadow.as_ref(), step) {
             Ok(None) => return Ok(()),
             Ok(Some(phase)) => phase,
             Err(error @ Error::InvalidJob { .. }) if record.phase == Phase::Finishing => {
@@ -127,7 +163,8 @@ impl JobManagerHandle {
         }
         tracing::info!("the backfill of job {job} enters the phase {:?}", record.phase);
         streamkeeper_dataflow::fault::point("backfill-phase");
-        self.store_backfill(&record, Some(version))
+        record.phase_since_ms = now_ms();
+        self.store_backfill(record, Some(version))
     }
 
     /// Whether the job runs, and has not failed recently.
@@ -171,6 +208,11 @@ impl JobManagerHandle {
                 block_on(JobStore::new(self.cluster().clone()).cancel(&record.shadow.to_string()))?
             }
             Step::RequestTakeover => {
+                if let Some(table) = &record.table {
+                    // Record the success at once, because the next statement may already be replacing the job.
+                    return Ok(self.promote_shadow(table, record.shadow)?.then_some(Phase::Finishing));
+                }
+
                 let mut request = record.request.clone();
                 shadow_checkpoint::store(&mut request.spec, &staged()?);
                 self.request_upgrade(job, request)?;
@@ -182,7 +224,10 @@ impl JobManagerHandle {
                 }
             }
             Step::CleanUp(outcome) => {
-                self.clean_up_backfill(record, job, shadow, &outcome)?;
+                match &record.table {
+                    Some(table) => self.clean_up_table(record, table, shadow)?,
+                    None => self.clean_up_backfill(record, job, shadow, &outcome)?,
+                }
                 return Ok(Some(Phase::Done(outcome)));
             }
         }

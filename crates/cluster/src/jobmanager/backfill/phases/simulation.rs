@@ -1,7 +1,7 @@
 //! Runs the phases against a model of the two jobs. The leader acts on stale observations, and dies between any
 //! two of its writes. Meanwhile the jobs fail, and the user cancels them or the backfill.
 
-use super::{Outcome, Phase, Shadow, Step, Target, next_step};
+use super::{Outcome, Phase, Shadow, Step, Takeover, Target, next_step};
 
 const FAULTY_STEPS: usize = 60;
 
@@ -115,7 +115,7 @@ fn backfill_ends_with_one_version_and_only_its_slots() {
 
         for round in 0..2 * FAULTY_STEPS {
             let observed = world.phase.clone();
-            let step = next_step(&observed, world.shadow.clone(), world.target());
+            let step = next_step(&observed, Takeover::Graft, world.shadow.clone(), world.target());
             let is_faulty = round < FAULTY_STEPS;
             if is_faulty {
                 world.inject(random.below(60))

@@ -1,0 +1,168 @@
+//! The parts of a backfill that are specific to a materialized table. Its rows are the state of its job, so the
+//! shadow job takes over by becoming the table's job.
+//!
+//! A statement submits the shadow job, and names it as the table's [`Replacement`] in its own catalog write.
+//!
+//! Invariant: the takeover is one conditional write of the table's catalog object, which must still name the
+//! shadow job. A concurrent statement therefore supersedes the backfill.
+
+use std::path::PathBuf;
+
+use streamkeeper_coordination::intents::IntentKind;
+use streamkeeper_coordination::jobs::{Job, JobSpec};
+use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardQuery, TableName};
+
+use super::phases::{Outcome, Shadow, Target};
+use super::record::BackfillRecord;
+use crate::error::Result;
+use crate::job_id::JobId;
+use crate::jobmanager::documents::desired::UpgradeRequest;
+use crate::jobmanager::handle::JobManagerHandle;
+use crate::jobmanager::table_supervisor::{TableEntry, describe_ending};
+use crate::tables::{Replacement, Staleness, TableDetails};
+use crate::time::now_ms;
+
+/// How long a table's shadow job may take to catch up with its input. After that it takes over anyway.
+const FILL_TIMEOUT_MS: i64 = 3_600_000;
+
+impl JobManagerHandle {
+    /// Starts the backfill that a table's catalog object requests, unless it has started.
+    pub(in crate::jobmanager) fn start_table_backfill(&self, table: &TableEntry<'_>) -> Result<()> {
+        let [job, shadow] = Vec::from_iter(table.details.jobs())[..] else { return Ok(()) };
+        let id = shadow.to_string();
+        if self.has_intent(IntentKind::Backfill, &id)? {
+            return Ok(());
+        }
+
+        let spec = JobSpec { name: format!("materialized table {}", table.name), ..JobSpec::default() };
+        let request = UpgradeRequest { id, spec, parallelism: 0, savepoint_directory: PathBuf::new() };
+        let record = BackfillRecord {
+            shadow,
+            successor: shadow,
+            table: Some(table.name.clone()),
+            ..self.new_record(job, self.read_job_documents(job)?.as_ref(), request)?
+        };
+        self.store_backfill(&record, None)
+    }
+
+    /// Observes a table and its shadow job. Also returns the job that is to be replaced, which a failure or a
+    /// RESUME can change.
+    pub(super) fn observe_table(
+        &self,
+        record: &BackfillRecord,
+        table: &TableName,
+        shadow: Option<&Job>,
+    ) -> Result<(JobId, Shadow, Target)> {
+        let id = record.shadow.to_string();
+        let object = self.current_object(table)?;
+        let details = object.and_then(|(object, _)| TableDetails::from_object(&object)).unwrap_or_default();
+        if details.job == id {
+            return Ok((record.job, Shadow::CaughtUp, Target::Upgraded(Outcome::Completed)));
+        }
+
+        let abandoned = |reason: String| {
+            Ok((record.job, Shadow::Ended(reason.clone()), Target::Ended(Outcome::Abandoned(reason))))
+        };
+        if details.next.as_ref().is_none_or(|next| next.job != id) {
+            return abandoned("another statement has changed the table".to_owned());
+        }
+        let running = match shadow {
+            Some(running) if running.result.is_none() => running,
+            ended => return abandoned(describe_failure(ended)),
+        };
+
+        let is_ready = self.is_filled(&id, running) || self.needs_slots_of(record.shadow, &details.job)?;
+        let shadow = if is_ready { Shadow::CaughtUp } else { Shadow::Filling };
+        Ok((details.jobs().next().unwrap_or(record.job), shadow, Target::Live))
+    }
+
+    /// Makes the shadow job the table's job, together with its definition. Returns `false` if it was superseded.
+    pub(super) fn promote_shadow(&self, table: &TableName, shadow: JobId) -> Result<bool> {
+        self.resolve_replacement(table, shadow, |table, Replacement { job, inputs, definition }| {
+            let details = TableDetails { job, inputs: Some(inputs), ..TableDetails::default() };
+            self.update_table(table, &definition, &details)
+        })
+    }
+
+    /// Retires the job that the table does not use. If the shadow job has ended by itself, the table is stale.
+    pub(super) fn clean_up_table(
+        &self,
+        record: &BackfillRecord,
+        table: &TableName,
+        shadow: Option<&Job>,
+    ) -> Result<()> {
+        self.resolve_replacement(table, record.shadow, |table, _| {
+            let mut details = TableDetails { next: None, ..table.details.clone() };
+            if shadow.is_none_or(|shadow| shadow.result.is_some()) {
+                let frozen_ms = details.stale.and_then(|stale| stale.frozen_ms);
+                details.stale = Some(Staleness { reason: describe_failure(shadow), frozen_ms });
+            }
+            self.update_table(table, table.object, &details)
+        })?;
+
+        // An earlier leader may have died right after its catalog write.
+        for job in [record.job, record.shadow] {
+            if self.read_job_documents(job)?.is_some_and(|documents| documents.result.is_none()) {
+                self.retire(table, job);
+            }
+        }
+        Ok(())
+    }
+
+    /// Calls `resolve` if the table's replacement is still the job `shadow`, and returns whether it is.
+    fn resolve_replacement(
+        &self,
+        table: &TableName,
+        shadow: JobId,
+        resolve: impl FnOnce(&TableEntry<'_>, Replacement) -> Result<()>,
+    ) -> Result<bool> {
+        let Some((object, version)) = self.current_object(table)? else { return Ok(false) };
+        let details = TableDetails::from_object(&object).unwrap_or_default();
+        match details.next.clone() {
+            Some(next) if next.job == shadow.to_string() => {
+                resolve(&TableEntry { name: table.clone(), object: &object, version, details }, next)
+                    .map(|()| true)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Whether all shards of a job are readable and have caught up with its input.
+    fn is_filled(&self, id: &str, job: &Job) -> bool {
+        let started_ms = job.status.as_ref().map_or(0, |status| status.value.started_ms);
+        let is_overdue = now_ms().saturating_sub_unsigned(started_ms) > FILL_TIMEOUT_MS;
+        let query_shards = || -> std::result::Result<bool, ShardError> {
+            let location = self.directory().locate_job(id, job)?;
+            let mut is_filled = true;
+            for (_, response) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
+                // Count a shard without details as caught up: an earlier release does not report them.
+                is_filled &= response.details().is_none_or(|details| details.is_caught_up);
+                response.read(&mut |_| true)?;
+            }
+            Ok(is_filled || is_overdue)
+        };
+        // Treat an error as not caught up: a job that is starting or restarting does not respond.
+        query_shards().unwrap_or(false)
+    }
+
+    /// Whether the replacement job `id` can start only if it gets the slots of the serving job. Such a
+    /// replacement takes over at once.
+    fn needs_slots_of(&self, id: JobId, serving: &str) -> Result<bool> {
+        let Some(job) = self.job(id)? else { return Ok(false) };
+        if job.started_ms > 0 || job.slot_shortage().is_none() {
+            return Ok(false);
+        }
+        let view = self.view()?;
+        let free: usize = view.task_managers.iter().map(|task_manager| task_manager.free_slots).sum();
+        let serving_parallelism =
+            view.jobs.iter().find(|job| job.id == serving).map_or(0, |job| job.parallelism as usize);
+        Ok(serving_parallelism > 1 && free + serving_parallelism >= job.parallelism as usize)
+    }
+}
+
+fn describe_failure(shadow: Option<&Job>) -> String {
+    format!(
+        "the job of its last ALTER or REFRESH {}. Its previous definition and rows stay in effect",
+        shadow.map_or_else(|| "has disappeared".to_owned(), describe_ending)
+    )
+}
