@@ -28,7 +28,6 @@ class SubqueryGenerator:
         self.random, self.sqlite, self.aliases = random.Random(seed), sqlite, 0
         # In streaming mode, an uncorrelated aggregation without keys has no row while its input is empty.
         self.same_in_streaming = True
-        self.has_subquery = False
 
     def one(self, *choices: T) -> T:
         return self.random.choice(choices)
@@ -82,7 +81,6 @@ class SubqueryGenerator:
 
     def predicate(self, own: Columns, outer: Columns, depth: int) -> str:
         """A condition with a subquery."""
-        self.has_subquery = True
         left, negated = self.value(own, outer, depth - 1), self.one("", "NOT ")
         if self.chance(0.2):
             return f"{left} {self.one(*COMPARISONS)} {self.scalar([*own, *outer], depth)}"
@@ -107,7 +105,6 @@ class SubqueryGenerator:
         return f"CAST({self.predicate(own, outer, depth)} AS INT)"
 
     def scalar(self, outer: Columns, depth: int) -> str:
-        self.has_subquery = True
         source, own = self.source(outer, depth - 1)
         where = f"FROM {source} WHERE {self.condition(own, outer, depth - 1)}"
         if self.chance(0.25):
@@ -190,7 +187,6 @@ class SubqueryGenerator:
         return f"SELECT {x} AS x, {y} AS y FROM ({numbered}) AS {alias} WHERE {alias}.n <= {self.one(1, 2)}"
 
     def lateral(self, outer: Columns, depth: int) -> str:
-        self.has_subquery = True
         left, own = self.source(outer, depth - 2)
         relation, (alias, columns) = self.relation([*own, *outer], depth - 1), self.alias()
         right = f"LATERAL ({relation})"

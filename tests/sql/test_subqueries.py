@@ -104,10 +104,15 @@ def declared_tenants(seed: int, directory: Path) -> str:
     return "\n".join(statements)
 
 
+def has_limit_warning(binary, script, options):
+    done = subprocess.run([binary, "sql", "-f", "-", *options], check=True, input=script, capture_output=True, text=True, timeout=120)
+    return "places that can fail" in done.stderr
+
+
 def test_random_subqueries_fail_only_for_rows_that_use_invalid_values(parameters: Callable[..., SimpleNamespace], directory: str) -> None:
     """A subquery does not fail for tenant 1. For tenant 2 it fails, unless its result is the same whatever the invalid values are.
 
-    Nested subqueries can exceed the planner's limits, and then fail for both tenants. They must still never return wrong rows.
+    If the planner warns that it exceeds a limit, it may fail for both tenants. It must still never return wrong rows.
     """
     args = parameters(seeds=("0..15", "0..1500"))
     faults = []
@@ -125,7 +130,7 @@ def test_random_subqueries_fail_only_for_rows_that_use_invalid_values(parameters
         for tenant, values in [(1, [0]), (2, [None, 0, 1, 2, 3, 4])]:
             query = f"SELECT CASE WHEN id = {tenant} THEN ({ours}) ELSE -1 END FROM (VALUES 1, 2) AS u (id)"
             actual = final_rows(args.binary, tables + query, options)
-            if "'invalid'" in actual and (tenant == 2 or generator.has_subquery):
+            if "'invalid'" in actual and (tenant == 2 or has_limit_warning(args.binary, f"{tables} EXPLAIN {query}", options)):
                 continue
             expected = [expected_rows(f"{theirs} UNION ALL SELECT -1", tables_with_value(seed, value)) for value in values]
             if any(result != actual for result in expected):

@@ -27,7 +27,7 @@ impl Binder<'_> {
             return UncheckedPlan::plain(subquery).into();
         }
         let is_bounded = LazyCell::new(|| self.names.is_bounded(left) && self.names.is_bounded(&subquery));
-        capture_errors(&subquery, usage, width, &left.schema, &|| *is_bounded)
+        capture_errors(&subquery, usage, width, &left.schema, &|| *is_bounded, &|text| self.ctx.warn(text))
     }
 
     /// Captures the errors of a subquery whose first `width` columns yield a value for each row of `left`. Also

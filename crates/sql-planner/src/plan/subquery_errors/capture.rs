@@ -73,6 +73,7 @@ pub(crate) fn capture_errors(
     width: usize,
     outer: &[Column],
     is_bounded: &dyn Fn() -> bool,
+    warn: &dyn Fn(String),
 ) -> CapturedPlan {
     if !can_raise_in(subquery) {
         return UncheckedPlan::plain(subquery.clone()).into();
@@ -88,6 +89,8 @@ pub(crate) fn capture_errors(
     let may_divert = !may_join_by_time(subquery, width, outer);
     let mut attempts = vec![(may_divert, true), (may_divert, false), (false, false)];
     attempts.dedup();
+
+    let mut exceeds_limit = false;
     for (may_divert, may_rewrite_shared) in attempts {
         let mut capturer = Capturer {
             usage,
@@ -101,8 +104,15 @@ pub(crate) fn capture_errors(
         let captured = capturer.capture_root(subquery, width);
         let is_complete = !capturer.has_lost_paths && !capturer.has_split_shared_node(&captured.rows.plan);
         if is_complete && captured.failed.iter().all(can_join) {
+            if exceeds_limit {
+                warn(format!(
+                    "a subquery has more than {MAX_FAILURE_PATHS} places that can fail, so it may also fail for \
+                     outer rows that do not use it; use TRY_CAST, or filter its tables"
+                ));
+            }
             return captured;
         }
+        exceeds_limit |= capturer.has_lost_paths;
     }
     unreachable!("the last attempt has neither failed rows nor rewritten shared nodes")
 }
