@@ -14,6 +14,10 @@ use crate::api::connector::OptionMap;
 
 inventory::submit!(BuiltInCatalogs(open));
 
+/// The built-in catalog types.
+#[doc(hidden)]
+pub const BUILT_IN_TYPES: [&str; 3] = [IN_MEMORY, "iceberg", "jdbc"];
+
 /// Whether the options describe a catalog that only one of Flink's JARs can provide.
 #[doc(hidden)]
 pub fn needs_jar(options: &OptionMap) -> bool {
@@ -63,8 +67,9 @@ pub fn open(
                 .to_owned(),
         ),
         Some(other) => invalid(format!(
-            "unknown catalog 'type' = '{other}'; the supported types are {types}. For another one, add Flink's \
-             JAR of the catalog with ADD JAR"
+            "unknown catalog 'type' = '{other}'; the supported types are {types}.{} For another one, add Flink's \
+             JAR of the catalog with ADD JAR",
+            streamkeeper_text::did_you_mean(other, BUILT_IN_TYPES).unwrap_or_default()
         )),
         None => invalid(format!("the option 'type' is missing; the supported types are {types}")),
     }

@@ -239,8 +239,9 @@ fn find_connector(
         if let Some(feature) = cargo_feature(name) {
             return feature_disabled(format_args!("connector '{name}' of table `{}`", table.name), feature);
         }
+        let hint = streamkeeper_text::did_you_mean(name, crate::registry::all_names().0).unwrap_or_default();
         ConnectorError::invalid(format!(
-            "Could not find any connector that matches '{name}'. Available connectors are: {}. For \
+            "Could not find any connector that matches '{name}'.{hint} Available connectors are: {}. For \
              another one, add Flink's JAR of the connector with ADD JAR",
             names(|connector, _| is_suitable(connector), str::to_owned)
         ))

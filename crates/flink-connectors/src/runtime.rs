@@ -13,10 +13,13 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use streamkeeper_connector_api::jar::CATALOG_OPTION_PREFIX;
+use streamkeeper_connectors::catalog;
 use streamkeeper_connectors::connector::all_names;
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_jvm::{Flink, OPEN_PACKAGES, bundled_jar, java_executable};
+use streamkeeper_text::did_you_mean;
+use streamkeeper_types::ConnectorError;
 
 use crate::protocol::{Frame, Payload};
 use crate::worker::{Worker, locked};
@@ -47,6 +50,38 @@ const FORMAT_OPTIONS: [&str; 3] = ["format", "key.format", "value.format"];
 /// Whether this process has a connector of this name that needs no JVM.
 pub fn is_built_in(connector: &str) -> bool {
     all_names().0.contains(&connector)
+}
+
+/// A connector, format or catalog type that is not built in.
+struct ExternalFactory<'a> {
+    kind: &'static str,
+    name: &'a str,
+    /// The built-in names of the same kind.
+    built_in: Vec<&'static str>,
+}
+
+impl<'a> ExternalFactory<'a> {
+    fn of_table(options: &'a BTreeMap<String, String>) -> Option<Self> {
+        let (connectors, formats) = all_names();
+        let format = |key: &&str| Self::unless_built_in("format", options.get(*key)?, &formats);
+        Self::unless_built_in("connector", options.get("connector")?, &connectors)
+            .or_else(|| FORMAT_OPTIONS.iter().find_map(format))
+    }
+
+    fn of_catalog(options: &'a BTreeMap<String, String>) -> Option<Self> {
+        Self::unless_built_in("catalog type", options.get("type")?, &catalog::BUILT_IN_TYPES)
+    }
+
+    fn unless_built_in(kind: &'static str, name: &'a str, built_in: &[&'static str]) -> Option<Self> {
+        if built_in.contains(&name) {
+            return None;
+        }
+        Some(Self { kind, name, built_in: built_in.to_vec() })
+    }
+
+    fn correction(&self) -> Option<String> {
+        did_you_mean(self.name, self.built_in.iter().copied())
+    }
 }
 
 /// How JVMs are started, and where they find connectors.
@@ -128,14 +163,48 @@ impl JarConnectors {
             return None;
         }
 
-        let (connectors, formats) = all_names();
-        if !connectors.contains(&connector.as_str()) {
-            return Some(format!("connector '{connector}' is not built in"));
+        let factory = ExternalFactory::of_table(options)?;
+        if self.is_misspelled(&factory) {
+            return None;
         }
+        Some(format!("{} '{}' is not built in", factory.kind, factory.name))
+    }
 
-        let mut named = FORMAT_OPTIONS.iter().filter_map(|key| options.get(*key));
-        let format = named.find(|format| !formats.contains(&format.as_str()))?;
-        Some(format!("format '{format}' is not built in"))
+    /// Whether a catalog with these options is looked up in the JARs.
+    #[doc(hidden)]
+    pub fn provides_catalog(&self, options: &BTreeMap<String, String>) -> bool {
+        self.has_jars()
+            && catalog::needs_jar(options)
+            && !ExternalFactory::of_catalog(options).is_some_and(|factory| self.is_misspelled(&factory))
+    }
+
+    /// Whether a name resembles a built-in one, while the user has added no JAR, and those of Flink cannot be
+    /// searched. The error then corrects the name, instead of asking for an installation.
+    fn is_misspelled(&self, factory: &ExternalFactory<'_>) -> bool {
+        factory.correction().is_some() && self.settings.jars.is_empty() && self.class_path().is_err()
+    }
+
+    /// Adds the built-in alternatives to the error of a table that the JARs could not provide.
+    pub(crate) fn table_error(&self, options: &BTreeMap<String, String>, error: String) -> ConnectorError {
+        self.with_alternatives(ExternalFactory::of_table(options), error)
+    }
+
+    /// Adds the built-in alternatives to the error of a catalog that the JARs could not provide.
+    #[doc(hidden)]
+    pub fn catalog_error(&self, options: &BTreeMap<String, String>, error: String) -> ConnectorError {
+        self.with_alternatives(ExternalFactory::of_catalog(options), error)
+    }
+
+    fn with_alternatives(&self, factory: Option<ExternalFactory<'_>>, error: String) -> ConnectorError {
+        let Some(factory) = factory else { return ConnectorError::invalid(error) };
+        let ExternalFactory { kind, name, built_in } = &factory;
+        ConnectorError::invalid(match factory.correction() {
+            Some(correction) => format!("{kind} '{name}' is not built in.{correction} Otherwise: {error}"),
+            None if self.class_path().is_err() => {
+                format!("{error}. The built-in {kind}s are: {}", built_in.join(", "))
+            }
+            None => error,
+        })
     }
 
     /// Sends a request to the planning JVM, unless its response is cached.

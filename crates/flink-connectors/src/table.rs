@@ -217,7 +217,7 @@ impl JarTable {
             Ok((readable_metadata, source_mode, sink))
         };
         let (readable_metadata, source_mode, sink) = describe().map_err(|error: OperatorError| {
-            ConnectorError::invalid(format!("cannot load {subject}: {error}"))
+            connectors.table_error(&definition.options, format!("cannot load {subject}: {error}"))
         })?;
 
         let position = |name: &String| definition.columns.iter().position(|column| column.name == *name);

@@ -115,9 +115,10 @@ impl Format {
         let name = options.required("format")?;
         let format = all_formats().find(|format| format.name == name).ok_or_else(|| {
             let names: Vec<&str> = all_formats().map(|format| format.name).collect();
+            let hint = streamkeeper_text::did_you_mean(name, names.iter().copied()).unwrap_or_default();
             ConnectorError::invalid(format!(
-                "Could not find any format that matches '{name}'. Available formats are: {}. For another \
-                 one, add Flink's JARs of the format and of its connector with ADD JAR",
+                "Could not find any format that matches '{name}'.{hint} Available formats are: {}. For \
+                 another one, add Flink's JARs of the format and of its connector with ADD JAR",
                 names.join(", ")
             ))
         })?;

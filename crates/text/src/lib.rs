@@ -31,7 +31,7 @@ pub use codec::Codec;
 #[doc(hidden)]
 pub use guess::CharsetGuess;
 #[doc(hidden)]
-pub use spelling::nearest;
+pub use spelling::{did_you_mean, nearest};
 pub use utf16::Utf16Reader;
 pub use visible::{Visible, one_line, visible};
 

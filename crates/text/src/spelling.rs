@@ -22,6 +22,13 @@ pub fn nearest<'a>(
     near.min_by_key(|(distance, _)| *distance).map(|(_, candidate)| candidate)
 }
 
+/// The sentence ` Did you mean 'kafka'?` for an option value that resembles one of `values`.
+#[doc(hidden)]
+pub fn did_you_mean<'a>(value: &str, values: impl IntoIterator<Item = &'a str>) -> Option<String> {
+    // Two swapped letters have a distance of 2.
+    nearest(value, values, 2).map(|near| format!(" Did you mean '{near}'?"))
+}
+
 /// The Levenshtein distance.
 fn edit_distance(a: &[char], b: &[char]) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();

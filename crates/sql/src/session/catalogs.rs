@@ -31,9 +31,9 @@ impl CatalogSources {
     /// Opens an external catalog. Returns `None` for an in-memory one.
     fn open(&self, name: &str, options: &OptionMap) -> std::result::Result<Option<Backend>, ConnectorError> {
         let is_forced = options.get("type").is_some_and(|kind| self.forced_types.contains(kind));
-        if is_forced || self.jars.has_jars() && catalog::needs_jar(options) {
+        if is_forced || self.jars.provides_catalog(options) {
             let opened = JarCatalog::open(&self.jars, name, options.clone())
-                .map_err(|error| ConnectorError::invalid(error.to_string()))?;
+                .map_err(|error| self.jars.catalog_error(options, error.to_string()))?;
             return Ok(Some(Backend::Jar(Arc::new(opened))));
         }
 
