@@ -108,12 +108,23 @@ pub fn lost(rows: u64, text: impl fmt::Display) {
     Notices::current().lost(rows, text);
 }
 
+/// The remedy for idle splits.
+const IDLE_TIMEOUT_ADVICE: &str =
+    "table.exec.source.idle-timeout (such as '1 min'; withIdleness in a program)";
+
+/// Warns that event time waits for idle splits. The whole source may be idle, so this raises no alert.
+pub(crate) fn warn_of_idle_splits(source: &str, splits: &str) {
+    warn(format!(
+        "windows wait for rows from {splits} of {source}. To let event time advance without idle partitions, \
+         set {IDLE_TIMEOUT_ADVICE}"
+    ));
+}
+
 /// Warns that a split of this source holds back the watermark.
 pub(crate) fn warn_watermark_held_back(source: &str, split: &str) {
     let text = format!(
         "windows wait for {split} of {source}, which is idle while others are active. Set \
-         table.exec.source.idle-timeout (such as '1 min'; withIdleness in a program) to let event \
-         time advance without it"
+         {IDLE_TIMEOUT_ADVICE} to let event time advance without it"
     );
     Notices::current().raise(Kind::HeldBack, 0, &text);
 }

@@ -28,7 +28,7 @@ use crate::task::backlog::BacklogGauges;
 use crate::task::catch_up::CatchUpTracker;
 use crate::task::idle_position::CheckpointedPosition;
 use crate::task::shared::{ArrivedBarrier, TaskCore, WaitFor};
-use crate::task::splits::{QUIET_SPLIT_TIMEOUT, SplitWatermarks};
+use crate::task::splits::{EMPTY_SPLIT_TIMEOUT, QUIET_SPLIT_TIMEOUT, SplitWatermarks};
 use crate::task::{BACKLOG, SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
 
 /// How often a task that defers a barrier restarts the checkpoint's timeout.
@@ -52,6 +52,8 @@ struct SourceTask<S, B> {
     cuts: Vec<WatermarkCut>,
     /// When to check next whether a quiet split holds back the watermark. `None` disables the check.
     quiet_check_at: Option<Instant>,
+    /// When a quiet split that holds back the watermark is next reported.
+    quiet_report_at: Instant,
     watermark_alignment: Option<SourceAlignment>,
     /// Whether the consumers have received the watermark of the reader's initial splits, or know that the
     /// reader has no splits. Consumers block their channels until then, so that lateness does not depend on
@@ -116,7 +118,8 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         cuts: Vec::new(),
         // Skip the check for a bounded source: its splits are read sequentially, so quiet splits are normal.
         quiet_check_at: (is_waited_for && idle_timeout.is_none() && !source.source.is_bounded())
-            .then(|| monotonic::now() + QUIET_SPLIT_TIMEOUT),
+            .then(|| monotonic::now() + EMPTY_SPLIT_TIMEOUT),
+        quiet_report_at: monotonic::now() + QUIET_SPLIT_TIMEOUT,
         has_begun: false,
         early_barriers: Vec::new(),
         deferred_barriers: Vec::new(),
@@ -404,12 +407,24 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     /// Reports a quiet split that holds back the watermark. If other splits of this reader are active, the
     /// user is warned directly. Otherwise the master decides, since it knows the other readers.
     fn check_quiet_splits(&mut self, now: Instant) {
-        let Some(due) = self.quiet_check_at.filter(|due| *due <= now) else { return };
-        self.quiet_check_at = Some(due.max(now) + QUIET_SPLIT_TIMEOUT);
+        if self.quiet_check_at.is_none_or(|due| now < due) {
+            return;
+        }
+
+        self.quiet_check_at = Some(now + EMPTY_SPLIT_TIMEOUT);
+        if let Some(splits) = self.splits.take_stalling_splits(now, |split| self.reader.has_unread(split)) {
+            notice::warn_of_idle_splits(&self.name, &splits);
+        }
+        if now < self.quiet_report_at {
+            return;
+        }
+
+        self.quiet_report_at = now + QUIET_SPLIT_TIMEOUT;
         match self.splits.quiet_blocking_split(now, |split| self.reader.has_unread(split)) {
             Some((split, true)) => notice::warn_watermark_held_back(&self.name, split),
             Some((split, false)) => {
                 let quiet = TaskEvent::Quiet { task: self.shared.id, split: split.to_owned() };
+                self.shared.report(TaskEvent::Progress { task: self.shared.id, watermark: self.progress() });
                 self.shared.report(quiet);
             }
             None => {}

@@ -16,6 +16,12 @@ const IDLE_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A split with no record for this long counts as quiet. If it holds back other splits, a warning is raised.
 pub(super) const QUIET_SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A split without a watermark keeps all windows open, so it counts as quiet after this shorter time.
+pub(super) const EMPTY_SPLIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum number of splits that a warning names.
+const MAX_NAMED_SPLITS: usize = 16;
+
 struct SplitWatermark {
     id: String,
     watermark: Timestamp,
@@ -34,6 +40,8 @@ pub(super) struct SplitWatermarks {
     /// When the reader last returned a record or held a split.
     active_at: Instant,
     idle: bool,
+    /// The value of `highest` when stalling splits were last reported.
+    highest_at_stall: Option<Timestamp>,
 }
 
 impl SplitWatermarks {
@@ -46,6 +54,7 @@ impl SplitWatermarks {
             highest: MIN_WATERMARK,
             active_at: now,
             idle: false,
+            highest_at_stall: None,
         }
     }
 
@@ -190,6 +199,36 @@ impl SplitWatermarks {
         Some((slowest.id.as_str(), self.splits.iter().any(is_active_and_ahead)))
     }
 
+    /// Lists the quiet splits that have no watermark, or a lower one than another split. They are reported at
+    /// most twice: before and after the first watermark of any split.
+    pub(super) fn take_stalling_splits(
+        &mut self,
+        now: Instant,
+        has_unread: impl Fn(&str) -> bool,
+    ) -> Option<String> {
+        if self.highest_at_stall.is_some_and(|highest| highest > MIN_WATERMARK || highest == self.highest) {
+            return None;
+        }
+
+        let is_stalling = |split: &&SplitWatermark| match split.watermark {
+            MIN_WATERMARK => split.active_at + EMPTY_SPLIT_TIMEOUT <= now,
+            watermark => watermark < self.highest && split.active_at + QUIET_SPLIT_TIMEOUT <= now,
+        };
+        let ids = self.splits.iter().filter(is_stalling).map(|split| split.id.as_str());
+        let mut ids: Vec<&str> = ids.filter(|id| !has_unread(id)).collect();
+        if ids.is_empty() {
+            return None;
+        }
+
+        self.highest_at_stall = Some(self.highest);
+        ids.sort_unstable_by_key(|id| (id.len(), *id));
+        let (named, others) = ids.split_at(ids.len().min(MAX_NAMED_SPLITS));
+        Some(match others.len() {
+            0 => named.join(", "),
+            count => format!("{} and {count} more", named.join(", ")),
+        })
+    }
+
     /// The watermark of a split, as stored in checkpoints.
     pub(super) fn watermark_of(&self, id: &str) -> Option<Timestamp> {
         self.splits.iter().find(|split| split.id == id).map(|split| split.watermark)
@@ -312,6 +351,30 @@ mod tests {
         splits.mark_active("b", at(51));
         splits.update_watermark("b", 200);
         assert_eq!(splits.quiet_blocking_split(at(52), |_| false), Some(("a", true)));
+    }
+
+    #[test]
+    fn stalling_splits_are_reported_even_if_no_split_is_active() {
+        let start = Instant::now();
+        let at = |seconds: u64| start + Duration::from_secs(seconds);
+        let mut splits = SplitWatermarks::new(None, start);
+        for id in ["a", "b", "c"] {
+            splits.add(id, MIN_WATERMARK, start);
+        }
+
+        assert_eq!(splits.take_stalling_splits(at(4), |_| false), None);
+        assert_eq!(splits.take_stalling_splits(at(5), |id| id == "a").as_deref(), Some("b, c"));
+        assert_eq!(splits.take_stalling_splits(at(10), |_| false), None, "nothing has changed");
+
+        for (id, watermark) in [("a", 100), ("b", 50), ("c", 100)] {
+            splits.mark_active(id, at(10));
+            splits.update_watermark(id, watermark);
+        }
+        assert_eq!(splits.take_stalling_splits(at(39), |_| false), None);
+        assert_eq!(splits.take_stalling_splits(at(40), |_| false).as_deref(), Some("b"));
+
+        splits.update_watermark("a", 200);
+        assert_eq!(splits.take_stalling_splits(at(90), |_| false), None, "the user has been warned");
     }
 
     #[test]

@@ -14,6 +14,7 @@ mod end;
 mod external_commit;
 mod idle;
 mod lost_commits;
+mod quiet_readers;
 mod requests;
 mod rescue;
 mod sink_cleanup;
@@ -27,6 +28,7 @@ use std::time::Duration;
 
 use self::checkpoints::WriteOutcome;
 pub(super) use self::deploy::states_of;
+use self::quiet_readers::QuietReaders;
 use self::requests::PendingRequests;
 use self::rescue::Rescue;
 use super::alignment::{AlignmentGroups, WatermarkLimits};
@@ -39,7 +41,7 @@ use crate::api::source::ENUMERATOR;
 use crate::api::source::SplitEnumerator;
 use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId, WorkerId};
-use crate::base::notice::{self, Notices};
+use crate::base::notice::Notices;
 use crate::base::sync::lock;
 use crate::base::time::{Clock, Timestamp};
 use crate::checkpoint::cleaner::CheckpointCleaner;
@@ -54,10 +56,6 @@ use crate::monitoring::metrics::JobMetrics;
 use crate::monitoring::stall::{BlockedTasks, StallDetector};
 use crate::snapshot::entry::StateEntry;
 use crate::snapshot::state::SnapshotFn;
-
-/// How long a reader's report that it receives no records stays valid. The reader repeats it within this
-/// time.
-const QUIET_REPORT_TTL_MS: i64 = 45_000;
 
 /// An input of the job master's event loop.
 pub(super) enum MasterEvent {
@@ -159,8 +157,7 @@ pub(super) struct Master {
     idle_workers: BTreeSet<WorkerId>,
     /// When to check next whether the idle job needs a checkpoint. `None` while the job is active.
     idle_check_at: Option<Timestamp>,
-    /// When each reader last reported that it receives no records.
-    quiet_reported_at: BTreeMap<Subtask, Timestamp>,
+    quiet_readers: QuietReaders,
     restarting: BTreeMap<VertexId, PendingRestart>,
     /// When pending restarts were last checked. Like all of the master's deadlines, it is monotonic time.
     restarts_checked_at: Timestamp,
@@ -314,7 +311,7 @@ impl Master {
             stalls: StallDetector::default(),
             idle_workers: BTreeSet::new(),
             idle_check_at: None,
-            quiet_reported_at: BTreeMap::new(),
+            quiet_readers: QuietReaders::default(),
             pending: None,
             requests: PendingRequests::default(),
             checkpoint_write: None,
@@ -434,6 +431,7 @@ impl Master {
                 None
             }
             Report::Progress(task, watermark) if self.is_current(task) => {
+                self.quiet_readers.record_watermark((task.vertex, task.subtask), watermark);
                 let limits = self.alignment.report((task.vertex, task.subtask), watermark);
                 self.send_watermark_limits(limits);
                 None
@@ -476,25 +474,6 @@ impl Master {
             Report::Restoring => self.step_coordinator(Event::Restoring),
             // These reports serve monitoring only.
             Report::Running(_) | Report::Passed(..) => None,
-        }
-    }
-
-    /// Handles a reader's report that it receives no records. All other quiet readers have reported by the
-    /// time of this reader's second report. If another reader has sent no report, that reader is active and
-    /// this one holds back the watermark, so the user is warned.
-    fn on_quiet(&mut self, task: TaskId, split: &str) {
-        let now = self.clock.steady_ms();
-        let is_recent = |at: &Timestamp| now - at < QUIET_REPORT_TTL_MS;
-        let previous_report_at = self.quiet_reported_at.insert((task.vertex, task.subtask), now);
-        let others = self.tasks.iter().filter(|((v, s), other)| {
-            *v == task.vertex && *s != task.subtask && !other.finished && !other.exited
-        });
-        let mut others = others.map(|(subtask, _)| self.quiet_reported_at.get(subtask));
-        if previous_report_at.as_ref().is_some_and(is_recent)
-            && others.any(|reported_at| !reported_at.is_some_and(is_recent))
-        {
-            let name = self.graph.vertices[task.vertex].name.split(" -> ").next().unwrap_or_default();
-            notice::warn_watermark_held_back(name, split);
         }
     }
 
