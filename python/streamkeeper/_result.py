@@ -18,7 +18,7 @@ from ._row import Row
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from typing import Self
 
     import pandas
@@ -88,11 +88,12 @@ class Result:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _fetch(self) -> bool:
+    def _fetch(self, before_read: Callable[[], None] = lambda: None) -> bool:
         """Appends the next batch; returns false at the end."""
         if self._failure:
             raise self._failure
         while not self._has_ended and self._reader is not None:
+            before_read()
             try:
                 batch = self._read(self._reader)
             except Error as error:
@@ -146,46 +147,46 @@ class Result:
             message = f"{call} needs all rows, but the query is unbounded: iterate over it, or add a LIMIT"
             raise TypeError(message)
 
-    def _fetch_all(self) -> None:
+    def _fetch_all(self, call: str) -> None:
         with self._waiting():
-            while self._fetch():
+            # A later query of the script may be the unbounded one.
+            while self._fetch(before_read=lambda: self._check_bounded(call)):
                 pass
         if self._is_cancelled:
             warn("the query was cancelled before its end, so rows may be missing")
 
-    def arrow(self) -> pa.Table:
-        """All rows as an Arrow table."""
+    def _table(self, call: str) -> pa.Table:
         self._check_retained()
-        self._fetch_all()
+        self._fetch_all(call)
         return pa.Table.from_batches(self._batches, schema=self.schema)
+
+    def arrow(self) -> pa.Table:
+        """All rows as an Arrow table. Like each call that needs all rows, it raises `TypeError` for an unbounded query."""
+        return self._table("arrow()")
 
     def df(self) -> pandas.DataFrame:
         """All rows as a pandas DataFrame. An integer column with NULLs has a nullable dtype, such as `Int64`."""
-        return _export.to_pandas(self.arrow())
+        return _export.to_pandas(self._table("df()"))
 
     def pl(self) -> polars.DataFrame:
         """All rows as a Polars DataFrame."""
-        return _export.require("polars", ".pl()").from_arrow(self.arrow())
+        return _export.require("polars", ".pl()").from_arrow(self._table("pl()"))
 
     def fetchall(self) -> list[Row]:
         """All rows as a list of tuples."""
-        self._check_bounded("fetchall()")
-        return [row for batch in self.arrow().to_batches() for row in _rows(batch)]
+        return [row for batch in self._table("fetchall()").to_batches() for row in _rows(batch)]
 
     def write_parquet(self, path: str | os.PathLike[str]) -> None:
         """Writes all rows to a Parquet file. An existing file is replaced only if the query succeeds."""
-        self._check_bounded("write_parquet()")
-        _export.write_parquet(self.arrow(), path)
+        _export.write_parquet(self._table("write_parquet()"), path)
 
     def write_csv(self, path: str | os.PathLike[str]) -> None:
         """Writes all rows to a CSV file with a header. An existing file is replaced only if the query succeeds."""
-        self._check_bounded("write_csv()")
-        _export.write_csv(self.arrow(), path)
+        _export.write_csv(self._table("write_csv()"), path)
 
     def __len__(self) -> int:
         """The number of rows. Raises `TypeError` for an unbounded query, as other objects without a length do."""
-        self._check_bounded("len()")
-        self._fetch_all()
+        self._fetch_all("len()")
         return self._received
 
     def __bool__(self) -> bool:
@@ -194,7 +195,7 @@ class Result:
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         """The Arrow PyCapsule stream protocol, through which DuckDB, Polars and others read the result."""
-        return self.arrow().__arrow_c_stream__(requested_schema)
+        return self._table("the conversion to Arrow").__arrow_c_stream__(requested_schema)
 
     def __iter__(self) -> Iterator[Row]:
         """The rows as they arrive. A loop starts at the first row; over an unbounded query, after the rows that earlier loops fetched."""

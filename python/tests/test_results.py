@@ -48,6 +48,15 @@ def test_a_result_can_be_read_repeatedly(sql):
     assert (len(result), result.fetchall(), pa.table(result).num_rows) == (3, [(1,), (2,), (3,)], 3)
 
 
+@pytest.mark.parametrize("earlier", ["", "SELECT 1;"])
+def test_calls_that_need_all_rows_reject_an_unbounded_query(sql, earlier):
+    with sql(f"{UNBOUNDED} {earlier} SELECT * FROM ticks") as result:
+        for call in sk.Result.df, sk.Result.pl, sk.Result.arrow, sk.Result.fetchall, pa.table:
+            with pytest.raises(TypeError, match="unbounded"):
+                call(result)
+        assert next(iter(result))
+
+
 def test_rows_are_never_missing_silently(sql, monkeypatch):
     failed = sql("SELECT 1 / n FROM t", t=[{"n": Decimal(0)}])
     for _ in range(2):
