@@ -70,7 +70,7 @@ pub fn alert_json(
         "subject": alert.subject,
         "text": alert.text,
         "means": rule.map_or("", |rule| rule.means),
-        "change": rule.map_or("", |rule| rule.change),
+        "change": alert.remedy().unwrap_or_default(),
         "brings": consequences,
     });
     for (name, value) in extra {
@@ -143,8 +143,8 @@ pub(super) fn as_text(
         ));
         if *phase == AlertPhase::Resolved {
             text.push_str(&format!("  lasted {} s\n", (at_ms - alert.since_ms).max(0) / 1_000));
-        } else if let Some(rule) = alert.rule() {
-            text.push_str(&format!("  {}\n  To do: {}\n", escape(rule.means), escape(rule.change)));
+        } else if let Some((rule, remedy)) = alert.rule().zip(alert.remedy()) {
+            text.push_str(&format!("  {}\n  To do: {}\n", escape(rule.means), escape(&remedy)));
         }
     }
 
@@ -227,7 +227,7 @@ fn pager_duty_event(change: &AlertChange, sender: &ClusterIdentity, routing_key:
         "severity": alert.severity().name(),
         "timestamp": format_timestamp(alert.since_ms),
         "class": alert.rule,
-        "custom_details": { "means": rule.map(|rule| rule.means), "change": rule.map(|rule| rule.change) },
+        "custom_details": { "means": rule.map(|rule| rule.means), "change": alert.remedy() },
     });
 
     let mut event = event;
@@ -249,7 +249,7 @@ fn alertmanager_alert(change: &AlertChange, sender: &ClusterIdentity, now: i64) 
         "annotations": {
             "summary": format!("{}{}", alert.text, dependents_clause(&change.brings)),
             "description": rule.map_or("", |rule| rule.means),
-            "action": rule.map_or("", |rule| rule.change),
+            "action": alert.remedy().unwrap_or_default(),
         },
         "startsAt": format_timestamp(alert.since_ms),
         "endsAt": format_timestamp(end),

@@ -65,7 +65,7 @@ pub struct Rule {
     pub time: RuleTiming,
     /// A description of the impact.
     pub means: &'static str,
-    /// The recommended remedy.
+    /// The recommended remedy. An alert replaces `JOB` with the id of its job.
     pub change: &'static str,
     /// The rules whose alerts can cause an alert of this rule, most likely first. A cause concerns the same
     /// job or the whole cluster. The relation is acyclic.
@@ -87,9 +87,9 @@ pub const JOB_FAILED: Rule = Rule {
     when: "a job has failed permanently, and no job with the same name is running",
     threshold: None,
     time: RuleTiming::Within(DAY),
-    means: "the job produces no more output; its last checkpoint is retained",
-    change: "fix the reported error, and restart the job from that checkpoint: streamkeeper rerun JOB. To change the \
-     job as well: streamkeeper upgrade JOB -f FILE",
+    means: "the job produces no more output",
+    change: "fix the reported error, and resume the job: `streamkeeper rerun JOB`. To change the job as well: \
+     `streamkeeper upgrade JOB -f FILE`",
     follows: &["taskmanagers-die", "taskmanager-lost"],
 };
 
@@ -101,8 +101,8 @@ pub const JOB_RESTARTS: Rule = Rule {
     threshold: threshold(3.0, "restarts"),
     time: RuleTiming::Within(10 * MINUTE),
     means: "each restart reprocesses the input since the last checkpoint, so the job falls behind",
-    change: "check the causes: streamkeeper events JOB. To correct the job, such as its password: streamkeeper \
-     upgrade JOB -f FILE",
+    change: "check the causes: `streamkeeper events JOB`. To correct the job, such as its password: \
+     `streamkeeper upgrade JOB -f FILE`",
     follows: &["taskmanagers-die", "taskmanager-lost", "deadlock"],
 };
 
@@ -114,7 +114,7 @@ pub const NO_CHECKPOINT: Rule = Rule {
     threshold: threshold(5.0, "intervals"),
     time: RuleTiming::For(30 * SECOND),
     means: "nothing is committed, and a restart goes back to the last checkpoint",
-    change: "streamkeeper events JOB shows why checkpoints fail; back pressure and slow checkpoint storage \
+    change: "`streamkeeper events JOB` shows why checkpoints fail; back pressure and slow checkpoint storage \
      delay them",
     follows: &[
         "zookeeper-lost",
@@ -175,7 +175,7 @@ pub const EVENT_TIME: Rule = Rule {
     time: RuleTiming::For(10 * SECOND),
     means: "window results are delayed, or never emitted",
     change: "check for an idle source (the alert names a partition without rows; see \
-     table.exec.source.idle-timeout); if the job cannot keep up: streamkeeper rescale JOB -p N",
+     table.exec.source.idle-timeout); if the job cannot keep up: `streamkeeper rescale JOB -p N`",
     follows: &[
         "clock",
         "taskmanagers-die",
@@ -234,7 +234,7 @@ pub const BACK_PRESSURE: Rule = Rule {
     threshold: threshold(50.0, "percent"),
     time: RuleTiming::For(40 * SECOND),
     means: "the job reads more slowly than it could, and its checkpoints take longer",
-    change: "speed up the slow task: streamkeeper rescale JOB -p N, or use a faster sink or function",
+    change: "speed up the slow task: `streamkeeper rescale JOB -p N`, or use a faster sink or function",
     follows: &["task-hangs", "skew", "slots"],
 };
 
@@ -247,8 +247,8 @@ pub const LATE_ROWS: Rule = Rule {
     time: RuleTiming::Within(MINUTE),
     means: "these rows are missing from the results",
     change: "increase the delay in the table's WATERMARK, if these rows should be included. If a timestamp in \
-     the future has advanced the watermark, set the table's scan.watermark.max-future-drift with streamkeeper \
-     upgrade JOB -f FILE --reset-event-time",
+     the future has advanced the watermark, set the table's scan.watermark.max-future-drift with \
+     `streamkeeper upgrade JOB -f FILE --reset-event-time`",
     follows: &[],
 };
 

@@ -71,6 +71,11 @@ impl Alert {
         rule(&self.rule)
     }
 
+    /// The rule's remedy, whose commands name this alert's job.
+    pub(super) fn remedy(&self) -> Option<String> {
+        Some(self.rule()?.change.replace("JOB", &self.subject))
+    }
+
     /// The highest severity of this alert and its dependent alerts.
     pub fn severity(&self) -> Severity {
         let own = self.own_severity();
