@@ -47,7 +47,8 @@ const VALUE_OPTIONS: [&str; 16] = [
 const FLAGS: [&str; 5] = ["-d", "--detached", "--embedded", "--allow-non-restored-state", "--claim"];
 
 /// The options that take a value and apply only to SQL scripts.
-const SCRIPT_OPTIONS: [&str; 7] = ["-f", "--file", "-e", "--execute", "--job-id", "--target", "--format"];
+const SCRIPT_OPTIONS: [&str; 10] =
+    ["-f", "--file", "-e", "--execute", "-i", "--init", "--dialect", "--job-id", "--target", "--format"];
 
 /// Rewrites a `run` command line, so that an option names the program and the program's arguments follow
 /// `--`.

@@ -4,15 +4,17 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_sql::config::Config;
 use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{
-    DIALECT_KEY, Dialect, ParameterValues, Spanned, Statement, parse_script_in, portable_text,
-};
-use streamkeeper_sql::session::Session;
+use streamkeeper_sql::parser::{DIALECT_KEY, Dialect, ParameterValues, Spanned, Statement, portable_text};
+use streamkeeper_sql::session::{DialectHint, Session};
 
 use crate::Failure;
 
 /// Maximum size of a script.
 const MAX_SCRIPT_BYTES: u64 = 4 << 20;
+
+/// How to select the PostgreSQL dialect on the command line, and in a shell that is already open.
+pub(crate) const DIALECT_HINT: DialectHint =
+    DialectHint("use --dialect postgres, or SET 'table.sql-dialect' = 'postgres'");
 
 /// A script's statements and text, and the name under which errors refer to it.
 pub(crate) struct Script {
@@ -29,7 +31,7 @@ impl Script {
         dialect: Dialect,
         values: Option<&ParameterValues>,
     ) -> Result<Self, Failure> {
-        let parsed = parse_script_in(&text, dialect, values);
+        let parsed = DIALECT_HINT.parse(&text, dialect, values);
         let mut script = Self { text, name, statements: Vec::new(), has_parameters: values.is_some() };
         script.statements = parsed.map_err(|error| script.to_failure(&error))?;
         Ok(script)
@@ -51,6 +53,16 @@ impl Script {
 
     pub(crate) fn to_failure(&self, error: &SqlError) -> Failure {
         Failure::sql(error, &self.text, self.name.as_deref())
+    }
+
+    /// The failure for a statement of this script that the session has just rejected.
+    pub(crate) fn rejection(
+        &self,
+        error: SqlError,
+        statement: &Spanned<Statement>,
+        session: &Session,
+    ) -> Failure {
+        self.to_failure(&DIALECT_HINT.explain(error, session, &self.source(statement)))
     }
 
     /// Reads a session initialization script. As in Flink, it must not contain jobs.

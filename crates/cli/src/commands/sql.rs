@@ -72,7 +72,7 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
             print_notes(&notes);
         }
         // Check the result only after printing the notes, which may explain why the statement is rejected.
-        match result.map_err(|error| script.to_failure(&error))? {
+        match result.map_err(|error| script.rejection(error, statement, &session))? {
             StatementResult::Ok(message) => {
                 print_status(args, &message);
                 if let Some(saved_session) = &saved_session {

@@ -25,7 +25,7 @@ use std::time::SystemTime;
 use streamkeeper_connectors::collect::RowConsumer;
 use streamkeeper_node::sql::statements::{CompleteStatement, ResultLayout, split};
 use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Dialect, ShowKind, Statement, parse_script_in, portable_text};
+use streamkeeper_sql::parser::{Dialect, ShowKind, Statement, portable_text};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 
 use self::commands::{COMMANDS, Command, parse_command, parse_command_line};
@@ -42,7 +42,7 @@ use crate::output::results::grid::table;
 use crate::output::results::{Format, Results, Settings};
 use crate::output::screen::{print_message, print_notes};
 use crate::output::{print, print_as_arrow, print_verbatim, progress, screen};
-use crate::script::{Script, read_script};
+use crate::script::{DIALECT_HINT, Script, read_script};
 
 const PROMPT: &str = "SQL> ";
 const CONTINUATION_PROMPT: &str = "  -> ";
@@ -237,7 +237,7 @@ impl Shell {
                     let reject = |error: SqlError| Failure::sql(&error, text, file);
                     // Pad the statement to its original position, so that error locations are correct.
                     let padded = blank_out(&text[..part.start]) + statement;
-                    for statement in parse_script_in(&padded, self.dialect(), None).map_err(reject)? {
+                    for statement in DIALECT_HINT.parse(&padded, self.dialect(), None).map_err(reject)? {
                         let source =
                             portable_text(&statement.node, padded.get(statement.span).unwrap_or_default());
                         self.execute_statement(&statement.node, &source, part.shape, &reject)?;
@@ -338,7 +338,9 @@ impl Shell {
             consumer => session.collect_into(consumer),
         }
 
-        let execute = |session: &mut Session| session.execute(statement).map_err(reject);
+        let execute = |session: &mut Session| {
+            session.execute(statement).map_err(|error| reject(DIALECT_HINT.explain(error, session, source)))
+        };
         let result = match statement {
             Statement::Show(show) if show.kind == ShowKind::Jobs => return self.show_jobs(),
             Statement::StopJob { id, savepoint, drain } => return self.stop_job(id, *savepoint || *drain),

@@ -16,10 +16,8 @@ use streamkeeper_dataflow::results::Results;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_sql::config::{dialect, time_zone};
 use streamkeeper_sql::error::{ErrorKind, SqlError};
-use streamkeeper_sql::parser::{
-    DIALECT_KEY, Dialect, DropKind, ShowKind, Statement, parse_script_in, portable_text,
-};
-use streamkeeper_sql::session::{PlannedWrite, Session, SessionObjects, StatementResult};
+use streamkeeper_sql::parser::{DIALECT_KEY, Dialect, DropKind, ShowKind, Statement, portable_text};
+use streamkeeper_sql::session::{DialectHint, PlannedWrite, Session, SessionObjects, StatementResult};
 use streamkeeper_sql::zone::Zone;
 
 use super::completion::{CompletionCandidates, complete};
@@ -29,6 +27,8 @@ use super::{catalog, job_spec};
 /// Maximum total size of the statements whose effect a session retains: settings, temporary tables,
 /// functions, and an open statement set.
 const MAX_SESSION_BYTES: usize = 1 << 20;
+
+pub(super) const DIALECT_HINT: DialectHint = DialectHint("first run SET 'table.sql-dialect' = 'postgres'");
 
 /// The error for EXPLAIN ANALYZE, which a JobManager does not plan.
 pub(super) const ANALYZE_UNSUPPORTED: &str = "EXPLAIN ANALYZE is supported only in `streamkeeper sql -m`. Run the query instead: its job's page \
@@ -336,7 +336,7 @@ impl console::Session for ClientSession {
         let dialect = settings
             .get(DIALECT_KEY)
             .map_or_else(|| dialect(self.session.config()), |name| Dialect::named(name));
-        let statements = parse_script_in(text, dialect, None).map_err(to_statement_error)?;
+        let statements = DIALECT_HINT.parse(text, dialect, None).map_err(to_statement_error)?;
         let [statement] = &statements[..] else {
             return Err(format!(
                 "A request must contain one statement, but this one has {}",
@@ -346,7 +346,13 @@ impl console::Session for ClientSession {
         };
         let source = text.get(statement.span.clone()).unwrap_or_default();
         let statement = &statement.node;
-        self.run(statement, &portable_text(statement, source), settings, catalog).map_err(to_statement_error)
+        let source = portable_text(statement, source);
+        self.run(statement, &source, settings, catalog).map_err(|error| {
+            catalog::load_from(catalog, &mut self.session);
+            let error = DIALECT_HINT.explain(error, &self.session, &source);
+            self.session.forget_definitions();
+            to_statement_error(error)
+        })
     }
 
     fn settings(&self) -> Settings {

@@ -15,7 +15,7 @@
 //! - `dependents`: what DROP and ALTER break, and which tables are stale
 //! - `queries`: SELECT and EXPLAIN ANALYZE
 //! - `plan_choice`: the plan version of each job
-//! - `postgres`: the PostgreSQL dialect
+//! - `postgres`: the PostgreSQL dialect; `dialect_hint`: errors that point to it
 //! - `streams`: conversions between streams and tables in a shared job graph
 //! - `verification`: the jobs that compare a copy with its source
 
@@ -27,6 +27,7 @@ mod create;
 mod dead_letters;
 mod definitions;
 mod dependents;
+mod dialect_hint;
 mod dispatch;
 mod explain;
 mod files;
@@ -60,6 +61,8 @@ use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_formats::warnings::Warnings;
 
 pub use self::dependents::materialized_inputs;
+#[doc(hidden)]
+pub use self::dialect_hint::DialectHint;
 pub use self::functions::function_names;
 pub use self::job::{PlannedJob, QueryRows};
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};

@@ -70,7 +70,7 @@ pub(super) fn check_column_names(query: &Query, plan: &Plan) -> Result<()> {
 }
 
 /// The query of a statement that defines a view or materialized table, or inserts its rows.
-fn stored_query(statement: &Statement) -> Option<&Query> {
+pub(super) fn stored_query(statement: &Statement) -> Option<&Query> {
     match statement {
         Statement::CreateView(create) => Some(&create.query),
         Statement::CreateMaterializedTable(create) => create.table.as_query.as_deref(),

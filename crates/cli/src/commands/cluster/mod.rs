@@ -41,6 +41,7 @@ mod rescale;
 mod roles;
 mod run;
 mod savepoint;
+mod script_args;
 mod settings;
 mod state_rows;
 mod submit;

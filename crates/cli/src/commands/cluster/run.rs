@@ -16,7 +16,8 @@ use streamkeeper_text::one_line;
 use super::client::Client;
 use super::program::ProgramArgs;
 use super::savepoint::absolute_path;
-use super::submit::{plan_submissions, submit, wait_for_job};
+use super::script_args::ScriptArgs;
+use super::submit::{submit, wait_for_job};
 use super::{ClusterTarget, catalog, configuration, program, submit_pipeline, write};
 use crate::Failure;
 use crate::commands::recovery_args::RecoveryArgs;
@@ -55,6 +56,8 @@ pub(crate) struct RunArgs {
     /// The SQL statements to run.
     #[arg(short, long, value_name = "STATEMENT")]
     execute: Option<String>,
+    #[command(flatten)]
+    script: ScriptArgs,
     /// The default parallelism. Short for --set parallelism.default=N.
     #[arg(short, long, value_name = "N")]
     parallelism: Option<u16>,
@@ -86,6 +89,7 @@ pub(crate) struct RunArgs {
 /// Submits a script's jobs, and applies its DDL to the cluster's catalog.
 pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     if let Some(gateway) = &args.gateway {
+        args.script.reject_for("--target: put all statements into one Flink SQL script")?;
         return run_via_flink_gateway(args, gateway);
     }
 
@@ -102,17 +106,19 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     }
 
     if let Some(path) = args.file.as_deref().filter(|path| is_pipeline_file(path)) {
+        args.script.reject_for("a pipeline file")?;
         let pipeline = Pipeline::read(path)?;
         pipeline.configure(&mut config, args.parallelism)?;
         return submit_pipeline(&pipeline, &args.target, config, args.job_id.clone(), args.detached);
     }
 
+    args.script.apply(&mut config)?;
     let client = Client::new(&args.target, &config)?;
     let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
     let mut session = script_session(config, args.file.as_deref());
     session.inherit_settings(&super::settings::fetch(&client)?);
     let loaded_catalog = catalog::load(&client, &mut session)?;
-    let submissions = plan_submissions(&text, name.as_deref(), &mut session)?;
+    let submissions = args.script.plan(&text, name.as_deref(), &mut session)?;
     let job_count = submissions.iter().filter(|submission| !submission.is_write()).count();
     let single_job_options =
         [("--job-id", args.job_id.is_some()), ("--from-savepoint", args.from_savepoint.is_some())];

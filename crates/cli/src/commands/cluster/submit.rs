@@ -10,8 +10,8 @@ use streamkeeper_cluster::tables::plain::WriteMarker;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Statement, parse_script_in, portable_text};
+use streamkeeper_sql::config::dialect;
+use streamkeeper_sql::parser::Statement;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 
 use super::client::Client;
@@ -22,6 +22,7 @@ use crate::Failure;
 use crate::output::numbers::count;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
+use crate::script::Script;
 
 /// The minimum time before the same restart message is printed again.
 const RESTART_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
@@ -74,7 +75,15 @@ pub(super) fn plan_submissions(
     name: Option<&str>,
     session: &mut Session,
 ) -> Result<Vec<Submission>, Failure> {
-    let reject = |error: SqlError| Failure::sql(&error, text, name);
+    let script = Script::parse((text.to_owned(), name.map(str::to_owned)), dialect(session.config()), None)?;
+    if script.statements.is_empty() {
+        return Err(Failure::usage("the script has no statement: there is nothing to run"));
+    }
+    plan_script(&script, session)
+}
+
+/// Like [`plan_submissions`], for a script that is already parsed.
+pub(super) fn plan_script(script: &Script, session: &mut Session) -> Result<Vec<Submission>, Failure> {
     let directory = std::env::current_dir()
         .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
     session.set_base_directory(directory.clone());
@@ -82,26 +91,21 @@ pub(super) fn plan_submissions(
 
     let mut inserts = Vec::new();
     let mut submissions = Vec::new();
-    let statements =
-        parse_script_in(text, streamkeeper_sql::config::dialect(session.config()), None).map_err(reject)?;
-    if statements.is_empty() {
-        return Err(Failure::usage("the script has no statement: there is nothing to run"));
-    }
-
-    for statement in &statements {
+    for statement in &script.statements {
         if let Statement::Query(_) = statement.node {
             return Err(Failure::usage(
                 "`run` only submits INSERTs; to see the rows of a SELECT, use `streamkeeper sql -m \
                  HOST:PORT`",
             ));
         }
-        let result = session.execute(&statement.node).map_err(reject)?;
+        let result =
+            session.execute(&statement.node).map_err(|error| script.rejection(error, statement, session))?;
         for warning in session.take_warnings() {
             tracing::warn!("{warning}");
         }
         crate::output::screen::print_notes(&session.take_notes());
 
-        let source = portable_text(&statement.node, text.get(statement.span.clone()).unwrap_or_default());
+        let source = script.source(statement);
         match result {
             StatementResult::Job(job) if job.analyzes => {
                 return Err(Failure::usage(

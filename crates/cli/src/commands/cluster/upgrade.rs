@@ -16,7 +16,7 @@ use streamkeeper_sql::session::ExternalChanges;
 use super::client::Client;
 use super::jobs::{array_field, str_field};
 use super::pipeline::upgrade_pipeline;
-use super::submit::plan_submissions;
+use super::script_args::ScriptArgs;
 use super::waiting::{UpgradeWatch, WaitReporter};
 use super::{ClusterTarget, backfill, catalog, configuration, job_files, savepoint};
 use crate::Failure;
@@ -53,6 +53,8 @@ pub(crate) struct UpgradeArgs {
     /// The new SQL statements.
     #[arg(short, long, value_name = "STATEMENT")]
     execute: Option<String>,
+    #[command(flatten)]
+    script: ScriptArgs,
     /// The new parallelism [default: unchanged].
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32_768))]
     parallelism: Option<u32>,
@@ -69,7 +71,7 @@ pub(crate) struct UpgradeArgs {
     #[arg(long, value_name = "SINK", num_args = 0..=1, conflicts_with_all = ["from_now", "cancel"])]
     reread: Option<Vec<String>>,
     /// Cancel the job's backfill. The job keeps its current version.
-    #[arg(long, conflicts_with_all = ["file", "execute", "dry_run", "from_now", "parallelism"])]
+    #[arg(long, conflicts_with_all = ["file", "execute", "init", "dialect", "dry_run", "from_now", "parallelism"])]
     cancel: bool,
     /// Show what would happen to each sink and to the state, without changing the job.
     #[arg(long, conflicts_with = "detached")]
@@ -103,11 +105,13 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
                  `mirror --print-sql`, `verify --repair`, `rescale` or `savepoint`",
             ));
         }
+        args.script.reject_for("a pipeline file")?;
         return upgrade_pipeline(&Pipeline::read(path)?, &client, &args.target, &job, args.detached);
     }
     if args.allow_non_restored_state {
         config.set("execution.state-recovery.ignore-unclaimed-state", "true").map_err(Failure::usage)?;
     }
+    args.script.apply(&mut config)?;
     args.event_time.apply(&mut config)?;
 
     let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
@@ -118,7 +122,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     session.inherit_settings(&super::settings::fetch(&client)?);
     let loaded_catalog = catalog::load(&client, &mut session)?;
     let mut specs: Vec<_> =
-        plan_submissions(&text, name.as_deref(), &mut session)?.into_iter().map(|job| job.spec).collect();
+        args.script.plan(&text, name.as_deref(), &mut session)?.into_iter().map(|job| job.spec).collect();
     // A materialized table's refresh job can be upgraded too.
     specs.extend(session.table_jobs().iter().map(|(name, job)| job_spec::table(name, job)));
     let (Some(mut spec), true) = (specs.pop(), specs.is_empty()) else {

@@ -45,14 +45,14 @@ enum Engine {
 pub(crate) struct ProgramArgs {
     /// Run the Table API program in this JAR. The option's name may be omitted.
     #[arg(short = 'j', long, value_name = "JAR", group = "program")]
-    #[arg(conflicts_with_all = ["file", "execute", "job_id", "gateway", "json"])]
+    #[arg(conflicts_with_all = ["file", "execute", "init", "dialect", "job_id", "gateway", "json"])]
     jarfile: Option<PathBuf>,
     /// The class with the `main` method [default: that of the JAR's manifest].
     #[arg(short = 'c', long, value_name = "CLASS", requires = "jarfile")]
     class: Option<String>,
     /// Run this PyFlink Table API program. Also -py.
     #[arg(long, value_name = "FILE", group = "program")]
-    #[arg(conflicts_with_all = ["file", "execute", "job_id", "gateway", "json"])]
+    #[arg(conflicts_with_all = ["file", "execute", "init", "dialect", "job_id", "gateway", "json"])]
     python: Option<PathBuf>,
     /// The modules that the program and its UDFs import. Also -pyfs. Short for --set python.files=FILES.
     #[arg(long, value_name = "FILE,FILE", requires = "program")]
