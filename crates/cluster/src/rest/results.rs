@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -11,7 +12,7 @@ use streamkeeper_dataflow::results::{Reply as Rows, Request};
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::{ownership, scripts};
-use axum::http::StatusCode;
+use crate::jobmanager::view::JobView;
 
 /// Default size of the rows in a response. It is small because heartbeats queue behind the rows on the
 /// TaskManager's RPC connection.
@@ -20,6 +21,21 @@ const DEFAULT_BYTES: u64 = 1 << 20;
 /// Timeout of a fetch from a TaskManager, after which the fetch is retried. It is short because the fetch
 /// occupies a thread that other requests wait for.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a query is waiting for, with the remedy for a lack of slots.
+fn wait_reasons(job: &JobView) -> Vec<String> {
+    let with_remedy = |problem: &String| {
+        if job.slot_shortage() != Some(problem.as_str()) {
+            return problem.clone();
+        }
+        let lower = if job.parallelism > 1 { "lower parallelism.default, " } else { "" };
+        format!(
+            "{problem}. To run it, {lower}stop a job, add a TaskManager, or restart one with a higher \
+             taskmanager.numberOfTaskSlots"
+        )
+    };
+    job.problems.iter().map(with_remedy).collect()
+}
 
 /// Returns the available rows from a position, without waiting. The request acknowledges all earlier rows.
 pub(super) fn fetch(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
@@ -79,7 +95,7 @@ pub(super) fn fetch(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
                 "next": fetch_request.from,
                 "ended": false,
                 "error": job.error,
-                "problems": job.problems,
+                "problems": wait_reasons(&job),
             })
             .into())
         }

@@ -22,6 +22,8 @@ use super::client::Client;
 use super::jobs::{array_field, format_notice, str_field};
 use super::submit;
 use crate::Failure;
+use crate::output::messages::{self, Message};
+use crate::output::screen::print_message;
 
 /// The delay before polling again after an empty response.
 const POLL_BACKOFF: Backoff = Backoff::from_millis(5, 100);
@@ -32,8 +34,9 @@ const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of heartbeats that an idle client sends within the client heartbeat timeout.
 const HEARTBEATS_PER_TIMEOUT: u32 = 6;
 
-/// After this long without a running task, the client prints what the job is waiting for.
-const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
+/// After this long without a running task, the client prints what the job is waiting for. Until then, a script's
+/// previous query may still be releasing its slots.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_millis(300);
 
 /// How often the job's warnings are fetched.
 const NOTICE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -250,11 +253,20 @@ impl Query {
                 && started_at.elapsed() >= WAIT_NOTICE_DELAY
             {
                 notice_printed = true;
-                crate::output::screen::print_message(&format!("Waiting: {problem}"));
+                print_wait_reason(problem);
             }
             std::thread::sleep(backoff.next_delay());
         }
         Ok(QueryEnd::StoppedEarly)
+    }
+}
+
+fn print_wait_reason(problem: &str) {
+    let message = format!("The query cannot start yet: {problem}");
+    if messages::is_json() {
+        Message::Progress { message: &message }.emit();
+    } else {
+        print_message(&message);
     }
 }
 
