@@ -1,8 +1,8 @@
 //! Traits for server-side SQL planning, for clients without a planner of their own, such as the web UI. The
 //! CLI plans locally instead. The implementation is supplied from outside this crate.
 //!
-//! Invariant: planning has no side effects. The client submits the planned jobs and catalog changes through
-//! the same REST endpoints as the CLI.
+//! Invariant: planning has no side effects, unless the client asks for the DDL of external catalogs to be
+//! executed. The client submits the planned jobs and catalog changes through the same REST endpoints as the CLI.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -12,6 +12,16 @@ use serde::Serialize;
 use serde_json::Value;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::JobSpec;
+
+/// How a script is planned.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ScriptOptions<'a> {
+    /// The value of `table.sql-dialect` with which the script starts, in place of the cluster's.
+    pub dialect: Option<&'a str>,
+    /// Whether statements that change an external catalog or table are executed, instead of rejected.
+    pub executes_ddl: bool,
+}
 
 /// The result of planning a script.
 #[derive(Debug, Default, Serialize)]
@@ -196,6 +206,17 @@ pub trait SqlConsole: Debug + Send + Sync {
     /// # Errors
     /// When the script is invalid. The error has the source location.
     fn plan(&self, script: &str, catalog: &Catalog) -> Result<PlannedScript, ScriptError>;
+
+    /// Like [`Self::plan`], with options that an implementation may ignore.
+    #[doc(hidden)]
+    fn plan_with(
+        &self,
+        script: &str,
+        catalog: &Catalog,
+        _options: ScriptOptions<'_>,
+    ) -> Result<PlannedScript, ScriptError> {
+        self.plan(script, catalog)
+    }
 
     /// Opens a session with the cluster's configuration and these settings. Process-level settings are
     /// ignored, because clients send their whole configuration.

@@ -43,7 +43,7 @@ pub(super) struct PipelineSupervisor {
     threads: BTreeMap<JobId, (JoinHandle<()>, bool)>,
 }
 
-fn is_pipeline(spec: &JobSpec) -> bool {
+pub(crate) fn is_pipeline(spec: &JobSpec) -> bool {
     spec.details.get(PIPELINE).is_some() && !generations(spec).is_shadow()
 }
 

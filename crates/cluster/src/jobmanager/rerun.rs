@@ -183,6 +183,12 @@ impl JobManagerHandle {
         Ok(warning.unwrap_or_default().flatten())
     }
 
+    /// The spec with which an ended job can be resumed.
+    pub(crate) fn retained_spec(&self, job: &str) -> Result<Option<JobSpec>> {
+        let documents = block_on(JobStore::new(self.cluster().clone()).get(job))?;
+        Ok(documents.result.and_then(|result| load(&result.value)))
+    }
+
     /// When the checkpoints of an ended job expire, in milliseconds since 1970.
     pub(crate) fn checkpoint_expiry_ms(&self, job: &str) -> Result<Option<u64>> {
         let jobs = self.job_documents()?;

@@ -1,5 +1,6 @@
 //! Collects the status of materialized tables from the catalog, their jobs and their shards.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,7 @@ use streamkeeper_dataflow::queryable::{self, Directory, ShardError, ShardHeader,
 use super::handle::JobManagerHandle;
 use super::view::JobView;
 use crate::error::Result;
-use crate::tables::{TableDetails, stale_tables};
+use crate::tables::{TableDetails, plain, stale_tables};
 use crate::time::now_ms;
 
 /// Total timeout for collecting the status of all tables.
@@ -50,6 +51,9 @@ pub struct TableReport {
     pub stale: Option<String>,
     /// The id of the job that is recomputing the table in the background.
     pub refreshing: Option<String>,
+    /// Whether the rows come from statements instead of a query.
+    #[serde(default)]
+    pub is_plain: bool,
 }
 
 impl JobManagerHandle {
@@ -80,9 +84,16 @@ impl JobManagerHandle {
                 )),
             };
             let stale = stale.remove(&table);
-            reports.push(build_table_report(table, details, stale, self.job(id)?, headers));
+            let is_plain = plain::is_plain(&object.value);
+            reports.push(build_table_report(table, details, is_plain, stale, self.job(id)?, headers));
         }
         Ok(reports)
+    }
+
+    /// The ids of the jobs of plain tables, including dropped ones.
+    pub(crate) fn plain_table_jobs(&self) -> Result<BTreeSet<String>> {
+        let Some(jobs) = self.job_documents()? else { return Ok(BTreeSet::new()) };
+        Ok(jobs.jobs().filter(|(_, job)| plain::is_table_job(job)).map(|(id, _)| id.to_owned()).collect())
     }
 
     /// Fetches the current header of each shard of a table.
@@ -107,6 +118,7 @@ impl JobManagerHandle {
 fn build_table_report(
     table: TableName,
     details: TableDetails,
+    is_plain: bool,
     stale: Option<String>,
     job: Option<JobView>,
     headers: std::result::Result<Vec<ShardHeader>, ShardError>,
@@ -140,5 +152,5 @@ fn build_table_report(
         problem: headers.err().map(|error| error.to_string()),
         state,
     };
-    TableReport { status, stale, refreshing: details.next.map(|next| next.job) }
+    TableReport { status, stale, refreshing: details.next.map(|next| next.job), is_plain }
 }

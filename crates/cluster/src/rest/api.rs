@@ -226,6 +226,17 @@ impl RestRequest {
     }
 }
 
+/// Parses an enumerated query parameter. The first choice is the default.
+pub(super) fn parse_choice<T: Copy>(
+    request: &RestRequest,
+    name: &str,
+    choices: &[(&str, T)],
+) -> Result<T, RestError> {
+    let Some(wanted) = request.query(name) else { return Ok(choices[0].1) };
+    let found = choices.iter().find(|(word, _)| *word == wanted);
+    found.map(|(_, value)| *value).ok_or_else(|| invalid_parameter("query", name, wanted))
+}
+
 /// Flink's error message for an invalid parameter.
 pub(super) fn invalid_parameter(kind: &str, name: &str, value: &str) -> RestError {
     RestError::bad_request(format!(

@@ -50,11 +50,14 @@ pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
 
 /// `GET /v1/streamkeeper/jobs`: a summary of each job, including its problems.
 pub(super) fn jobs(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    let jobs: Vec<Value> = api.handle.view()?.jobs.iter().map(job_summary_json).collect();
+    let view = api.handle.view()?;
+    let plain_table_jobs = api.handle.plain_table_jobs()?;
+    let jobs: Vec<Value> =
+        view.jobs.iter().map(|job| job_summary_json(job, plain_table_jobs.contains(&job.id))).collect();
     Ok(json!({ "jobs": jobs }).into())
 }
 
-fn job_summary_json(job: &JobView) -> Value {
+fn job_summary_json(job: &JobView, is_plain_table: bool) -> Value {
     json!({
         "jobid": job.id,
         "name": job.name,
@@ -65,6 +68,7 @@ fn job_summary_json(job: &JobView) -> Value {
         "restarts": job.restarts,
         "parallelism": job.parallelism,
         "can_rerun": job.can_rerun,
+        "is_plain_table": is_plain_table,
         "problems": job.problems,
     })
 }

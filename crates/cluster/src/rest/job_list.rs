@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobState;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter, parse_choice};
 use crate::alerts::rules::Severity;
 use crate::jobmanager::view::{ClusterView, JobView, SubtaskView, VertexView};
 use crate::time::now_ms;
@@ -36,6 +36,7 @@ struct AttentionReason {
 /// A job, with the values by which it is filtered and sorted.
 struct JobListEntry<'a> {
     job: &'a JobView,
+    is_plain_table: bool,
     attention: Option<AttentionReason>,
     rows_per_s: Option<f64>,
     lag_ms: Option<f64>,
@@ -52,6 +53,8 @@ enum JobFilter {
     Ended,
     /// Interactive queries, which no other filter includes.
     Queries,
+    /// The jobs of plain tables. Other filters include them only if they need attention.
+    PlainTables,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -65,12 +68,13 @@ enum JobSortKey {
     Started,
 }
 
-const FILTERS: [(&str, JobFilter); 5] = [
+const FILTERS: [(&str, JobFilter); 6] = [
     ("all", JobFilter::All),
     ("attention", JobFilter::Attention),
     ("running", JobFilter::Running),
     ("ended", JobFilter::Ended),
     ("queries", JobFilter::Queries),
+    ("plain-tables", JobFilter::PlainTables),
 ];
 
 const SORTS: [(&str, JobSortKey); 7] = [
@@ -88,13 +92,6 @@ fn round_rate(rate: f64) -> f64 {
     (rate * 10.0).round() / 10.0 + 0.0
 }
 
-/// Parses an enumerated query parameter. The first choice is the default.
-fn parse_choice<T: Copy>(request: &RestRequest, name: &str, choices: &[(&str, T)]) -> Result<T, RestError> {
-    let Some(wanted) = request.query(name) else { return Ok(choices[0].1) };
-    let found = choices.iter().find(|(word, _)| *word == wanted);
-    found.map(|(_, value)| *value).ok_or_else(|| invalid_parameter("query", name, wanted))
-}
-
 /// `GET /v1/streamkeeper/overview`.
 pub(super) fn list(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let show = parse_choice(request, "show", &FILTERS)?;
@@ -108,8 +105,12 @@ pub(super) fn list(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
 
     let view = api.handle.view()?;
     let reasons = attention_reasons(api, &view);
-    let entries: Vec<JobListEntry<'_>> =
-        view.jobs.iter().map(|job| entry(job, &reasons, &api.trends)).collect();
+    let plain_table_jobs = api.handle.plain_table_jobs()?;
+    let entries: Vec<JobListEntry<'_>> = view
+        .jobs
+        .iter()
+        .map(|job| entry(job, plain_table_jobs.contains(&job.id), &reasons, &api.trends))
+        .collect();
 
     let search = request.query("search").unwrap_or_default().trim().to_lowercase();
     let mut found: Vec<&JobListEntry<'_>> =
@@ -121,10 +122,10 @@ pub(super) fn list(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
     Ok(json!({ "summary": summary(&entries), "matching": matching, "jobs": shown }).into())
 }
 
-/// Totals over all jobs, regardless of the filter. Interactive queries are counted only while they run.
+/// Totals over all jobs, regardless of the filter. Queries and plain tables are counted only while they run.
 fn summary(all_entries: &[JobListEntry<'_>]) -> Value {
-    let (queries, entries): (Vec<&JobListEntry<'_>>, Vec<_>) =
-        all_entries.iter().partition(|entry| entry.job.is_query);
+    let entries: Vec<_> = all_entries.iter().filter(|entry| entry.is_listed_by_default()).collect();
+    let live = || all_entries.iter().filter(|entry| !entry.job.state.is_terminal());
     let count = |predicate: &dyn Fn(&JobListEntry<'_>) -> bool| {
         entries.iter().filter(|entry| predicate(entry)).count()
     };
@@ -141,7 +142,8 @@ fn summary(all_entries: &[JobListEntry<'_>]) -> Value {
         "attention": count(&|entry| entry.attention.is_some()),
         "running": count(&|entry| !entry.job.state.is_terminal()),
         "ended": count(&|entry| entry.job.state.is_terminal()),
-        "queries": queries.iter().filter(|entry| !entry.job.state.is_terminal()).count(),
+        "queries": live().filter(|entry| entry.job.is_query).count(),
+        "plain_tables": live().filter(|entry| entry.is_plain_table).count(),
         "rows_per_s": round_rate(all_entries.iter().filter_map(|entry| entry.rows_per_s).sum()),
         "largest_lag": lag.map(|(entry, lag)| json!({ "jobid": entry.job.id, "name": entry.job.name, "lag_ms": lag.round() })),
     })
@@ -203,6 +205,7 @@ fn attention_from_state(job: &JobView, has_alerting: bool, now: i64) -> Option<A
 
 fn entry<'a>(
     job: &'a JobView,
+    is_plain_table: bool,
     reasons: &BTreeMap<String, AttentionReason>,
     trends: &Trends,
 ) -> JobListEntry<'a> {
@@ -219,6 +222,7 @@ fn entry<'a>(
 
     JobListEntry {
         job,
+        is_plain_table,
         attention: reasons.get(&job.id).cloned(),
         rows_per_s: latest("rows_in_per_s"),
         lag_ms: latest("lag_ms"),
@@ -227,17 +231,21 @@ fn entry<'a>(
 }
 
 impl JobListEntry<'_> {
+    fn is_listed_by_default(&self) -> bool {
+        !self.job.is_query && (!self.is_plain_table || self.attention.is_some())
+    }
+
     fn matches_filter(&self, show: JobFilter, search: &str) -> bool {
         let is_shown = match show {
+            JobFilter::Queries => self.job.is_query,
+            JobFilter::PlainTables => self.is_plain_table,
+            _ if !self.is_listed_by_default() => false,
             JobFilter::All => true,
             JobFilter::Attention => self.attention.is_some(),
             JobFilter::Running => !self.job.state.is_terminal(),
             JobFilter::Ended => self.job.state.is_terminal(),
-            JobFilter::Queries => true,
         };
-        is_shown
-            && self.job.is_query == (show == JobFilter::Queries)
-            && (self.job.name.to_lowercase().contains(search) || self.job.id.starts_with(search))
+        is_shown && (self.job.name.to_lowercase().contains(search) || self.job.id.starts_with(search))
     }
 
     fn severity(&self) -> Option<Severity> {
@@ -308,7 +316,7 @@ mod tests {
 
     fn entry(job: &JobView, severity: Option<Severity>, lag_ms: Option<f64>) -> JobListEntry<'_> {
         let attention = severity.map(|severity| AttentionReason { severity, rank: 0, text: String::new() });
-        JobListEntry { job, attention, rows_per_s: None, lag_ms, busiest_task: None }
+        JobListEntry { job, is_plain_table: false, attention, rows_per_s: None, lag_ms, busiest_task: None }
     }
 
     #[test]

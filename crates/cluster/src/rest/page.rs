@@ -49,6 +49,7 @@ const FILES: &[(&str, &str)] = files![
     "page.js",
     "plot.js",
     "query.js",
+    "remedies.js",
     "results.js",
     "rows.js",
     "rules.js",

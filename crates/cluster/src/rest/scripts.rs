@@ -10,9 +10,10 @@ use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore};
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_zookeeper::block_on;
 
-use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::api::{ApiState, Reply, RestError, RestRequest, parse_choice};
 use crate::access::Role;
-use crate::console::{ScriptError, SqlConsole};
+use crate::console::{ScriptError, ScriptOptions, SqlConsole};
+use crate::jobmanager::pipelines::is_pipeline;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -28,12 +29,19 @@ pub(super) fn console(api: &ApiState) -> Result<&Arc<dyn SqlConsole>, RestError>
     api.options.console.as_ref().ok_or_else(unsupported)
 }
 
-/// `POST /v1/streamkeeper/sql`: plans a script, without side effects.
+/// `POST /v1/streamkeeper/sql`: plans a script. It has no side effects without `execute-ddl`.
 pub(super) fn plan(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
     let PlanScriptRequest { script } = serde_json::from_slice(&request.body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a script: {e}")))?;
-    match console.plan(&script, &*api.handle.catalog()?) {
+
+    // The options are query parameters, because a leader of an earlier release rejects unknown fields.
+    let dialects = [("default", None), ("flink", Some("flink")), ("postgres", Some("postgres"))];
+    let options = ScriptOptions {
+        dialect: parse_choice(request, "dialect", &dialects)?,
+        executes_ddl: parse_choice(request, "execute-ddl", &[("false", false), ("true", true)])?,
+    };
+    match console.plan_with(&script, &*api.handle.catalog()?, options) {
         Ok(script) => {
             let planned = serde_json::to_value(&script);
             planned
@@ -54,7 +62,7 @@ pub(super) fn plan(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
 pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
     let job = api.job(request)?;
-    let spec = read_spec(api, &job.id)?;
+    let spec = if job.can_rerun { api.handle.retained_spec(&job.id)? } else { read_spec(api, &job.id)? };
     let script = match &spec {
         Some(spec) if spec.kind == JobKind::Sql => Some(console.script_of(spec, &api.options.configuration)),
         _ => None,
@@ -65,6 +73,9 @@ pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply,
         script.map(|script| hidden(&script).into_owned())
     };
     let mut body = json!({ "script": script });
+    if spec.as_ref().is_some_and(is_pipeline) {
+        body["is_pipeline"] = true.into();
+    }
     // The script does not show the slots that a plan has chosen. A job that cannot be planned reports that itself.
     if let Some(spec) = spec.filter(crate::plan_version::chooses_slots)
         && let Ok(slots) = api.handle.slots_of(&spec)

@@ -6,15 +6,15 @@
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use streamkeeper_coordination::catalog::{CatalogObject, ObjectKind};
-use streamkeeper_coordination::jobs::{JobKind, JobSpec};
+use streamkeeper_coordination::jobs::{Job, JobKind, JobSpec};
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::queryable::TableName;
 
 use super::{TableDetails, TableMarker, is_materialized, job_of};
 use crate::job_id::JobId;
 
-/// The key that marks the spec of a plain table's job.
-const PLAIN_MARKER_KEY: &str = "plain";
+/// The key that marks the spec and the result of a plain table's job.
+pub(crate) const PLAIN_MARKER_KEY: &str = "plain";
 
 /// The key of the [`WriteMarker`] in a spec's details. Such a spec runs once and does not become a job.
 const WRITE_MARKER_KEY: &str = "write";
@@ -67,6 +67,13 @@ pub(crate) fn with_job(definition: &CatalogObject, job: JobId) -> CatalogObject 
 pub fn table_of(spec: &JobSpec) -> Option<TableName> {
     spec.details.get(PLAIN_MARKER_KEY)?;
     TableMarker::of(spec).map(|marker| marker.table)
+}
+
+/// Whether a job holds, or has held, the rows of a plain table.
+pub(crate) fn is_table_job(job: &Job) -> bool {
+    let spec = job.spec.as_ref().map(|spec| &spec.value.details);
+    let result = job.result.as_ref().map(|result| &result.value.details);
+    spec.or(result).is_some_and(|details| details.get(PLAIN_MARKER_KEY).is_some())
 }
 
 /// Marks a spec whose last statement writes to a plain table, or is a FLUSH.

@@ -10,7 +10,7 @@ use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use serde_json::{Value, json};
 use streamkeeper_cluster::console::{
-    self, Column, PlannedScript, Row, ScriptError, Settings, SqlConsole, Step,
+    self, Column, PlannedScript, Row, ScriptError, ScriptOptions, Settings, SqlConsole, Step,
 };
 use streamkeeper_cluster::shown_script;
 use streamkeeper_connectors::connector::{ConnectorDescription, describe};
@@ -23,20 +23,28 @@ use streamkeeper_dataflow::config::secret::is_secret;
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE};
-use streamkeeper_sql::config::time_zone;
+use streamkeeper_sql::config::{dialect, time_zone};
 use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::expr::shown;
-use streamkeeper_sql::parser::{Spanned, Statement, parse_script, parse_script_in, portable_text};
-use streamkeeper_sql::session::{ExternalChanges, PlannedJob, Session, StatementResult};
+use streamkeeper_sql::parser::{
+    DIALECT_KEY, Dialect, Spanned, Statement, canonical_query, parse_script, parse_script_in, portable_text,
+    postgres_source,
+};
+use streamkeeper_sql::session::{DialectHint, ExternalChanges, PlannedJob, Session, StatementResult};
 use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::Field;
 
 use super::planner::SqlPlanner;
-use super::session::{ANALYZE_UNSUPPORTED, ClientSession, forbidden_reason, is_process_wide_key};
+use super::session::{
+    ANALYZE_UNSUPPORTED, ClientSession, DIALECT_HINT, forbidden_reason, is_process_wide_key,
+};
 use super::{Doctor, catalog, job_spec};
 
 /// Number of queries whose columns are cached.
 const MAX_CACHED_SCHEMAS: usize = 16;
+
+/// The hint for a client that has sent a dialect, such as the web UI.
+const DIALECT_SWITCH_HINT: DialectHint = DialectHint("switch the dialect to PostgreSQL");
 
 /// Plans scripts in this process.
 #[derive(Debug)]
@@ -57,9 +65,25 @@ struct ResultSchema {
 
 impl SqlConsole for ScriptPlanner {
     fn plan(&self, script: &str, catalog: &Catalog) -> Result<PlannedScript, ScriptError> {
+        self.plan_with(script, catalog, ScriptOptions::default())
+    }
+
+    fn plan_with(
+        &self,
+        script: &str,
+        catalog: &Catalog,
+        options: ScriptOptions<'_>,
+    ) -> Result<PlannedScript, ScriptError> {
         let located_error = |error: SqlError| to_script_error(&error, script);
         let plain_error = |message: String| ScriptError { message, place: None };
-        let (config, directory) = initial_config_and_directory(&self.config).map_err(plain_error)?;
+        let (mut config, directory) = initial_config_and_directory(&self.config).map_err(plain_error)?;
+        if let Some(name) = options.dialect
+            && Dialect::named(name) != dialect(&config)
+        {
+            config.set(DIALECT_KEY, name).map_err(plain_error)?;
+        }
+        let hint = if options.dialect.is_some() { DIALECT_SWITCH_HINT } else { DIALECT_HINT };
+
         let mut session = Session::new(config);
         session.set_base_directory(directory.clone());
         session.set_external_changes(ExternalChanges::Refused);
@@ -67,8 +91,7 @@ impl SqlConsole for ScriptPlanner {
 
         let mut planned = PlannedScript::default();
         let mut inserts = Vec::new();
-        let statements = parse_script_in(script, streamkeeper_sql::config::dialect(session.config()), None)
-            .map_err(located_error)?;
+        let statements = hint.parse(script, dialect(session.config()), None).map_err(located_error)?;
         if statements.is_empty() {
             return Err(plain_error("the script has no statement: there is nothing to run".into()));
         }
@@ -84,11 +107,17 @@ impl SqlConsole for ScriptPlanner {
 
             // Retain a SELECT's rows for the client. An INSERT's rows still go to its table.
             session.keep_results(Results::default());
-            let result = session.execute(&statement.node).map_err(located_error)?;
-            planned.notes.extend(session.take_warnings());
-            planned.notes.extend(session.take_notes());
+            session.set_external_changes(external_changes(options, &statement.node, &planned.steps));
             let source =
                 portable_text(&statement.node, script.get(statement.span.clone()).unwrap_or_default());
+            let result = session.execute(&statement.node);
+            let result = result.map_err(|error| located_error(hint.explain(error, &session, &source)))?;
+            planned.notes.extend(session.take_warnings());
+            planned.notes.extend(session.take_notes());
+            if let Statement::CreateCatalog { name, .. } = &statement.node {
+                let name = &name.value;
+                planned.notes.push(format!("Repeat CREATE CATALOG in each script that uses `{name}`."));
+            }
             match result {
                 StatementResult::Job(job) if job.analyzes => {
                     return Err(plain_error(ANALYZE_UNSUPPORTED.into()));
@@ -138,13 +167,18 @@ impl SqlConsole for ScriptPlanner {
         let overrides = overrides.filter(|(key, _)| !key.starts_with("execution.state-recovery."));
         let quote = |text: &str| text.replace('\'', "''");
         let mut script = String::new();
+        let mut sets_postgres = false;
         for (key, value) in overrides {
+            sets_postgres |= key == DIALECT_KEY && Dialect::named(value) == Dialect::Postgres;
             script.push_str(&format!("SET '{}' = '{}';\n", quote(key), quote(value)));
         }
 
         let mut session = Session::new(streamkeeper_sql::config::new());
         for statement in &spec.statements {
-            let shown = readable_ddl(&mut session, statement).unwrap_or_else(|| statement.clone());
+            let mut shown = readable_ddl(&mut session, statement).unwrap_or_else(|| statement.clone());
+            if sets_postgres && let Some(insert) = readable_postgres_insert(statement) {
+                shown = insert;
+            }
             script.push_str(shown.trim_end().trim_end_matches(';'));
             script.push_str(";\n");
         }
@@ -274,6 +308,34 @@ fn readable_ddl(session: &mut Session, text: &str) -> Option<String> {
         }
         object => object.show_create(&path, true),
     })
+}
+
+/// An INSERT as it is written in the PostgreSQL dialect. A spec has its query in a string, which is hard to edit.
+fn readable_postgres_insert(text: &str) -> Option<String> {
+    let statement = parse_script(text).ok()?.pop()?.node;
+    let Statement::Insert(insert) = &statement else { return None };
+    let query = postgres_source(&insert.source)?;
+
+    let readable = text.replacen(&canonical_query(query), query, 1);
+    let reparsed = parse_script_in(&readable, Dialect::Postgres, None).ok()?.pop()?.node;
+    (reparsed == statement).then_some(readable)
+}
+
+/// Whether a statement may change an external catalog. The jobs of earlier steps have yet to run, so after one
+/// of them, a statement may only add objects.
+fn external_changes(options: ScriptOptions<'_>, statement: &Statement, earlier: &[Step]) -> ExternalChanges {
+    let follows_job = earlier.iter().any(|step| matches!(step, Step::Job { .. } | Step::Query { .. }));
+    let only_adds = match statement {
+        Statement::CreateTable(create) => !create.or_replace,
+        Statement::CreateView(create) => !create.or_replace,
+        Statement::CreateDatabase { .. } => true,
+        _ => false,
+    };
+    if options.executes_ddl && (only_adds || !follows_job) {
+        ExternalChanges::Made
+    } else {
+        ExternalChanges::Refused
+    }
 }
 
 /// Whether a statement belongs to a statement set that a later statement closes.

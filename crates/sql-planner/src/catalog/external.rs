@@ -234,7 +234,7 @@ impl CachedExternalCatalog {
             ExternalChanges::Skipped => Ok(()),
             ExternalChanges::Refused => Err(self.error(
                 "this statement would modify the catalog immediately, but the script is only being \
-                 planned: execute the statement with `streamkeeper sql`",
+                 planned: execute the statement separately, with `streamkeeper sql` or in the web UI",
                 span,
             )),
         }

@@ -36,7 +36,7 @@ impl Session {
             ExternalChanges::Skipped => Ok(()),
             ExternalChanges::Refused => Err(SqlError::validation(
                 "TRUNCATE TABLE would delete rows immediately, but the script is only being planned: execute the \
-                 statement with `streamkeeper sql`",
+                 statement separately, with `streamkeeper sql` or in the web UI",
                 span,
             )),
         }

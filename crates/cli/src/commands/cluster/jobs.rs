@@ -24,6 +24,9 @@ pub(crate) struct ListArgs {
     /// Show only jobs that have not ended.
     #[arg(short, long)]
     running: bool,
+    /// Also show the jobs that hold the rows of plain tables, as --json does.
+    #[arg(short, long)]
+    all: bool,
 }
 
 /// The arguments that select a job on a cluster.
@@ -60,9 +63,6 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
     if args.target.json {
         return print(&format!("{overview}\n"));
     }
-    if jobs.is_empty() {
-        return print("No jobs.\n");
-    }
 
     // Ignore a failure, because an older JobManager lacks this route.
     let details = client.get("/v1/streamkeeper/jobs").unwrap_or_default();
@@ -72,7 +72,17 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
     };
     let problems: BTreeMap<String, Vec<String>> = array_field(&details, "jobs").map(problems_of).collect();
 
-    let mut lines = format!("{:32}  {:12}  {:19}  {}\n", "JOB", "STATE", "STARTED (UTC)", "NAME");
+    if !args.all {
+        let hidden = array_field(&details, "jobs").filter(|job| job["is_plain_table"] == true);
+        let hidden: BTreeSet<&str> = hidden.map(|job| str_field(job, "jobid")).collect();
+        jobs.retain(|job| !hidden.contains(str_field(job, "jid")));
+    }
+
+    let mut lines = if jobs.is_empty() {
+        "No jobs.\n".to_owned()
+    } else {
+        format!("{:32}  {:12}  {:19}  {}\n", "JOB", "STATE", "STARTED (UTC)", "NAME")
+    };
     for job in jobs {
         let id = str_field(job, "jid");
         let state = str_field(job, "state");

@@ -38,6 +38,7 @@ use crate::lock::lock;
 use crate::plan_version::generations;
 use crate::planner::{JobCheckpointLocation, QUERY, is_query};
 use crate::scaling::settings::ScalingSettings;
+use crate::tables::plain;
 use crate::time::now_ms;
 
 /// Maximum length of the error text in a job's result.
@@ -143,6 +144,9 @@ fn write_result(
         true => details[QUERY] = true.into(),
         false if is_discarded => {}
         false => retained_spec::store(&mut details, &spec, *state),
+    }
+    if plain::table_of(&spec).is_some() {
+        details[plain::PLAIN_MARKER_KEY] = true.into();
     }
     if *state == JobState::Finished
         && let Some(backfill) = generations(&spec).backfill

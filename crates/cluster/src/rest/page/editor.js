@@ -3,7 +3,8 @@
 // The elements are created once, so the script survives navigation. A saved draft survives a reload.
 
 import { request, randomId, extension, post } from "./api.js";
-import { button, el, field, link, patch, banner, table } from "./dom.js";
+import { notice } from "./dialog.js";
+import { button, el, field, link, patch, banner, table, withCode } from "./dom.js";
 import { sidebar, vocabulary, loadVocabulary } from "./sidebar.js";
 import { addToHistory } from "./history.js";
 import { store, loadStored } from "./storage.js";
@@ -26,6 +27,12 @@ const code = sqlInput({
 });
 const script = code.input;
 const autosave = { input: () => save() };
+const dialect = el(
+  "select",
+  { id: "dialect", "aria-label": "Dialect", title: "Dialect", ...autosave },
+  el("option", { value: "flink" }, "Flink SQL"),
+  el("option", { value: "postgres" }, "PostgreSQL"),
+);
 const parallelism = el("input", { id: "parallelism", type: "number", min: 1, max: 32768, placeholder: "default", ...autosave });
 const restorePaths = el("datalist", { id: "restore-paths" });
 const from = el("input", { id: "from", list: "restore-paths", spellcheck: "false", placeholder: "path", ...autosave });
@@ -56,23 +63,43 @@ let upgraded = null;
 let before = null;
 /** The running query, or null. */
 let query = null;
+/** Whether the dialect has been taken from a draft or from the cluster's configuration. */
+let hasDialect = false;
 
-const draft = () => ({ script: script.value, parallelism: parallelism.value, from: from.value, allow: allow.checked });
+const draft = () => ({
+  script: script.value,
+  dialect: hasDialect ? dialect.value : null,
+  parallelism: parallelism.value,
+  from: from.value,
+  allow: allow.checked,
+});
 
 let saveTimer = 0;
 /** Session storage gets the exact draft. Local storage outlives the tab, so it gets no secrets. */
 const saveNow = () => {
   clearTimeout(saveTimer);
   store("draft", { ...draft(), upgraded, before }, "sessionStorage");
-  if (!upgraded) store("draft", { script: withoutSecrets(script.value) });
+  if (!upgraded) store("draft", { script: withoutSecrets(script.value), dialect: draft().dialect });
 };
 const save = () => {
   clearTimeout(saveTimer);
   saveTimer = setTimeout(saveNow, SAVE_MS);
 };
 
-const setDraft = ({ script: text = "", parallelism: parallelismValue = "", from: start = "", allow: isAllowed = false }) => {
+const setDialect = (name) => {
+  dialect.value = name;
+  hasDialect = true;
+};
+
+const loadDefaultDialect = async () => {
+  if (hasDialect) return;
+  const configured = (await request("jobmanager/config")).find(({ key }) => key === "table.sql-dialect");
+  if (!hasDialect) setDialect(/^postgres/i.test(configured?.value) ? "postgres" : "flink");
+};
+
+const setDraft = ({ script: text = "", dialect: dialectName, parallelism: parallelismValue = "", from: start = "", allow: isAllowed = false }) => {
   [parallelism.value, from.value, allow.checked] = [parallelismValue, start, isAllowed];
+  if (dialectName) setDialect(dialectName);
   // An option that is set is never hidden.
   jobOptions.open = Boolean(parallelismValue || start || isAllowed);
   code.set(text);
@@ -82,8 +109,9 @@ const setUpgradeTarget = (job) => {
   upgraded = job;
   exitUpgradeButton.hidden = job === null;
   jobOptions.hidden = job !== null;
-  title.textContent = job ? `Upgrade ${job.name}` : "SQL";
-  runButton.textContent = job ? "Preview upgrade" : "Run";
+  title.textContent = job ? `${job.hasEnded ? "Edit and resume" : "Upgrade"} ${job.name}` : "SQL";
+  runButton.textContent = job ? `Preview ${job.hasEnded ? "and resume" : "upgrade"}` : "Run";
+  exitUpgradeButton.textContent = job?.hasEnded ? "Discard" : "Exit upgrade";
 };
 
 const exitUpgrade = () => {
@@ -92,6 +120,11 @@ const exitUpgrade = () => {
   setUpgradeTarget(null);
   setDraft(before ?? {});
   before = null;
+};
+
+const showJob = (id) => {
+  exitUpgrade();
+  location.hash = "#/jobs/" + id;
 };
 
 /** Replaces the script, and adds the old one to the history. */
@@ -117,10 +150,17 @@ const showError = (error) => {
 
 const runQuery = async (step) => {
   const { element, show } = results(step.columns);
-  output.append(element);
+  const warnings = el("div", { role: "status" });
+  output.append(warnings, element);
   query = new Query(step);
   stopButton.hidden = false;
-  const showRows = (status) => show(query.rows, status);
+  const showRows = (status) => {
+    show(query.rows, status);
+    patch(
+      warnings,
+      [...query.problems, ...query.warnings].map((text) => banner("warn", withCode(text))),
+    );
+  };
   try {
     showRows("starting");
     showRows(await query.run(showRows));
@@ -159,13 +199,15 @@ const perform = async () => {
     code.mark(...mask);
     throw new Error(`The script contains a redacted secret. Replace ${HIDDEN} with its value.`);
   }
-  const planned = await post(extension("sql"), { script: script.value });
-  output.append(...planned.notes.map((note) => el("p", { class: "warn" }, note)));
+  // The preview of an upgrade must change nothing.
+  const options = new URLSearchParams({ dialect: dialect.value, "execute-ddl": !upgraded });
+  const planned = await post(extension("sql?" + options), { script: script.value });
+  output.append(...planned.notes.map((note) => el("p", { class: "warn" }, withCode(note))));
   const jobs = planned.steps.filter((step) => step.what === "job" && !isWrite(step));
   if (upgraded) {
     if (jobs.length !== 1 || planned.steps.some((step) => step.what === "query" || isWrite(step)))
       throw new Error("An upgrade needs a script with exactly one job: one INSERT, or one EXECUTE STATEMENT SET.");
-    await upgrade(upgraded, jobs[0].spec, planned.changes);
+    await upgrade(upgraded, jobs[0].spec, planned.changes, showJob);
     return;
   }
   if (from.value && jobs.length !== 1)
@@ -222,16 +264,21 @@ const loadSidebar = async () => {
   );
 };
 
-/** Opens a job's script for an upgrade. */
+/** Opens a job's script for an upgrade, which also resumes an ended job. */
 export const openUpgrade = async (job) => {
+  const found = await request(extension(`jobs/${job.jobid}/sql`)).catch((error) => ({ script: "-- " + error.message }));
+  if (found.is_pipeline) {
+    notice("The SQL of a mirror is generated. Edit its pipeline file, and run ", el("code", {}, `streamkeeper upgrade ${job.jobid} -f FILE`));
+    return;
+  }
   if (upgraded) addToHistory(script.value);
   before = upgraded ? before : draft();
   output.replaceChildren();
-  setUpgradeTarget({ jobid: job.jobid, name: job.name });
-  setDraft({});
+  setUpgradeTarget({ jobid: job.jobid, name: job.name, hasEnded: job.ended_ms > 0 });
+  // A job's script sets its own dialect.
+  setDraft({ script: found.script ?? "-- The job's script was not retained. Paste it here.", dialect: "flink" });
+  if (job.error) output.append(el("pre", { class: "bad" }, "The job has failed: " + job.error));
   location.hash = "#/sql";
-  const found = await request(extension(`jobs/${job.jobid}/sql`)).catch((error) => ({ script: "-- " + error.message }));
-  code.set(found.script ?? "");
 };
 
 /** Prepares a restore from a savepoint or checkpoint. A null script leaves the editor's text unchanged. */
@@ -239,7 +286,7 @@ export const openRestore = ({ script: text, from: savepoint }) => {
   if (upgraded) exitUpgrade();
   output.replaceChildren();
   if (text !== null) addToHistory(script.value);
-  setDraft({ script: text ?? script.value, from: savepoint });
+  setDraft({ script: text ?? script.value, dialect: text !== null && "flink", from: savepoint });
 };
 
 /** Restores this tab's draft or, in a new tab, the last script. */
@@ -255,7 +302,7 @@ restore();
 export const editor = async () => {
   if (!hasRole("operate")) return [title, banner("warn", [el("b", {}, "You may look, and not run SQL."), " That needs the role operate."])];
   try {
-    await loadSidebar();
+    await Promise.all([loadSidebar(), loadDefaultDialect()]);
   } catch (error) {
     // An application cluster runs a compiled program, and has no SQL console.
     if (error.status !== 501) throw error;
@@ -266,7 +313,7 @@ export const editor = async () => {
     el(
       "div",
       { class: "editor" },
-      el("div", {}, code.element, el("div", { class: "buttons run" }, runButton, stopButton, exitUpgradeButton, jobOptions), output),
+      el("div", {}, code.element, el("div", { class: "buttons run" }, runButton, stopButton, exitUpgradeButton, dialect, jobOptions), output),
       aside,
     ),
   ];

@@ -5,6 +5,7 @@ import { confirm, notifySuccess } from "./dialog.js";
 import { button, el, field, link, withCode } from "./dom.js";
 import { shortTime } from "./format.js";
 import { splitAlert } from "./names.js";
+import { remedyControls } from "./remedies.js";
 
 const isJob = (subject) => /^[0-9a-f]{32}$/.test(subject);
 
@@ -93,6 +94,7 @@ const card = (alert, followers, canAct, refresh) => {
       "div",
       { class: "buttons" },
       isJob(alert.subject) && link("jobs/" + alert.subject, "View job"),
+      remedyControls(alert),
       canAct && [
         !alert.acknowledged && button("Acknowledge", () => acknowledge(alert, refresh), access),
         button("Silence", () => silence(alert, refresh), access),

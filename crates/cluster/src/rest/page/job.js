@@ -9,8 +9,9 @@ import { headlineOf, withoutJobName } from "./firing.js";
 import { duration, lag, shortTime, number, time } from "./format.js";
 import { graph } from "./graph.js";
 import { bottleneck, loadOf } from "./load.js";
-import { shortName, splitAlert } from "./names.js";
-import { cancel, cancelBackfill, checkpoint, rescale, runAgain, savepoint, stop } from "./operations.js";
+import { shortName, splitAlert, withJobId, withShortTables } from "./names.js";
+import { cancel, cancelBackfill, checkpoint, rescale, resumptionOf, runAgain, savepoint, stop } from "./operations.js";
+import { remedyControls } from "./remedies.js";
 import { alertCauses } from "./status.js";
 import { settingsTab } from "./settings.js";
 import { sqlBlock } from "./sql_input.js";
@@ -28,7 +29,10 @@ const isActive = (job) => !ENDED.includes(job.state);
 const actions = (job) => {
   const access = { needs: "operate" };
   // Not every JobManager can rerun a job.
-  const rerun = job.can_rerun && button("Run again", () => runAgain(job), { class: "primary", ...access });
+  const rerun = job.can_rerun && [
+    button("Edit and resume", () => openUpgrade(job), { class: "primary", ...access }),
+    button("Run again", () => runAgain(job), access),
+  ];
   if (!isActive(job)) return el("div", { class: "buttons" }, rerun);
   const all = el(
     "div",
@@ -59,16 +63,37 @@ const heading = (job, jobAlerts) => {
   ];
 };
 
-const alertBanner = ({ severity, text, change }) => {
+const alertBanner = (alert) => {
+  const { severity, text, change } = alert;
   const { headline, details } = splitAlert(text);
   const more = el("small", {}, details && `${details}. `, "Remedy: ", withCode(change));
-  return banner(severity === "error" ? "bad" : "warn", [el("b", {}, withoutJobName(headline)), " ", more]);
+  return banner(severity === "error" ? "bad" : "warn", [el("b", {}, withoutJobName(headline)), " ", more], ...remedyControls(alert));
 };
+
+const messageOf = (job, text) => withCode(withJobId(withShortTables(text), job.jobid));
+
+/** Why a job has failed, and where it would resume. The buttons are in the heading. */
+const failureBanner = (job) => {
+  const { headline, details } = splitAlert(`This job has failed: ${job.error ?? "the cause is unknown"}`);
+  const notes = [details && `${details}.`, job.can_rerun && resumptionOf(job)].filter(Boolean);
+  return banner("bad", [el("b", {}, messageOf(job, headline)), el("small", { class: "block" }, notes.join(" "))]);
+};
+
+/** The warnings that the job's tasks have raised, such as those about idle partitions. */
+const warningList = (job) =>
+  job.notices.length > 0 &&
+  el(
+    "details",
+    { class: "alert warn", "data-key": "warnings" },
+    el("summary", {}, job.notices.length === 1 ? "1 warning" : `${job.notices.length} warnings`),
+    job.notices.map((one) => el("p", {}, el("small", {}, shortTime(one.last_ms)), " ", messageOf(job, one.text))),
+  );
 
 /** The progress of a running backfill, or why the last one has failed. */
 const backfillBanner = (job) => {
   if (!job.backfill) return null;
-  const { phase, message, shadow_jobid: shadow, upgrade } = job.backfill;
+  const { phase, message, jobid: successor, shadow_jobid: shadow, upgrade } = job.backfill;
+  if (successor !== job.jobid) return banner("", el("b", {}, "This job was resumed as a new one."), link("jobs/" + successor, "View the new job"));
   if (phase === "DONE") return upgrade.reason && banner("warn", el("b", {}, `The job was not upgraded: ${upgrade.reason}`));
   const action = phase === "FILLING" && button("Cancel backfill", () => cancelBackfill(job), { class: "plain", needs: "operate" });
   return banner(phase === "INCOMPLETE" ? "bad" : "", [el("b", {}, message), " ", link("jobs/" + shadow, "Details")], action);
@@ -79,17 +104,20 @@ const problemBanners = (job, jobAlerts, loads, showsTasks) => {
   // These alerts explain a bottleneck better than the latest metrics do.
   const isExplained = jobAlerts.some((one) => ["task-hangs", "skew"].includes(one.rule));
   const slow = showsTasks && !isExplained && job.state === "RUNNING" ? bottleneck(job.vertices, loads) : null;
-  const shownAlerts = jobAlerts.filter((one) => one.rule !== "back-pressure" || !slow);
+  const shownAlerts = jobAlerts.filter((one) => one.rule !== "job-failed" && (one.rule !== "back-pressure" || !slow));
   // The alert names the slow function, and the metrics only its operator.
   const backpressure = jobAlerts.find((one) => one.rule === "back-pressure");
   const alertTexts = shownAlerts.map((one) => one.text).join("\n");
-  const others = [job.error, ...job.problems].filter((problem) => problem && !alertTexts.includes(problem));
+  const hasFailed = job.state === "FAILED";
+  const others = [!hasFailed && job.error, ...job.problems].filter((problem) => problem && !alertTexts.includes(problem));
   return el(
     "div",
     {},
+    hasFailed && failureBanner(job),
     shownAlerts.map(alertBanner),
     backfillBanner(job),
-    others.map((problem) => banner(job.state === "FAILED" ? "bad" : "warn", el("b", {}, problem))),
+    others.map((problem) => banner(hasFailed ? "bad" : "warn", el("b", {}, messageOf(job, problem)))),
+    warningList(job),
     slow &&
       banner(
         slow.isAlone ? "" : "warn",
@@ -136,15 +164,16 @@ const overview = async (job, loads, selected, refresh) => {
   ];
 };
 
-/** The SQL of the job that was shown last. It is fetched once. */
-let script = { job: "", text: null };
+/** The SQL of the job that was shown last. It is fetched once per version. */
+let script = { version: "", text: null };
 
 const sql = async (job) => {
-  if (script.job !== job.jobid) {
+  const version = [job.jobid, job.upgrade?.id, job.upgrade?.state].join();
+  if (script.version !== version) {
     const found = await request(extension(`jobs/${job.jobid}/sql`)).catch((error) => ({ script: error.message }));
-    script = { job: job.jobid, text: found.script };
+    script = { version, text: found.script };
   }
-  return [script.text === null ? el("p", { class: "dim" }, "The SQL is available only while the job runs.") : sqlBlock(script.text)];
+  return [script.text === null ? el("p", { class: "dim" }, "The SQL is available only while the job runs or can be resumed.") : sqlBlock(script.text)];
 };
 
 const failuresOf = async (job) => {
@@ -164,7 +193,7 @@ const eventsOf = async (job) => [eventTable(await request(extension(`events?job=
 const tablesOf = (job) => {
   const sorted = job.tables.toSorted((a, b) => (a.phase === "streaming") - (b.phase === "streaming"));
   const css = { snapshot: "INITIALIZING", streaming: "RUNNING", suspended: "warn" };
-  const row = (one) => [one.table.replace("default_catalog.default_database.", ""), state(one.phase.toUpperCase(), css[one.phase]), number(one.rows), lag(one.lag_ms)];
+  const row = (one) => [withShortTables(one.table), state(one.phase.toUpperCase(), css[one.phase]), number(one.rows), lag(one.lag_ms)];
   return [table(["Table", "Phase", "#Rows", "#Lag"], sorted.map(row), "The job is not reading any CDC table.")];
 };
 

@@ -120,6 +120,7 @@ const toolbar = (summary, matching, refresh) => {
     chip("ended", "Ended", summary.ended),
     // A leader of an earlier release does not count queries separately.
     summary.queries !== undefined && chip("queries", "Queries", summary.queries),
+    (summary.plain_tables > 0 || filter.show === "plain-tables") && chip("plain-tables", "Plain tables", summary.plain_tables),
     el(
       "span",
       { class: "dim last", role: "status" },

@@ -26,3 +26,9 @@ export const splitAlert = (text) => {
   const [, lead, task, cause] = /^(.*?has failed: )(.*? \(subtask \d+, attempt \d+\)): (.*)$/s.exec(text) ?? [];
   return lead ? { headline: lead + cause, details: "In " + task } : { headline: text, details: "" };
 };
+
+/** A text without the default catalog and database in its table names. */
+export const withShortTables = (text) => text.replaceAll("default_catalog.default_database.", "");
+
+/** Fills a job's id into the commands of a message, whose author may not have known it. */
+export const withJobId = (text, id) => text.replace(/(?<=streamkeeper \w+ )JOB\b/g, id);

@@ -3,6 +3,7 @@
 import { request, randomId, extension, sleep, post } from "./api.js";
 import { runOperation, confirm } from "./dialog.js";
 import { el, field, link } from "./dom.js";
+import { withShortTables } from "./names.js";
 
 const ENDED = ["FINISHED", "CANCELED", "FAILED"];
 
@@ -85,6 +86,10 @@ export const cancel = async (job) => {
   }
 };
 
+/** A sentence that says where an ended job would resume. */
+export const resumptionOf = ({ checkpoints: { retained } }) =>
+  retained.length > 0 ? `It resumes from checkpoint ${retained.at(-1)}.` : "It has no checkpoint, so it starts again as it did originally.";
+
 /** Submits an ended job again, restoring its last retained checkpoint. */
 export const runAgain = (job) =>
   runOperation(`Running ${job.name} again`, async () => {
@@ -129,7 +134,7 @@ const list = (title, items, css) =>
         el(
           "ul",
           {},
-          items.map((item) => el("li", {}, item)),
+          items.map((item) => el("li", {}, withShortTables(item))),
         ),
       ]
     : [];
@@ -169,8 +174,13 @@ export const cancelBackfill = (job) =>
     return `${job.name} keeps its current version.`;
   });
 
-/** Previews an upgrade and, once confirmed, performs it. `changes` are the script's catalog changes. */
-export const upgrade = async (job, spec, changes) => {
+/**
+ * Previews an upgrade and, once confirmed, performs it. `changes` are the script's catalog changes. If the
+ * upgrade continues on a job's page, as a backfill or a resumed job does, `showJob` gets that job's id.
+ */
+export const upgrade = async (job, spec, changes, showJob) => {
+  const details = await request(extension("jobs/" + job.jobid));
+  const hasEnded = ENDED.includes(details.state);
   const body = { id: randomId(), spec };
   const preview = await post(extension(`jobs/${job.jobid}/upgrade`), { ...body, dry_run: true });
   const losesState = preview.state.lost.length > 0;
@@ -179,13 +189,17 @@ export const upgrade = async (job, spec, changes) => {
   const fromNowBox = el("input", { type: "checkbox", name: "from_now", required: has("REFUSE", preview) });
   const fromNow = (has("REFUSE", preview) || has("BACKFILL", preview)) && el("label", {}, fromNowBox, " Apply the change only to future rows");
   const values = await confirm(
-    `Upgrade ${job.name}`,
+    `${hasEnded ? "Resume" : "Upgrade"} ${job.name}`,
     [
-      "The job takes a savepoint, which is retained, and resumes with the new version. If that fails before its first checkpoint, the job rolls back.",
+      has("BACKFILL", preview) && "First, the new version reads its input again, and corrects the backfilled sinks.",
+      hasEnded
+        ? `The new version runs as a new job. ${resumptionOf(details)}`
+        : "The job takes a savepoint, which is retained, and resumes with the new version. If that fails before its first checkpoint, the job rolls back.",
+      ...(preview.warnings ?? []).map((warning) => el("p", { class: "warn" }, warning)),
       sinkChanges(preview.sinks ?? []),
       stateCompatibility(preview.state),
     ],
-    "Upgrade job",
+    hasEnded ? "Resume job" : "Upgrade job",
     [allow, fromNow].filter(Boolean),
     { isDangerous: losesState || (preview.sinks ?? []).some((sink) => sink.deletes_other_rows) },
   );
@@ -195,8 +209,9 @@ export const upgrade = async (job, spec, changes) => {
   return runOperation(`Upgrading ${job.name}`, async () => {
     const started = await post(extension(`jobs/${job.jobid}/upgrade`), body);
     if (changes.length > 0) await post(extension("catalog"), { changes });
+    if (started.jobid === body.id || has("BACKFILL", started)) showJob(started.jobid);
     if (started.jobid === body.id) return [link("jobs/" + started.jobid, job.name), " had ended, and resumes as a new job."];
-    if (has("BACKFILL", started)) return ["The backfill has started. The page of ", link("jobs/" + job.jobid, job.name), " shows its progress."];
+    if (has("BACKFILL", started)) return "The backfill has started.";
     if (started.already) return `${job.name} already runs this version.`;
     for (;;) {
       const current = await request(extension(`jobs/${job.jobid}/upgrade`));

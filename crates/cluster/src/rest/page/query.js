@@ -9,6 +9,7 @@ export const [MAX_SHOWN_ROWS, MAX_BUFFERED_ROWS] = [1000, 20_000];
 const POLL_INTERVAL_MS = [20, 400];
 /** The minimum time between two renders. */
 const RENDER_INTERVAL_MS = 250;
+const WARNING_INTERVAL_MS = 2000;
 
 /**
  * Runs a planned query until it ends, reaches a row limit or is stopped. `run` returns the final status, and
@@ -17,6 +18,18 @@ const RENDER_INTERVAL_MS = 250;
 export class Query {
   constructor(step) {
     Object.assign(this, { step, rows: new Rows(), id: randomId(), isStopped: false });
+    /** Why the query cannot start. */
+    this.problems = [];
+    /** The warnings of the query's tasks. */
+    this.warnings = [];
+    this.warningsLoadedAt = performance.now();
+  }
+
+  async loadWarnings() {
+    this.warningsLoadedAt = performance.now();
+    // Ignore a failure: if the JobManager is unreachable, the next request for rows reports it.
+    const job = await request(extension("jobs/" + this.id)).catch(() => null);
+    if (job) this.warnings = job.notices.map(({ text }) => text);
   }
 
   stop() {
@@ -39,6 +52,7 @@ export class Query {
       const { status } = this.hasEnded ? { status: "FINISHED" } : await request(`jobs/${this.id}/status`).catch(() => ({ status: "FINISHED" }));
       if (!["FINISHED", "FAILED", "CANCELED", "CANCELLING"].includes(status)) await request(`jobs/${this.id}?mode=cancel`, "PATCH").catch(() => {});
       this.isRunning = false;
+      this.problems = [];
     }
   }
 
@@ -49,6 +63,8 @@ export class Query {
       if (this.isStopped) return "stopped";
       const response = await request(position());
       this.rows.apply(response.rows);
+      this.problems = response.problems.map((problem) => "The query cannot start yet: " + problem);
+      if (response.ended || performance.now() - this.warningsLoadedAt > WARNING_INTERVAL_MS) await this.loadWarnings();
       next = response.next;
       if (response.attempt !== null) attempt = "&attempt=" + response.attempt;
       if (response.ended) {
@@ -63,7 +79,7 @@ export class Query {
       if (!this.step.changes && this.rows.length >= MAX_SHOWN_ROWS) return `stopped at the limit of ${MAX_SHOWN_ROWS} rows`;
       if (this.rows.length > MAX_BUFFERED_ROWS) return `stopped at the limit of ${MAX_BUFFERED_ROWS} rows`;
       if (performance.now() - shown > RENDER_INTERVAL_MS) {
-        show(response.problems[0] ?? "running");
+        show(this.problems.length > 0 ? "waiting" : "running");
         shown = performance.now();
       }
       wait = response.rows.length > 0 ? POLL_INTERVAL_MS[0] : Math.min(wait * 2, POLL_INTERVAL_MS[1]);

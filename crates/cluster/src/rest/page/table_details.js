@@ -20,6 +20,14 @@ export const stateOf = (status) => state(status.state, COLOUR_OF_STATE[status.st
 
 export const pathOf = (database, name) => `tables/${encodeURIComponent(JSON.stringify([database, name]))}`;
 
+export const connectorOf = ({ content }) => /'connector'\s*=\s*'([^']*)'/.exec(content.statement)?.[1];
+
+/** A plain table has no status until its first write. */
+export const kindOf = (status, object) => {
+  if (status) return status.is_plain ? "plain table" : "materialized table";
+  return object.content.kind === "table" && !connectorOf(object) ? "plain table" : object.content.kind;
+};
+
 const quoted = (name) => "`" + name.replaceAll("`", "``") + "`";
 const plan = async (script) => (await post(extension("sql"), { script })).steps[0];
 
@@ -34,7 +42,8 @@ const loadSample = async (target, refresh) => {
   try {
     const step = await plan(`SELECT * FROM ${target.name} LIMIT ${SAMPLE_ROWS}`);
     target.query = new Query(step);
-    await target.query.run(() => {});
+    await target.query.run(() => (target.sample.problem = target.query.problems[0]));
+    if (target.sample.problem && target.query.isStopped) throw new Error(target.sample.problem);
     target.sample = { columns: step.columns, rows: target.query.rows.first(SAMPLE_ROWS) };
   } catch (error) {
     target.sample = { problem: error.message };
@@ -110,6 +119,10 @@ const lineage = (object, objects) => {
 const statusOf = (status) => {
   const shown = (value, format) => (value === null ? "–" : format(value));
   const problems = [status.problem, status.stale && `Stale: ${status.stale}`].filter(Boolean);
+  const delays = [
+    [shown(status.age_ms, lag), "", "freshness", "The age of the checkpoint that readers see"],
+    [shown(status.lag_ms, lag), "", "event-time lag"],
+  ];
   return [
     el(
       "div",
@@ -119,8 +132,7 @@ const statusOf = (status) => {
     figures([
       [shown(status.rows, number), "", "rows"],
       [shown(status.bytes, bytes), "", "size"],
-      [shown(status.age_ms, lag), "", "freshness", "The age of the checkpoint that readers see"],
-      [shown(status.lag_ms, lag), "", "event-time lag"],
+      ...(status.is_plain ? [] : delays),
     ]),
   ];
 };
@@ -139,7 +151,7 @@ const definitionOf = (object, objects, status, refresh) => {
   ];
 };
 
-/** `statuses` are those of the materialized tables. `objects` is the catalog, or null if the user may not read it. */
+/** `statuses` are those of the materialized and plain tables. `objects` is the catalog, or null if the user may not read it. */
 export const tableDetails = (route, statuses, objects, refresh) => {
   const status = statuses.find((one) => JSON.stringify([one.database, one.name]) === route);
   const object = objects?.find((one) => JSON.stringify([one.database, one.object]) === route);
@@ -150,7 +162,7 @@ export const tableDetails = (route, statuses, objects, refresh) => {
     el(
       "small",
       {},
-      `${status ? "materialized table" : object.content.kind} in ${database}`,
+      `${kindOf(status, object)} in ${database}`,
       status && [" · ", link("jobs/" + status.jobid, "View job")],
     ),
     el("div", {}, status && statusOf(status)),

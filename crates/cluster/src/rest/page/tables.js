@@ -1,10 +1,10 @@
-// The Tables view: the status of the materialized tables, and the catalog's other tables and views.
+// The Tables view: the status of the materialized and plain tables, and the catalog's other tables and views.
 
 import { extension, request } from "./api.js";
 import { el, link, table } from "./dom.js";
 import { bytes, lag, number } from "./format.js";
 import { hasRole } from "./session.js";
-import { pathOf, stateOf, tableDetails } from "./table_details.js";
+import { connectorOf, kindOf, pathOf, stateOf, tableDetails } from "./table_details.js";
 
 const shown = (value, format) => (value === null ? null : format(value));
 
@@ -20,15 +20,13 @@ const statusRow = (status) => [
   stateOf(status),
   shown(status.rows, number),
   shown(status.bytes, bytes),
-  shown(status.age_ms, lag),
-  shown(status.lag_ms, lag),
 ];
 
-const objectRow = ({ database, object, content }) => [
-  tableLink(database, object),
-  content.kind,
-  /'connector'\s*=\s*'([^']*)'/.exec(content.statement)?.[1],
-];
+const materializedRow = (status) => [...statusRow(status), shown(status.age_ms, lag), shown(status.lag_ms, lag)];
+
+const unwrittenRow = ({ database, object }) => [tableLink(database, object), el("span", { class: "dim" }, "Empty"), number(0), null];
+
+const objectRow = (one) => [tableLink(one.database, one.object), one.content.kind, connectorOf(one)];
 
 export const tables = async (route, refresh) => {
   const [{ tables: statuses }, catalog] = await Promise.all([
@@ -37,17 +35,25 @@ export const tables = async (route, refresh) => {
   ]);
   const objects = catalog && catalog.objects.filter(({ content }) => /table|view/.test(content.kind));
   if (route) return tableDetails(route, statuses, objects, refresh);
-  const materialized = new Set(statuses.map(({ database, name }) => pathOf(database, name)));
-  const others = objects?.filter(({ database, object }) => !materialized.has(pathOf(database, object)));
+  const withStatus = new Set(statuses.map(({ database, name }) => pathOf(database, name)));
+  const rest = (objects ?? []).filter(({ database, object }) => !withStatus.has(pathOf(database, object)));
+  const isPlain = (object) => kindOf(null, object) === "plain table";
+  const others = rest.filter((object) => !isPlain(object));
   return [
     el("h1", {}, "Tables"),
     el("h2", {}, "Materialized tables"),
     table(
       ["Name", "State", "#Rows", "#Size", "#Freshness", "#Event-time lag"],
-      statuses.map(statusRow),
+      statuses.filter((status) => !status.is_plain).map(materializedRow),
       "None yet. CREATE MATERIALIZED TABLE name AS SELECT … keeps the result of a query up to date.",
     ),
+    el("h2", {}, "Plain tables"),
+    table(
+      ["Name", "State", "#Rows", "#Size"],
+      [...statuses.filter((status) => status.is_plain).map(statusRow), ...rest.filter(isPlain).map(unwrittenRow)],
+      "None yet. A table without a connector stores the rows that you insert.",
+    ),
     el("h2", {}, "Other tables and views"),
-    table(["Name", "Kind", "Connector"], others?.map(objectRow) ?? [], others ? "None yet." : "Listing them requires the role operate."),
+    table(["Name", "Kind", "Connector"], others.map(objectRow), objects ? "None yet." : "Listing them requires the role operate."),
   ];
 };
