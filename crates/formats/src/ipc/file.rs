@@ -10,7 +10,7 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, RecordBatchOptions, new_null_array};
 use arrow::buffer::Buffer;
 use arrow::compute::filter_record_batch;
-use arrow::datatypes::{DataType as ArrowType, SchemaRef};
+use arrow::datatypes::{DataType as ArrowType, Fields, Schema, SchemaRef};
 use arrow::error::ArrowError;
 use arrow::ipc::convert::try_fb_to_schema;
 use arrow::ipc::reader::{RecordBatchDecoder, read_dictionary};
@@ -19,11 +19,11 @@ use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
-use super::plain::{empty_array, to_sql_array};
+use super::plain::{empty_array, strings_as_bytes, to_sql_array};
 use crate::codec::BATCH_ROWS;
 use crate::file::ranges::RandomAccessFile;
 use crate::misfits::Misfits;
-use crate::parquet::{held, sql_type};
+use crate::parquet::{held, sql_type, to_stored_type};
 
 /// The magic bytes at both ends of a file. A stream has none.
 const MAGIC: &[u8; 6] = b"ARROW1";
@@ -71,6 +71,8 @@ fn corrupt<T>(reason: &str) -> Result<T, IpcReadError> {
 struct MessageReader {
     ranges: RandomAccessFile,
     schema: Option<SchemaRef>,
+    /// The schema that is decoded instead, after a message has failed. It has bytes in place of strings.
+    bytes_schema: Option<SchemaRef>,
     dictionaries: HashMap<i64, ArrayRef>,
     /// The offset of the next message.
     next_offset: u64,
@@ -95,7 +97,14 @@ impl MessageReader {
             let head = ranges.read(LEADING_MAGIC_BYTES, padding as usize)?;
             at = LEADING_MAGIC_BYTES + head.iter().position(|byte| *byte != 0).unwrap_or(0) as u64;
         }
-        let mut messages = Self { ranges, schema: None, dictionaries: HashMap::new(), next_offset: at, end };
+        let mut messages = Self {
+            ranges,
+            schema: None,
+            bytes_schema: None,
+            dictionaries: HashMap::new(),
+            next_offset: at,
+            end,
+        };
         // Read the first message, which is the schema.
         messages.next()?;
         Ok(messages)
@@ -103,6 +112,25 @@ impl MessageReader {
 
     fn schema(&self) -> Result<SchemaRef, IpcReadError> {
         self.schema.clone().map_or_else(|| corrupt("it has no schema"), Ok)
+    }
+
+    /// Like [`Self::next`], but continues with bytes in place of strings if the message fails. Arrow rejects a whole
+    /// batch for one string that is not UTF-8, whereas the conversion to the column's type can isolate it.
+    fn next_with_any_strings(&mut self) -> Result<Option<RecordBatch>, IpcReadError> {
+        let offset = self.next_offset;
+        match self.next() {
+            Err(IpcReadError::Corrupt(_)) if self.bytes_schema.is_none() => {}
+            result => return result,
+        }
+
+        *self = Self::open(&self.ranges.path)?;
+        let fields: Fields = self.schema()?.fields().iter().map(strings_as_bytes).collect();
+        self.bytes_schema = Some(Arc::new(Schema::new(fields)));
+        // The earlier messages may have dictionaries.
+        while self.next_offset < offset.min(self.end) {
+            self.next()?;
+        }
+        self.next()
     }
 
     /// Reads the next message. Returns `None` at the end, or if it is not a record batch.
@@ -158,7 +186,7 @@ impl MessageReader {
             self.schema = Some(Arc::new(try_fb_to_schema(schema)?));
             return Ok(None);
         }
-        let schema = self.schema()?;
+        let schema = self.bytes_schema.clone().map_or_else(|| self.schema(), Ok)?;
         if let Some(dictionary) = message.header_as_dictionary_batch() {
             let Some(values) = dictionary.data() else { return corrupt("a dictionary has no values") };
             check_buffers(values, body)?;
@@ -323,9 +351,9 @@ impl IpcRows {
         let mut values = Vec::with_capacity(self.columns.len());
         for (column, index) in self.columns.iter().zip(&self.column_indices) {
             values.push(match index {
-                Some(index) => self
-                    .misfits
-                    .convert(batch.column(*index), |stored| convert_column(stored, column, path))?,
+                Some(index) => self.misfits.convert(values.len(), batch.column(*index), |stored| {
+                    convert_column(stored, column, path)
+                })?,
                 None => new_null_array(&column.data_type.to_arrow(), row_count),
             });
         }
@@ -333,7 +361,11 @@ impl IpcRows {
         let options = RecordBatchOptions::new().with_row_count(Some(row_count));
         let rows = RecordBatch::try_new_with_options(Arc::clone(&self.schema), values, &options)?;
         let Some(fits) = self.misfits.fitting_rows(row_count) else { return Ok(Some(rows)) };
-        self.misfits.report(path, self.position - row_count as u64)?;
+        let misfits = filter_record_batch(&rows, &BooleanArray::new(!&fits, None))?;
+        let rows_before = self.position - row_count as u64;
+        self.misfits.report(path, rows_before, &self.columns, misfits.columns(), |stored| {
+            to_stored_type(&to_sql_array(stored).ok()?)
+        })?;
         Ok(Some(filter_record_batch(&rows, &BooleanArray::new(fits, None))?))
     }
 
@@ -352,7 +384,8 @@ impl IpcRows {
                 return Ok(None);
             }
             let path = &self.messages.ranges.path.clone();
-            self.pending_rows = self.messages.next().map_err(|error| read_error(path, &error))?;
+            self.pending_rows =
+                self.messages.next_with_any_strings().map_err(|error| read_error(path, &error))?;
         }
     }
 }

@@ -99,6 +99,28 @@ pub(super) fn to_sql_array(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
     })
 }
 
+/// The field with bytes in place of its strings, at any depth. Both have the same layout.
+pub(super) fn strings_as_bytes(field: &FieldRef) -> FieldRef {
+    Arc::new(Field::clone(field).with_data_type(bytes_type(field.data_type())))
+}
+
+fn bytes_type(data_type: &ArrowType) -> ArrowType {
+    match data_type {
+        ArrowType::Utf8 => ArrowType::Binary,
+        ArrowType::LargeUtf8 => ArrowType::LargeBinary,
+        ArrowType::Utf8View => ArrowType::BinaryView,
+        ArrowType::Dictionary(keys, values) => {
+            ArrowType::Dictionary(keys.clone(), Box::new(bytes_type(values)))
+        }
+        ArrowType::List(item) => ArrowType::List(strings_as_bytes(item)),
+        ArrowType::LargeList(item) => ArrowType::LargeList(strings_as_bytes(item)),
+        ArrowType::FixedSizeList(item, size) => ArrowType::FixedSizeList(strings_as_bytes(item), *size),
+        ArrowType::Map(entries, is_sorted) => ArrowType::Map(strings_as_bytes(entries), *is_sorted),
+        ArrowType::Struct(fields) => ArrowType::Struct(fields.iter().map(strings_as_bytes).collect()),
+        other => other.clone(),
+    }
+}
+
 /// The field with the type of the converted `values`.
 fn with_value_type(field: &Field, values: &ArrayRef) -> FieldRef {
     Arc::new(field.clone().with_data_type(values.data_type().clone()))

@@ -28,6 +28,13 @@ pub fn held(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
     coerce(array, to, &mut None)
 }
 
+/// Converts `array` to the SQL type that holds its values unchanged, if there is one.
+pub(crate) fn to_stored_type(array: &ArrayRef) -> Option<(DataType, ArrayRef)> {
+    let data_type = DataType::from(sql_type(array.data_type())?);
+    let values = held(array, &data_type).ok()?;
+    Some((data_type, values))
+}
+
 /// Converts an array to a column's type. With `clock`, timestamps are also shifted by this machine's time
 /// zone offset.
 ///
@@ -141,7 +148,9 @@ pub(super) fn coerce(
         }
         (ArrowType::Binary, ArrowType::Utf8) => {
             let (offsets, values, nulls) = array.as_binary::<i32>().clone().into_parts();
-            Ok(Arc::new(StringArray::try_new(offsets, values, nulls)?))
+            let not_utf8 =
+                |_| ArrowError::CastError("a string is not valid UTF-8; declare it as BYTES".to_owned());
+            Ok(Arc::new(StringArray::try_new(offsets, values, nulls).map_err(not_utf8)?))
         }
         (ArrowType::Utf8, ArrowType::Binary) => {
             let (offsets, values, nulls) = array.as_string::<i32>().clone().into_parts();

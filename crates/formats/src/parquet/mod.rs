@@ -40,6 +40,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use crate::declared::{OptionSpec, choice, flag, ignored, text};
 use crate::options::Options;
 pub use coerce::held;
+pub(crate) use coerce::to_stored_type;
 #[doc(hidden)]
 pub use dictionary::without_useless_dictionaries;
 pub(crate) use encode::ParquetEncoder;

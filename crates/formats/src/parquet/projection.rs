@@ -4,12 +4,14 @@
 //! ROW is NULL.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use arrow::array::new_empty_array;
 use arrow::datatypes::{DataType as ArrowType, TimeUnit};
 use parquet::arrow::{FieldLevels, ProjectionMask, parquet_to_arrow_field_levels, parquet_to_arrow_schema};
-use parquet::basic::Compression;
+use parquet::basic::{Compression, ConvertedType};
 use parquet::errors::ParquetError;
+use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
@@ -101,6 +103,8 @@ impl FileProjection {
             decoded_leaves.extend(leaves[column].iter().copied());
         }
 
+        let schema = &SchemaDescriptor::new(strings_as_bytes(&schema.root_schema_ptr()).map_err(corrupt)?);
+        let stored = catch_panic(|| parquet_to_arrow_schema(schema, None)).map_err(corrupt)?.fields;
         let mut hints = UnitHints::new(schema);
         let hinted = hints.convert_fields(&stored, Some(to_arrow_schema(columns).fields()));
         hints.units.retain(|(leaf, _)| decoded_leaves.contains(leaf));
@@ -109,6 +113,25 @@ impl FileProjection {
             catch_panic(|| parquet_to_arrow_field_levels(schema, mask, Some(&hinted))).map_err(corrupt)?;
         Ok(Self { sources, leaves, levels: (!roots.is_empty()).then_some(levels), int96_units: hints.units })
     }
+}
+
+/// Removes the annotation of strings. The `parquet` crate would reject a whole page for one string that is not
+/// UTF-8, whereas the conversion to the column's type can isolate it.
+fn strings_as_bytes(stored: &TypePtr) -> Result<TypePtr, ParquetError> {
+    let converted = match &**stored {
+        Type::GroupType { basic_info, fields } => {
+            let fields = fields.iter().map(strings_as_bytes).collect::<Result<_, _>>()?;
+            Type::GroupType { basic_info: basic_info.clone(), fields }
+        }
+        Type::PrimitiveType { basic_info, physical_type, .. }
+            if matches!(basic_info.converted_type(), ConvertedType::UTF8 | ConvertedType::JSON) =>
+        {
+            let bytes = Type::primitive_type_builder(basic_info.name(), *physical_type);
+            bytes.with_repetition(basic_info.repetition()).build()?
+        }
+        Type::PrimitiveType { .. } => return Ok(Arc::clone(stored)),
+    };
+    Ok(Arc::new(converted))
 }
 
 fn leaf_count(data_type: &ArrowType) -> usize {

@@ -45,6 +45,8 @@ impl<E: Into<ParquetError>> From<E> for ReadError {
 /// The rows of a batch that pass the predicate.
 pub(super) struct FilteredBatch {
     pub(super) columns: Vec<ArrayRef>,
+    /// The columns of the rows with a value that does not fit. Empty if there are none.
+    pub(super) misfits: Vec<ArrayRef>,
     pub(super) row_count: usize,
     /// The number of rows that were read, including those that were dropped.
     pub(super) read_count: usize,
@@ -120,12 +122,19 @@ impl RowGroupReader {
 
         let read_count = self.advance(file, scan, projection, misfits)?;
         let mut is_selected = self.evaluate(predicate, read_count)?;
+        let mut misfit_columns = Vec::new();
         if let Some(fits) = misfits.fitting_rows(read_count) {
             is_selected = &is_selected & &fits;
+            misfit_columns = self.gather(!&fits, read_count - fits.count_set_bits())?;
         }
         let row_count = is_selected.count_set_bits();
+        let columns = self.gather(is_selected, row_count)?;
+        Ok(Some(FilteredBatch { columns, misfits: misfit_columns, row_count, read_count }))
+    }
 
-        let rows = if row_count < read_count {
+    /// Materializes the `row_count` selected rows of the current batch.
+    fn gather(&self, is_selected: BooleanBuffer, row_count: usize) -> Result<Vec<ArrayRef>, ReadError> {
+        let rows = if row_count < is_selected.len() {
             let mut rows = Vec::with_capacity(row_count);
             rows.extend(is_selected.set_indices_u32());
             Some(rows)
@@ -144,7 +153,7 @@ impl RowGroupReader {
                 ColumnReader::Decoded(values) => filter(values, &is_selected)?,
             });
         }
-        Ok(Some(FilteredBatch { columns, row_count, read_count }))
+        Ok(columns)
     }
 
     /// Moves all columns to the next batch, and returns its number of rows.
@@ -170,9 +179,9 @@ impl RowGroupReader {
                 (ColumnReader::Flat(column), _) => {
                     column.advance(row_count).map_err(ReadError::for_column(index))?
                 }
-                (ColumnReader::Decoded(values), ColumnSource::Decoded { index, is_int96 }) => {
+                (ColumnReader::Decoded(values), ColumnSource::Decoded { index: position, is_int96 }) => {
                     let mut clock = (*is_int96 && !scan.options.utc).then(LocalClock::to_local);
-                    let converted = misfits.convert(&decoded[*index], |stored| {
+                    let converted = misfits.convert(index, &decoded[*position], |stored| {
                         coerce(stored, &field.data_type, &mut clock)
                             .map_err(|error| file.conversion_error(field, error))
                     });

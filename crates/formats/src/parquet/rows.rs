@@ -18,6 +18,7 @@ use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
+use super::coerce::to_stored_type;
 use super::file::{FileRowGroup, ParquetFile, ParquetScanConfig, catch_panic, operator_error};
 use super::int96;
 use super::projection::{ColumnSource, FileProjection};
@@ -183,7 +184,14 @@ impl ParquetRows {
             let read = catch_panic(|| Ok(self.read_batch(group, max_rows)));
             match read.unwrap_or_else(|error| Err(ReadError::File(error))) {
                 Ok(Some(batch)) => {
-                    self.misfits.report(self.file.path(), self.position)?;
+                    let path = self.file.path();
+                    self.misfits.report(
+                        path,
+                        self.position,
+                        &self.scan.columns,
+                        &batch.misfits,
+                        to_stored_type,
+                    )?;
                     let options = RecordBatchOptions::new().with_row_count(Some(batch.row_count));
                     let rows =
                         RecordBatch::try_new_with_options(self.schema.clone(), batch.columns, &options)?;
