@@ -22,9 +22,6 @@ use crate::api::bad_rows::{row_ids, to_json};
 /// The name of the last column of a batch that has bad rows. It holds their [`Failure`]s as JSON.
 const FAILURE_COLUMN: &str = "$failure";
 
-/// A row of this size may have a TOAST value, which later updates omit from the WAL.
-const MIN_TOASTED_ROW_BYTES: usize = 1024;
-
 /// The values of one change that could not be converted.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Failure {
@@ -126,7 +123,7 @@ impl CdcProjection {
         Ok(is_emitted)
     }
 
-    /// A key retains its previous row, which supplies the values that its next update omits.
+    /// A key retains its previous row. The reader fetches the values that its next update omits.
     fn screen_upserts(
         &self,
         batch: &RecordBatch,
@@ -151,13 +148,6 @@ impl CdcProjection {
             }
 
             let json = self.row_json(batch, row, failure);
-            if json.len() >= MIN_TOASTED_ROW_BYTES {
-                return Err(OperatorError::fatal(format!(
-                    "{}. The row cannot be skipped in 'changelog-mode' = 'upsert', because later updates may omit \
-                     its large values: correct it, and run the job with --resnapshot",
-                    failure.error()
-                )));
-            }
             is_emitted[row] = false;
             bad_rows.withhold_key(id, failure.error(), || BadRow::Row { json, values: Vec::new() })?;
         }

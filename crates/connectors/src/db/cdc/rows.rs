@@ -9,10 +9,11 @@ use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::key_group::hash_bytes;
 use streamkeeper_formats::codec::{BATCH_ROWS, shorten};
 use streamkeeper_formats::column::Column;
 use streamkeeper_types::ConnectorError;
-use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+use streamkeeper_types::row_kind::{DELETE, ROW_KIND_COLUMN};
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::bad_rows::{Failures, attach_failures};
@@ -123,6 +124,16 @@ impl CdcProjection {
             table: table.name.clone(),
         })
     }
+
+    /// The share of a value in the id of its row's key. It is 0 unless the column is in the key of an upsert.
+    #[inline]
+    pub(crate) fn key_hash(&self, column: usize, text: &[u8]) -> u64 {
+        if !self.marks_unchanged {
+            return 0;
+        }
+        let position = self.key.iter().position(|key| self.output[*key] == column);
+        position.map_or(0, |position| hash_bytes(text).rotate_left(position as u32))
+    }
 }
 
 /// Builds record batches from change events.
@@ -138,6 +149,10 @@ pub(crate) struct ChangeBatchBuilder {
     /// The rows with values omitted as unchanged, each with a bitmap of those output columns.
     unchanged_masks: Vec<(usize, Vec<u8>)>,
     failures: Failures,
+    /// The XOR of the current row's [key hashes](CdcProjection::key_hash).
+    pub(crate) key_id: u64,
+    /// The key ids of the bad upserts.
+    bad_keys: Vec<u64>,
     warnings: Vec<ReadWarning>,
     schema: SchemaRef,
 }
@@ -165,6 +180,8 @@ impl ChangeBatchBuilder {
             table_names: Vec::new(),
             unchanged_masks: Vec::new(),
             failures: Failures::new(),
+            key_id: 0,
+            bad_keys: Vec::new(),
             warnings: projection
                 .columns
                 .iter()
@@ -249,6 +266,11 @@ impl ChangeBatchBuilder {
     /// Finishes the current row, whose values have all been appended, and records its kind and metadata.
     pub(crate) fn end_row(&mut self, kind: i8, time: i64, (schema, table): (&str, &str)) {
         self.name_bad_row(|| format!("table {schema}.{table}"));
+        let key_id = std::mem::take(&mut self.key_id);
+        if self.projection.marks_unchanged && kind != DELETE && self.failures.contains_key(&self.len()) {
+            self.bad_keys.push(key_id);
+        }
+
         self.kinds.push(kind);
         if self.projection.metadata.is_empty() {
             return;
@@ -261,6 +283,10 @@ impl ChangeBatchBuilder {
             self.table_names.len() - 1
         });
         self.table_indices.push(table_index as u32);
+    }
+
+    pub(crate) fn take_bad_keys(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.bad_keys)
     }
 
     /// Takes the buffered rows as a batch, for [`CdcProjection::withhold_bad_rows`].

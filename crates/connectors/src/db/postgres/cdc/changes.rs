@@ -245,7 +245,7 @@ impl Changes {
         };
 
         let position = transaction.advance(&mut self.progress);
-        self.router.dispatch(relation, transaction.commit, |consumer| {
+        self.router.dispatch(relation, transaction.commit, |mut consumer| {
             let spec = consumer.spec;
             if spec.mode == Mode::All && added_rows <= 0 && old.is_none_or(|old| consumer.is_partial(old)) {
                 let table_label = format!("table {}", consumer.table);
@@ -273,7 +273,7 @@ impl Changes {
                     Arc::make_mut(&mut consumer.table.columns).written.insert(name);
                 }
             }
-            change.emit(&consumer, &mut self.buffers, fetch)
+            change.emit(&mut consumer, &mut self.buffers, fetch)
         })
     }
 
@@ -333,14 +333,35 @@ impl RowChange<'_> {
         Ok(())
     }
 
+    /// Removes the keys of this change from the withheld ones. Returns whether its previous row was withheld.
+    fn release_withheld_keys(&self, consumer: &mut Consumer<'_>) -> OperatorResult<bool> {
+        if consumer.table.withheld_keys.is_empty() {
+            return Ok(false);
+        }
+
+        let mut was_withheld = false;
+        for tuple in self.old.into_iter().chain(self.new) {
+            let mut key_id = 0;
+            for_each_projected_cell(consumer.captured, tuple, self.old, |column, cell| {
+                if let Cell::Text(text) = cell {
+                    key_id ^= consumer.spec.projection.key_hash(column, text);
+                }
+                Ok(())
+            })?;
+            was_withheld |= consumer.table.withheld_keys.remove(key_id);
+        }
+        Ok(was_withheld)
+    }
+
     fn emit(
         self,
-        consumer: &Consumer<'_>,
+        consumer: &mut Consumer<'_>,
         buffers: &mut Buffers,
         fetch: &mut FetchRow<'_>,
     ) -> OperatorResult<()> {
+        let was_withheld = self.release_withheld_keys(consumer)?;
         let Self { old, new, is_key_changed, time } = self;
-        let Consumer { member, spec, table, captured, .. } = consumer;
+        let Consumer { member, spec, table, captured, .. } = &*consumer;
         let (before, after) = match (spec.mode, old.is_some() && new.is_some() && !is_key_changed) {
             (Mode::Upsert, _) => (DELETE, UPDATE_AFTER),
             (Mode::All, true) => (UPDATE_BEFORE, UPDATE_AFTER),
@@ -350,7 +371,8 @@ impl RowChange<'_> {
         // Downstream state cannot supply the omitted values: it has this row under its old key, possibly in
         // another subtask, or not at all. So fetch them from the table. The fetched values are correct once
         // the stream has caught up.
-        let fetches_omitted = (is_key_changed || spec.skips_snapshot) && spec.projection.marks_unchanged;
+        let lacks_previous_row = is_key_changed || was_withheld;
+        let fetches_omitted = (lacks_previous_row || spec.skips_snapshot) && spec.projection.marks_unchanged;
         let current_row = match new {
             Some(new) if fetches_omitted && has_omitted_values(captured, new, old) => {
                 let row = fetch(*member, table, &text_values(new, &captured.identity))?;
@@ -367,7 +389,7 @@ impl RowChange<'_> {
                 Cell::Unchanged if fetches_omitted => {
                     // The fetched value may include later changes, so also mark the column as unchanged.
                     // Downstream state then supplies the previous value if it has one.
-                    if !is_key_changed {
+                    if !lacks_previous_row {
                         rows.mark_unchanged(column, true);
                     }
                     match current_row.as_ref().and_then(|row| row.get(column)?.as_ref()) {
@@ -391,6 +413,7 @@ impl RowChange<'_> {
         if let Some(new) = new {
             emit(after, new, old)?;
         }
+        consumer.table.withheld_keys.extend(rows.take_bad_keys());
         buffers.max_rows = rows.len().max(buffers.max_rows);
         Ok(())
     }

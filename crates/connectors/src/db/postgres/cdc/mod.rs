@@ -12,6 +12,7 @@
 //!   `drift`, `added_columns`, `rewrites`: check changes to them; `membership`: adds and removes partitions
 //! - `snapshot`: reads tables in parallel as of the start LSN; `range_scan`: reads a key range; `rewind`:
 //!   undoes later changes of the transactions that are visible according to `visibility`
+//! - `withheld_keys`: the keys whose latest row is a bad row
 //! - `stream`: the replication stream; `pgoutput`: its messages; `router`, `relations`: map them to members;
 //!   `changes`: converts them to rows; `deferred`: reorders those of deferrable keys; `rows`: builds
 //!   batches
@@ -55,6 +56,7 @@ mod start;
 mod stream;
 mod temporary_slot;
 mod visibility;
+mod withheld_keys;
 
 use std::sync::Arc;
 use std::time::Duration;

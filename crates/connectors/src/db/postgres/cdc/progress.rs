@@ -14,6 +14,7 @@ use super::catalog::Catalog;
 use super::identity::WalOrigin;
 use super::pgoutput::Lsn;
 use super::visibility::VisibleTransactions;
+use super::withheld_keys::WithheldKeys;
 use crate::db::cdc::shared;
 
 /// A column of a table's key.
@@ -84,6 +85,8 @@ pub(super) struct Table {
     pub(super) reloaded_by: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) recount: Option<Recount>,
+    #[serde(default, skip_serializing_if = "WithheldKeys::is_empty")]
+    pub(super) withheld_keys: WithheldKeys,
     #[serde(default, with = "shared")]
     pub(super) columns: Arc<ColumnHistory>,
 }
@@ -131,6 +134,7 @@ impl Table {
             deferrable_since: None,
             reloaded_by: None,
             recount: None,
+            withheld_keys: WithheldKeys::default(),
             columns: Arc::default(),
         }
     }

@@ -41,6 +41,7 @@ pub(super) struct ScannedRows {
     /// The last key, or `None` if the range is complete.
     pub(super) last: Option<Key>,
     pub(super) insert_count: usize,
+    pub(super) bad_keys: Vec<u64>,
     pub(super) batch: Option<RecordBatch>,
 }
 
@@ -150,6 +151,7 @@ impl RangeScan<'_> {
             until: self.range.until.clone(),
             last,
             insert_count: rows.count_of_kind(INSERT),
+            bad_keys: rows.take_bad_keys(),
             batch: if rows.len() > 0 { Some(rows.finish()?) } else { None },
         })
     }

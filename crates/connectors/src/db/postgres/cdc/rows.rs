@@ -23,6 +23,7 @@ impl ChangeBatchBuilder {
             }
             Cell::Text(text) => {
                 let fit = values::push(into, name, text, self.projection.rules);
+                self.key_id ^= self.projection.key_hash(column, text);
                 self.check_value(column, text, fit);
                 return Ok(());
             }

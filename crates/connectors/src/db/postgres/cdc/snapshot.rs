@@ -273,6 +273,7 @@ impl Attempt<'_> {
         let mut progress = emitted.resolve(member);
         let table = &mut progress.tables[rows.table_index];
         table.count_rows(rows.insert_count as i64);
+        table.withheld_keys.extend(rows.bad_keys);
         table.advance_range(rows.until.as_ref(), rows.last);
         emitted.store(member, progress);
         self.send(Vec::from_iter(rows.batch.map(|batch| (member, batch))), emitted)
