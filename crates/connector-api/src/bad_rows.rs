@@ -265,6 +265,25 @@ impl RowScreen {
         }
     }
 
+    /// Whether the `later` rows have another change of a row's key.
+    pub fn is_superseded<'a>(
+        &self,
+        row: &RecordBatch,
+        later: impl Iterator<Item = &'a RecordBatch>,
+    ) -> OperatorResult<bool> {
+        if !self.is_keyed() {
+            return Ok(false);
+        }
+
+        let id = self.key_ids(row)?[0];
+        for rows in later {
+            if self.key_ids(rows)?.contains(&id) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Cancels the pending errors of these rows' keys.
     pub fn clear(&self, rows: &RecordBatch) -> OperatorResult<()> {
         if self.is_keyed() && self.bad_rows.has_pending() {

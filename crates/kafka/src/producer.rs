@@ -7,6 +7,7 @@
 //! waits for a leader or a retry does not block the others until `buffer.memory` is full.
 
 mod queue;
+mod rejections;
 mod sender;
 mod topic_limit;
 
@@ -14,6 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use self::queue::BatchQueue;
+#[doc(hidden)]
+pub use self::rejections::RecordId;
+use self::rejections::RejectedRecord;
 use self::sender::Pipeline;
 use self::topic_limit::TopicLimits;
 use crate::client::{BACKOFF, Client};
@@ -66,6 +70,8 @@ pub struct Producer {
     backoff: Duration,
     /// The produce connections, by broker.
     pipelines: BTreeMap<i32, Pipeline>,
+    /// The skipped records. `None` if a rejected record is an error.
+    rejected: Option<Vec<RejectedRecord>>,
 }
 
 #[derive(Default)]
@@ -75,6 +81,7 @@ struct Partition {
     queue: BatchQueue,
     /// The base sequence number of the next batch.
     sequence: i32,
+    pushed_records: u64,
     leader: Option<i32>,
 }
 
@@ -118,6 +125,7 @@ impl Producer {
             refresh_at: now,
             backoff: BACKOFF,
             pipelines: BTreeMap::new(),
+            rejected: None,
         };
         let leaders = producer.client.with_retries(|client| fetch_leaders(client, topic))?;
         producer.update_leaders(leaders);
@@ -254,6 +262,7 @@ impl Producer {
         let size = self.record_size((key, value), headers)?;
         self.seal_if_full(partition, size)?;
         self.partitions[partition].records.push(timestamp, key, value, headers);
+        self.partitions[partition].pushed_records += 1;
         self.buffered_bytes += size;
         Ok(())
     }

@@ -187,7 +187,7 @@ impl<'a> Batch<'a> {
         self.sequence
     }
 
-    /// Splits a batch of several records in two, after a broker has rejected it as too large.
+    /// Splits a batch of several records in two, after a broker has rejected it.
     pub(crate) fn split_in_half(&self, payload: &[u8]) -> Result<[Vec<u8>; 2], Error> {
         let compression = Compression::from_attributes(self.attributes).unwrap_or_default();
         let is_transactional = self.attributes & TRANSACTIONAL != 0;
@@ -297,6 +297,30 @@ impl ReadCommittedFilter {
 /// The sequence number after `count` more records. It wraps from `i32::MAX` to 0.
 pub(crate) fn advance_sequence(sequence: i32, count: i32) -> i32 {
     sequence.wrapping_add(count) & i32::MAX
+}
+
+/// Lowers the sequence numbers of an encoded batch by one, after an earlier record was dropped.
+pub(crate) fn close_sequence_gap(bytes: &mut [u8]) -> Result<(), Error> {
+    let batch = Batch::parse(bytes)?;
+    if batch.producer == ProducerId::NONE {
+        return Ok(());
+    }
+
+    // The header ends in the base sequence and the record count.
+    let position = bytes.len() - batch.payload.len() - 8;
+    let sequence = advance_sequence(batch.sequence, -1);
+    bytes[position..position + 4].copy_from_slice(&sequence.to_be_bytes());
+
+    let checksum = crc32c::crc32c(&bytes[CHECKSUMMED_START..]);
+    bytes[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
+    Ok(())
+}
+
+/// The number of records in a batch that a [`Builder`] has encoded.
+pub(crate) fn record_count(batch: &[u8]) -> u64 {
+    const COUNT_POSITION: usize = 57;
+    let count = batch[COUNT_POSITION..].first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes));
+    count.into()
 }
 
 /// Describes a record for an error message, by its key or by the start of its value.

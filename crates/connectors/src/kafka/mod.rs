@@ -3,7 +3,7 @@
 //! - `options`: table options; `columns`: maps columns to a record's key and value
 //! - `splits`: topic partitions and their assignment to readers; `flink`: offsets from Flink's savepoints
 //! - `reader`: the source reader; `rows`: decodes records into batches; `metadata`: metadata columns;
-//!   `dead_letters`: the dead letter topic
+//!   `dead_letters`: the dead letter topic; `unacknowledged`: the rows that a broker can still reject
 //! - `sink`: encodes rows as records; `commit`: exactly-once transactions; `ids`: transactional ids
 //! - `contents`: deletes the keys of an `upsert-kafka` table; `retractions`: the rows of a changelog topic
 //! - `admin`: creates topics; `inference`: the columns of a table that declares none
@@ -27,6 +27,7 @@ mod rows;
 mod sink;
 mod splits;
 mod typed;
+mod unacknowledged;
 
 #[doc(hidden)]
 pub use admin::TopicAdmin;

@@ -25,6 +25,7 @@ use super::columns::{Columns, RecordPart};
 use super::commit::{KafkaCommitter, PendingTransaction, TransactionalIdPool, abort_orphaned_transactions};
 use super::contents::{StaleKeys, TopicContents};
 use super::retractions::retract_all;
+use super::unacknowledged::UnacknowledgedRows;
 use super::{ids, to_operator_error};
 use crate::api::bad_rows::{RowScreen, encode_rows};
 
@@ -102,7 +103,12 @@ impl Sink<RecordBatch> for KafkaSink {
             send_deadline: None,
             ack_check_deadline: None,
             stale_keys: None,
+            unacknowledged: None,
         };
+        if context.bad_rows().is_tolerant() {
+            writer.producer.skip_rejected_records();
+            writer.unacknowledged = Some(UnacknowledgedRows::default());
+        }
         writer.begin_transaction();
         if self.is_resnapshot && context.is_fresh_start() {
             if self.is_upsert {
@@ -188,6 +194,8 @@ struct Writer {
     ack_check_deadline: Option<Timestamp>,
     /// During a resnapshot, the topic's existing keys that have not been written again yet.
     stale_keys: Option<StaleKeys>,
+    /// Set if the job can continue after a bad row.
+    unacknowledged: Option<UnacknowledgedRows>,
 }
 
 impl Writer {
@@ -285,6 +293,18 @@ impl Writer {
         self.producer.send().map_err(to_operator_error)
     }
 
+    fn flush(&mut self) -> OperatorResult<()> {
+        self.send_deadline = None;
+        self.ack_check_deadline = None;
+        self.producer.flush().map_err(to_operator_error)?;
+        self.report_rejected_rows()
+    }
+
+    fn report_rejected_rows(&mut self) -> OperatorResult<()> {
+        let Some(unacknowledged) = &mut self.unacknowledged else { return Ok(()) };
+        unacknowledged.settle(&mut self.producer, &self.sink.screen)
+    }
+
     /// Sends the records whose linger time has passed. Records for a busy broker stay buffered, so the task
     /// does not block.
     fn send_lingering(&mut self, now: Timestamp) -> OperatorResult<()> {
@@ -365,6 +385,10 @@ impl Writer {
                 .map_err(|error| OperatorError::fatal(error).of_bad_row())?;
         }
 
+        if let Some(unacknowledged) = &mut self.unacknowledged {
+            unacknowledged.push_batch(batch);
+        }
+
         let has_dead_letters = self.sink.screen.bad_rows().has_dead_letters();
         let mut record_headers = Vec::new();
         let mut value_row = 0;
@@ -376,7 +400,7 @@ impl Writer {
             let is_tombstone = self.sink.is_upsert && matches!(kind, 1 | 3);
             let value = if is_tombstone { None } else { self.value.row(&values, value_row) };
             value_row += usize::from(!is_tombstone);
-            let partition = match (self.sink.partitioner, key) {
+            let mut partition = match (self.sink.partitioner, key) {
                 (Partitioner::Fixed, _) => self.subtask % partition_count,
                 (Partitioner::Default, Some(key)) => partition_of_key(key, partition_count),
                 (Partitioner::Default, None) => self.next_partition,
@@ -400,7 +424,7 @@ impl Writer {
             }
 
             let mut checked = self.producer.check_record_size((key, value), &record_headers);
-            if has_dead_letters && checked.is_ok() {
+            if (has_dead_letters || is_tombstone) && checked.is_ok() {
                 checked = self.producer.check_key_and_age(key, now.saturating_sub(time));
                 // The key may have an earlier, valid row, which the tombstone must delete.
                 if is_tombstone && key.is_some() && checked.is_err() {
@@ -423,11 +447,16 @@ impl Writer {
 
             if self.sink.partitioner == Partitioner::Default && key.is_none() {
                 let pushed = self.producer.push_rotating(partition, time, (key, value), &record_headers);
-                self.next_partition = pushed.map_err(to_operator_error)?;
+                partition = pushed.map_err(to_operator_error)?;
+                self.next_partition = partition;
             } else {
                 self.producer
                     .push(partition, time, (key, value), &record_headers)
                     .map_err(to_operator_error)?;
+            }
+            if let Some(unacknowledged) = &mut self.unacknowledged {
+                let bytes = key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len);
+                unacknowledged.push_record(self.producer.last_record(partition), row, bytes);
             }
             self.transaction_row_count += 1;
         }
@@ -443,7 +472,12 @@ impl Writer {
 
 impl SinkWriter<RecordBatch> for Writer {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
-        self.sink.screen.clone().write(&batch, &mut |rows| self.produce(rows))
+        self.sink.screen.clone().write(&batch, &mut |rows| self.produce(rows))?;
+        self.report_rejected_rows()
+    }
+
+    fn before_finish(&mut self) -> OperatorResult<()> {
+        self.flush()
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
@@ -451,8 +485,7 @@ impl SinkWriter<RecordBatch> for Writer {
             self.write_tombstones(&mut stale_keys)?;
         }
 
-        (self.send_deadline, self.ack_check_deadline) = (None, None);
-        self.producer.flush().map_err(to_operator_error)?;
+        self.flush()?;
         if self.transactional_id_prefix.is_some() {
             self.check_transaction_age()?;
         }
@@ -492,7 +525,7 @@ impl SinkWriter<RecordBatch> for Writer {
             self.producer.check().map_err(to_operator_error)?;
             self.ack_check_deadline = (!self.producer.is_settled()).then_some(now_ms + ACK_POLL_INTERVAL_MS);
         }
-        Ok(())
+        self.report_rejected_rows()
     }
 }
 

@@ -12,6 +12,8 @@
 //!   producer accepts any sequence number, so a second batch could overtake a rejected first one.
 //! - Only the response to the oldest batch counts. If it reports an out-of-order sequence number,
 //!   acknowledged records were lost.
+//! - A record is skipped only if no broker can have any batch of the queue, because the later batches get other
+//!   sequence numbers.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -38,6 +40,10 @@ pub(super) struct BatchQueue {
     /// When `broker` last acknowledged a batch. `None` after a failure, and for a new producer id.
     acknowledged_at: Option<Instant>,
     retry: Option<Retry>,
+    /// The number of oldest batches that were sent with an unknown outcome.
+    in_doubt: usize,
+    /// The number of records that were acknowledged or skipped.
+    settled_records: u64,
 }
 
 /// The retry state of a partition whose next batch is delayed.
@@ -59,6 +65,17 @@ pub(super) enum Outcome {
     Split { half_bytes: usize },
     /// The batch cannot be written. The text describes its records.
     Rejected(String),
+}
+
+/// The next step after a batch was rejected for one of its records.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Isolation {
+    /// The batch is sent again, alone or in halves.
+    Resend,
+    /// The batch had only the record with this index, and is dropped.
+    Skipped(u64),
+    /// An earlier attempt may have written the batch, or may still arrive.
+    InDoubt,
 }
 
 impl BatchQueue {
@@ -114,6 +131,9 @@ impl BatchQueue {
 
     /// Handles the earliest outstanding response. A lost response counts as `NETWORK_EXCEPTION`.
     pub(super) fn on_response(&mut self, code: Code, now: Instant) -> Result<Outcome, Error> {
+        if code.is_transient() {
+            self.in_doubt = self.batches.len();
+        }
         self.in_flight -= 1;
         if self.is_rewinding {
             self.is_rewinding = self.in_flight > 0;
@@ -122,7 +142,7 @@ impl BatchQueue {
 
         // A duplicate means that an earlier attempt has succeeded.
         if matches!(code, Code::NONE | Code::DUPLICATE_SEQUENCE_NUMBER) {
-            self.num_bytes -= self.batches.pop_front().map_or(0, |batch| batch.len());
+            self.pop_oldest();
             self.acknowledged_at = Some(now);
             self.retry = None;
             return Ok(Outcome::Acknowledged);
@@ -141,6 +161,33 @@ impl BatchQueue {
         Ok(Outcome::Rejected(records::describe_batch(&self.batches[0], code)))
     }
 
+    pub(super) fn settled_records(&self) -> u64 {
+        self.settled_records
+    }
+
+    fn pop_oldest(&mut self) {
+        let Some(batch) = self.batches.pop_front() else { return };
+        self.num_bytes -= batch.len();
+        self.settled_records += records::record_count(&batch);
+        self.in_doubt = self.in_doubt.saturating_sub(1);
+    }
+
+    /// Narrows an [`Outcome::Rejected`] down to one record.
+    pub(super) fn isolate_rejected_record(&mut self) -> Result<Isolation, Error> {
+        if self.in_doubt > 0 {
+            return Ok(Isolation::InDoubt);
+        }
+        if self.split_oldest()?.is_some() || self.is_rewinding {
+            return Ok(Isolation::Resend);
+        }
+
+        let index = self.settled_records;
+        self.pop_oldest();
+        self.retry = None;
+        self.batches.iter_mut().try_for_each(|batch| records::close_sequence_gap(batch))?;
+        Ok(Isolation::Skipped(index))
+    }
+
     /// Replaces the oldest batch with its halves, and returns half of its uncompressed size. Returns `None`
     /// if the batch has only one record.
     fn split_oldest(&mut self) -> Result<Option<usize>, Error> {
@@ -153,6 +200,7 @@ impl BatchQueue {
         self.num_bytes = self.num_bytes + first.len() + second.len() - whole.num_bytes();
         self.batches[0] = second;
         self.batches.push_front(first);
+        self.in_doubt += usize::from(self.in_doubt > 0);
         Ok(Some(half_bytes))
     }
 

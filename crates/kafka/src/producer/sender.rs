@@ -236,12 +236,7 @@ impl Producer {
                 self.refresh_at = self.refresh_at.min(now + self.backoff);
                 return Ok(queue.back_off(now, self.backoff) > self.client.settings.delivery_timeout);
             }
-            Outcome::Rejected(records) => {
-                return Err(Error::rejected(
-                    format!("write {records} to {}", self.topic_partition(number)),
-                    code,
-                ));
-            }
+            Outcome::Rejected(records) => self.on_rejected_batch(number, &records, code)?,
         }
         Ok(false)
     }

@@ -1,5 +1,5 @@
-//! Detects the records that the topic's configuration excludes, before they are sent. The broker's rejection
-//! arrives too late to skip a record, because later batches already have their sequence numbers.
+//! Detects the records that the topic's configuration excludes, before they are sent. That saves the round
+//! trips in which [`rejections`](super::rejections) isolates them.
 
 use std::time::{Duration, Instant};
 
