@@ -19,6 +19,7 @@ use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use crate::result_screen::{ResultScreen, ResultScreenSpec};
 use crate::udf::TaskWorkers;
 
 /// The memory that an operator retains between two calls.
@@ -78,6 +79,7 @@ pub struct AccountedOperator {
     resident_share: Option<MemoryShare>,
     /// Keeps the task's UDF instances open.
     udf_workers: Option<Rc<TaskWorkers>>,
+    result_screen: Option<ResultScreen>,
 }
 
 /// The output that a stateless operator gets outside of `on_batch`. It rejects all rows. The field is the
@@ -99,7 +101,27 @@ fn not_stateless_error(name: &str) -> OperatorError {
 
 impl AccountedOperator {
     pub fn new(inner: Box<dyn SqlOperator>) -> Self {
-        Self { inner, name: String::new(), memory: None, resident_share: None, udf_workers: None }
+        Self {
+            inner,
+            name: String::new(),
+            memory: None,
+            resident_share: None,
+            udf_workers: None,
+            result_screen: None,
+        }
+    }
+
+    /// Applies the policy for bad rows to the results of the operator's aggregate functions.
+    #[must_use]
+    pub fn with_result_screen(self, spec: Option<ResultScreenSpec>) -> Self {
+        Self { result_screen: spec.map(ResultScreen::new), ..self }
+    }
+
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        if let Some(screen) = &mut self.result_screen {
+            screen.bad_rows = bad_rows.clone();
+        }
+        self.inner.set_bad_rows(bad_rows);
     }
 
     fn is_stateless(&self) -> bool {
@@ -131,7 +153,19 @@ impl AccountedOperator {
         if self.is_stateless() {
             return call(self.inner.as_mut(), &mut RejectingOutput(&self.name));
         }
-        let result = call(self.inner.as_mut(), out)?;
+        self.call_emitting(out, call)
+    }
+
+    /// Like [`Self::call_inner`], for a call in which any operator may emit rows.
+    fn call_emitting<T>(
+        &mut self,
+        out: &mut dyn Output<RecordBatch>,
+        call: impl FnOnce(&mut dyn SqlOperator, &mut dyn Output<RecordBatch>) -> OperatorResult<T>,
+    ) -> OperatorResult<T> {
+        let result = match &self.result_screen {
+            Some(screen) => screen.run(out, |out| call(self.inner.as_mut(), out))?,
+            None => call(self.inner.as_mut(), out)?,
+        };
         self.charge_memory()?;
         Ok(result)
     }
@@ -148,8 +182,8 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         self.name.clone_from(&context.name);
         self.memory = Some(Arc::clone(&context.memory));
         self.udf_workers.replace(TaskWorkers::enter(context));
-        self.inner.set_bad_rows(context.bad_rows());
-        self.inner.open(context)?;
+        self.set_bad_rows(context.bad_rows());
+        self.inner.open(context).map_err(|error| context.bad_rows().with_remedy(error))?;
         self.charge_memory()
     }
 
@@ -159,8 +193,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        self.inner.on_batch(input, batch, out)?;
-        self.charge_memory()
+        self.call_emitting(out, |inner, out| inner.on_batch(input, batch, out))
     }
 
     fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
@@ -258,7 +291,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.udf_workers.replace(TaskWorkers::enter(context));
-        self.inner.set_bad_rows(context.bad_rows());
+        self.set_bad_rows(context.bad_rows());
         self.inner.reassign(context)?;
         self.charge_memory()
     }

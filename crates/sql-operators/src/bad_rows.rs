@@ -11,6 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use streamkeeper_types::schema::{DataType, Field};
 
+use crate::change_buffer::{is_retraction, split_kinds};
 use crate::expr::budget::Slicer;
 use crate::expr::equality::in_order;
 use crate::expr::error_rows::describe_failed_row;
@@ -45,6 +46,50 @@ impl FailedRow<'_> {
     }
 }
 
+/// Matches the failed rows of a nondeterministic UDF, which can fail on a row but not on its retraction, or the
+/// reverse. Its consumers do not rely on its values in a retraction.
+pub(crate) struct UnrepeatableRows<'a> {
+    pub(crate) bad_rows: &'a BadRows,
+    pub(crate) fields: &'a [Field],
+}
+
+impl UnrepeatableRows<'_> {
+    fn ids(&self, rows: &RecordBatch) -> OperatorResult<Vec<u64>> {
+        let exact = (0..self.fields.len()).filter(|column| !self.bad_rows.inexact_columns().contains(column));
+        row_ids(&Vec::from_iter(exact.map(|column| Arc::clone(rows.column(column)))), rows.num_rows())
+    }
+
+    /// Fails like an evaluation if a row retracts a pending one, so that it is isolated and reported.
+    pub(crate) fn check(&self, rows: &RecordBatch) -> OperatorResult<()> {
+        if !self.bad_rows.has_pending() {
+            return Ok(());
+        }
+
+        let (_, kinds) = split_kinds(rows, "an expression")?;
+        let mut changes = kinds.iter().zip(self.ids(rows)?);
+        if changes.any(|(kind, id)| is_retraction(*kind) && self.bad_rows.is_pending(id)) {
+            return Err(OperatorError::fatal("the retracted row has failed").of_bad_row());
+        }
+        Ok(())
+    }
+
+    /// Reports a failed change. Returns whether it retracts a row that may have been emitted.
+    pub(crate) fn report(&self, row: &RecordBatch, error: OperatorError) -> OperatorResult<bool> {
+        let id = self.ids(row)?[0];
+        if !is_retraction(first_row_kind(row)?) {
+            let describe = || describe_failed_row(self.fields, row.columns(), &error);
+            self.bad_rows.withhold_row(id, error.clone(), describe)?;
+            return Ok(false);
+        }
+
+        let is_pending = self.bad_rows.is_pending(id);
+        if is_pending {
+            self.bad_rows.retract_row(id, error)?;
+        }
+        Ok(!is_pending)
+    }
+}
+
 /// A hash of each row's values, which ignores the order of map entries.
 pub(crate) fn row_ids(columns: &[ArrayRef], row_count: usize) -> OperatorResult<Vec<u64>> {
     let columns = columns.iter().filter(|column| *column.data_type() != ArrowType::Null);
@@ -60,6 +105,18 @@ pub(crate) fn first_row_kind(batch: &RecordBatch) -> OperatorResult<i8> {
 /// Makes an error end [`isolate_failing_rows`] at once, if the job cannot continue after a bad row.
 pub(crate) fn fail_unless_tolerant(bad_rows: &BadRows, error: OperatorError) -> OperatorError {
     if bad_rows.is_tolerant() { error } else { bad_rows.with_remedy(error).of_task() }
+}
+
+/// Explains why a job with a dead-letter table fails on a row whose retraction an operator could not match.
+pub(crate) fn explain_unskippable(bad_rows: &BadRows, error: OperatorError) -> OperatorError {
+    if !error.is_bad_row() || !bad_rows.has_dead_letters() {
+        return error;
+    }
+    let explained = error.with_message(format_args!(
+        "{error} (the row cannot be a dead letter, because its retraction could not be matched: catch the error in \
+         the UDF, or declare the UDF deterministic)"
+    ));
+    explained.of_task()
 }
 
 /// Like [`Slicer::for_each`], but bisects a slice that fails. `consume` receives all rows in order. It

@@ -11,6 +11,7 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
@@ -38,6 +39,8 @@ pub struct RetractableRows {
     table: GroupTable,
     stored: KeyedRows,
     multiplicity: Multiplicity,
+    drops_unmatched: bool,
+    may_have_skipped_rows: bool,
 }
 
 impl ExactRetractions {
@@ -50,8 +53,17 @@ impl ExactRetractions {
             table: placeholder_key_table(),
             stored,
             multiplicity: identity.multiplicity,
+            drops_unmatched: false,
+            may_have_skipped_rows: false,
         })
         .with_state_ttls([ttl])
+    }
+
+    /// Sets whether a retraction without a stored row is dropped if the job has had a dead-letter table.
+    #[must_use]
+    pub fn dropping_unmatched(mut self, drops: bool) -> Self {
+        self.tiers.state.drops_unmatched = drops;
+        self
     }
 }
 
@@ -72,6 +84,10 @@ impl KeyedLogic for RetractableRows {
     fn clear(&mut self) -> OperatorResult<()> {
         self.table = GroupTable::new(&key_types(&self.stored.columns, &self.stored.keys))?;
         self.stored.clear()
+    }
+
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.may_have_skipped_rows = bad_rows.is_tolerant();
     }
 
     fn table(&self) -> &GroupTable {
@@ -164,6 +180,9 @@ impl KeyedLogic for RetractableRows {
         let identities = self.stored.content_hashes(&rows)?;
         let slots = self.stored.add_additions(&rows, kinds)?;
 
+        // All retractions of a group but the first are unmatched by design.
+        let forwards_unmatched =
+            self.multiplicity != Multiplicity::Group && !(self.drops_unmatched && self.may_have_skipped_rows);
         let mut changes = ChangeBuffer::default();
         let mut retracted = Vec::new();
         for (row, &kind) in kinds.iter().enumerate() {
@@ -185,10 +204,8 @@ impl KeyedLogic for RetractableRows {
             if !is_retraction(kind) {
                 self.stored.link(slots[row], keys[row], Some(identities[row]), 0);
                 changes.push(if is_matched { UPDATE_AFTER } else { kind }, RowLocation::Input(row));
-            } else if !is_matched && self.multiplicity != Multiplicity::Group {
+            } else if !is_matched && forwards_unmatched {
                 // Forward an unmatched retraction, because it may still match a row in the sink.
-                // `Multiplicity::Group` is exempt: all retractions of a group but the first are unmatched by
-                // design.
                 self.stored.unmatched_retractions += 1;
                 changes.push(kind, RowLocation::Input(row));
             }

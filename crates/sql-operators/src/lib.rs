@@ -53,6 +53,8 @@ pub mod processing_time;
 pub mod project;
 mod quiet_timer;
 pub mod rank;
+#[doc(hidden)]
+pub mod result_screen;
 mod row_kinds;
 pub mod sink_kinds;
 pub mod sort;

@@ -14,6 +14,7 @@ use arrow::array::{
 use arrow::buffer::NullBuffer;
 use arrow::compute::{cast, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Int32Type, SchemaRef};
+use streamkeeper_connector_api::bad_rows::placeholder;
 use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
@@ -23,7 +24,10 @@ use streamkeeper_types::row_kind::INSERT;
 use streamkeeper_types::schema::TypeKind;
 
 use super::account::{Footprint, SqlOperator};
-use super::bad_rows::{FailedRow, fail_unless_tolerant, first_row_kind, isolate_failing_rows};
+use super::bad_rows::{
+    FailedRow, UnrepeatableRows, explain_unskippable, fail_unless_tolerant, first_row_kind,
+    isolate_failing_rows,
+};
 use super::calc::{changelog_schema, missing_row_kind, to_operator_error};
 use super::keys::key_columns;
 use crate::batch_size::{self, row_bytes, widest_row};
@@ -42,6 +46,7 @@ pub struct Unnest {
     slicer: Slicer,
     /// The columns by which a retraction cancels a failed row; see [`Unnest::with_failed_row_columns`].
     failed_row_columns: Option<Vec<usize>>,
+    is_unrepeatable: bool,
     bad_rows: BadRows,
     /// The table function that computes the collection, if it has a `finish` method.
     function_to_finish: Option<Arc<UserFunction>>,
@@ -82,6 +87,7 @@ impl Unnest {
             schema,
             slicer: Slicer::default(),
             failed_row_columns: None,
+            is_unrepeatable: false,
             bad_rows: BadRows::default(),
             function_to_finish: None,
             last_row: None,
@@ -102,6 +108,36 @@ impl Unnest {
     #[doc(hidden)]
     pub fn with_failed_row_columns(self, failed_row_columns: Option<Vec<usize>>) -> Self {
         Self { failed_row_columns, ..self }
+    }
+
+    /// Sets whether the input is a changelog on which a nondeterministic function is called.
+    #[doc(hidden)]
+    pub fn with_unrepeatable_rows(self, is_unrepeatable: bool) -> Self {
+        Self { is_unrepeatable, ..self }
+    }
+
+    fn unrepeatable_rows(&self) -> UnrepeatableRows<'_> {
+        UnrepeatableRows { bad_rows: &self.bad_rows, fields: &self.spec.input }
+    }
+
+    /// Reports a failed change. A retraction is emitted once with placeholders, which retracts all rows of its key.
+    fn report_unrepeatable(
+        &self,
+        row: &RecordBatch,
+        error: OperatorError,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if !self.unrepeatable_rows().report(row, error)? {
+            return Ok(());
+        }
+
+        let width = self.spec.input.len();
+        let mut columns = row.columns().to_vec();
+        columns.splice(
+            width..width,
+            self.spec.output[width..].iter().map(|field| placeholder(&field.data_type)),
+        );
+        out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)
     }
 
     fn finish_function(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
@@ -289,13 +325,20 @@ impl Operator<RecordBatch, RecordBatch> for Unnest {
         let evaluate = |slice: &RecordBatch| self.collections(slice);
         if let Some(columns) = &self.failed_row_columns {
             let evaluate = |slice: &RecordBatch| {
+                if self.is_unrepeatable {
+                    self.unrepeatable_rows().check(slice)?;
+                }
                 evaluate(slice).map_err(|error| fail_unless_tolerant(&self.bad_rows, error))
             };
             isolate_failing_rows(&self.slicer, &batch, &evaluate, &mut |slice, result| match result {
                 Ok(collections) => self.expand(slice, &collections, out),
+                Err(error) if self.is_unrepeatable => self.report_unrepeatable(slice, error, out),
                 Err(error) => self.report(slice, columns, error),
             })?;
         } else {
+            let evaluate = |slice: &RecordBatch| {
+                evaluate(slice).map_err(|error| explain_unskippable(&self.bad_rows, error))
+            };
             self.slicer
                 .for_each(&batch, evaluate, |slice, collections| self.expand(slice, &collections, out))?;
         }

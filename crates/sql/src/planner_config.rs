@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_dataflow::backfill::Generations;
 use streamkeeper_dataflow::backfill::{Backfill, ScannedColumns};
 use streamkeeper_dataflow::pacing::PacingSettings;
 use streamkeeper_dataflow::plan::PlanRecord;
@@ -99,6 +100,11 @@ impl RefreshJobSources {
 }
 
 impl PlannerConfig {
+    /// Whether the job has a dead-letter table, or had one before a restore.
+    pub(crate) fn may_have_skipped_rows(&self) -> bool {
+        self.dead_letter_table.is_some() || Generations::of(&self.plan_record).has_skipped_rows
+    }
+
     /// Whether the job is the shadow job of a backfill, which writes no sink.
     pub(crate) fn is_shadow(&self) -> bool {
         self.backfill.as_ref().is_some_and(|backfill| backfill.is_shadow)

@@ -1,7 +1,4 @@
 //! Writes malformed records to a dead letter directory as JSON lines, which can be read as a table.
-//!
-//! Invariant: a malformed record is on disk before the rows after it are emitted. So no such record is lost,
-//! but some may be duplicated after a restart.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -10,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
+use streamkeeper_dataflow::bad_rows::{DeadLetterQueue, TableDeadLetters};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
@@ -18,7 +16,15 @@ use streamkeeper_text::base64;
 /// The buffer is written once it exceeds this size.
 const MAX_BUFFER_BYTES: usize = 1 << 20;
 
-pub(super) struct DeadLetters {
+pub(super) type DeadLetters = TableDeadLetters<DeadLetterDirectory>;
+
+pub(super) struct MalformedLine<'a> {
+    pub(super) path: &'a Path,
+    pub(super) line: Option<u64>,
+    pub(super) record: &'a [u8],
+}
+
+pub(super) struct DeadLetterDirectory {
     directory: PathBuf,
     /// The unique name prefix of this writer's files.
     name: String,
@@ -27,30 +33,20 @@ pub(super) struct DeadLetters {
     /// The number of objects written to the object store.
     object_count: u64,
     lines: Vec<u8>,
-    /// The number of records added since the last flush.
-    unreported_count: u64,
 }
 
-impl DeadLetters {
-    pub(super) fn new(directory: PathBuf) -> Self {
-        static NEXT_WRITER_ID: AtomicU64 = AtomicU64::new(0);
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let writer = NEXT_WRITER_ID.fetch_add(1, Ordering::Relaxed);
-        let name = format!("unreadable-{now}-{:x}-{writer}", std::process::id());
-        Self { directory, name, file: None, object_count: 0, lines: Vec::new(), unreported_count: 0 }
+impl DeadLetterQueue for DeadLetterDirectory {
+    type Record<'a> = MalformedLine<'a>;
+
+    fn name(&self) -> String {
+        self.directory.display().to_string()
     }
 
-    pub(super) fn directory(&self) -> &Path {
-        &self.directory
-    }
-
-    /// Adds a record with its location and error. A record that is not UTF-8 is stored as Base64 in a
-    /// separate field.
-    pub(super) fn add(
+    /// A record that is not UTF-8 is stored as Base64 in a separate field.
+    fn add(
         &mut self,
-        (path, line): (&Path, Option<u64>),
+        MalformedLine { path, line, record }: MalformedLine<'_>,
         reason: &str,
-        record: &[u8],
     ) -> OperatorResult<()> {
         let (text, bytes) = match std::str::from_utf8(record) {
             Ok(text) => (Some(text), None),
@@ -65,16 +61,21 @@ impl DeadLetters {
         let letter = json!({"path": path, "line": line, "reason": reason, "record": text, "bytes": bytes});
         self.lines.extend_from_slice(letter.to_string().as_bytes());
         self.lines.push(b'\n');
-        self.unreported_count += 1;
         if self.lines.len() > MAX_BUFFER_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// Writes the buffered records durably, and returns the number added since the last flush.
-    pub(super) fn flush(&mut self) -> OperatorResult<u64> {
-        if !self.lines.is_empty() {
-            self.write()?;
-        }
-        Ok(std::mem::take(&mut self.unreported_count))
+    fn flush(&mut self) -> OperatorResult<()> {
+        if self.lines.is_empty() { Ok(()) } else { self.write() }
+    }
+}
+
+impl DeadLetterDirectory {
+    pub(super) fn new(directory: PathBuf) -> Self {
+        static NEXT_WRITER_ID: AtomicU64 = AtomicU64::new(0);
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let writer = NEXT_WRITER_ID.fetch_add(1, Ordering::Relaxed);
+        let name = format!("unreadable-{now}-{:x}-{writer}", std::process::id());
+        Self { directory, name, file: None, object_count: 0, lines: Vec::new() }
     }
 
     fn write(&mut self) -> OperatorResult<()> {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
-use streamkeeper_dataflow::bad_rows::BadRows;
+use streamkeeper_dataflow::bad_rows::{BadRows, NumberedRows};
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -32,7 +32,7 @@ use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
 
-use super::dead_letters::DeadLetters;
+use super::dead_letters::{DeadLetterDirectory, DeadLetters};
 use super::file_columns::FileColumns;
 use super::parallel_decode::{self, ParallelDecoder};
 use super::records::{CHUNK_BYTES, LineCounter, OpenSplit, RecordPoll, SplitInput, TextCheck};
@@ -57,7 +57,7 @@ pub(crate) struct FileReader {
     inferred_schema: Option<InferredSchema>,
     reported_warnings: ReportedWarnings,
     watch: ColumnWatch,
-    dead_letters: Option<DeadLetters>,
+    dead_letters: DeadLetters,
     bad_rows: BadRows,
     /// Whether this is the subtask's first attempt.
     is_first_attempt: bool,
@@ -144,16 +144,26 @@ impl SplitRowReader {
         matches!(self, Self::Records(split) if split.is_waiting_for_input)
     }
 
+    /// The number of the file's rows that precede the next batch, unless the file has lines.
+    fn rows_read(&self) -> Option<u64> {
+        match self {
+            Self::Parquet(_, rows) => Some(rows.position()),
+            Self::Arrow(_, rows) => Some(rows.position()),
+            Self::Avro(_, rows) => Some(rows.position()),
+            _ => None,
+        }
+    }
+
     fn next(
         &mut self,
         buffer: &mut Vec<u8>,
         max_rows: usize,
         metrics: &TaskMetrics,
-        dead_letters: &mut Option<DeadLetters>,
+        dead_letters: &mut DeadLetters,
         watch: &mut ColumnWatch,
     ) -> OperatorResult<RecordPoll> {
         match self {
-            Self::Records(split) => split.next(buffer, max_rows, metrics, dead_letters.as_mut(), watch),
+            Self::Records(split) => split.next(buffer, max_rows, metrics, dead_letters, watch),
             Self::Parquet(range, rows) => {
                 let batch = rows.next(max_rows)?;
                 range.position = Some(rows.position());
@@ -196,7 +206,7 @@ impl FileReader {
             scan_config: source.scan_config().map(Arc::new),
             inferred_schema: source.inferred.clone(),
             reported_warnings: source.reported_warnings.clone(),
-            dead_letters: source.dead_letters.clone().map(DeadLetters::new),
+            dead_letters: DeadLetters::new(source.dead_letters.clone().map(DeadLetterDirectory::new)),
             bad_rows: context.bad_rows(),
             is_first_attempt: context.attempt == 0,
             waker: context.waker.clone(),
@@ -309,7 +319,7 @@ impl FileReader {
     }
 
     fn text_check(&self, format: &Format, is_file: bool) -> TextCheck {
-        let has_dead_letters = self.dead_letters.is_some() || self.bad_rows.has_dead_letters();
+        let has_dead_letters = self.dead_letters.has_queue() || self.bad_rows.has_dead_letters();
         // A header line is exempt from the check, which needs its position.
         let searches_header =
             matches!(format, Format::Csv(csv) if csv.by_name || csv.ignore_first_line && csv.allow_comments);
@@ -452,7 +462,7 @@ impl FileReader {
             skipped_bytes: 0,
             row_lines: Default::default(),
             lines: LineCounter {
-                is_enabled: self.dead_letters.is_some() || self.bad_rows.has_dead_letters(),
+                is_enabled: self.dead_letters.has_queue() || self.bad_rows.has_dead_letters(),
                 start_offset: position,
                 first_line_number: Arc::default(),
                 lines_read: 0,
@@ -529,6 +539,7 @@ impl SourceReader<RecordBatch> for FileReader {
 
         let Some(split) = &mut self.current else { return Ok(Poll::NeedSplit) };
         let monotonic_ms = self.monotonic_time.observe(now_ms);
+        let rows_before = split.rows.rows_read();
         let next = if split.rows.is_finished() {
             RecordPoll::End
         } else {
@@ -552,12 +563,12 @@ impl SourceReader<RecordBatch> for FileReader {
         match next {
             RecordPoll::Batch(batch) => {
                 self.watch.observe(&batch);
-                if self.bad_rows.has_dead_letters() && !matches!(split.rows, SplitRowReader::Records(_)) {
-                    let FileRange { path, position, .. } = split.rows.range();
-                    self.bad_rows.set_source_batch(
-                        &batch,
-                        format!("{}, position {}", path.display(), position.unwrap_or(0)),
-                    );
+                if self.bad_rows.has_dead_letters()
+                    && let Some((start, end)) = rows_before.zip(split.rows.rows_read())
+                {
+                    let split = split.rows.range().path.display().to_string();
+                    let position = NumberedRows { split, read: start..end, row_count: batch.num_rows() };
+                    self.bad_rows.set_source_batch(&batch, position);
                 }
                 let batch = self.file_columns.with_constants(batch, &split.constants, &self.output)?;
                 if let Some(rate_limiter) = &mut self.rate_limiter {

@@ -18,7 +18,7 @@ use streamkeeper_formats::file::pipe::Pipe;
 use streamkeeper_formats::unmatched::ColumnWatch;
 use streamkeeper_text::NotUtf8;
 
-use super::dead_letters::{DeadLetters, find_invalid_utf8};
+use super::dead_letters::{DeadLetters, MalformedLine, find_invalid_utf8};
 use super::source::FileRange;
 
 /// The number of bytes read from a file at a time.
@@ -209,11 +209,11 @@ impl OpenSplit {
         &mut self,
         buffer: &mut Vec<u8>,
         max_rows: usize,
-        dead_letters: &mut Option<&mut DeadLetters>,
+        dead_letters: &mut DeadLetters,
         watch: &mut ColumnWatch,
     ) -> OperatorResult<()> {
         let end = self.range.end.unwrap_or(u64::MAX);
-        let skips_malformed = dead_letters.is_some() || self.bad_rows.has_dead_letters();
+        let skips_malformed = dead_letters.has_queue() || self.bad_rows.has_dead_letters();
         while !self.is_full(max_rows) {
             let stop_at = usize::try_from(end.saturating_sub(self.position)).unwrap_or(usize::MAX);
             let bytes = &buffer[self.start..self.filled];
@@ -260,7 +260,7 @@ impl OpenSplit {
                     self.advance_past_rows(first_row, error.offset.min(self.filled - self.start), buffer);
                     let error =
                         RecordError { offset: 0, end: error.end.saturating_sub(error.offset), ..error };
-                    if self.write_dead_letter(&error, buffer, dead_letters.as_deref_mut())? {
+                    if self.write_dead_letter(&error, buffer, dead_letters)? {
                         continue;
                     }
                 }
@@ -330,17 +330,15 @@ impl OpenSplit {
         buffer: &mut Vec<u8>,
         max_rows: usize,
         metrics: &TaskMetrics,
-        mut dead_letters: Option<&mut DeadLetters>,
+        dead_letters: &mut DeadLetters,
         watch: &mut ColumnWatch,
     ) -> OperatorResult<RecordPoll> {
         let from = self.position;
-        let collected = self.decode_rows(buffer, max_rows, &mut dead_letters, watch);
+        let collected = self.decode_rows(buffer, max_rows, dead_letters, watch);
         metrics
             .num_records_in_errors
             .add(self.decoder.take_skipped() + std::mem::take(&mut self.ignored_records));
-        if let Some(letters) = dead_letters {
-            metrics.num_records_in_errors.add(letters.flush()?);
-        }
+        dead_letters.flush(metrics)?;
         collected?;
 
         // Even without rows, a batch must move the checkpointed position past the dead letters.
@@ -386,15 +384,8 @@ impl OpenSplit {
         &mut self,
         error: &RecordError,
         buffer: &mut Vec<u8>,
-        letters: Option<&mut DeadLetters>,
+        letters: &mut DeadLetters,
     ) -> OperatorResult<bool> {
-        if let Some(letters) = &letters
-            && self.reported_warnings.is_new(ParseWarning::DeadLetter)
-        {
-            let what = self.malformed_record_error(error, buffer);
-            let directory = letters.directory().display();
-            tracing::warn!("{what}; such records go to {directory}");
-        }
         let length = loop {
             let bytes = &buffer[self.start..self.filled];
             let parsed_bytes = error.end.min(bytes.len());
@@ -420,12 +411,17 @@ impl OpenSplit {
         let record = &buffer[self.start..self.start + length];
         let record = record.strip_suffix(b"\n").unwrap_or(record);
         let record = record.strip_suffix(b"\r").unwrap_or(record);
-        match letters {
-            Some(letters) => letters.add((&self.range.path, line), &error.reason, record)?,
-            None => {
-                self.skipped_bytes += length;
-                self.report_malformed(record, line, &error.reason)?;
-            }
+        let first_error = || {
+            let is_first = self.reported_warnings.is_new(ParseWarning::DeadLetter);
+            is_first.then(|| self.malformed_record_error(error, buffer).to_string())
+        };
+        if !letters.divert(
+            MalformedLine { path: &self.range.path, line, record },
+            &error.reason,
+            first_error,
+        )? {
+            self.skipped_bytes += length;
+            self.report_malformed(record, line, &error.reason)?;
         }
         self.advance(length, buffer);
         Ok(true)

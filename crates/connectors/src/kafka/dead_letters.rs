@@ -1,9 +1,8 @@
 //! Writes records that cannot be deserialized to a dead letter topic.
 //!
-//! Records are forwarded unchanged, with the headers that Kafka Connect adds. Invariant: the brokers
-//! acknowledge them before a later offset can be checkpointed. So delivery is at-least-once: none is lost,
-//! and some may be duplicated after a restart.
+//! Records are forwarded unchanged, with the headers that Kafka Connect adds.
 
+use streamkeeper_dataflow::bad_rows::DeadLetterQueue;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::producer::Producer;
@@ -53,32 +52,35 @@ impl Stage {
     }
 }
 
-pub(super) struct DeadLetters {
+pub(super) struct MalformedRecord<'a> {
+    pub(super) origin: &'a TopicPartition,
+    pub(super) record: &'a Record<'a>,
+    pub(super) stage: Stage,
+}
+
+pub(super) struct DeadLetterProducer {
     target: DeadLetterTopic,
     /// The producer, created for the first dead letter.
     producer: Option<Producer>,
-    /// The number of records added since the last [`DeadLetters::flush`].
-    count: u64,
 }
 
-impl DeadLetters {
+impl DeadLetterProducer {
     pub(super) fn new(target: DeadLetterTopic) -> Self {
-        Self { target, producer: None, count: 0 }
+        Self { target, producer: None }
     }
+}
 
-    pub(super) fn topic(&self) -> &str {
-        &self.target.topic
+impl DeadLetterQueue for DeadLetterProducer {
+    type Record<'a> = MalformedRecord<'a>;
+
+    fn name(&self) -> String {
+        format!("topic '{}'", self.target.topic)
     }
 
     /// Adds a record, with headers for its origin and its error.
-    pub(super) fn add(
-        &mut self,
-        origin: &TopicPartition,
-        record: &Record<'_>,
-        stage: Stage,
-        reason: &str,
-    ) -> OperatorResult<()> {
-        let Self { target, producer, count } = self;
+    fn add(&mut self, malformed: MalformedRecord<'_>, reason: &str) -> OperatorResult<()> {
+        let MalformedRecord { origin, record, stage } = malformed;
+        let Self { target, producer } = self;
         let failed = |error: Error| target.write_error(&error);
         let producer = match producer {
             Some(producer) => producer,
@@ -103,16 +105,11 @@ impl DeadLetters {
         let partition = usize::try_from(origin.partition).unwrap_or(0) % producer.partitions().max(1);
         let key = record.key;
         let value = record.value;
-        producer.push(partition, record.timestamp, (key, value), &headers).map_err(failed)?;
-        *count += 1;
-        Ok(())
+        producer.push(partition, record.timestamp, (key, value), &headers).map_err(failed)
     }
 
-    /// Waits for the brokers' acknowledgement, and returns the number of records since the last flush.
-    pub(super) fn flush(&mut self) -> OperatorResult<u64> {
-        if let (Some(producer), 1..) = (&mut self.producer, self.count) {
-            producer.flush().map_err(|error| self.target.write_error(&error))?;
-        }
-        Ok(std::mem::take(&mut self.count))
+    fn flush(&mut self) -> OperatorResult<()> {
+        let Some(producer) = &mut self.producer else { return Ok(()) };
+        producer.flush().map_err(|error| self.target.write_error(&error))
     }
 }

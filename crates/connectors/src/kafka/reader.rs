@@ -407,7 +407,7 @@ impl Reader {
                 partition.epoch = (batch.leader_epoch >= 0).then_some(batch.leader_epoch);
             }
         }
-        self.context.metrics.num_records_in_errors.add(self.rows.flush_errors()?);
+        self.rows.flush_errors(&self.context.metrics)?;
 
         let id = partition.id.clone();
         let has_ended = partition.stop.is_some_and(|stop| partition.next >= stop);

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, RecordBatchOptions, UInt32Array};
 use arrow::compute::take;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows, RowNumbers, SourcePosition};
+use streamkeeper_dataflow::bad_rows::{BadRow, BadRows, RowNumbers, SourcePosition, TableDeadLetters};
 use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::{DocumentError, ParseWarning, ReportedWarnings, shorten};
 use streamkeeper_formats::documents::DocumentDecoder;
@@ -18,7 +19,7 @@ use streamkeeper_types::row_kind::{DELETE, ROW_KIND_COLUMN, UPDATE_AFTER};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::columns::{Columns, RecordPart};
-use super::dead_letters::{DeadLetterTopic, DeadLetters, Stage};
+use super::dead_letters::{DeadLetterProducer, DeadLetterTopic, MalformedRecord, Stage};
 use super::metadata::{FORMAT_KEY_PREFIX, Metadata, RecordMetadataBuilder};
 use crate::api::table::{ScanRequest, TableDescriptor};
 
@@ -139,7 +140,7 @@ pub(super) struct KafkaBatchBuilder {
     /// The key decoder, or `None` if no key column is projected.
     key: Option<DocumentDecoder>,
     value: DocumentDecoder,
-    dead_letters: Option<DeadLetters>,
+    dead_letters: TableDeadLetters<DeadLetterProducer>,
     bad_rows: BadRows,
     /// The offset of each row, if the job has a dead-letter table.
     offsets: Option<RowNumbers>,
@@ -174,7 +175,7 @@ impl KafkaBatchBuilder {
             key: key.map(|key| decoder(key, &projection.key).watching(&projection.unmatched_in_key)),
             value: decoder(&projection.columns.value, &projection.value)
                 .watching(&projection.unmatched_in_value),
-            dead_letters: projection.dead_letters.clone().map(DeadLetters::new),
+            dead_letters: TableDeadLetters::new(projection.dead_letters.clone().map(DeadLetterProducer::new)),
             metadata: RecordMetadataBuilder::new(projection.metadata.clone()),
             key_rows: Vec::new(),
             key_count: 0,
@@ -230,23 +231,21 @@ impl KafkaBatchBuilder {
                 shorten(bytes.unwrap_or_default())
             )
         };
-        match (error, &mut self.dead_letters) {
-            (DocumentError::Malformed(reason), Some(letters)) => {
-                if self.projection.reported_warnings.is_new(ParseWarning::DeadLetter) {
-                    let topic = letters.topic();
-                    tracing::warn!("{}; such records go to topic '{topic}'", describe(&reason));
-                }
-                letters.add(partition, record, stage, &reason)
-            }
-            (DocumentError::Malformed(reason), None) => self.report_malformed(
-                partition,
-                batch,
-                record,
-                stage,
-                OperatorError::fatal(describe(&reason)),
-            ),
-            (DocumentError::Unavailable(error), _) => Err(error),
+        let reason = match error {
+            DocumentError::Malformed(reason) => reason,
+            DocumentError::Unavailable(error) => return Err(error),
+        };
+
+        let warnings = &self.projection.reported_warnings;
+        let first_error = || warnings.is_new(ParseWarning::DeadLetter).then(|| describe(&reason));
+        if self.dead_letters.divert(
+            MalformedRecord { origin: partition, record, stage },
+            &reason,
+            first_error,
+        )? {
+            return Ok(());
         }
+        self.report_malformed(partition, batch, record, stage, OperatorError::fatal(describe(&reason)))
     }
 
     /// Completes the `rows` that were decoded from a record.
@@ -365,11 +364,11 @@ impl KafkaBatchBuilder {
         }
     }
 
-    /// Flushes the dead letters, and returns the number of records and fields that could not be read.
-    pub(super) fn flush_errors(&mut self) -> OperatorResult<u64> {
+    /// Flushes the dead letters, and counts the records and fields that could not be read.
+    pub(super) fn flush_errors(&mut self, metrics: &TaskMetrics) -> OperatorResult<()> {
         let skipped = self.value.take_skipped() + self.key.as_mut().map_or(0, DocumentDecoder::take_skipped);
-        let letters = self.dead_letters.as_mut().map_or(Ok(0), DeadLetters::flush)?;
-        Ok(skipped + letters)
+        metrics.num_records_in_errors.add(skipped);
+        self.dead_letters.flush(metrics)
     }
 
     /// Takes the buffered rows as a batch.

@@ -6,9 +6,12 @@ use streamkeeper_types::schema::DataType;
 
 use super::bits::BitsAccumulator;
 use super::exact_float::{EXACT_ORIGIN_PREFIX, ExactFloatAccumulator};
+use super::failure::TOLERANT_ORIGIN_PREFIX;
 use super::ordered_set::{OrderedSetAccumulator, OrderedSetFunction};
 use super::regression::RegressionAccumulator;
 use super::sliding_min_max::SlidingMinMax;
+use super::tolerant_udf::TolerantUdfAccumulator;
+use super::user_defined::UdfAccumulator;
 use super::{
     Accumulator, bitmap, lag, min_max, ordered, percentile, sum, value_counts as by_count, variance,
 };
@@ -37,12 +40,25 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
     if let Some(function) = call.built_in() {
         return built_in_accumulator(function, &call.data_type.to_arrow());
     }
+
+    let is_tolerant = call.origin.starts_with(TOLERANT_ORIGIN_PREFIX);
     if let Some(function) = &call.of_user {
-        return Ok(Box::new(super::user_defined::UdfAccumulator::new(
-            function.clone(),
-            call.data_type.to_arrow(),
-        )));
+        let udf = UdfAccumulator::new(function.clone(), call.data_type.to_arrow());
+        return Ok(if is_tolerant {
+            Box::new(TolerantUdfAccumulator::new(udf, call))
+        } else {
+            Box::new(udf)
+        });
     }
+
+    let mut accumulator = standard_accumulator(call, retract)?;
+    if is_tolerant {
+        accumulator.return_failed_results();
+    }
+    Ok(accumulator)
+}
+
+fn standard_accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<Box<dyn Accumulator>> {
     if retract && call.origin.starts_with(EXACT_ORIGIN_PREFIX) {
         return Ok(Box::new(ExactFloatAccumulator::new(call.function, call.data_type.to_arrow())));
     }

@@ -16,6 +16,7 @@ use arrow::datatypes::{Schema, SchemaRef};
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
+use super::failure::TOLERANT_ORIGIN_PREFIX;
 use super::{Aggregates, EXACT_ORIGIN_PREFIX, fingerprint};
 use crate::spec::AggregateCall;
 use crate::write_times::{timed_fingerprint, untimed_fingerprint};
@@ -68,7 +69,8 @@ impl Layout {
         let mut text = format!("{head}{}", fingerprint(calls));
         if calls.iter().all(|call| !call.origin.is_empty()) {
             let describe = |(call, (columns, _)): (&AggregateCall, &(Range<usize>, _))| {
-                format!("{}:{}", call.origin.trim_start_matches(EXACT_ORIGIN_PREFIX), columns.len())
+                let origin = call.origin.trim_start_matches(EXACT_ORIGIN_PREFIX);
+                format!("{}:{}", origin.trim_start_matches(TOLERANT_ORIGIN_PREFIX), columns.len())
             };
             text.push_str(INPUTS_SEPARATOR);
             text.push_str(&calls.iter().zip(&ranges).map(describe).collect::<Vec<_>>().join(" "));

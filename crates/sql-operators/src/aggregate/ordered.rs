@@ -10,6 +10,7 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
+use super::failure::JSON_ERROR_PREFIX;
 use super::rows::{flatten_lists, list_column, list_or_null, list_type};
 use super::values::{ResultBuffer, ValueCodec, ValueList};
 use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS_LABEL, ResultSize, growth};
@@ -157,6 +158,7 @@ pub(super) struct OrderedAccumulator {
     result_kind: OrderedResult,
     separator: String,
     defers_errors: bool,
+    returns_failed_results: bool,
 }
 
 /// The results of an [`OrderedAccumulator`] for a sequence of groups.
@@ -178,6 +180,7 @@ impl OrderedAccumulator {
             result_kind,
             separator: ",".into(),
             defers_errors: false,
+            returns_failed_results: false,
         })
     }
 
@@ -206,7 +209,7 @@ impl OrderedAccumulator {
             }
             self.heap_bytes += list.heap_bytes();
             if self.result_kind == (OrderedResult::SingleValue { can_retract: false }) && list.len() > 1 {
-                return Err(OperatorError::fatal(MORE_THAN_ONE_ROW));
+                return Err(too_many_rows_error());
             }
             after_row(self, *group)?;
         }
@@ -240,7 +243,7 @@ impl OrderedAccumulator {
     /// Appends the current result of a group.
     fn append_result(&self, group: u32, results: &mut OrderedResults) -> OperatorResult<()> {
         if !self.defers_errors && self.has_too_many_rows(group) {
-            return Err(OperatorError::fatal(MORE_THAN_ONE_ROW));
+            return Err(too_many_rows_error());
         }
         if self.result_size() != ResultSize::AllValues {
             return results.values.push(self.single_result(group));
@@ -258,10 +261,15 @@ impl OrderedAccumulator {
             OrderedResult::JsonArray => {
                 out.push_with(bytes, |out| join_texts(list.iter(), ["[", ",", "]"], out))
             }
-            OrderedResult::JsonObject => {
-                let entries = sort_json_entries(list, self.defers_errors)?;
-                out.push_with(bytes, |out| join_texts(entries.into_iter(), ["{", ",", "}"], out))
-            }
+            OrderedResult::JsonObject => match sort_json_entries(list, self.defers_errors) {
+                Ok(entries) => {
+                    out.push_with(bytes, |out| join_texts(entries.into_iter(), ["{", ",", "}"], out))
+                }
+                Err(error) if error.is_bad_row() && self.returns_failed_results => {
+                    out.push(Some(format!("{JSON_ERROR_PREFIX}{error}").as_bytes()))
+                }
+                Err(error) => Err(error),
+            },
             _ if list.len() == 0 => out.push(None),
             _ => out.push_with(bytes, |out| join_texts(list.iter(), ["", &self.separator, ""], out)),
         }
@@ -335,16 +343,21 @@ impl Accumulator for OrderedAccumulator {
         self.finish(results)
     }
 
+    fn return_failed_results(&mut self) {
+        self.returns_failed_results = true;
+    }
+
     fn defer_errors(&mut self) -> bool {
-        self.defers_errors = true;
-        matches!(self.result_kind, OrderedResult::SingleValue { .. } | OrderedResult::JsonObject)
+        self.defers_errors = !self.returns_failed_results;
+        self.defers_errors
+            && matches!(self.result_kind, OrderedResult::SingleValue { .. } | OrderedResult::JsonObject)
     }
 
     fn error(&self, group: u32) -> Option<OperatorError> {
         if self.result_kind == OrderedResult::JsonObject {
             return sort_json_entries(&self.groups[group as usize], false).err();
         }
-        self.has_too_many_rows(group).then(|| OperatorError::fatal(MORE_THAN_ONE_ROW))
+        self.has_too_many_rows(group).then(too_many_rows_error)
     }
 
     fn result_size(&self) -> ResultSize {
@@ -403,6 +416,12 @@ impl Accumulator for OrderedAccumulator {
     }
 }
 
+fn too_many_rows_error() -> OperatorError {
+    OperatorError::fatal(format!(
+        "{MORE_THAN_ONE_ROW}. No single row is at fault: aggregate its rows, or add ORDER BY and LIMIT 1"
+    ))
+}
+
 /// Appends texts with a prefix, separators and a suffix.
 fn join_texts<'a>(
     texts: impl Iterator<Item = &'a [u8]>,
@@ -440,7 +459,8 @@ fn sort_json_entries(entries: &ValueList, drops_duplicates: bool) -> OperatorRes
         return Err(OperatorError::fatal(format!(
             "duplicate key '{}' in JSON_OBJECTAGG; keys must be unique within a group",
             duplicate[0].0
-        )));
+        ))
+        .of_bad_row());
     }
     Ok(keys.into_iter().map(|(_, entry)| entry).collect())
 }

@@ -3,6 +3,7 @@
 //! Invariant: the values of a group are added sequentially in arrival order, so DOUBLE sums match Flink's bit
 //! for bit if the input order is the same.
 
+use std::any::Any;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, PrimitiveArray};
@@ -17,7 +18,15 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::Accumulator;
+use super::failure::{OVERFLOWED_DECIMAL, overflow_error};
 use crate::expr::decimal;
+
+/// The least magnitude that has more than 38 digits.
+const DECIMAL_OVERFLOW_LIMIT: u128 = 10u128.pow(38);
+
+/// A decimal sum that wraps around adds this to its count, or subtracts it. The sum thus stays exact through
+/// retractions and merges, without another state column.
+const CARRY: i64 = 1 << 50;
 
 /// `COUNT(*)` and `COUNT(x)`.
 #[derive(Debug, Default)]
@@ -139,24 +148,48 @@ pub(super) fn sum_accumulator(
     })
 }
 
+/// The unscaled value of a decimal, or 0 for any other type. The compiler resolves the downcast.
+#[inline]
+fn unscaled(value: impl Any + Copy) -> i128 {
+    (&value as &dyn Any).downcast_ref().copied().unwrap_or_default()
+}
+
+/// [`OVERFLOWED_DECIMAL`], for code that is generic over the type of the sum.
+fn failed_result<N: Any + Copy + Default>() -> N {
+    (&OVERFLOWED_DECIMAL as &dyn Any).downcast_ref().copied().unwrap_or_default()
+}
+
 struct Sum<T: ArrowPrimitiveType> {
     sums: Vec<T::Native>,
-    /// The number of non-NULL values in each group.
+    /// The number of non-NULL values in each group, plus its [carries](CARRY).
     counts: Vec<i64>,
     data_type: ArrowType,
     /// Whether an empty group evaluates to 0 instead of NULL, as in `$SUM0`.
     zero_if_empty: bool,
     initial: T::Native,
+    returns_failed_results: bool,
+    /// Whether a count had no room for another carry.
+    has_lost_carry: bool,
 }
 
 impl<T: ArrowPrimitiveType> Sum<T>
 where
     T::Native: ArrowNativeTypeOp,
 {
+    const IS_DECIMAL: bool = size_of::<T::Native>() == size_of::<i128>();
+
     fn new(data_type: ArrowType, zero_if_empty: bool) -> Self {
         // Start SUM from -0.0, the additive identity of floats: 0.0 would turn a sum of -0.0 into 0.0.
         let initial = if zero_if_empty { T::Native::ZERO } else { T::Native::ZERO.neg_wrapping() };
-        Self { sums: Vec::new(), counts: Vec::new(), data_type, zero_if_empty, initial }
+        Self {
+            sums: Vec::new(),
+            counts: Vec::new(),
+            data_type,
+            zero_if_empty,
+            initial,
+            returns_failed_results: false,
+            has_lost_carry: false,
+        }
     }
 
     #[inline]
@@ -164,13 +197,42 @@ where
         let group = group as usize;
         let sum = self.sums[group];
         let total = self.counts[group];
-        if retract {
-            self.sums[group] = sum.sub_wrapping(value);
-            self.counts[group] = total - count;
-        } else {
-            self.sums[group] = sum.add_wrapping(value);
+        let count = if retract { -count } else { count };
+        let new_sum = if retract { sum.sub_wrapping(value) } else { sum.add_wrapping(value) };
+        self.sums[group] = new_sum;
+        if !Self::IS_DECIMAL {
             self.counts[group] = total + count;
+            return;
         }
+
+        let old = unscaled(sum);
+        let new = unscaled(new_sum);
+        let is_increase = (unscaled(value) > 0) != retract;
+        let carry = i64::from(is_increase && new < old) - i64::from(!is_increase && new > old);
+        match total.checked_add(count).and_then(|total| total.checked_add(carry * CARRY)) {
+            Some(total) => self.counts[group] = total,
+            None => self.has_lost_carry = true,
+        }
+    }
+
+    /// Whether a sum with this count is a decimal of more than 38 digits.
+    #[inline]
+    fn overflows(sum: T::Native, count: i64) -> bool {
+        Self::IS_DECIMAL
+            && (unscaled(sum).unsigned_abs() >= DECIMAL_OVERFLOW_LIMIT
+                || count.unsigned_abs() >= CARRY.unsigned_abs() / 2)
+    }
+
+    #[inline]
+    fn result(&self, group: u32) -> T::Native {
+        let sum = self.sums[group as usize];
+        if Self::IS_DECIMAL
+            && self.returns_failed_results
+            && Self::overflows(sum, self.counts[group as usize])
+        {
+            return failed_result();
+        }
+        sum
     }
 
     fn add(&mut self, groups: &[u32], values: &ArrayRef, retract: bool) -> OperatorResult<()> {
@@ -192,27 +254,24 @@ where
         self.check_overflow(groups)
     }
 
-    /// Fails if a decimal sum exceeds 38 digits.
+    /// Fails if a decimal sum exceeds 38 digits, unless that is a failed result.
     fn check_overflow(&self, groups: &[u32]) -> OperatorResult<()> {
-        if !matches!(self.data_type, ArrowType::Decimal128(..)) {
+        if self.has_lost_carry {
+            return Err(OperatorError::fatal(
+                "a SUM or AVG of decimals exceeds 38 digits by too much to be a bad row; cast the argument to DOUBLE",
+            ));
+        }
+        if !Self::IS_DECIMAL || self.returns_failed_results {
             return Ok(());
         }
 
-        let sums: &dyn std::any::Any = &self.sums;
-        let Some(sums) = sums.downcast_ref::<Vec<i128>>() else { return Ok(()) };
-        const DECIMAL_OVERFLOW_LIMIT: u128 = 10u128.pow(38);
-        let overflows = |sum: &i128| sum.unsigned_abs() >= DECIMAL_OVERFLOW_LIMIT;
-        let has_overflow = if sums.len() < groups.len() {
-            sums.iter().any(overflows)
+        let overflows = |group: usize| Self::overflows(self.sums[group], self.counts[group]);
+        let has_overflow = if self.sums.len() < groups.len() {
+            (0..self.sums.len()).any(overflows)
         } else {
-            groups.iter().any(|group| overflows(&sums[*group as usize]))
+            groups.iter().any(|group| overflows(*group as usize))
         };
-        if has_overflow {
-            return Err(OperatorError::fatal(
-                "a SUM or AVG of decimals exceeds 38 digits; cast the argument to DOUBLE or to fewer digits",
-            ));
-        }
-        Ok(())
+        if has_overflow { Err(overflow_error().of_bad_row()) } else { Ok(()) }
     }
 
     fn build_array(&self, sums: Vec<T::Native>, nulls: Option<NullBuffer>) -> ArrayRef {
@@ -257,8 +316,12 @@ where
         vector_bytes(&self.sums, groups) + vector_bytes(&self.counts, groups)
     }
 
+    fn return_failed_results(&mut self) {
+        self.returns_failed_results = true;
+    }
+
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
-        let sums = groups.iter().map(|group| self.sums[*group as usize]).collect();
+        let sums = groups.iter().map(|group| self.result(*group)).collect();
         let nulls = NullBuffer::from_iter(groups.iter().map(|group| self.counts[*group as usize] != 0));
         Ok(self.build_array(sums, Some(nulls)))
     }
@@ -297,7 +360,7 @@ where
             if step != 0 && nulls.is_none_or(|nulls| nulls.is_valid(row)) {
                 self.apply_value(*group, *value, 1, step < 0);
             }
-            sums.push(self.sums[*group as usize]);
+            sums.push(self.result(*group));
             valid.push(self.counts[*group as usize] != 0);
         }
 
@@ -353,7 +416,9 @@ fn divide_half_up(sum: i128, count: i64, shift: u8) -> i128 {
     let remainder = scaled.wrapping_sub(quotient.wrapping_mul(count)).wrapping_abs();
     let rounds_up = remainder.wrapping_add(remainder) >= count.wrapping_abs();
     let away_from_zero = if (sum < 0) == (count < i256::ZERO) { i256::ONE } else { i256::MINUS_ONE };
-    (if rounds_up { quotient.wrapping_add(away_from_zero) } else { quotient }).as_i128()
+    (if rounds_up { quotient.wrapping_add(away_from_zero) } else { quotient })
+        .to_i128()
+        .unwrap_or(OVERFLOWED_DECIMAL)
 }
 
 type Divide<N> = Box<dyn Fn(N, i64) -> N + Send>;
@@ -375,8 +440,22 @@ where
     }
 
     fn averages(&self, pairs: impl Iterator<Item = (T::Native, i64)>) -> OperatorResult<ArrayRef> {
-        let values = pairs.map(|(sum, count)| (count != 0).then(|| (self.divide)(sum, count)));
+        let mut has_overflow = false;
+        let mut average = |sum, count| {
+            let average = (self.divide)(sum, count);
+            let has_failed_sum = self.sum.returns_failed_results && Sum::<T>::overflows(sum, count);
+            if has_failed_sum || Sum::<T>::overflows(average, 0) {
+                has_overflow = true;
+                return failed_result();
+            }
+            average
+        };
+        let values = pairs.map(|(sum, count)| (count != 0).then(|| average(sum, count)));
         let values = values.collect::<PrimitiveArray<T>>();
+        if has_overflow && !self.sum.returns_failed_results {
+            return Err(overflow_error().of_bad_row());
+        }
+
         if matches!(self.result, ArrowType::Decimal128(..)) {
             return Ok(Arc::new(values.with_data_type(self.result.clone())));
         }
@@ -411,6 +490,10 @@ where
 
     fn memory_bytes(&self, groups: usize) -> usize {
         self.sum.memory_bytes(groups)
+    }
+
+    fn return_failed_results(&mut self) {
+        self.sum.return_failed_results();
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {

@@ -49,7 +49,8 @@ impl UdfAccumulator {
         }
     }
 
-    fn apply_rows(
+    /// If it fails, no accumulator has changed.
+    pub(super) fn apply_rows(
         &mut self,
         groups: &[u32],
         args: &[ArrayRef],
@@ -59,7 +60,8 @@ impl UdfAccumulator {
         let (Some(args), false) = (args.first(), groups.is_empty()) else {
             return Ok(new_empty_array(&self.result));
         };
-        reject_null_keys(args, "the argument of a UDF").map_err(OperatorError::fatal)?;
+        reject_null_keys(args, "the argument of a UDF")
+            .map_err(|error| OperatorError::fatal(error).of_bad_row())?;
 
         let mut touched = groups.to_vec();
         touched.sort_unstable();
@@ -131,6 +133,10 @@ impl Accumulator for UdfAccumulator {
             |what| OperatorError::fatal(format!("the accumulators of {} {what}", self.function.name));
         let state = state.first().and_then(|state| state.as_binary_opt::<i32>());
         let state = state.ok_or_else(|| state_error("are corrupt"))?;
+
+        if state.iter().flatten().any(super::withheld_changes::is_encoded) {
+            return Err(state_error("have rows on which it has failed").of_bad_row());
+        }
 
         let is_occupied =
             |(row, group): (usize, &u32)| state.is_valid(row) && self.accumulators[*group as usize].is_some();

@@ -10,8 +10,10 @@ use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_AFTER, UPDATE_BEFORE};
 
-use super::{Calc, to_operator_error};
-use crate::bad_rows::{FailedRow, first_row_kind, isolate_failing_rows, row_ids};
+use super::{Calc, select, to_operator_error};
+use crate::bad_rows::{
+    FailedRow, UnrepeatableRows, explain_unskippable, first_row_kind, isolate_failing_rows, row_ids,
+};
 use crate::batch_size::{MAX_BATCH_BYTES, array_bytes};
 use crate::expr::ExprRef;
 use crate::expr::error_rows::describe_failed_row;
@@ -32,6 +34,9 @@ pub enum FailedRowMatch {
         key_only: KeyOnlyRetractions,
         delete_outputs: Vec<Option<ExprRef>>,
     },
+    /// Like `Retraction`, for a nondeterministic UDF. Any other retraction that fails is emitted as a delete, unless
+    /// the deterministic `filter` or `delete_outputs` fail, as they did for its row.
+    Unrepeatable { filter: Option<ExprRef>, delete_outputs: Vec<Option<ExprRef>> },
     /// The next change of the same key cancels the failed row, since the input may omit the old rows of
     /// updates.
     Upsert {
@@ -44,10 +49,10 @@ pub enum FailedRowMatch {
 
 impl Calc {
     pub(super) fn with_remedy(&self, error: OperatorError) -> OperatorError {
-        if self.failed_row_match.is_some() && self.spec.live.is_none() {
-            self.bad_rows.with_remedy(error)
-        } else {
-            error
+        match self.failed_row_match {
+            _ if self.spec.live.is_some() => error,
+            Some(_) => self.bad_rows.with_remedy(error),
+            None => explain_unskippable(&self.bad_rows, error),
         }
     }
 
@@ -62,7 +67,12 @@ impl Calc {
         isolate_failing_rows(
             &self.slicer,
             batch,
-            &|slice| self.filter_and_project(slice),
+            &|slice| {
+                if let FailedRowMatch::Unrepeatable { .. } = matching {
+                    self.unrepeatable_rows().check(slice)?;
+                }
+                self.filter_and_project(slice)
+            },
             &mut |slice, result| {
                 if let FailedRowMatch::Upsert { key, .. } = matching
                     && self.bad_rows.has_pending()
@@ -89,6 +99,10 @@ impl Calc {
             },
         )?;
         self.emit_as_one_batch(&mut parts, out)
+    }
+
+    fn unrepeatable_rows(&self) -> UnrepeatableRows<'_> {
+        UnrepeatableRows { bad_rows: &self.bad_rows, fields: &self.input }
     }
 
     /// Turns a trailing `-U` into a `-D`, because a consumer may ignore it in expectation of its `+U`.
@@ -147,6 +161,15 @@ impl Calc {
                     return self.delete_by_key(row, delete_outputs);
                 }
                 failed.report(&self.bad_rows, error)?;
+            }
+            FailedRowMatch::Unrepeatable { filter, delete_outputs } => {
+                if self.unrepeatable_rows().report(row, error)? {
+                    return match filter.as_ref().map(|filter| select(filter, row)) {
+                        Some(Err(error)) if error.is_bad_row() => Ok(None),
+                        Some(Err(error)) => Err(error),
+                        _ => self.delete_by_key(row, delete_outputs),
+                    };
+                }
             }
             FailedRowMatch::Upsert { key, delete_outputs } => {
                 let kind = first_row_kind(row)?;

@@ -8,7 +8,7 @@
 //! Each row of a changelog is looked up by itself, as in Flink, and its results have its row kind.
 
 use arrow::array::{AsArray, RecordBatch, UInt32Array};
-use arrow::compute::take_record_batch;
+use arrow::compute::{concat_batches, take_record_batch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_connector_api::lookup::LookupTable;
 use streamkeeper_dataflow::bad_rows::BadRows;
@@ -16,6 +16,7 @@ use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::Field;
 
 use super::keyed_rows::KeyedRows;
 use super::lookup_cache::LookupResultCache;
@@ -25,7 +26,7 @@ use super::output::{
 };
 use super::row_store::NO_ROW;
 use crate::account::{Footprint, SqlOperator};
-use crate::calc::{Calc, missing_row_kind};
+use crate::calc::{Calc, FailedRowMatch, missing_row_kind};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{JoinKind, LookupJoinSpec};
 
@@ -48,13 +49,10 @@ pub struct LookupJoin {
 
 /// Applies the lookup side's filters and projections to rows of the table.
 pub(super) fn apply_calcs(calcs: &mut [Calc], mut batch: RecordBatch) -> OperatorResult<RecordBatch> {
-    let mut outputs = Vec::new();
     for calc in calcs {
+        let mut outputs = Vec::new();
         calc.on_batch(0, batch, &mut outputs)?;
-        match outputs.pop() {
-            Some(result) => batch = result,
-            None => batch = RecordBatch::new_empty(calc.schema()),
-        }
+        batch = concat_batches(&calc.schema(), &outputs)?;
     }
     Ok(batch)
 }
@@ -75,6 +73,20 @@ impl LookupJoin {
             share: None,
             spec,
         }
+    }
+
+    /// Makes a row of the table on which a filter or a projection fails a bad row. It has the columns `scanned`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn withholding_table_rows(mut self, scanned: &[Field]) -> Self {
+        let inputs =
+            std::iter::once(scanned).chain(self.spec.calcs.iter().map(|calc| calc.output.as_slice()));
+        let calcs = self.calcs.into_iter().zip(inputs).map(|(calc, input)| {
+            let matching = FailedRowMatch::Retraction { columns: (0..input.len()).collect() };
+            calc.with_failed_row_match(Some(matching), input)
+        });
+        self.calcs = calcs.collect();
+        self
     }
 
     /// Charges the cached rows to the memory budget, and checks that the index has room for `extra_keys`
@@ -187,6 +199,9 @@ impl SqlOperator for LookupJoin {
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         for builder in &mut self.output_builders {
             builder.bad_rows = bad_rows.clone();
+        }
+        for calc in &mut self.calcs {
+            calc.set_bad_rows(bad_rows.of_side_input());
         }
     }
 

@@ -8,7 +8,7 @@
 //! | [`needs`], [`demand`] | how much of a node's changelog its consumers need |
 //! | [`event_time`], [`watermark_column`] | how watermarks are used |
 //! | [`pushdown`], [`rank_limit`] | the rows and fields that a producer may skip |
-//! | [`copied_columns`] | the source columns that a projection copies |
+//! | [`copied_columns`], [`source_rows`] | the source columns and rows that an operator copies |
 //! | [`copies`] | the columns of a copy that a second reader would reproduce |
 //! | [`over`] | how a stream evaluates an OVER window |
 //! | [`star_ttl`], [`copy_ttl`] | the state that must not expire |
@@ -26,6 +26,7 @@ pub(crate) mod over;
 pub(crate) mod pushdown;
 pub(crate) mod rank_limit;
 pub(crate) mod readers;
+pub(crate) mod source_rows;
 pub(crate) mod star_ttl;
 pub(crate) mod table_keys;
 pub(crate) mod tables;

@@ -16,6 +16,7 @@ use streamkeeper_types::pushdown::Pushdown;
 use super::kind::{Lateness, OperatorKind};
 use crate::operators::account::{SqlOperator, TtlOptions};
 use crate::operators::join::StoredKeys;
+use crate::operators::result_screen::ResultScreenSpec;
 use crate::operators::write_ahead::UndoScope;
 use crate::plan::changelog::ChangelogMode;
 use crate::plan::describe::describe;
@@ -50,6 +51,8 @@ pub(crate) struct PhysicalNode {
     /// The input columns in which the retraction of a bad row can differ from that row.
     pub(crate) inexact_columns: Vec<usize>,
     pub(crate) bad_row_policy: Option<BadRowPolicy>,
+    /// Set if the errors of the operator's aggregate functions are bad rows.
+    pub(crate) result_screen: Option<ResultScreenSpec>,
     /// The name of the table that a source reads.
     pub(crate) source_table: Option<String>,
     pub(crate) join: Option<JoinLayout>,
@@ -189,6 +192,7 @@ impl PhysicalNode {
             error_timeout: None,
             inexact_columns: Vec::new(),
             bad_row_policy: None,
+            result_screen: None,
             source_table: None,
             join: None,
             undo_scope: None,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_dataflow::backfill::{Generations, SinkResult};
+use streamkeeper_dataflow::backfill::SinkResult;
 use streamkeeper_dataflow::config::secret::names_secret;
 
 use super::dag::PhysicalPlan;
@@ -40,8 +40,7 @@ pub(crate) fn describe(
         inserts_by_name.entry(insert.table.name()).or_default().push(insert);
     }
 
-    let skips_bad_rows =
-        job.config.dead_letter_table.is_some() || Generations::of(&job.config.plan_record).has_skipped_rows;
+    let skips_bad_rows = job.config.may_have_skipped_rows();
     let mut results = Vec::new();
     for (name, positions) in positions {
         let inserts = inserts_by_name.remove(&name).unwrap_or_default();

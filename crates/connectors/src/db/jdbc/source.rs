@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::Duration;
 
 use arrow::array::{Array, RecordBatch};
-use streamkeeper_dataflow::bad_rows::BadRow;
+use streamkeeper_dataflow::bad_rows::{BadRow, NumberedRows};
 use streamkeeper_dataflow::notice::{self, Notices};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
@@ -327,9 +327,16 @@ impl SourceReader<RecordBatch> for Reader {
                 Ok(Poll::WaitUntil(Timestamp::MIN))
             }
             Ok(Ok(Scanned::Rows(batch))) => {
+                let malformed_count = self.malformed.len() as u64;
                 report(&mut self.malformed)?;
+                let start = partition.read - malformed_count;
                 partition.read += batch.num_rows() as u64;
-                bad_rows.set_source_batch(&batch, format!("partition {id}, row {}", partition.read));
+                let position = NumberedRows {
+                    split: format!("partition {id}"),
+                    read: start..partition.read,
+                    row_count: batch.num_rows(),
+                };
+                bad_rows.set_source_batch(&batch, position);
                 partition.last = self.source.last_key(&batch);
                 let projection: Vec<usize> = (0..self.source.output_width).collect();
                 Ok(Poll::Batch { split: id.clone(), batch: batch.project(&projection)? })

@@ -27,7 +27,7 @@ impl ErrorMonitor {
             timeout: None,
             disposal: Disposal::DeadLetter,
             source_tables: String::new(),
-            copied_source: None,
+            copied_sources: Vec::new(),
             inexact_columns: Vec::new(),
         };
         let mut monitor = Self::new(true);
@@ -39,14 +39,14 @@ impl ErrorMonitor {
 impl BadRows {
     /// Takes the letters of a context that collects its bad rows.
     pub fn take_collected(&self) -> Vec<CollectedLetter> {
-        let letters = self.0.iter().flat_map(|errors| lock(&errors.state).ledger.take_letters());
+        let letters = self.errors.iter().flat_map(|errors| lock(&errors.state).ledger.take_letters());
         letters.map(CollectedLetter).collect()
     }
 
     /// Writes a collected letter to the job's dead-letter table. Fails if the job has none.
     pub fn forward(&self, CollectedLetter(letter): CollectedLetter) -> OperatorResult<()> {
         let error = OperatorError::fatal(&letter.message);
-        match &self.0 {
+        match &self.errors {
             Some(errors) if errors.has_dead_letters() => {
                 errors.update(|ledger| ledger.release(letter, &error))
             }

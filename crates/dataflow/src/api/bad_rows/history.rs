@@ -30,6 +30,9 @@ pub struct CopiedSource {
     pub uid: String,
     /// The name of each source column that the rows copy, with the index of its copy. Empty for the source itself.
     pub columns: Vec<(String, usize)>,
+    /// Whether the columns identify a source row. Equal rows are then its versions, of which the latest matches.
+    /// Otherwise, only a unique row matches.
+    pub is_identifying: bool,
 }
 
 /// The latest batches of a source's subtasks.
@@ -68,25 +71,49 @@ impl SourceHistory {
         retained.batches.push_back((batch, bytes));
     }
 
-    /// The position of the latest source row of which `values` are a copy.
-    pub(super) fn locate(&self, source: &CopiedSource, values: &[ArrayRef]) -> Option<Position> {
+    /// The source rows of which `values` may be a copy. It stops at two, which make the position ambiguous.
+    fn candidates(&self, source: &CopiedSource, values: &[ArrayRef]) -> Vec<(Arc<PositionedBatch>, usize)> {
         if source.columns.is_empty() {
-            return None;
+            return Vec::new();
         }
 
-        let (batch, row) = lock(&self.0).batches.iter().rev().find_map(|(batch, _)| {
-            find_row(&batch.rows, source, values).map(|row| (Arc::clone(batch), row))
-        })?;
-        Some(batch.position_of(row).map_or_else(|| batch.end(), Position::OfEqualRow))
+        let retained = lock(&self.0);
+        let matches = retained.batches.iter().rev().flat_map(|(batch, _)| {
+            let rows = equal_rows(&batch.rows, source, values).into_iter().flatten();
+            rows.map(move |row| (Arc::clone(batch), row))
+        });
+        matches.take(if source.is_identifying { 1 } else { 2 }).collect()
     }
 }
 
-fn find_row(rows: &RecordBatch, source: &CopiedSource, values: &[ArrayRef]) -> Option<usize> {
+/// The position of the source row of which `values` are a copy, unless it is ambiguous.
+pub(super) fn locate<'a>(
+    sources: impl Iterator<Item = (&'a Arc<SourceHistory>, &'a CopiedSource)>,
+    values: &[ArrayRef],
+) -> Option<Position> {
+    let candidates = sources.flat_map(|(history, source)| history.candidates(source, values));
+    let mut positions = candidates
+        .map(|(batch, row)| batch.position_of(row).map_or_else(|| batch.end(), Position::OfEqualRow));
+
+    let first = positions.next()?;
+    positions.all(|other| other == first).then_some(first)
+}
+
+/// The indices of the rows that have these `values`, last first. `None` if they cannot be compared.
+fn equal_rows(
+    rows: &RecordBatch,
+    source: &CopiedSource,
+    values: &[ArrayRef],
+) -> Option<impl Iterator<Item = usize> + use<>> {
     let mut comparators = Vec::new();
     for (name, index) in &source.columns {
         let column = rows.column_by_name(name)?;
         let value = values.get(*index).filter(|value| value.data_type() == column.data_type())?;
         comparators.push(make_comparator(column, value, SortOptions::default()).ok()?);
     }
-    (0..rows.num_rows()).rfind(|row| comparators.iter().all(|compare| compare(*row, 0).is_eq()))
+    Some(
+        (0..rows.num_rows())
+            .rev()
+            .filter(move |row| comparators.iter().all(|compare| compare(*row, 0).is_eq())),
+    )
 }

@@ -49,7 +49,7 @@ impl Stage {
 /// An operator's description of a bad row.
 #[derive(Debug)]
 pub enum BadRow {
-    /// A record that a source could not decode.
+    /// A record that a source could not decode. Its position is empty if it is unknown.
     Record { bytes: Vec<u8>, position: String },
     /// A row as a JSON object. `values` are its columns, preferably as slices of the operator's input.
     Row { json: Vec<u8>, values: Vec<ArrayRef> },
@@ -72,6 +72,7 @@ impl DeadLetter {
     ) -> Self {
         let is_record = matches!(row, BadRow::Record { .. });
         let (mut row, position) = match row {
+            BadRow::Record { bytes, position } if position.is_empty() => (bytes, Position::Unknown),
             BadRow::Record { bytes, position } => (bytes, Position::Exact(position)),
             BadRow::Row { json, values } => (json, locate(&values)),
         };

@@ -9,6 +9,7 @@
 //! - [`ledger`]: the pending errors, and when they become final
 //! - [`monitor`]: the task's side, which supplies time and barriers, and collects the dead letters
 //! - [`collector`]: the bad rows of a reader outside a task
+//! - [`queue`]: the dead-letter queue of a single source table
 //! - [`letter`]: the columns of a dead letter; [`position`], [`history`]: the source position of a row
 //!
 //! Invariants: a task with a pending error declines checkpoints, so pending errors are never stored. A dead
@@ -20,11 +21,12 @@ mod ledger;
 mod letter;
 pub(crate) mod monitor;
 mod position;
+mod queue;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::RecordBatch;
+use arrow::array::{ArrayRef, RecordBatch};
 
 pub use self::collector::CollectedLetter;
 pub use self::history::CopiedSource;
@@ -32,8 +34,9 @@ use self::ledger::Ledger;
 use self::letter::DeadLetter;
 pub use self::letter::{BadRow, DEAD_LETTER_COLUMNS, Stage};
 use self::monitor::OperatorErrors;
-use self::position::PositionedBatch;
-pub use self::position::{RowNumbers, SourcePosition};
+pub use self::position::{NumberedRows, RowNumbers, SourcePosition};
+use self::position::{Position, PositionedBatch};
+pub use self::queue::{DeadLetterQueue, TableDeadLetters};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::sync::lock;
 
@@ -74,8 +77,8 @@ pub struct BadRowPolicy {
     pub disposal: Disposal,
     /// The names of the tables from which the operator's rows derive.
     pub source_tables: String,
-    /// Set for an operator whose rows identify a source row, and for that source.
-    pub copied_source: Option<CopiedSource>,
+    /// The sources from which a row of the operator can stem. Such a source lists itself.
+    pub copied_sources: Vec<CopiedSource>,
     /// The input columns in which a retraction can differ from its row, such as metadata.
     pub inexact_columns: Vec<usize>,
 }
@@ -85,41 +88,53 @@ pub struct BadRowPolicy {
 /// A method that fails must fail the task. After one that succeeds, the caller must skip the row. A `describe`
 /// argument is called only if the job has a dead-letter table.
 #[derive(Clone, Default)]
-pub struct BadRows(Option<Arc<OperatorErrors>>);
+pub struct BadRows {
+    errors: Option<Arc<OperatorErrors>>,
+    /// Whether the rows are not those of the operator's input, so that they have no position in its sources.
+    is_side_input: bool,
+}
 
 impl std::fmt::Debug for BadRows {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("BadRows").field(&self.0.as_ref().map(|errors| &errors.policy)).finish()
+        f.debug_tuple("BadRows").field(&self.errors.as_ref().map(|errors| &errors.policy)).finish()
     }
 }
 
 impl BadRows {
+    /// The handle for rows that the operator reads by itself, such as those of a lookup table.
+    #[must_use]
+    pub fn of_side_input(&self) -> Self {
+        Self { is_side_input: true, ..self.clone() }
+    }
+
     /// Whether the job can continue after a bad row, so that the operator must isolate such rows.
     pub fn is_tolerant(&self) -> bool {
-        self.0.as_ref().is_some_and(|errors| errors.policy.timeout.is_some() || errors.may_have_skipped_rows)
+        self.errors
+            .as_ref()
+            .is_some_and(|errors| errors.policy.timeout.is_some() || errors.may_have_skipped_rows)
     }
 
     pub fn has_dead_letters(&self) -> bool {
-        self.0.as_ref().is_some_and(|errors| errors.has_dead_letters())
+        self.errors.as_ref().is_some_and(|errors| errors.has_dead_letters())
     }
 
     /// The input columns on which the id of a row must not depend.
     pub fn inexact_columns(&self) -> &[usize] {
-        self.0.as_ref().map_or(&[], |errors| &errors.policy.inexact_columns)
+        self.errors.as_ref().map_or(&[], |errors| &errors.policy.inexact_columns)
     }
 
     /// Whether any error is pending. It takes no lock while there are no bad rows.
     pub fn has_pending(&self) -> bool {
-        self.0.as_ref().is_some_and(|errors| errors.has_pending())
+        self.errors.as_ref().is_some_and(|errors| errors.has_pending())
     }
 
     pub fn is_pending(&self, id: u64) -> bool {
-        self.0.as_ref().is_some_and(|errors| lock(&errors.state).ledger.is_pending(id))
+        self.errors.as_ref().is_some_and(|errors| lock(&errors.state).ledger.is_pending(id))
     }
 
     /// Adds the remedy to the error of a bad row that fails the job. Other errors are unchanged.
     pub fn with_remedy(&self, error: OperatorError) -> OperatorError {
-        match &self.0 {
+        match &self.errors {
             Some(errors) if error.is_bad_row() => errors.with_remedy(error),
             _ => error,
         }
@@ -131,8 +146,10 @@ impl BadRows {
         describe: impl FnOnce() -> BadRow,
         record: impl FnOnce(&mut Ledger, OperatorError, Option<DeadLetter>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        let Some(errors) = &self.0 else { return Err(error) };
-        let letter = errors.letter(&error, describe);
+        let Some(errors) = &self.errors else { return Err(error) };
+        let locate =
+            |values: &[ArrayRef]| if self.is_side_input { Position::Unknown } else { errors.locate(values) };
+        let letter = errors.has_dead_letters().then(|| DeadLetter::new(describe(), &error, locate));
         errors.update(|ledger| record(ledger, error, letter))
     }
 
@@ -154,7 +171,7 @@ impl BadRows {
     /// Reports a retraction that has failed, which cancels the error of its row. If the row is neither pending
     /// nor can have become a dead letter, it may have been emitted, and this fails.
     pub fn retract_row(&self, id: u64, error: OperatorError) -> OperatorResult<()> {
-        let Some(errors) = &self.0 else { return Err(error) };
+        let Some(errors) = &self.errors else { return Err(error) };
         errors.update(|ledger| {
             if ledger.retract(id, &error) || errors.may_have_skipped_rows { Ok(()) } else { Err(error) }
         })
@@ -172,16 +189,16 @@ impl BadRows {
 
     /// Cancels the errors of keys that have changed.
     pub fn clear_keys(&self, ids: impl IntoIterator<Item = u64>) {
-        let Some(errors) = &self.0 else { return };
+        let Some(errors) = &self.errors else { return };
         let mut state = lock(&errors.state);
         ids.into_iter().for_each(|id| state.ledger.clear(id));
     }
 
     /// Registers the batch that a source is about to emit, so that the dead letters of its task have positions.
     pub fn set_source_batch(&self, batch: &RecordBatch, position: impl SourcePosition + 'static) {
-        if let Some(errors) = self.0.as_ref().filter(|errors| errors.has_dead_letters()) {
+        if let Some(errors) = self.errors.as_ref().filter(|errors| errors.has_dead_letters()) {
             let batch = Arc::new(PositionedBatch::new(batch.clone(), Box::new(position)));
-            if let Some(history) = &errors.history {
+            for history in &errors.histories {
                 history.push(Arc::clone(&batch));
             }
             errors.source_batch.set(batch);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use arrow::array::{ArrayRef, RecordBatch};
 
-use super::history::SourceHistory;
+use super::history::{self, SourceHistory};
 use super::ledger::Ledger;
-use super::letter::{DeadLetter, Origin, to_batch};
+use super::letter::{Origin, to_batch};
 use super::position::{Position, SourceBatch};
-use super::{BadRow, BadRowPolicy, BadRows, DEAD_LETTER_TABLE, Disposal};
+use super::{BadRowPolicy, BadRows, CopiedSource, DEAD_LETTER_TABLE, Disposal};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::notice;
 use crate::base::sync::lock;
@@ -34,8 +34,8 @@ pub(super) struct OperatorErrors {
     /// Whether the job has a dead-letter table, or had one before a restore.
     pub(super) may_have_skipped_rows: bool,
     pub(super) source_batch: SourceBatch,
-    /// The history of the policy's copied source.
-    pub(super) history: Option<Arc<SourceHistory>>,
+    /// The history of each of the policy's copied sources.
+    pub(super) histories: Vec<Arc<SourceHistory>>,
     /// False only if the ledger is at rest, so that valid rows take no lock.
     is_active: AtomicBool,
     pub(super) state: Mutex<MonitorState>,
@@ -64,16 +64,8 @@ impl OperatorErrors {
         self.is_active() && !lock(&self.state).ledger.is_empty()
     }
 
-    pub(super) fn letter(
-        &self,
-        error: &OperatorError,
-        describe: impl FnOnce() -> BadRow,
-    ) -> Option<DeadLetter> {
-        self.has_dead_letters().then(|| DeadLetter::new(describe(), error, |values| self.locate(values)))
-    }
-
-    fn locate(&self, values: &[ArrayRef]) -> Position {
-        let in_history = || self.history.as_ref()?.locate(self.policy.copied_source.as_ref()?, values);
+    pub(super) fn locate(&self, values: &[ArrayRef]) -> Position {
+        let in_history = || history::locate(self.histories.iter().zip(&self.policy.copied_sources), values);
         self.source_batch.locate(values).or_else(in_history).unwrap_or_else(|| self.source_batch.end())
     }
 
@@ -171,11 +163,12 @@ impl ErrorMonitor {
             pending_duration: Duration::ZERO,
             has_warned: false,
         };
+        let history_of = |source: &CopiedSource| SourceHistory::shared(lineage, &source.uid);
         self.operators.push(Arc::new(OperatorErrors {
             uid: uid.to_owned(),
             name: name.to_owned(),
             may_have_skipped_rows: self.may_have_skipped_rows && policy.disposal != Disposal::Fail,
-            history: policy.copied_source.as_ref().map(|source| SourceHistory::shared(lineage, &source.uid)),
+            histories: policy.copied_sources.iter().map(history_of).collect(),
             policy,
             source_batch: self.source_batch.clone(),
             is_active: AtomicBool::new(false),
@@ -184,7 +177,8 @@ impl ErrorMonitor {
     }
 
     pub(crate) fn handle(&self, uid: &str) -> BadRows {
-        BadRows(self.operators.iter().find(|errors| errors.uid == uid).cloned())
+        let errors = self.operators.iter().find(|errors| errors.uid == uid).cloned();
+        BadRows { errors, is_side_input: false }
     }
 
     fn active(&self) -> impl Iterator<Item = &Arc<OperatorErrors>> {

@@ -31,6 +31,26 @@ impl SourcePosition for String {
     }
 }
 
+/// The position of a batch in a file or partition whose rows are counted.
+pub struct NumberedRows {
+    pub split: String,
+    /// The number of rows that had been read before and after the batch.
+    pub read: Range<u64>,
+    /// The size of the batch. If the reader has dropped rows, only a bound is known.
+    pub row_count: usize,
+}
+
+impl SourcePosition for NumberedRows {
+    fn of_row(&self, row: usize) -> Option<String> {
+        let is_complete = self.read.start + self.row_count as u64 == self.read.end;
+        is_complete.then(|| format!("{}, row {}", self.split, self.read.start + row as u64 + 1))
+    }
+
+    fn end(&self) -> String {
+        format!("{}, row {}", self.split, self.read.end)
+    }
+}
+
 /// The line numbers or offsets of a batch's rows, as runs.
 #[derive(Debug, Default)]
 pub struct RowNumbers(Vec<(Range<usize>, RangeInclusive<u64>)>);
@@ -57,7 +77,7 @@ impl RowNumbers {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum Position {
     Exact(String),
     /// The position of a source row with the same values. A replay may find another, or none.

@@ -38,7 +38,7 @@ impl Lowering<'_> {
         need_before: bool,
     ) -> Result<Stream, SqlError> {
         let mut stream = self.build(input, true)?;
-        let spec = GroupAggregateSpec {
+        let mut spec = GroupAggregateSpec {
             input: fields(&input.schema),
             keys: keys.to_vec(),
             aggregates: self.aggregate_calls(input, calls),
@@ -47,6 +47,7 @@ impl Lowering<'_> {
             output: fields(&plan.schema),
             output_changelog: changelog::is_changelog(plan),
         };
+        self.tolerate_failed_results(plan, &mut spec.aggregates, &mut spec.output);
 
         let ttl = self.config.ttl(ttl);
         let demand = self.mini_batch_demand(plan, &spec);
@@ -68,6 +69,7 @@ impl Lowering<'_> {
                 GroupAggregate::new(spec.clone()).with_ttl(settings.ttl()).with_mini_batch(mini_batch);
             Box::new(operator.with_unchanged_results(emits_unchanged))
         });
+        let node = self.screen_results(plan, node, need_before);
         let node = node.with_ttl(ttl).emitting(ChangelogMode::of(plan, need_before));
         Ok(self.distribute(plan, vec![stream], node))
     }
@@ -121,7 +123,7 @@ impl Lowering<'_> {
         calls: &[AggregateCall],
     ) -> Result<Stream, SqlError> {
         let stream = self.build(input, false)?;
-        let spec = GroupAggregateSpec {
+        let mut spec = GroupAggregateSpec {
             input: fields(&input.schema),
             keys: keys.to_vec(),
             aggregates: self.aggregate_calls(input, calls),
@@ -130,11 +132,13 @@ impl Lowering<'_> {
             output: fields(&plan.schema),
             output_changelog: false,
         };
+        self.tolerate_failed_results(plan, &mut spec.aggregates, &mut spec.output);
 
         let stream = self.aggregate_locally(plan, stream, &spec, true);
         let node = self.operator_node(plan, OperatorKind::GroupAggregate, move |_| {
             Box::new(GroupAggregate::new(spec.clone()).at_end())
         });
+        let node = self.screen_results(plan, node, false);
         Ok(self.distribute(plan, vec![stream], node.emitting(ChangelogMode::INSERT_ONLY)))
     }
 }

@@ -16,7 +16,8 @@ use streamkeeper_dataflow::graph::OperatorNode;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::Lowering;
-use crate::analysis::copied_columns::source_row;
+use super::deferred_errors::fallible_arguments;
+use crate::analysis::source_rows::{Copies, source_rows};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, cast};
 use crate::operators::calc::Calc;
@@ -24,8 +25,8 @@ use crate::physical::kind::OperatorKind;
 use crate::physical::node::{NodeId, PhysicalNode, State};
 use crate::plan::changelog::ChangelogMode;
 use crate::plan::digest::{fingerprint, table_text};
-use crate::plan::spec::CalcSpec;
-use crate::plan::{Plan, Table};
+use crate::plan::spec::{CalcSpec, JoinSpec};
+use crate::plan::{Node, Plan, Table};
 
 /// The error for a table that cannot receive dead letters. It shows a definition that can.
 pub(crate) fn dead_letter_table_error(name: &str, cause: &str) -> SqlError {
@@ -38,14 +39,16 @@ pub(crate) fn dead_letter_table_error(name: &str, cause: &str) -> SqlError {
     SqlError::new(ErrorKind::Validation, message)
 }
 
-/// The stage at which operators of a kind can skip a bad row.
-fn stage(kind: OperatorKind) -> Option<Stage> {
+/// The stage at which an operator can skip a bad row.
+fn stage(node: &PhysicalNode) -> Option<Stage> {
     use OperatorKind as K;
 
-    match kind {
+    match node.kind {
+        _ if node.result_screen.is_some() => Some(Stage::Expression),
         K::Source => Some(Stage::Decode),
         K::Calc
         | K::Correlate
+        | K::ExactRetractions
         | K::JoinKeys
         | K::Join
         | K::HashJoin
@@ -74,8 +77,8 @@ fn letter_column(Field { name, data_type }: &Field) -> Result<ScalarExpr, String
     cast(column, data_type.clone().with_nullable(true), false).map_err(|error| error.to_string())
 }
 
-/// The source of `table` upstream of a node, if there is exactly one.
-fn upstream_source(nodes: &[PhysicalNode], id: NodeId, table: &str) -> Option<NodeId> {
+/// The sources of `table` upstream of a node.
+fn upstream_sources(nodes: &[PhysicalNode], id: NodeId, table: &str) -> Vec<NodeId> {
     let mut sources = Vec::new();
     // Inputs precede their consumers, so each node is visited once.
     let mut pending = BTreeSet::from([id]);
@@ -85,7 +88,7 @@ fn upstream_source(nodes: &[PhysicalNode], id: NodeId, table: &str) -> Option<No
         }
         pending.extend(nodes[id].inputs.iter().map(|edge| edge.from));
     }
-    if let [source] = sources[..] { Some(source) } else { None }
+    sources
 }
 
 impl Lowering<'_> {
@@ -98,7 +101,7 @@ impl Lowering<'_> {
             None => Disposal::FailWithRemedy,
         });
 
-        let has_producers = self.plan.nodes.iter().any(|node| stage(node.kind).is_some());
+        let has_producers = self.plan.nodes.iter().any(|node| stage(node).is_some());
         match table {
             Some(table) if has_producers => self.write_dead_letters(table),
             _ => Ok(()),
@@ -114,12 +117,12 @@ impl Lowering<'_> {
             let source_tables = Vec::from_iter(tables.iter().map(String::as_str)).join(", ");
             upstream_tables.push(tables);
 
-            let (stage, timeout, disposal) = match stage(node.kind) {
+            let (stage, timeout, disposal) = match stage(node) {
                 Some(Stage::Sink) if node.changelog_mode != ChangelogMode::INSERT_ONLY => {
                     (Stage::Sink, sink_timeout, disposal)
                 }
                 Some(stage) => (stage, node.error_timeout, disposal),
-                // The error of an aggregate belongs to its group, so there is no row to skip.
+                // A scalar subquery with several rows has no row to skip.
                 None if node.error_timeout.is_some() => {
                     (Stage::Expression, node.error_timeout, Disposal::Fail)
                 }
@@ -130,26 +133,52 @@ impl Lowering<'_> {
                 timeout,
                 disposal,
                 source_tables,
-                copied_source: None,
+                copied_sources: Vec::new(),
                 inexact_columns: node.inexact_columns.clone(),
             });
         }
     }
 
-    /// Records which source row these `columns` of the input of the operator `uid` identify. The operator can fail on
-    /// `arguments`.
+    /// Records the source rows that these `columns` of the input of the operator `uid` copy. The operator can fail
+    /// on `arguments`.
     pub(super) fn trace_rows(
         &mut self,
         uid: &str,
         input: &Plan,
-        columns: &BTreeSet<usize>,
+        columns: impl IntoIterator<Item = usize>,
         arguments: &[usize],
     ) {
-        if self.config.dead_letter_table.is_some()
-            && let Some(row) = source_row(input, columns, arguments)
-        {
-            self.source_rows.insert(uid.to_owned(), row);
+        if self.config.dead_letter_table.is_some() {
+            let columns = columns.into_iter().filter(|column| *column < input.schema.len());
+            let copies = columns.map(|column| (column, column)).collect();
+            self.source_rows.insert(uid.to_owned(), source_rows(&[(input, copies)], arguments));
         }
+    }
+
+    /// Like [`Self::trace_rows`], for the pairs on which the condition of the join `plan` fails.
+    pub(super) fn trace_pairs(&mut self, uid: &str, plan: &Plan, spec: &JoinSpec) {
+        let (Node::Join { condition, .. }
+        | Node::TemporalJoin { condition, .. }
+        | Node::LookupJoin { condition, .. }) = &plan.node
+        else {
+            return;
+        };
+        if self.config.dead_letter_table.is_none() || spec.condition.is_none() {
+            return;
+        }
+
+        let mut inputs: Vec<(&Plan, Copies)> = Vec::new();
+        for (input, first) in plan.inputs().into_iter().zip([0, spec.left.len()]) {
+            inputs.push((input, (0..input.schema.len()).zip(first..).collect()));
+        }
+
+        // The computed keys of the left input precede the right input.
+        let left_width = inputs[0].0.schema.len();
+        let mut arguments = fallible_arguments(condition.iter());
+        for argument in arguments.iter_mut().filter(|argument| **argument >= left_width) {
+            *argument += spec.left.len() - left_width;
+        }
+        self.source_rows.insert(uid.to_owned(), source_rows(&inputs, &arguments));
     }
 
     /// Lets the traced operators and the sinks find the source positions of their bad rows. `queries` are in the
@@ -159,21 +188,27 @@ impl Lowering<'_> {
             let nodes = &self.plan.nodes;
             let upstream = |node: &&PhysicalNode| node.inputs.first().map(|edge| &nodes[edge.from]);
             let path = std::iter::successors(Some(&nodes[self.plan.outputs[at].node]), upstream);
-            let of_sink =
-                path.filter(|node| stage(node.kind) == Some(Stage::Sink)).map(|node| node.uid.clone());
+            let of_sink = path.filter(|node| stage(node) == Some(Stage::Sink)).map(|node| node.uid.clone());
             for uid in Vec::from_iter(of_sink) {
-                self.trace_rows(&uid, query, &(0..query.schema.len()).collect(), &[]);
+                self.trace_rows(&uid, query, 0..query.schema.len(), &[]);
             }
         }
 
         let nodes = &mut self.plan.nodes;
         for id in 0..nodes.len() {
-            let Some(row) = self.source_rows.remove(&nodes[id].uid) else { continue };
-            let Some(source) = upstream_source(nodes, id, &row.table) else { continue };
-            let uid = nodes[source].uid.clone();
-            for (id, columns) in [(source, Vec::new()), (id, row.columns)] {
-                if let Some(policy) = &mut nodes[id].bad_row_policy {
-                    policy.copied_source = Some(CopiedSource { uid: uid.clone(), columns });
+            for row in self.source_rows.remove(&nodes[id].uid).unwrap_or_default() {
+                for source in upstream_sources(nodes, id, &row.table) {
+                    let uid = nodes[source].uid.clone();
+                    let itself =
+                        CopiedSource { uid, columns: Vec::new(), is_identifying: row.is_identifying };
+                    if let Some(policy) = &mut nodes[id].bad_row_policy {
+                        policy
+                            .copied_sources
+                            .push(CopiedSource { columns: row.columns.clone(), ..itself.clone() });
+                    }
+                    if let Some(policy) = &mut nodes[source].bad_row_policy {
+                        policy.copied_sources = vec![itself];
+                    }
                 }
             }
         }

@@ -114,7 +114,7 @@ impl Lowering<'_> {
         let input_fields = readable_fields(input, &projection, &output);
         let matching = self.failed_row_match(input, filter.as_ref(), &projection, changes)?;
         // A join emits only the columns that its consumer reads.
-        let received = match input.node {
+        let received: BTreeSet<usize> = match input.node {
             Node::Join { .. } => projection.iter().chain(&filter).flat_map(ScalarExpr::columns).collect(),
             _ => (0..input.schema.len()).collect(),
         };
@@ -138,7 +138,7 @@ impl Lowering<'_> {
         };
         let node = self.operator_node(plan, OperatorKind::Calc, calc);
         if !arguments.is_empty() {
-            self.trace_rows(&node.uid, input, &received, &arguments);
+            self.trace_rows(&node.uid, input, received, &arguments);
         }
         Ok(self.chain(stream, node))
     }

@@ -11,6 +11,7 @@ use crate::error::SqlError;
 use crate::expr::{ExprRef, ScalarExpr};
 use crate::operators::calc::FailedRowMatch;
 use crate::plan::changelog::is_changelog;
+use crate::plan::features::Feature;
 use crate::plan::versions::update_key;
 use crate::plan::{Node, Plan};
 
@@ -31,6 +32,15 @@ pub(super) fn fallible_arguments<'a>(expressions: impl Iterator<Item = &'a Scala
     let columns: BTreeSet<usize> =
         expressions.filter(|expr| expr.can_fail()).flat_map(ScalarExpr::columns).collect();
     columns.into_iter().collect()
+}
+
+/// Whether `plan` can retract a row that has become a dead letter, because a nondeterministic UDF has failed on it.
+pub(super) fn retracts_dead_letters(plan: &Plan) -> bool {
+    match &plan.node {
+        Node::Calc { projection, .. } => !projection.iter().all(is_repeatable),
+        Node::Unnest { collection, .. } => !is_repeatable(collection),
+        _ => false,
+    }
 }
 
 impl Lowering<'_> {
@@ -100,8 +110,8 @@ impl Lowering<'_> {
         if !is_changelog(input) {
             return Ok(Some(FailedRowMatch::Never));
         }
-        if !projection.iter().chain(filter).all(is_repeatable) {
-            return Ok(None);
+        if changes.needs_before && !projection.iter().chain(filter).all(is_repeatable) {
+            return self.match_unrepeatable(filter, projection, changes);
         }
         if changes.needs_before {
             let inexact = self.inexact_columns(input);
@@ -121,6 +131,28 @@ impl Lowering<'_> {
         Ok(Some(FailedRowMatch::Upsert { key, delete_outputs }))
     }
 
+    fn match_unrepeatable(
+        &self,
+        filter: Option<&ScalarExpr>,
+        projection: &[ScalarExpr],
+        changes: &Request,
+    ) -> Result<Option<FailedRowMatch>, SqlError> {
+        // The consumers in older plans match a retraction by all its values.
+        if !self.config.features.has(Feature::UpsertKeys) {
+            return Ok(None);
+        }
+        if let Some(key) = &changes.delete_key {
+            let delete_outputs = self.delete_outputs(projection, key)?;
+            return Ok(Some(FailedRowMatch::Unrepeatable { filter: None, delete_outputs }));
+        }
+
+        let compile = |expr: &ScalarExpr| is_repeatable(expr).then(|| self.compile(expr)).transpose();
+        Ok(Some(FailedRowMatch::Unrepeatable {
+            filter: filter.map_or(Ok(None), compile)?,
+            delete_outputs: projection.iter().map(compile).collect::<Result<_, _>>()?,
+        }))
+    }
+
     /// Compiles the outputs that a delete by the input columns `key` can evaluate.
     fn delete_outputs(
         &self,
@@ -130,7 +162,7 @@ impl Lowering<'_> {
         let delete_output = |output: &ScalarExpr| {
             let reads_only_key = output.columns().iter().all(|column| key.contains(column));
             let is_copy = matches!(output, ScalarExpr::Column { .. });
-            (reads_only_key || is_copy).then(|| self.compile(output)).transpose()
+            (is_copy || (reads_only_key && is_repeatable(output))).then(|| self.compile(output)).transpose()
         };
         projection.iter().map(delete_output).collect()
     }

@@ -71,6 +71,7 @@ impl Lowering<'_> {
             return Ok(self.broadcast(streams, strategy.build.side, node));
         }
 
+        self.trace_pairs(&node.uid, plan, &keyed.spec);
         let partitioning = [keyed.spec.left_keys, keyed.spec.right_keys].map(HashPartitioning);
         Ok(self.connect(streams.into_iter().zip(partitioning).collect(), node))
     }

@@ -116,6 +116,7 @@ impl Lowering<'_> {
             }
         };
 
+        self.trace_pairs(&node.uid, plan, &keyed.spec);
         node.join = Some(JoinLayout::Keyed { stored_keys: stored, has_computed_keys });
         if join.strategy == JoinStrategy::Regular {
             node.ttls = ttl.map(|hint| self.config.ttl(hint));

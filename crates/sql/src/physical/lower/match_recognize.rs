@@ -79,6 +79,7 @@ impl Lowering<'_> {
         let node = self.operator_node(plan, OperatorKind::Match, move |_| {
             Box::new(MatchRecognize::new(spec.clone()).with_row_conditions(row_conditions.clone()))
         });
+        self.trace_rows(&node.uid, input, 0..input.schema.len(), &[]);
         Ok(self.distribute(plan, vec![stream], node))
     }
 }

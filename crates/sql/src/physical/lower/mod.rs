@@ -10,6 +10,7 @@ mod bad_rows;
 mod calc;
 mod clock_series;
 mod deferred_errors;
+mod failed_results;
 mod hash_join;
 mod join;
 mod join_changes;
@@ -58,13 +59,13 @@ use super::kind::OperatorKind;
 use super::meaning;
 use super::node::{Implementation, OperatorSettings, Pacing, PhysicalNode, SourceSpec, State, StateOptions};
 use super::pacing::requires_alignment;
-use crate::analysis::copied_columns::SourceRow;
 use crate::analysis::copy_ttl::DeleteNeeds;
 use crate::analysis::delivery::Delivery;
 use crate::analysis::mirrors::snapshot_id;
 use crate::analysis::pushdown::InListPredicate;
 use crate::analysis::rank_limit::RankLimit;
 use crate::analysis::readers::Readers;
+use crate::analysis::source_rows::SourceRow;
 use crate::analysis::tables::descriptor;
 use crate::analysis::usage::JobUsage;
 use crate::error::{ErrorKind, SqlError};
@@ -204,8 +205,8 @@ struct Lowering<'a> {
     shared_outputs: HashMap<String, Stream>,
     /// The [`Request::delete_key`] of the Calcs that have several consumers, by digest.
     shared_delete_keys: HashMap<String, Vec<usize>>,
-    /// The source row that each operator's input identifies, by uid. Empty without a dead-letter table.
-    source_rows: HashMap<String, SourceRow>,
+    /// The source rows from which each operator's rows stem, by uid. Empty without a dead-letter table.
+    source_rows: HashMap<String, Vec<SourceRow>>,
     /// How often each uid has been derived, to distinguish identical operators.
     uid_counts: HashMap<String, usize>,
     /// The uids that the graph already has.

@@ -3,6 +3,7 @@
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
 
+use super::deferred_errors::retracts_dead_letters;
 use super::stream::Stream;
 use super::{Lowering, Request};
 use crate::error::SqlError;
@@ -158,8 +159,13 @@ impl Lowering<'_> {
                 let columns = fields(&plan.schema);
                 let identity = identity.clone();
                 let ttl = self.ttl_unless_exempt(plan, self.added_state_ttl());
+                // A delete by key does no harm if the sink lacks the row.
+                let drops_unmatched = request.delete_key.is_none() && retracts_dead_letters(input);
                 let node = self.operator_node(plan, OperatorKind::ExactRetractions, move |settings| {
-                    Box::new(ExactRetractions::new(&columns, &identity, settings.ttl()))
+                    Box::new(
+                        ExactRetractions::new(&columns, &identity, settings.ttl())
+                            .dropping_unmatched(drops_unmatched),
+                    )
                 });
                 Ok(self.distribute(plan, vec![stream], node.with_ttl(ttl)))
             }

@@ -52,6 +52,7 @@ impl Lowering<'_> {
             aggregates: self.aggregate_calls(input, calls),
             output: fields(&plan.schema),
         };
+        self.tolerate_failed_results(plan, &mut spec.aggregates, &mut spec.output);
 
         let ttl = self.config.ttl(None);
         if changelog::is_timed(input, order, frame) {
@@ -63,6 +64,7 @@ impl Lowering<'_> {
             let node = self.operator_node(plan, OperatorKind::OverAggregate, move |settings| {
                 Box::new(TimedOver::new(spec.clone()).with_ttl(settings.ttl()))
             });
+            let node = self.screen_results(plan, node, true);
             return Ok(self.distribute(plan, vec![stream], node.with_ttl(ttl)));
         }
 
@@ -90,6 +92,7 @@ impl Lowering<'_> {
             };
             Box::new(over.with_ttl(settings.ttl()))
         });
+        let node = self.screen_results(plan, node, true);
         Ok(self.distribute(plan, vec![stream], node.with_ttl(ttl)))
     }
 
@@ -103,7 +106,7 @@ impl Lowering<'_> {
         calls: &[AggregateCall],
     ) -> Result<Stream, SqlError> {
         let stream = self.build(input, false)?;
-        let spec = OverSpec {
+        let mut spec = OverSpec {
             input: fields(&input.schema),
             partition: partition.to_vec(),
             order: None,
@@ -111,6 +114,7 @@ impl Lowering<'_> {
             aggregates: self.aggregate_calls(input, calls),
             output: fields(&plan.schema),
         };
+        self.tolerate_failed_results(plan, &mut spec.aggregates, &mut spec.output);
 
         // Processing-time order is arrival order, so it needs no sort key.
         let order: Vec<SortKey> =
@@ -126,6 +130,7 @@ impl Lowering<'_> {
         if !self.config.batch {
             node.lateness = Lateness::HoldsWatermarks;
         }
+        let node = self.screen_results(plan, node, true);
         Ok(self.distribute(plan, vec![stream], node.emitting(ChangelogMode::INSERT_ONLY)))
     }
 }

@@ -9,6 +9,7 @@ use super::join_keys::KeyedJoin;
 use super::materialized::lookup_source;
 use super::operators::reject_updating_input;
 use super::stream::{HashPartitioning, Stream};
+use crate::analysis::copied_columns::origin;
 use crate::analysis::tables::has_bounded_input;
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, call};
@@ -65,7 +66,7 @@ impl Lowering<'_> {
 
         let join = self.join_spec(plan, (left, right), *kind, equal.into_iter().unzip(), residual)?;
         let spec = TemporalJoinSpec {
-            join,
+            join: join.clone(),
             left_changelog: changelog::is_changelog(left),
             right_changelog: changelog::is_changelog(&rows),
             left_time: *left_time,
@@ -84,6 +85,7 @@ impl Lowering<'_> {
                 true => Box::new(FinalVersionJoin::new(spec.clone())),
                 false => Box::new(TemporalJoin::new(spec.clone()).with_ttl(settings.ttl())),
             });
+        self.trace_pairs(&node.uid, plan, &join);
         Ok(self.distribute(plan, streams, node.with_ttl(ttl)))
     }
 
@@ -134,11 +136,14 @@ impl Lowering<'_> {
         let source = self.lookup_source(table, asks_by.as_deref(), &mut calcs)?;
         calcs.extend(self.key_projection(&keyed, 1, table, true)?);
         let spec = LookupJoinSpec { join, table: source, calcs, asks_by };
+        let scanned = fields(&origin(table).schema);
 
         // The old and the new row of an update need not both find a match, so the old row is always needed.
         let stream = self.join_input(&keyed, 0, input, changelog::is_changelog(input))?;
-        let node = self
-            .operator_node(plan, OperatorKind::LookupJoin, move |_| Box::new(LookupJoin::new(spec.clone())));
+        let node = self.operator_node(plan, OperatorKind::LookupJoin, move |_| {
+            Box::new(LookupJoin::new(spec.clone()).withholding_table_rows(&scanned))
+        });
+        self.trace_pairs(&node.uid, plan, &keyed.spec);
         // The operator starts a new task, so that it can control when it receives input.
         let stream = self.close(stream);
         let stream = self.chain(stream, node);

@@ -7,6 +7,8 @@ use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::operators::unnest::Unnest;
 use crate::physical::kind::OperatorKind;
+use crate::plan::features::Feature;
+use crate::plan::keys::Keys;
 use crate::plan::spec::UnnestSpec;
 use crate::plan::{Plan, changelog, fields};
 
@@ -35,15 +37,21 @@ impl Lowering<'_> {
             ScalarExpr::User { function, .. } => Some(function.clone()),
             _ => None,
         };
-        let can_withhold = !spec.changelog || (need_before && is_repeatable(collection));
+        let is_unrepeatable = spec.changelog && !is_repeatable(collection);
+        // Only an upsert key lets one retraction stand for all rows of a nondeterministic call.
+        let has_key =
+            || self.config.features.has(Feature::UpsertKeys) && !Keys::of(input).upsert().is_empty();
+        let can_withhold = !spec.changelog || (need_before && (!is_unrepeatable || has_key()));
         let failed_row_columns = can_withhold.then(|| collection.columns());
         let node = self.operator_node(plan, OperatorKind::Correlate, move |_| {
             Box::new(
                 Unnest::new(spec.clone())
                     .with_function(function.clone())
-                    .with_failed_row_columns(failed_row_columns.clone()),
+                    .with_failed_row_columns(failed_row_columns.clone())
+                    .with_unrepeatable_rows(is_unrepeatable),
             )
         });
+        self.trace_rows(&node.uid, input, 0..input.schema.len(), &collection.columns());
         Ok(self.chain(stream, node))
     }
 }

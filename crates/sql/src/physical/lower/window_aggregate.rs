@@ -37,6 +37,7 @@ impl Lowering<'_> {
             properties: properties.clone(),
             output: fields(&plan.schema),
         };
+        self.tolerate_failed_results(plan, &mut spec.aggregates, &mut spec.output);
 
         if let (Some(firing), WindowSource::Attached { start, end }) = (window.firing, *source) {
             let spec = FiringSpec {
@@ -49,6 +50,7 @@ impl Lowering<'_> {
             let node = self.operator_node(plan, OperatorKind::WindowAggregate, move |_| {
                 with_processing_time(Box::new(FiringWindowAggregate::new(spec.clone())), clock.as_ref())
             });
+            let node = self.screen_results(plan, node, need_before);
             return Ok(self.distribute(
                 plan,
                 vec![stream],
@@ -79,6 +81,7 @@ impl Lowering<'_> {
             let aggregate = WindowAggregate::new(spec.clone()).with_time_zone(time_zone.clone());
             with_processing_time(Box::new(aggregate), clock.as_ref())
         });
+        let node = self.screen_results(plan, node, false);
         Ok(self.distribute(plan, vec![stream], node))
     }
 
@@ -129,6 +132,8 @@ impl Lowering<'_> {
         let global = self.operator_node(plan, OperatorKind::GlobalWindowAggregate, move |_| {
             Box::new(WindowAggregate::of_groups(spec.clone()))
         });
+        let global = self.screen_results(plan, global, false);
+        self.screen_partial_results(plan, &mut local);
         let stream = self.chain(stream, local);
         self.connect(vec![(stream, HashPartitioning(keys))], global)
     }

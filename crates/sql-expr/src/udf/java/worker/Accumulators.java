@@ -129,6 +129,8 @@ final class Accumulators {
             byte[] bytes = (byte[]) accumulators[i];
             accumulators[i] = bytes == null ? function.createAccumulator() : converter.toExternal(serializer.deserialize(new DataInputDeserializer(bytes)));
         }
+        // State that cannot be read is no bad row.
+        Worker.isEvaluating = true;
         return accumulators;
     }
 }

@@ -46,7 +46,7 @@ public final class Worker {
     static String[] task;
 
     /** Whether the current request has opened its function, and calls it on rows. */
-    private static boolean isEvaluating;
+    static boolean isEvaluating;
 
     /** Classes that call a user's. */
     private static final java.util.List<String> OWN = Arrays.asList("Invoker", "Call", "Function", "Accumulators");

@@ -1,0 +1,113 @@
+//! Applies the policy for bad rows to aggregate functions: a result row on which one fails is a bad row.
+
+use streamkeeper_dataflow::bad_rows::ErrorTimeout;
+use streamkeeper_types::schema::Field;
+
+use super::Lowering;
+use crate::operators::aggregate::{ResultFailure, TOLERANT_ORIGIN_PREFIX};
+use crate::operators::result_screen::ResultScreenSpec;
+use crate::physical::node::PhysicalNode;
+use crate::plan::changelog::is_changelog;
+use crate::plan::spec::{AggregateCall, AggregateFunction};
+use crate::plan::{Node, Plan, fields};
+
+/// The calls of an aggregating node, and the output column of the first.
+fn calls_of(plan: &Plan) -> (&[AggregateCall], usize) {
+    match &plan.node {
+        Node::Aggregate { keys, calls, .. } | Node::WindowAggregate { keys, calls, .. } => {
+            (calls, keys.len())
+        }
+        Node::Over { input, calls, .. } => (calls, input.schema.len()),
+        _ => (&[], 0),
+    }
+}
+
+/// The output columns whose errors are bad rows.
+fn fallible_columns(plan: &Plan) -> Vec<(usize, ResultFailure)> {
+    let (calls, first) = calls_of(plan);
+    // A scalar subquery with several rows has to fail the job: without its row, it would be NULL.
+    if calls.iter().any(|call| call.function == AggregateFunction::SingleValue) {
+        return Vec::new();
+    }
+    (first..).zip(calls).filter_map(|(column, call)| Some((column, ResultFailure::of(call)?))).collect()
+}
+
+impl Lowering<'_> {
+    /// How long a failed result may wait for the next change of its row.
+    fn result_timeout(&self, plan: &Plan) -> Option<ErrorTimeout> {
+        // With dead letters, waiting also spares a growing group a letter for each of its rows.
+        let is_useful =
+            plan.inputs().into_iter().any(is_changelog) || self.config.dead_letter_table.is_some();
+        if is_useful && is_changelog(plan) && !self.usage.of(plan).needs.reads_history {
+            self.job_error_timeout()
+        } else {
+            None
+        }
+    }
+
+    /// The columns that have failed results in place of errors. There are none if an error fails the job at once,
+    /// so that no checkpoint preserves its cause.
+    fn tolerant_columns(&self, plan: &Plan) -> Vec<(usize, ResultFailure)> {
+        // The correction of a row can arrive until its window closes.
+        let awaits_retractions = plan.inputs().into_iter().any(is_changelog) && !is_changelog(plan);
+        if self.config.may_have_skipped_rows() || self.result_timeout(plan).is_some() || awaits_retractions {
+            fallible_columns(plan)
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Makes the operator of `plan` emit failed results, if the job can continue after one. Its node must then be
+    /// [screened](Self::screen_results).
+    pub(super) fn tolerate_failed_results(
+        &self,
+        plan: &Plan,
+        calls: &mut [AggregateCall],
+        output: &mut [Field],
+    ) {
+        let (_, first) = calls_of(plan);
+        for (column, failure) in self.tolerant_columns(plan) {
+            calls[column - first].origin.insert_str(0, TOLERANT_ORIGIN_PREFIX);
+            output[column].data_type = failure.column_type(&output[column].data_type);
+        }
+    }
+
+    /// Turns the failed results of the node that emits the rows of `plan` into bad rows.
+    pub(super) fn screen_results(
+        &mut self,
+        plan: &Plan,
+        mut node: PhysicalNode,
+        has_update_before: bool,
+    ) -> PhysicalNode {
+        let mut fallible_columns = fallible_columns(plan);
+        if fallible_columns.is_empty() {
+            return node;
+        }
+
+        let (calls, first) = calls_of(plan);
+        let identity = Vec::from_iter((0..first).chain(first + calls.len()..plan.schema.len()));
+        self.trace_rows(&node.uid, plan, identity.iter().copied(), &[]);
+
+        if self.tolerant_columns(plan).is_empty() {
+            // The stored rows of a job that had a dead-letter table can still have the other failed results.
+            fallible_columns.retain(|(_, failure)| *failure != ResultFailure::Exception);
+        } else {
+            node.error_timeout = self.result_timeout(plan);
+        }
+        node.result_screen = Some(ResultScreenSpec {
+            output: fields(&plan.schema),
+            fallible_columns,
+            identity,
+            is_keyed: !has_update_before || matches!(plan.node, Node::Aggregate { .. }),
+            has_update_before,
+        });
+        node
+    }
+
+    /// Lets the errors of a local phase name their remedy. It emits no results.
+    pub(super) fn screen_partial_results(&self, plan: &Plan, node: &mut PhysicalNode) {
+        if !fallible_columns(plan).is_empty() && self.tolerant_columns(plan).is_empty() {
+            node.result_screen = Some(ResultScreenSpec::default());
+        }
+    }
+}
