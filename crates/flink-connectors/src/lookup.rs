@@ -4,6 +4,7 @@
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::{Int32Type, SchemaRef};
 use streamkeeper_connectors::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable, Matches};
+use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -27,16 +28,24 @@ impl LookupSource for JarLookup {
     }
 
     fn ask(&self, _: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {
-        Some((Box::new(OpenLookup { table: self.clone(), worker: None }), Cache::default()))
+        Some((
+            Box::new(OpenLookup { table: self.clone(), worker: None, bad_rows: BadRows::default() }),
+            Cache::default(),
+        ))
     }
 }
 
 struct OpenLookup {
     table: JarLookup,
     worker: Option<Worker>,
+    bad_rows: BadRows,
 }
 
 impl KeyLookupTable for OpenLookup {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.bad_rows = bad_rows;
+    }
+
     fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
         Ok(self.matches(keys)?.into_iter().map(|(batch, _)| batch).collect())
     }
@@ -55,6 +64,14 @@ impl KeyLookupTable for OpenLookup {
             match frame.tag {
                 tag::DONE => return Ok(matches),
                 tag::ROWS => bytes += frame.payload.len(),
+                tag::BAD_ROW => {
+                    let mut fields = frame.fields();
+                    let error = OperatorError::recoverable(worker.secrets.redact(&fields.text()?));
+                    let key = fields.text()?;
+                    let position = format!("key {key}");
+                    self.bad_rows.reject(error, || BadRow::Record { bytes: key.into_bytes(), position })?;
+                    continue;
+                }
                 _ => return Err(frame.unexpected_frame_error()),
             }
             if bytes > MAX_MATCHED_BYTES {

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
+use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
@@ -95,12 +96,17 @@ impl SinkSettings {
 
 pub(crate) struct JarSink {
     committer: Arc<JarCommitter>,
+    screen: RowScreen,
     settings: SinkSettings,
 }
 
 impl JarSink {
-    pub(crate) fn new(spec: ConnectorSpec, settings: SinkSettings) -> Self {
-        Self { committer: Arc::new(JarCommitter { spec, can_expire: !settings.is_lake_table }), settings }
+    pub(crate) fn new(spec: ConnectorSpec, settings: SinkSettings, screen: RowScreen) -> Self {
+        Self {
+            committer: Arc::new(JarCommitter { spec, can_expire: !settings.is_lake_table }),
+            screen,
+            settings,
+        }
     }
 }
 
@@ -132,6 +138,7 @@ impl Sink<RecordBatch> for JarSink {
             writers.insert(Arc::as_ptr(&self.committer), Rc::downgrade(&connection));
         });
         Ok(Box::new(JarWriter {
+            screen: self.screen.reporting_to(context.bad_rows()),
             connection,
             subtask: context.subtask,
             settings: self.settings,
@@ -191,6 +198,7 @@ impl Connection {
 }
 
 struct JarWriter {
+    screen: RowScreen,
     connection: Rc<RefCell<Connection>>,
     subtask: usize,
     settings: SinkSettings,
@@ -205,20 +213,27 @@ struct JarWriter {
     is_pipelined: bool,
 }
 
-impl SinkWriter<RecordBatch> for JarWriter {
-    fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+impl JarWriter {
+    fn send_rows(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
         for column in batch.columns() {
-            reject_null_keys(column, "the input of a connector JAR").map_err(OperatorError::fatal)?;
+            reject_null_keys(column, "the input of a connector JAR")
+                .map_err(|error| OperatorError::fatal(error).of_bad_row())?;
         }
 
         let started = Instant::now();
         let mut connection = self.connection.borrow_mut();
-        connection.send(tag::ROWS, &Payload::default().long(self.watermark).batch(&batch))?;
+        connection.send(tag::ROWS, &Payload::default().long(self.watermark).batch(batch))?;
         if !self.is_pipelined {
             connection.drain_open_requests_to(0)?;
         }
         self.is_pipelined = started.elapsed() < MAX_PIPELINED_ROW_TIME.mul_f64(batch.num_rows() as f64);
         Ok(())
+    }
+}
+
+impl SinkWriter<RecordBatch> for JarWriter {
+    fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        self.screen.clone().write(&batch, &mut |rows| self.send_rows(rows))
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {

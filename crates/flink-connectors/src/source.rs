@@ -14,6 +14,7 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, Int32Array, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -74,11 +75,15 @@ impl Source<RecordBatch> for JarSource {
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
         let source = self.clone();
         let parallelism = self.readers;
+        let has_dead_letters = context.bad_rows().has_dead_letters();
         let start = move |state: &[u8], waker| {
             let worker = source.spec.connectors.start(Some(waker))?;
-            source.spec.open(worker, tag::OPEN_SOURCE, |payload| payload.count(parallelism).bytes(state))
+            source.spec.open(worker, tag::OPEN_SOURCE, |payload| {
+                payload.count(parallelism).bytes(state).flag(has_dead_letters)
+            })
         };
-        Ok(Box::new(JarReader::new(Box::new(start), &self.schema, self.tags_splits, context.waker.clone())))
+        let reader = JarReader::new(Box::new(start), &self.schema, self.tags_splits, context.waker.clone());
+        Ok(Box::new(JarReader { bad_rows: context.bad_rows(), ..reader }))
     }
 
     fn is_bounded(&self) -> bool {
@@ -118,6 +123,7 @@ enum StateRequest {
 
 struct JarReader {
     start_worker: StartWorker,
+    bad_rows: BadRows,
     schema: SchemaRef,
     /// The schema with the split column, if batches get one.
     tagged_schema: Option<SchemaRef>,
@@ -150,6 +156,7 @@ impl JarReader {
         let fields: Vec<_> = schema.fields().iter().cloned().chain([column]).collect();
         Self {
             start_worker: start,
+            bad_rows: BadRows::default(),
             schema: schema.clone(),
             tagged_schema: tags_splits.then(|| Arc::new(Schema::new(fields))),
             waker,
@@ -225,6 +232,9 @@ impl JarReader {
         let mut fields = frame.fields();
         let split = fields.text()?;
         let mut batch = fields.batch(&self.schema)?;
+        if self.bad_rows.has_dead_letters() {
+            self.bad_rows.set_source_batch(&batch, format!("the end of split {split}"));
+        }
         if let Some(schema) = &self.tagged_schema {
             let hash =
                 split.bytes().fold(0_i32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
@@ -234,9 +244,23 @@ impl JarReader {
         Ok(Poll::Batch { split, batch })
     }
 
+    fn report_malformed(&self, frame: &Frame) -> OperatorResult<()> {
+        let Some(worker) = &self.worker else { return Err(frame.unexpected_frame_error()) };
+        let mut fields = frame.fields();
+        let error = OperatorError::fatal(worker.secrets.redact(&fields.text()?));
+        let bytes = fields.bytes()?.to_vec();
+        // A format does not learn the positions of its records.
+        self.bad_rows.reject(error, || BadRow::Record { bytes, position: String::new() })
+    }
+
     fn handle_frame(&mut self, frame: &Frame) -> OperatorResult<Option<Poll<RecordBatch>>> {
         match frame.tag {
             tag::ROWS => return self.decode_rows_frame(frame).map(Some),
+            tag::BAD_ROW => {
+                self.report_malformed(frame)?;
+                // Let the task emit the letter.
+                return Ok(Some(self.yield_now(MIN_WATERMARK)));
+            }
             tag::SPLIT_ENDED => {
                 let id = frame.fields().text()?;
                 self.unconfirmed_splits.remove(&id);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
+use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_connector_api::jar::{
     CATALOG_DATABASE_OPTION, CATALOG_TABLE_OPTION, HostedSink, HostedSinkRequest, HostedTable,
 };
@@ -428,7 +429,9 @@ impl HostedTable for JarTable {
         });
         let settings = self.check_sink(&spec, request).map_err(|cause| self.error("write", cause))?;
 
-        let mut sink: Arc<dyn Sink<RecordBatch>> = Arc::new(JarSink::new(spec, settings));
+        let key: &[usize] = if accepts == ChangelogSupport::Upsert { &self.primary_key } else { &[] };
+        let screen = RowScreen::new(&self.definition.columns, key, insert.changelog);
+        let mut sink: Arc<dyn Sink<RecordBatch>> = Arc::new(JarSink::new(spec, settings, screen));
         if accepts == ChangelogSupport::Upsert && !settings.commits_only_at_end {
             sink = merging_updates(sink, &self.primary_key, insert);
         }

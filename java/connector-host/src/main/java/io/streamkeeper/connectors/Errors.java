@@ -1,5 +1,8 @@
 package io.streamkeeper.connectors;
 
+import java.nio.charset.CharacterCodingException;
+import java.sql.SQLException;
+import java.time.DateTimeException;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
@@ -16,6 +19,12 @@ final class Errors {
     private static final String OPTION_LISTING = " options are:";
     /** Flink's message for a missing connector, format or catalog. */
     private static final Pattern MISSING_FACTORY = Pattern.compile("Could not find any (format )?factory for");
+    /** The exceptions of the parsers of JSON, CSV, Avro and Protobuf, whose packages are often shaded. */
+    private static final Pattern PARSE_EXCEPTION = Pattern.compile(
+            "(JsonParse|JsonEOF|JsonMapping|MismatchedInput|InputCoercion|Csv\\w+|AvroRuntime|InvalidProtocolBuffer)"
+                    + "Exception");
+    /** The SQLSTATE classes of data exceptions and constraint violations. */
+    private static final Pattern DATA_STATE = Pattern.compile("2[23]...");
 
     private Errors() {}
 
@@ -31,6 +40,20 @@ final class Errors {
             causes.add(cause);
         }
         return causes;
+    }
+
+    /** Whether a value has caused an error. An unknown exception may be an outage, which must not drop rows. */
+    static boolean isDataError(Throwable error) {
+        return causes(error).stream().anyMatch(Errors::isDataException);
+    }
+
+    private static boolean isDataException(Throwable cause) {
+        if (cause instanceof SQLException) {
+            return DATA_STATE.matcher(String.valueOf(((SQLException) cause).getSQLState())).matches();
+        }
+        return cause instanceof NumberFormatException || cause instanceof ArithmeticException
+                || cause instanceof DateTimeException || cause instanceof CharacterCodingException
+                || PARSE_EXCEPTION.matcher(cause.getClass().getSimpleName()).matches();
     }
 
     /** The messages of an error and its causes. */

@@ -5,6 +5,7 @@ import java.util.Arrays;
 import java.util.Collection;
 import java.util.List;
 import java.util.Queue;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
@@ -44,7 +45,8 @@ final class LookupHost implements Role {
         }
         if (function instanceof LookupFunction) {
             for (int i = 0; i < count; i++) {
-                append(i, ((LookupFunction) function).lookup(ColumnReader.row(keys, i)));
+                RowData key = ColumnReader.row(keys, i);
+                append(i, rowsOf(i, () -> ((LookupFunction) function).lookup(key)));
             }
         } else {
             lookUpConcurrently(count);
@@ -60,10 +62,24 @@ final class LookupHost implements Role {
                 inFlight.add(((AsyncLookupFunction) function).asyncLookup(ColumnReader.row(keys, next)));
             }
             try {
-                append(done, inFlight.remove().get(TIMEOUT_MINUTES, TimeUnit.MINUTES));
+                append(done, rowsOf(done, () -> inFlight.remove().get(TIMEOUT_MINUTES, TimeUnit.MINUTES)));
             } catch (TimeoutException e) {
                 throw new TimeoutException("an asynchronous lookup timed out after " + TIMEOUT_MINUTES + " minutes");
             }
+        }
+    }
+
+    /** A key whose rows cannot be decoded is reported as a bad row, and has no rows. */
+    private Collection<RowData> rowsOf(int key, Callable<Collection<RowData>> lookup) throws Exception {
+        try {
+            return lookup.call();
+        } catch (Exception error) {
+            if (!Errors.isDataError(error)) {
+                throw error;
+            }
+            String values = Arrays.deepToString(Arrays.stream(keys).map(column -> column.get(key)).toArray());
+            channel.send(Tag.BAD_ROW, new Output().text(Errors.withStackTrace(error)).text(values));
+            return List.of();
         }
     }
 

@@ -40,7 +40,8 @@ public final class Main {
                 main.mailbox.runNext();
             }
         } catch (Throwable failure) {
-            main.channel.sendError(Tag.FAILED, Errors.withStackTrace(failure));
+            String remedy = main.role != null && Errors.isDataError(failure) ? main.role.badRowRemedy() : "";
+            main.channel.sendError(Tag.FAILED, Errors.withStackTrace(failure) + remedy);
         } finally {
             main.exit();
         }

@@ -6,4 +6,9 @@ interface Role {
     void handle(byte tag, Input payload) throws Exception;
 
     void close() throws Exception;
+
+    /** What the user can do if a value has failed the process, as a line of its error. */
+    default String badRowRemedy() {
+        return "";
+    }
 }

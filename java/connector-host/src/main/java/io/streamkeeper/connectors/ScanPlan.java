@@ -24,12 +24,14 @@ final class ScanPlan {
             "org.apache.flink.legacy.table.connector.source.SourceFunctionProvider",
             "org.apache.flink.table.connector.source.SourceFunctionProvider");
 
-    final Source<Object, SourceSplit, Object> source;
+    Source<Object, SourceSplit, Object> source;
     /** The steps that turn its records into rows, the last one first. */
     final List<SourceStep> steps = new ArrayList<>();
     final Projection projection;
     final Configuration configuration;
     final boolean isChangelog;
+    /** Whether a record can hold both the old and the new row of an update. */
+    final boolean hasOldRows;
     /** The table's {@code scan.parallelism}. */
     final Optional<Integer> parallelism;
 
@@ -43,6 +45,7 @@ final class ScanPlan {
         }
         ScanTableSource scan = (ScanTableSource) created;
         isChangelog = !scan.getChangelogMode().containsOnly(RowKind.INSERT);
+        hasOldRows = scan.getChangelogMode().contains(RowKind.UPDATE_BEFORE);
         if (Planning.isUpsert(scan.getChangelogMode()) && table.primaryKey().length == 0) {
             throw new ValidationException("the connector produces upserts, which require a PRIMARY KEY");
         }

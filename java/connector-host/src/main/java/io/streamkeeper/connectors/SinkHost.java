@@ -156,6 +156,12 @@ final class SinkHost implements Role {
     }
 
     @Override
+    public String badRowRemedy() {
+        return "\nA sink from a JAR does not report which of its buffered rows has failed, so none can be a dead "
+                + "letter: exclude or convert such values in the query";
+    }
+
+    @Override
     public void close() throws Exception {
         for (SinkSubtask subtask : subtasks) {
             subtask.close();

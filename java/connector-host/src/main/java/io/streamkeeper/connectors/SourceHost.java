@@ -8,6 +8,7 @@ import java.util.Collections;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
@@ -18,6 +19,7 @@ import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BiConsumer;
 import org.apache.flink.api.connector.source.ReaderInfo;
+import org.apache.flink.api.connector.source.Source;
 import org.apache.flink.api.connector.source.SourceEvent;
 import org.apache.flink.api.connector.source.SourceReader;
 import org.apache.flink.api.connector.source.SourceSplit;
@@ -49,6 +51,7 @@ final class SourceHost implements Role, SplitEnumeratorContext<SourceSplit> {
     private final Set<Integer> withoutMoreSplits = ConcurrentHashMap.newKeySet();
     private final ScheduledExecutorService discovery = Executors.newSingleThreadScheduledExecutor();
     private final int parallelism;
+    private final boolean hasDeadLetters;
     private long snapshotId;
     private int finishedReaders;
 
@@ -59,6 +62,10 @@ final class SourceHost implements Role, SplitEnumeratorContext<SourceSplit> {
         parallelism = plan.parallelism.orElse(Math.min(in.count(), Runtime.getRuntime().availableProcessors()));
         byte[] stored = in.bytes();
         SourceState state = stored.length == 0 ? null : SourceState.decode(stored);
+        hasDeadLetters = in.flag();
+        if (hasDeadLetters) {
+            skippingSource().ifPresent(source -> plan.source = source);
+        }
         for (int i = 0; i < parallelism; i++) {
             readers.add(new ReaderHost(this, i));
         }
@@ -81,6 +88,20 @@ final class SourceHost implements Role, SplitEnumeratorContext<SourceSplit> {
         mailbox.drain();
         channel.send(Tag.DONE);
         readers.forEach(ReaderHost::beginReading);
+    }
+
+    private Optional<Source<Object, SourceSplit, Object>> skippingSource() {
+        // The update that corrects a bad row has it as its old row, and would be skipped too.
+        return plan.hasOldRows ? Optional.empty() : SkippingDeserializer.install(plan.source, channel);
+    }
+
+    @Override
+    public String badRowRemedy() {
+        if (!hasDeadLetters && skippingSource().isPresent()) {
+            return "\nTo continue without the records that the format rejects, set 'table.exec.dead-letter-table'";
+        }
+        return "\nThe connector cannot skip this row alone, so it cannot be a dead letter: declare the column as "
+                + "STRING and cast it in the query, or set the format's 'ignore-parse-errors'";
     }
 
     private void register(int reader, SourceState state) throws Exception {

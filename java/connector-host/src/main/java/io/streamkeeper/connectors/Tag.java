@@ -14,7 +14,10 @@ final class Tag {
     static final byte CHECK_SINK = 'k';
     /** A {@link LookupPlan}. */
     static final byte CHECK_LOOKUP = 'u';
-    /** A scan plan, the number of readers, and a {@link SourceState} or nothing. Response: once it has started. */
+    /**
+     * A scan plan, the number of readers, a {@link SourceState} or nothing, and whether the job has a dead-letter
+     * table. Response: once it has started.
+     */
     static final byte OPEN_SOURCE = 'r';
     /**
      * A sink plan, a {@link TaskContext}, the restored state of each writer, the number of writers to run, and whether
@@ -48,6 +51,8 @@ final class Tag {
     static final byte REJECTED = 'R';
     /** The error with which the process ends. */
     static final byte FAILED = 'E';
+    /** An error, and the record or lookup key that was skipped because of it. */
+    static final byte BAD_ROW = 'D';
     /** The id of a split that holds back the watermark from now on. */
     static final byte SPLIT_ADDED = 'A';
     /** The id of a split that no longer does. */
