@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.bad_rows import KEY, LONG_TIMEOUT, SHORT_TIMEOUT, committed, events, files, letter_ids, net_rows, policy
 from harness.binlog_server import BinlogServer
 from harness.checks import until
 from harness.iceberg_reader import read_table
@@ -19,45 +20,11 @@ from processes import Cluster
 from server import Server
 
 NAMES = (f"t{n}" for n in itertools.count())
-KEY = "PRIMARY KEY (id) NOT ENFORCED"
-SHORT_TIMEOUT = "SET 'table.exec.deferred-errors.timeout' = '200 ms';"
-LONG_TIMEOUT = "SET 'table.exec.deferred-errors.timeout' = '5 min';"
-
-
-def files(directory, name, columns, kind="json", lines=None, **options):
-    if lines is not None:
-        Path(directory, name).write_text("".join(f"{line}\n" for line in lines))
-    return f"CREATE TABLE {name} ({columns}) {with_clause({'connector': 'filesystem', 'path': f'{directory}/{name}', 'format': kind} | options)};"
-
-
-def policy(directory):
-    columns = ("id STRING, stage STRING, operator_name STRING, source_table STRING, source_position STRING, row_data STRING, "
-               "row_bytes BYTES, error_message STRING, failed_at TIMESTAMP(3)")
-    return files(directory, "letters", columns) + "SET 'table.exec.dead-letter-table' = 'letters';"
-
-
-def committed(directory, name="letters"):
-    return [json.loads(line) for file in Path(directory, name).glob("part-*") for line in file.read_text().splitlines()]
-
-
-def letter_ids(directory):
-    """The first column of each dead letter's row."""
-    return sorted(next(iter(json.loads(letter["row_data"]).values())) for letter in committed(directory))
 
 
 def jdbc(server, name, columns):
     options = {"connector": "jdbc", "url": server.url, "username": server.user, "password": "secret", "table-name": name}
     return f"CREATE TABLE t ({columns}) {with_clause(options)};"
-
-
-def events(writes):
-    """The Debezium events of (id, v) pairs, where `...` deletes the row."""
-    rows = {}
-    for key, value in writes:
-        before = rows.get(key)
-        after = rows[key] = None if value is ... else {"id": key, "v": value}
-        if before or after:
-            yield json.dumps({"before": before, "after": after, "op": "c" if not before else "u" if after else "d"})
 
 
 def history(seed, bad):
@@ -136,16 +103,6 @@ def test_result_is_the_query_without_the_bad_rows(binary, directory, mode, query
     expected = result("expected", "", [row for row in final.items() if row[1] != "bad"])
     assert result("t", LONG_TIMEOUT + policy(directory), writes) == expected != []
     assert letter_ids(directory) == sorted(key for key, value in final.items() if value == "bad") != []
-
-
-def net_rows(directory):
-    """The rows that remain in the Debezium table `t`."""
-    changes = committed(directory, "t")
-    rows = [tuple(event["after"].values()) for event in changes if event["after"]]
-    for event in changes:
-        if event["before"]:
-            rows.remove(tuple(event["before"].values()))
-    return sorted(rows)
 
 
 @pytest.mark.nightly
@@ -513,9 +470,11 @@ def test_opensearch_rejects_rows(binary, directory, opensearch):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("limited", ["client", "topic"])
+@pytest.mark.parametrize("limited", ["client", "topic", "broker"])
 def test_kafka_rejects_rows(binary, directory, kafka, limited):
-    kafka.create(limited, **{"max.message.bytes": "1000" if limited == "topic" else "100000"})
+    # The sink does not check small records against the topic's limit.
+    size = 400 if limited == "broker" else 1000
+    kafka.create(limited, **{"max.message.bytes": "100000" if limited == "client" else str(size)})
     options = {"connector": "upsert-kafka", "topic": limited, "properties.bootstrap.servers": kafka.address, "key.format": "json", "value.format": "json",
                "properties.max.request.size": 1000 if limited == "client" else 100000}
 
@@ -523,7 +482,35 @@ def test_kafka_rejects_rows(binary, directory, kafka, limited):
         values = {record.key(): record.value() for record in kafka.read(limited)}
         return {row["id"]: row["v"] for row in map(json.loads, filter(None, values.values()))}
 
-    check_sink(binary, directory, f"CREATE TABLE t (id INT, v STRING, {KEY}) {with_clause(options)};", read, "x" * 1000)
+    check_sink(binary, directory, f"CREATE TABLE t (id INT, v STRING, {KEY}) {with_clause(options)};", read, "x" * size)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("guarantee", ["at-least-once", "exactly-once"])
+def test_records_around_those_that_the_broker_rejects_are_written_once_and_in_order(binary, directory, kafka, guarantee):
+    kafka.create(guarantee, partitions=1, **{"max.message.bytes": "600"})
+    options = {"connector": "kafka", "topic": guarantee, "properties.bootstrap.servers": kafka.address, "format": "json",
+               "sink.delivery-guarantee": guarantee, "sink.transactional-id-prefix": "rejections"}
+    bad = [0, 1, 77, 500, 501, 1999]
+    source = files(directory, "s", "id INT, v STRING", "csv", (f"{n},{'x' * (600 if n in bad else 1)}" for n in range(2000)), **{"source.max-rows-per-second": 2000})
+    script = source + f"CREATE TABLE t (id INT, v STRING) {with_clause(options)}; INSERT INTO t SELECT * FROM s"
+    sql_rows(binary, KEYS.format(directory=directory) + policy(directory) + script, "-p", "1")
+
+    assert [json.loads(record.value())["id"] for record in kafka.read(guarantee)] == [n for n in range(2000) if n not in bad]
+    assert sorted(int(letter["source_position"].split()[-1]) - 1 for letter in committed(directory)) == bad
+
+
+@pytest.mark.nightly
+def test_timestamp_that_the_broker_rejects_waits_for_its_correction(binary, directory, kafka):
+    kafka.create("timed", **{"message.timestamp.before.max.ms": "3600000"})
+    options = {"connector": "upsert-kafka", "topic": "timed", "properties.bootstrap.servers": kafka.address, "key.format": "json", "value.format": "json"}
+
+    def read():
+        values = {record.key(): record.value() for record in kafka.read("timed")}
+        return {row["id"]: row["v"] for row in map(json.loads, filter(None, values.values()))}
+
+    check_sink(binary, directory, f"CREATE TABLE t (id INT, v STRING, ts TIMESTAMP_LTZ(3) METADATA FROM 'timestamp', {KEY}) {with_clause(options)};", read, "-99",
+               "INSERT INTO t SELECT id, v, TIMESTAMPADD(MINUTE, CAST(v AS INT), NOW()) FROM s")
 
 
 @pytest.mark.nightly
@@ -578,6 +565,7 @@ class Mirror:
         self.binary, self.directory, self.postgres = binary, directory, postgres
         self.name = name = next(NAMES)
         self.mode = "all"
+        self.columns = "id INT, v INT"
         self.query = "SELECT id, SUM(60 / v) FROM s GROUP BY id"
         self.job = Job(binary, "", directory)
         postgres.ask(f"""CREATE TABLE {name} (id int PRIMARY KEY, v numeric); ALTER TABLE {name} REPLICA IDENTITY FULL;
@@ -587,7 +575,7 @@ class Mirror:
     def script(self):
         options = {"connector": "postgres-cdc", "hostname": "127.0.0.1", "port": self.postgres.port, "username": "postgres", "password": "secret",
                    "database-name": "postgres", "schema-name": "public", "table-name": self.name, "slot.name": self.name, "changelog-mode": self.mode}
-        return (f"CREATE TABLE s (id INT, v INT, {KEY}) {with_clause(options)};" + jdbc(self.postgres, f"{self.name}_sums", f"id INT, n INT, {KEY}")
+        return (f"CREATE TABLE s ({self.columns}, {KEY}) {with_clause(options)};" + jdbc(self.postgres, f"{self.name}_sums", f"id INT, n INT, {KEY}")
                 + f"INSERT INTO t {self.query}")
 
     def start(self, settings, *arguments):
@@ -657,13 +645,54 @@ def test_rejected_copy_of_a_change_has_its_log_position(mirror, directory):
     assert committed(directory)[0]["source_position"].startswith("up to ")
 
 
-@pytest.mark.nightly
-def test_large_undecodable_upsert_recommends_a_resnapshot(binary, mirror, postgres):
+@pytest.mark.parametrize("has_letters", [True, pytest.param(False, marks=pytest.mark.nightly)])
+def test_corrected_upsert_has_the_toast_value_of_its_bad_row(mirror, directory, postgres, has_letters):
     mirror.mode = "upsert"
-    postgres.ask(f"UPDATE {mirror.name} SET v = 1e1100 WHERE id = 1")
-    error = sql_error(binary, KEYS.format(directory=mirror.directory) + mirror.script())
-    assert "--resnapshot" in error
-    assert "dead-letter" not in error
+    mirror.columns += ", large STRING"
+    mirror.query = "SELECT id, v + CHAR_LENGTH(large) FROM s"
+    settings = SHORT_TIMEOUT + policy(directory) if has_letters else LONG_TIMEOUT
+    postgres.ask(f"""ALTER TABLE {mirror.name} REPLICA IDENTITY DEFAULT, ADD large text, ALTER large SET STORAGE EXTERNAL;
+        UPDATE {mirror.name} SET large = repeat('a', 5000)""")
+
+    def sink():
+        return postgres.ask(f"SELECT n FROM {mirror.name}_sums WHERE id <= 3 ORDER BY id")
+
+    mirror.update(id1="NaN")
+    mirror.start(settings)
+    wait_for(lambda: sink() == ["5001", "5001"], "the snapshot is copied", mirror.job)
+    postgres.ask(f"UPDATE {mirror.name} SET v = 'NaN', large = repeat('b', 6000) WHERE id = 2")
+    if has_letters:
+        wait_for(lambda: letter_ids(directory) == [1, 2], "both rows are dead letters", mirror.job)
+        mirror.start(settings)
+
+    mirror.update(id1=7, id2=8, id3=9)
+    wait_for(lambda: sink() == ["5007", "6008", "5009"], "the corrections are copied", mirror.job)
+    mirror.checkpoint()
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("flink")
+@pytest.mark.parametrize("keeps_policy", [True, False])
+@pytest.mark.parametrize("value", [
+    f"CAST(SUM(CASE WHEN v = 0 THEN CAST('{9 * 10**37}' AS DECIMAL(38, 0)) ELSE 1 END) AS INT)", "CAST(strictsum(CAST(NULLIF(v, 0) AS STRING)) AS INT)",
+], ids=["overflow", "java"])
+def test_failed_group_is_corrected_after_a_restore(mirror, directory, postgres, monkeypatch, value, keeps_policy):
+    monkeypatch.setenv("FLINK_HOME", FLINK_HOME)
+    functions = ";".join(compile_udfs(directory, "com.acme", f"{FLINK_HOME}/lib")) + ";" if "strictsum" in value else ""
+    mirror.query = f"SELECT MOD(id, 2), {value} FROM s GROUP BY MOD(id, 2)"
+
+    def sink():
+        return postgres.ask(f"SELECT n FROM {mirror.name}_sums ORDER BY id")
+
+    mirror.update(id1=0, id3=0, id5=0)
+    mirror.start(functions + SHORT_TIMEOUT + policy(directory), "-p", "1")
+    wait_for(lambda: set(letter_ids(directory)) == {1} and sink() == ["10"], "the group is a dead letter", mirror.job)
+    mirror.checkpoint()
+
+    mirror.start(functions + LONG_TIMEOUT + (policy(directory) if keeps_policy else ""), "-p", "2")
+    mirror.update(id1=1, id3=1, id5=1)
+    wait_for(lambda: sink() == ["10", "10"], "the group is valid", mirror.job)
+    mirror.checkpoint()
 
 
 def test_failed_in_flight_row_receives_its_correction_after_a_rescale(mirror, directory, postgres):

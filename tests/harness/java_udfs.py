@@ -9,7 +9,8 @@ from harness.paths import FOREIGN, PROGRAMS
 FLINK_HOME = f"{FOREIGN}/flink/pyflink"
 
 
-CLASSES = ["Tax", "Added", "Shout", "Kinds", "Same", "Parse", "Later", "Ordered", "Told", "Words", "Upto", "Weighted", "Different", "Best", "Remote", "Fails"]
+CLASSES = ["Tax", "Added", "Shout", "Kinds", "Same", "Parse", "Later", "Ordered", "Told", "Words", "Upto", "Weighted", "Different", "Best", "Remote", "Fails",
+           "StrictSum"]
 
 
 def compile_udfs(directory, package, jars):

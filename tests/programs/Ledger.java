@@ -96,12 +96,16 @@ public class Ledger implements DynamicTableSinkFactory {
         }
     }
 
-    /** Finds each key, but only in a deserialized copy. */
+    /** Finds each key except -1 and -2, but only in a deserialized copy. */
     public static class Echo extends LookupFunction {
         transient boolean isCopy;
 
         private Object readResolve() { isCopy = true; return this; }
-        public Collection<RowData> lookup(RowData key) { return isCopy ? List.of(key) : List.of(); }
+        public Collection<RowData> lookup(RowData key) {
+            if (key.getLong(0) == -1) throw new NumberFormatException("a malformed row");
+            if (key.getLong(0) == -2) throw new IllegalStateException("no service");
+            return isCopy ? List.of(key) : List.of();
+        }
     }
 
     static class Numbers implements GeneratorFunction<Long, RowData> {

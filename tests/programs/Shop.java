@@ -193,6 +193,30 @@ public class Shop {
         }
     }
 
+    /** Throws on a row that is no number, and on a negative result. */
+    public static class StrictSum extends AggregateFunction<Long, Sums> {
+        @Override
+        public Sums createAccumulator() {
+            return new Sums();
+        }
+
+        public void accumulate(Sums sums, String value) {
+            sums.sum += Long.parseLong(value);
+        }
+
+        public void retract(Sums sums, String value) {
+            sums.sum -= Long.parseLong(value);
+        }
+
+        @Override
+        public Long getValue(Sums sums) {
+            if (sums.sum < 0) {
+                throw new IllegalStateException("a negative sum");
+            }
+            return sums.sum;
+        }
+    }
+
     public static class Seen {
         public MapView<String, Boolean> values = new MapView<>();
         public long count;
