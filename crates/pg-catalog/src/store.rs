@@ -19,7 +19,14 @@ pub(crate) enum Store {
     Attributes,
     Columns,
     KeyColumns,
+    ReferencedColumns,
+    /// The indexes.
     Keys,
+    Constraints,
+    ForeignKeys,
+    Checks,
+    Defaults,
+    Sequences,
     Comments,
     Functions,
     Materialized,
@@ -41,16 +48,27 @@ impl Store {
                 "oid oid; typname name; typtype \"char\"; typcategory \"char\"; typelem oid; typarray oid; prefix text"
             }
             Store::Classes | Store::Relations | Store::Tables | Store::Views => {
-                "relkind \"char\"; oid oid; relname name; relnamespace oid; table_schema name; relnatts int2; relhasindex bool"
+                "relkind \"char\"; oid oid; relname name; relnamespace oid; table_schema name; relnatts int2; relhasindex bool;
+                relchecks int2; relhastriggers bool"
             }
-            Store::Attributes | Store::Columns | Store::KeyColumns => {
+            Store::Attributes | Store::Columns => {
                 "relkind \"char\"; attrelid oid; attname name; atttypid oid; attnum int2; atttypmod int4; attnotnull bool;
-                table_schema name; table_name name; relname name"
+                table_schema name; table_name name; relname name; adbin text; attidentity \"char\""
             }
             Store::Keys => {
                 "oid oid; conname name; connamespace oid; table_schema name; indrelid oid; table_name name; indnatts int2;
-                indkey int2vector; conkey int2[]; indoption int2vector"
+                indkey int2vector; indoption int2vector; indisunique bool; indisprimary bool"
             }
+            Store::KeyColumns | Store::ReferencedColumns => {
+                "table_schema name; table_name name; relname name; attname name; attnum int2; position_in_unique_constraint int4"
+            }
+            Store::Constraints | Store::ForeignKeys | Store::Checks => {
+                "contype \"char\"; oid oid; conname name; connamespace oid; table_schema name; conrelid oid; table_name name;
+                conindid oid; conkey int2[]; conbin text; confrelid oid; confkey int2[]; unique_constraint_name name;
+                confupdtype \"char\"; confdeltype \"char\"; update_rule varchar; delete_rule varchar"
+            }
+            Store::Defaults => "adrelid oid; adnum int2; adbin text",
+            Store::Sequences => "seqrelid oid; seqtypid oid; seqstart int8; seqincrement int8; seqmax int8; seqmin int8",
             Store::Comments => "objoid oid; objsubid int4; description text",
             Store::Functions => "oid oid; proname name; prorettype oid; proargtypes oidvector",
             Store::Materialized => "relid oid; schemaname name; relname name; hasindexes bool; definition text",

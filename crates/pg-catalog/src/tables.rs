@@ -69,13 +69,13 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
         relowner oid=10; relam oid=CASE relkind WHEN 'r' THEN 2 WHEN 'i' THEN 403 ELSE 0 END; relfilenode oid=0;
         reltablespace oid=0; relpages int4=0; reltuples float4=-1; relallvisible int4=0; reltoastrelid oid=0;
         relhasindex bool; relisshared bool=false; relpersistence "char"='p'; relkind "char"; relnatts int2;
-        relchecks int2=0; relhasrules bool=false; relhastriggers bool=false; relhassubclass bool=false;
+        relchecks int2; relhasrules bool=false; relhastriggers bool; relhassubclass bool=false;
         relrowsecurity bool=false; relforcerowsecurity bool=false; relispopulated bool=true; relreplident "char"='d';
         relispartition bool=false; relrewrite oid=0; relacl text[]; reloptions text[]; relpartbound text"#),
     ("pg_attribute", 1249, Store::Attributes, r#"attrelid oid; attname name; atttypid oid; attstattarget int4=-1;
         attlen int2=_type_size(atttypid); attnum int2; attndims int4=(_type_element(atttypid) <> 0)::int4;
         atttypmod int4; attstorage "char"=_type_storage(atttypid); attcompression "char"=''; attnotnull bool;
-        atthasdef bool=false; atthasmissing bool=false; attidentity "char"=''; attgenerated "char"='';
+        atthasdef bool=adbin IS NOT NULL; atthasmissing bool=false; attidentity "char"; attgenerated "char"='';
         attisdropped bool=false; attislocal bool=true; attinhcount int4=0; attcollation oid=_type_collation(atttypid);
         attacl text[]; attoptions text[]; attfdwoptions text[]"#),
     ("pg_type", 1247, Store::Types, r#"oid oid; typname name; typnamespace oid=11; typowner oid=10;
@@ -87,15 +87,19 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
         typnotnull bool=false; typbasetype oid=0; typtypmod int4=-1; typndims int4=0;
         typcollation oid=_type_collation(oid); typdefaultbin text; typdefault text; typacl text[]"#),
     ("pg_index", 2610, Store::Keys, "indexrelid oid=oid; indrelid oid; indnatts int2; indnkeyatts int2=indnatts;
-        indisunique bool=true; indnullsnotdistinct bool=false; indisprimary bool=true; indisexclusion bool=false;
+        indisunique bool; indnullsnotdistinct bool=false; indisprimary bool; indisexclusion bool=false;
         indimmediate bool=true; indisclustered bool=false; indisvalid bool=true; indcheckxmin bool=false;
         indisready bool=true; indislive bool=true; indisreplident bool=false; indkey int2vector;
         indcollation oidvector=indoption; indclass oidvector=indoption; indoption int2vector; indexprs text; indpred text"),
-    ("pg_constraint", 2606, Store::Keys, r#"oid oid; conname name; connamespace oid; contype "char"='p';
-        condeferrable bool=false; condeferred bool=false; convalidated bool=true; conrelid oid=indrelid; contypid oid=0;
-        conindid oid=oid; conparentid oid=0; confrelid oid=0; confupdtype "char"=' '; confdeltype "char"=' ';
-        confmatchtype "char"=' '; conislocal bool=true; coninhcount int4=0; connoinherit bool=true; conkey int2[];
+    ("pg_constraint", 2606, Store::Constraints, r#"oid oid; conname name; connamespace oid; contype "char";
+        condeferrable bool=false; condeferred bool=false; convalidated bool=true; conrelid oid; contypid oid=0;
+        conindid oid; conparentid oid=0; confrelid oid; confupdtype "char"; confdeltype "char";
+        confmatchtype "char"=CASE contype WHEN 'f' THEN 's' ELSE ' ' END;
+        conislocal bool=true; coninhcount int4=0; connoinherit bool=true; conkey int2[];
         confkey int2[]; conexclop oid[]; conbin text"#),
+    ("pg_attrdef", 2604, Store::Defaults, "oid oid=adrelid; adrelid oid; adnum int2; adbin text"),
+    ("pg_sequence", 2224, Store::Sequences, "seqrelid oid; seqtypid oid; seqstart int8; seqincrement int8; seqmax int8;
+        seqmin int8; seqcache int8=1; seqcycle bool=false"),
     ("pg_description", 2609, Store::Comments, "objoid oid; classoid oid=1259; objsubid int4; description text"),
     ("pg_am", 2601, Store::Methods, r#"oid oid; amname name; amhandler regproc; amtype "char""#),
     ("pg_collation", 3456, Store::Collations, r#"oid oid; collname name; collnamespace oid=11; collowner oid=10;
@@ -158,7 +162,7 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
         view_definition varchar=pg_get_viewdef(oid); check_option varchar='NONE'; is_updatable varchar='NO';
         is_insertable_into varchar='NO'"),
     ("columns", 13_004, Store::Columns, "table_catalog name=current_database(); table_schema name; table_name name;
-        column_name name=attname; ordinal_position int4=attnum; column_default varchar;
+        column_name name=attname; ordinal_position int4=attnum; column_default varchar=adbin;
         is_nullable varchar=CASE WHEN attnotnull THEN 'NO' ELSE 'YES' END;
         data_type varchar=CASE _type_element(atttypid) WHEN 0 THEN format_type(atttypid, NULL) ELSE 'ARRAY' END;
         character_maximum_length int4=_pg_char_max_length(atttypid, atttypmod); character_octet_length int4;
@@ -168,28 +172,34 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
         datetime_precision int4=_pg_datetime_precision(atttypid, atttypmod); interval_type varchar;
         interval_precision int4; character_set_name name; collation_name name; domain_catalog name; domain_schema name;
         domain_name name; udt_catalog name=current_database(); udt_schema name='pg_catalog';
-        udt_name name=_type_name(atttypid); dtd_identifier name=attnum::text; is_identity varchar='NO';
-        identity_generation varchar; identity_start varchar; identity_increment varchar; is_generated varchar='NEVER';
+        udt_name name=_type_name(atttypid); dtd_identifier name=attnum::text;
+        is_identity varchar=CASE attidentity WHEN '' THEN 'NO' ELSE 'YES' END;
+        identity_generation varchar=CASE attidentity WHEN 'a' THEN 'ALWAYS' WHEN 'd' THEN 'BY DEFAULT' END;
+        identity_start varchar; identity_increment varchar; is_generated varchar='NEVER';
         generation_expression varchar; is_updatable varchar='NO'"),
-    ("table_constraints", 13_005, Store::Keys, "constraint_catalog name=current_database();
+    ("table_constraints", 13_005, Store::Constraints, "constraint_catalog name=current_database();
         constraint_schema name=table_schema; constraint_name name=conname; table_catalog name=current_database();
-        table_schema name; table_name name; constraint_type varchar='PRIMARY KEY'; is_deferrable varchar='NO';
-        initially_deferred varchar='NO'; enforced varchar='NO'"),
+        table_schema name; table_name name; constraint_type varchar=CASE contype WHEN 'p' THEN 'PRIMARY KEY'
+        WHEN 'u' THEN 'UNIQUE' WHEN 'f' THEN 'FOREIGN KEY' ELSE 'CHECK' END; is_deferrable varchar='NO';
+        initially_deferred varchar='NO'; enforced varchar=CASE contype WHEN 'p' THEN 'NO' ELSE 'YES' END"),
     ("key_column_usage", 13_006, Store::KeyColumns, "constraint_catalog name=current_database();
         constraint_schema name=table_schema; constraint_name name=relname; table_catalog name=current_database();
         table_schema name; table_name name; column_name name=attname; ordinal_position int4=attnum;
         position_in_unique_constraint int4"),
-    ("constraint_column_usage", 13_007, Store::KeyColumns, "table_catalog name=current_database(); table_schema name;
+    ("constraint_column_usage", 13_007, Store::ReferencedColumns, "table_catalog name=current_database(); table_schema name;
         table_name name; column_name name=attname; constraint_catalog name=current_database();
         constraint_schema name=table_schema; constraint_name name=relname"),
     ("character_sets", 13_010, Store::One, "character_set_catalog name; character_set_schema name;
         character_set_name name='UTF8'; character_repertoire name='UCS'; form_of_use name='UTF8';
         default_collate_catalog name=current_database(); default_collate_schema name='pg_catalog';
         default_collate_name name='C'"),
+    ("referential_constraints", 13_008, Store::ForeignKeys, "constraint_catalog name=current_database();
+        constraint_schema name=table_schema; constraint_name name=conname; unique_constraint_catalog name=current_database();
+        unique_constraint_schema name=table_schema; unique_constraint_name name; match_option varchar='NONE';
+        update_rule varchar; delete_rule varchar"),
+    ("check_constraints", 13_014, Store::Checks, "constraint_catalog name=current_database();
+        constraint_schema name=table_schema; constraint_name name=conname; check_clause varchar=conbin"),
 
-    ("referential_constraints", 13_008, Store::Empty, "constraint_catalog name; constraint_schema name;
-        constraint_name name; unique_constraint_catalog name; unique_constraint_schema name; unique_constraint_name name;
-        match_option varchar; update_rule varchar; delete_rule varchar"),
     ("routines", 13_009, Store::Empty, "specific_schema name; specific_name name; routine_catalog name;
         routine_schema name; routine_name name; routine_type varchar; data_type varchar; routine_definition varchar"),
     ("parameters", 13_011, Store::Empty, "specific_catalog name; specific_schema name; specific_name name;
@@ -199,8 +209,6 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
     ("triggers", 13_013, Store::Empty, "trigger_catalog name; trigger_schema name; trigger_name name;
         event_manipulation varchar; event_object_schema name; event_object_table name; action_statement varchar;
         action_timing varchar"),
-    ("check_constraints", 13_014, Store::Empty, "constraint_catalog name; constraint_schema name; constraint_name name;
-        check_clause varchar"),
     ("pg_replication_slots", 12_012, Store::Empty, "slot_name name; plugin name; slot_type text; datoid oid; database name;
         temporary bool; active bool; active_pid int4; restart_lsn text; confirmed_flush_lsn text; wal_status text"),
     ("pg_locks", 12_013, Store::Empty, "locktype text; database oid; relation oid; page int4; tuple int2; virtualxid text;
@@ -220,7 +228,6 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
     ("pg_foreign_data_wrapper", 2328, Store::Empty, "oid oid; fdwname name; fdwowner oid; fdwhandler oid; fdwvalidator oid;
         fdwacl text[]; fdwoptions text[]"),
     ("pg_available_extensions", 12_009, Store::Empty, "name name; default_version text; comment text"),
-    ("pg_attrdef", 2604, Store::Empty, "oid oid; adrelid oid; adnum int2; adbin text"),
     ("pg_auth_members", 1261, Store::Empty, "roleid oid; member oid; grantor oid; admin_option bool"),
     ("pg_depend", 2608, Store::Empty, r#"classid oid; objid oid; objsubid int4; refclassid oid; refobjid oid;
         refobjsubid int4; deptype "char""#),
@@ -241,8 +248,6 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
     ("pg_publication_rel", 6106, Store::Empty, "oid oid; prpubid oid; prrelid oid; prqual text; prattrs int2vector"),
     ("pg_range", 3541, Store::Empty, "rngtypid oid; rngsubtype oid; rngmultitypid oid; rngcollation oid"),
     ("pg_rewrite", 2618, Store::Empty, r#"oid oid; rulename name; ev_class oid; ev_type "char"; ev_enabled "char""#),
-    ("pg_sequence", 2224, Store::Empty, "seqrelid oid; seqtypid oid; seqstart int8; seqincrement int8; seqmax int8;
-        seqmin int8; seqcache int8; seqcycle bool"),
     ("pg_shdescription", 2396, Store::Empty, "objoid oid; classoid oid; description text"),
     ("pg_statistic_ext", 3381, Store::Empty, r#"oid oid; stxrelid oid; stxname name; stxnamespace oid; stxowner oid;
         stxstattarget int4; stxkeys int2vector; stxkind "char"[]"#),

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int8Array, Int16Array, Int32Array, Int64Array, RecordBatch, StringArray};
 use streamkeeper_pg_catalog::Type;
+use streamkeeper_sql::expr::postgres::normalized;
 use streamkeeper_sql::operators::materialized_table::{Reader, Shape};
+use streamkeeper_sql::parser::TextType;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::error::{Result, of_message};
@@ -179,7 +181,8 @@ fn parse_key(
             TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt => {
                 &[Type::INT2, Type::INT4, Type::INT8]
             }
-            TypeKind::Varchar(_) => &[Type::TEXT, Type::VARCHAR],
+            TypeKind::Varchar(_) if type_of(kind) == Type::UUID => &[Type::UUID],
+            TypeKind::Varchar(_) if type_of(kind) == Type::TEXT => &[Type::TEXT, Type::VARCHAR],
             _ => return None,
         };
 
@@ -207,7 +210,7 @@ fn parse_key(
                 Value::Parameter(number)
             }
             TokenKind::Number
-                if compatible_types.contains(&Type::TEXT) || token.text.parse::<i64>().is_err() =>
+                if !compatible_types.contains(&Type::INT4) || token.text.parse::<i64>().is_err() =>
             {
                 return None;
             }
@@ -223,6 +226,10 @@ fn parse_key(
 
 /// Converts a key value to its column's type. Returns `None` if it is out of range, so that no row can match.
 fn key_array(kind: &TypeKind, text: &str) -> Result<Option<ArrayRef>> {
+    if let Some(text_type) = TextType::of(kind) {
+        let text = normalized(text_type, text).map_err(|cause| of_message("22P02", &cause.0))?;
+        return Ok(Some(Arc::new(StringArray::from(vec![text]))));
+    }
     if matches!(kind, TypeKind::Varchar(_)) {
         return Ok(Some(Arc::new(StringArray::from(vec![text]))));
     }

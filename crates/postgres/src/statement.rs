@@ -356,13 +356,13 @@ impl Preparer<'_> {
         let mut cursor = Cursor(tokens);
         let table = match cursor.take_any(&["insert", "update", "delete", "truncate", "flush", "with"]) {
             None => return Ok(None),
-            Some("with") if !is_write_after_with(text) => return Ok(None),
+            Some("with") if !is_postgres_only_write(text) => return Ok(None),
             Some("with" | "flush") => None,
             Some(keyword) => {
                 cursor.take_any(&["into", "overwrite", "from", "table"]);
                 let table = self.resolve_plain_table(cursor);
                 match keyword {
-                    "insert" if table.is_none() => return Ok(None),
+                    "insert" if table.is_none() && !is_postgres_only_write(text) => return Ok(None),
                     "truncate" if table.is_none() => return Err(error("0A000", TRUNCATE_UNSUPPORTED)),
                     _ => table,
                 }
@@ -386,7 +386,28 @@ impl Preparer<'_> {
         }
         let parameters = template.as_ref().map_or(declared_types, |template| &template.parameters).to_vec();
         let is_flush = Cursor(tokens).take(&["flush"]);
-        Ok(Some((Action::Write { template, table, is_flush }, parameters, None)))
+        let columns = match &template {
+            Some(template) if tokens.iter().any(|token| token.is("returning")) => {
+                self.returned_columns(template)?
+            }
+            _ => None,
+        };
+        Ok(Some((Action::Write { template, table, is_flush }, parameters, columns)))
+    }
+
+    /// The columns of a write's `RETURNING` clause, if it has one.
+    fn returned_columns(&mut self, template: &Template) -> Result<Option<Vec<Column>>> {
+        let _permit = (self.admit)()?;
+        let text = template.substitute_parameters(&[])?;
+        let mut fields = Ok(None);
+        self.engine.with_tables(&mut |session| {
+            fields = on_planner_thread(|| {
+                parse_statement(&text)
+                    .and_then(|parsed| session.describe_write(&parsed.node))
+                    .map_err(|cause| of_sql(&cause))
+            });
+        })?;
+        Ok(fields?.map(|fields| fields.iter().map(Column::from_field).collect()))
     }
 
     /// Resolves the name at the cursor to a plain table. Returns `None` if it is not the name of a plain
@@ -614,8 +635,8 @@ fn classify_query(text: &str, declared_types: &[Type]) -> Result<ParsedQuery> {
     Ok(ParsedQuery::Postgres)
 }
 
-/// Whether a statement that starts with WITH is an INSERT, UPDATE or DELETE.
-fn is_write_after_with(text: &str) -> bool {
+/// Whether a statement is an INSERT, UPDATE or DELETE in a form that only the PostgreSQL dialect has.
+fn is_postgres_only_write(text: &str) -> bool {
     let is_keyword =
         |token: Token<'_>| ["insert", "update", "delete"].iter().any(|keyword| token.is(keyword));
     lexer::tokens(text).any(is_keyword)

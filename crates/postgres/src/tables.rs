@@ -13,6 +13,7 @@ use streamkeeper_sql::catalog::{
 };
 use streamkeeper_sql::operators::materialized_table::Shape;
 use streamkeeper_sql::parser::postgres_source;
+use streamkeeper_sql::parser::rules::TableRules;
 use streamkeeper_sql::session::Session;
 use streamkeeper_types::schema::Field;
 
@@ -39,6 +40,7 @@ pub(crate) struct Table {
 struct CachedRelation {
     relation: Relation,
     materialized_query: Option<String>,
+    rules: TableRules,
     /// The definitions of the object and of its inputs. `None` for a view whose inputs are missing.
     sources: Option<Vec<(ObjectPath, Option<Definition>)>>,
 }
@@ -98,16 +100,20 @@ impl Tables {
             let mut previous = std::mem::take(&mut *cache);
             let mut relations = Vec::new();
             let mut materialized = BTreeMap::new();
+            let mut rules = BTreeMap::new();
             for (path, _) in self.objects.permanent() {
                 let unchanged = previous.remove(&path).filter(|cached| self.is_current(&path, cached));
                 let Some(cached) = unchanged.or_else(|| self.describe(&path)) else { continue };
                 if let Some(query) = &cached.materialized_query {
                     materialized.insert((cached.relation.schema.clone(), path.object.clone()), query.clone());
                 }
+                rules.insert((cached.relation.schema.clone(), path.object.clone()), cached.rules.clone());
                 relations.push(cached.relation.clone());
                 cache.insert(path, cached);
             }
-            Catalog::new(self.databases.keys().cloned().collect(), relations).with_materialized(materialized)
+            Catalog::new(self.databases.keys().cloned().collect(), relations)
+                .with_materialized(materialized)
+                .with_rules(rules)
         })
     }
 
@@ -124,12 +130,17 @@ impl Tables {
             CatalogObject::Table(table) => table.materialized.as_ref(),
             CatalogObject::View(_) => None,
         };
+        let rules = match &parsed.object {
+            CatalogObject::Table(table) if table.is_plain() => table.rules().ok()?,
+            _ => TableRules::default(),
+        };
         let sources =
             parsed.uses.iter().chain([path]).map(|path| (path.clone(), self.objects.definition(path)));
         Some(CachedRelation {
             relation: to_relation(schema, path.object.clone(), &parsed.object).0,
             materialized_query: materialized
                 .map(|definition| hidden(&definition.query.to_string()).into_owned()),
+            rules,
             sources: parsed.unbound.is_none().then(|| sources.collect()),
         })
     }

@@ -5,7 +5,7 @@
 //!
 //! Invariant: a write replaces a file only if no other process has replaced it since this process read it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -22,6 +22,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use crate::catalog::plain::Storage;
 use crate::operators::materialized_table::{LocalTable, Shape};
 use crate::plan::digest::fingerprint;
+
+/// The key in a file's schema metadata that holds the positions of the table's sequences, as JSON.
+const SEQUENCES_KEY: &str = "sequences";
 
 /// Identifies a plain table by its catalog path and the storage of its rows.
 pub(crate) type TableKey = ([String; 3], Storage);
@@ -128,7 +131,12 @@ impl LocalTables {
         };
         let batches =
             file.as_ref().map(|file| StreamReader::try_new(BufReader::new(file), None)).transpose()?;
+        let sequences =
+            batches.as_ref().and_then(|batches| batches.schema().metadata().get(SEQUENCES_KEY).cloned());
         let rows = Arc::new(LocalTable::new(shape, batches.into_iter().flatten().map(|batch| Ok(batch?)))?);
+        if let Some(sequences) = sequences {
+            rows.set_sequences(serde_json::from_str(&sequences).map_err(OperatorError::fatal)?)?;
+        }
         open.insert(key.clone(), OpenTable { rows: rows.clone(), file });
         Ok(Some(rows))
     }
@@ -184,23 +192,19 @@ impl LocalTables {
 /// Replaces a table's file. An empty table is stored without a file.
 fn write_file(table: &LocalTable, path: &Path) -> OperatorResult<Option<File>> {
     let io_error = |error: io::Error| OperatorError::io(path.display(), &error);
-    let unfinished = path.with_extension("new");
-    let mut writer = None;
-    table.export(&mut |rows| {
-        let writer = match &mut writer {
-            Some(writer) => writer,
-            None if rows.num_rows() == 0 => return Ok(()),
-            None => {
-                let file = BufWriter::new(File::create(&unfinished).map_err(io_error)?);
-                writer.insert(StreamWriter::try_new(file, &rows.schema())?)
-            }
-        };
-        Ok(writer.write(&rows)?)
-    })?;
-
-    let Some(writer) = writer else {
+    if table.is_empty() {
         return if path.exists() { fs::remove_file(path).map(|()| None).map_err(io_error) } else { Ok(None) };
-    };
+    }
+
+    let sequences = serde_json::to_string(&table.sequences()?).map_err(OperatorError::fatal)?;
+    let metadata = HashMap::from([(SEQUENCES_KEY.to_owned(), sequences)]);
+    let schema = Arc::unwrap_or_clone(table.export_schema()).with_metadata(metadata);
+
+    let unfinished = path.with_extension("new");
+    let mut writer =
+        StreamWriter::try_new(BufWriter::new(File::create(&unfinished).map_err(io_error)?), &schema)?;
+    table.export(&mut |rows| Ok(writer.write(&rows)?))?;
+
     let file = writer.into_inner()?.into_inner().map_err(|error| io_error(error.into_error()))?;
     fs::rename(&unfinished, path).map_err(io_error)?;
     Ok(Some(file))

@@ -1,5 +1,6 @@
 //! Connects the readers of [plain tables](crate::catalog::plain) to the rows that exist only in the session.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::error::{ErrorKind, SqlError};
@@ -12,7 +13,7 @@ use crate::plan::Table;
 pub(crate) struct SessionRows {
     pub(crate) local: Arc<LocalTables>,
     /// The changes of the session's open transaction.
-    pub(crate) uncommitted: Option<(TableKey, Uncommitted)>,
+    pub(crate) uncommitted: BTreeMap<TableKey, Uncommitted>,
 }
 
 impl SessionRows {
@@ -24,10 +25,8 @@ impl SessionRows {
         let reader = reader
             .of_plain_table(local.map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?);
 
-        Ok(match &self.uncommitted {
-            Some((changed, changes)) if *changed == key && !table.is_changelog() => {
-                reader.with_uncommitted(shape, changes.clone())
-            }
+        Ok(match self.uncommitted.get(&key) {
+            Some(changes) if !table.is_changelog() => reader.with_uncommitted(shape, changes.clone()),
             _ => reader,
         })
     }

@@ -213,6 +213,7 @@ impl Binder {
         }
         let to = if name.contains('(') { None } else { Type::from_sql_name(&name) };
         let to = to.ok_or_else(|| unsupported(format_args!("type {name}")))?;
+        self.needs_system_table |= to == Type::JSON;
         let expr = match (expr, to.element()) {
             (Ast::Array(array), Some(element)) => {
                 let items = self.bind_exprs(&array.elem)?.into_iter().map(|item| self.cast(item, element));

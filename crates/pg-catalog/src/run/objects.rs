@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Call, Executor, Function, function};
-use crate::catalog::{Class, oid_for_name};
+use crate::catalog::{Class, ClassKind, oid_for_name};
 use crate::names::{parse_qualified_name, quote};
 use crate::{Result, Type, Type as T, Value, error, tables};
 
@@ -66,7 +66,10 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function(PRIVILEGE_FUNCTIONS, &[T::ANY, T::ANY], T::BOOL, |_| Ok(true.into())),
     function(STUB_FUNCTIONS, &[T::OID, T::ANY], T::TEXT, |_| Ok(Value::Null)).with_required_args(1),
     function("pg_partition_ancestors", &[T::REGCLASS], T::REGCLASS, |_| Ok(Value::array([0; 0]))),
-    function("pg_get_serial_sequence", &[T::TEXT, T::TEXT], T::TEXT, |_| Ok(Value::Null)),
+    function("pg_get_serial_sequence", &[T::TEXT, T::TEXT], T::TEXT, |c| {
+        let table = c.executor.resolve_object_name(c.str(0), T::REGCLASS)?.oid();
+        Ok((c.executor.catalog)().sequence_name(table, c.str(1)).into())
+    }),
     function("pg_get_expr", &[T::TEXT, T::OID, T::BOOL], T::TEXT, |c| Ok(c.get(0).clone())).with_required_args(2),
     function("pg_tablespace_location", &[T::OID], T::TEXT, |_| Ok("".into())),
     function("pg_get_userbyid", &[T::OID], T::NAME, |c| match c.int(0) {
@@ -92,7 +95,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
         Ok(c.class_argument().and_then(|class| class.relation.view.as_deref()).into())
     }).with_required_args(1),
     function("pg_get_constraintdef", &[T::OID, T::BOOL], T::TEXT, |c| {
-        Ok(c.index_argument().map(|index| format!("PRIMARY KEY ({})", index.column_list())).into())
+        Ok((c.executor.catalog)().constraint_definition(c.get(0).oid(), c.executor.session.schema()).into())
     }).with_required_args(1),
     function("pg_get_indexdef", &[T::OID, T::INT4, T::BOOL], T::TEXT, index_definition).with_required_args(1),
     function("pg_table_size pg_total_relation_size pg_relation_size", &[T::REGCLASS], T::INT8, |c| {
@@ -160,7 +163,8 @@ fn index_definition(call: &mut Call) -> Result<Value> {
     let schema = if is_short { String::new() } else { quote(&index.relation.schema) + "." };
     let name = quote(&index.name);
     let table = quote(&index.relation.name);
-    Ok(format!("CREATE UNIQUE INDEX {name} ON {schema}{table} USING btree ({})", index.column_list()).into())
+    let unique = if index.kind == ClassKind::Index { "" } else { "UNIQUE " };
+    Ok(format!("CREATE {unique}INDEX {name} ON {schema}{table} USING btree ({})", index.column_list()).into())
 }
 
 /// The row count and byte size of the relation in the first argument, if they are known.

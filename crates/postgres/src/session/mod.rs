@@ -3,7 +3,7 @@
 //! - `commands`: transactions, settings and cursors; `catalog`: queries on `pg_catalog`; `results`:
 //!   starting queries, and COPY TO; `writes`: writes to plain tables, and COPY FROM; `write_plans`: their cached plans
 //!
-//! Invariant: a transaction holds only writes to one plain table (a table without a connector), and the DDL that
+//! Invariant: a transaction holds only writes to plain tables (those without a connector), and the DDL that
 //! the engine has [staged](crate::engine::StagedDdl). Each statement reads its own snapshot, and all other
 //! changes take effect immediately.
 
@@ -49,13 +49,15 @@ pub(crate) struct Portal {
     formats: Formats,
     /// The remaining rows, once execution has started.
     rows: Option<Rows>,
+    /// The command tag of a write that has run, and whose result is `rows`.
+    write_tag: Option<String>,
     /// Whether the cursor is declared WITH HOLD, and outlives its transaction.
     is_held: bool,
 }
 
 impl Portal {
     pub(crate) fn new(statement: Arc<Statement>, parameters: Vec<Option<String>>, formats: Formats) -> Self {
-        Self { statement, parameters, formats, rows: None, is_held: false }
+        Self { statement, parameters, formats, rows: None, write_tag: None, is_held: false }
     }
 
     fn memory_bytes(&self) -> usize {
@@ -417,7 +419,13 @@ impl Session {
         }
 
         self.commit_implicitly(Some(&statement))?;
-        if let Some(write) = self.bind_cached_write(&portal)? {
+        if let (Action::Write { template: Some(template), .. }, Some(_)) =
+            (&statement.action, &statement.columns)
+        {
+            if portal.rows.is_none() {
+                self.start_returning(&mut portal, template)?;
+            }
+        } else if let Some(write) = self.bind_cached_write(&portal)? {
             return Ok(ExecuteOutcome::Complete(self.execute_write(write)?));
         }
 
@@ -448,7 +456,9 @@ impl Session {
                     Action::Command(_) | Action::Flink(..) => {
                         ExecuteOutcome::Complete(command_tag(&statement.text))
                     }
-                    _ => ExecuteOutcome::Complete(format!("SELECT {sent}")),
+                    _ => ExecuteOutcome::Complete(
+                        portal.write_tag.clone().unwrap_or_else(|| format!("SELECT {sent}")),
+                    ),
                 }
             }
         };

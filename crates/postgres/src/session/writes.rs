@@ -4,24 +4,26 @@
 //! `ReadyForQuery` or the next statement of another kind. A driver's batch is therefore atomic, and needs
 //! only one checkpoint. Likewise, a DROP TABLE commits together with the statements that reload the table.
 //!
-//! Invariant: writes are never committed partially, and never in violation of the transaction's modes
+//! Invariant: the writes to a table are never committed partially, nor in violation of the transaction's modes
 //! (read-only, isolation level). A write that cannot meet these guarantees is rejected.
 
+use arrow::array::RecordBatch;
 use pgwire::messages::PgWireFrontendMessage as Frontend;
 use pgwire::messages::copy::CopyInResponse;
 use sqlparser::ast::{Ident, ObjectName};
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::sql_state::SqlState;
-use streamkeeper_sql::session::{CopyError, PlannedWrite, Transaction as Writes};
+use streamkeeper_sql::session::{CopyError, PlannedWrite, Transaction as Writes, WriteOutcome};
 
-use super::{ExecuteOutcome, Session};
+use super::{ExecuteOutcome, Portal, Session, column_types, result_type_changed_error};
 use crate::command::TransactionModes;
 use crate::copy::{CopyDecoder, CopyFormat, DecodedBatch, error_at_line};
 use crate::engine::Role;
 use crate::error::{Error, Result, error, of_message, unsupported};
-use crate::rows::Failure;
+use crate::rows::{Failure, Rows};
 use crate::settings::IMPLICIT_FLUSH;
 use crate::statement::{Action, Statement};
+use crate::template::Template;
 use crate::values::type_of;
 use crate::wire::{IncomingMessage, MessageStream};
 
@@ -116,10 +118,9 @@ impl Session {
 
     /// Discards the uncommitted writes if their table was dropped, so that they cannot reach its successor.
     pub(super) fn discard_writes_to_dropped_table(&mut self) {
-        if !self.engine.session().has_dropped_written_table() {
+        if !self.engine.session().discard_writes_to_dropped_tables(&mut self.writes) {
             return;
         }
-        self.discard_writes();
         for (_, savepoint) in self.transaction.iter_mut().flat_map(|transaction| &mut transaction.savepoints)
         {
             savepoint.write_revision = savepoint.write_revision.filter(|revision| *revision == 0);
@@ -174,22 +175,51 @@ impl Session {
 
     /// Runs a write that the engine has planned, and returns its command tag.
     pub(super) fn execute_write(&mut self, write: PlannedWrite) -> Result<String> {
+        self.execute_write_with_rows(write).map(|(tag, _)| tag)
+    }
+
+    /// Runs a write with a `RETURNING` clause, and stores its rows and its command tag in the portal.
+    pub(super) fn start_returning(&mut self, portal: &mut Portal, template: &Template) -> Result<()> {
+        let mut notices = Vec::new();
+        let mut write = self.bind_cached_write(portal)?;
+        if write.is_none() {
+            notices = self.run_statement(&template.substitute_parameters(&portal.parameters)?)?.notes;
+            write = self.engine.take_write();
+        }
+        let write = write.ok_or_else(result_type_changed_error)?;
+
+        let fields = write.result_fields().unwrap_or_default().to_vec();
+        let types = fields.iter().map(|field| type_of(&field.data_type.kind));
+        if !types.eq(column_types(portal.statement.columns.as_deref())) {
+            let rejection = result_type_changed_error();
+            return self.engine.finish_write(None, Some(&rejection)).and(Err(rejection));
+        }
+
+        let (tag, returned) = self.execute_write_with_rows(write)?;
+        portal.rows.insert(Rows::from_batches(fields, returned)).notices = notices;
+        portal.write_tag = Some(tag);
+        Ok(())
+    }
+
+    fn execute_write_with_rows(&mut self, write: PlannedWrite) -> Result<(String, Vec<RecordBatch>)> {
         let verb = write.verb();
         let creates_table = write.created_table();
         let rows = self.run_write(write);
 
         let failure = rows.as_ref().err();
-        let rows = self.engine.finish_write(creates_table.as_ref(), failure).and(rows)?;
-        Ok(match verb {
+        let outcome = self.engine.finish_write(creates_table.as_ref(), failure).and(rows)?;
+        let rows = outcome.row_count;
+        let tag = match verb {
             _ if creates_table.is_some() => format!("SELECT {rows}"),
             "INSERT" => format!("INSERT 0 {rows}"),
             "UPDATE" | "DELETE" => format!("{verb} {rows}"),
             "TRUNCATE" => "TRUNCATE TABLE".to_owned(),
             _ => verb.to_owned(),
-        })
+        };
+        Ok((tag, outcome.returned))
     }
 
-    fn run_write(&mut self, write: PlannedWrite) -> Result<u64> {
+    fn run_write(&mut self, write: PlannedWrite) -> Result<WriteOutcome> {
         if !write.is_flush() {
             self.check_isolation_allows_write()?;
         }
@@ -203,6 +233,7 @@ impl Session {
         let result = if write.created_table().is_some() {
             self.note_if_irreversible();
             self.with_writes(|_, host| write.run(host))
+                .map(|row_count| WriteOutcome { row_count, returned: Vec::new() })
         } else {
             let checks_keys = self.transaction.is_some();
             self.with_writes(|writes, host| writes.execute(write, host, checks_keys))
@@ -259,7 +290,10 @@ impl Session {
             let batches = match wire.receive(MAX_COPY_MESSAGE_BYTES)? {
                 IncomingMessage::Message(Frontend::CopyData(message)) => decoder.push(&message.data)?,
                 IncomingMessage::Message(Frontend::CopyDone(_)) => {
-                    return Ok(rows + self.insert_batches(write, decoder.finish()?)?);
+                    rows += self.insert_batches(write, decoder.finish()?)?;
+                    self.with_writes(|writes, host| writes.finish_copy(write, host))
+                        .map_err(|reason| write_error(&reason))?;
+                    return Ok(rows);
                 }
                 IncomingMessage::Message(Frontend::CopyFail(failure)) => {
                     return Err(error("57014", format!("COPY from stdin failed: {}", failure.message)).into());
@@ -280,11 +314,12 @@ impl Session {
         let mut rows = 0;
         for DecodedBatch { texts, line_numbers: lines } in batches {
             self.client.interrupt.check()?;
-            self.writes.copy(write, &texts).map_err(|CopyError { row, message }| {
-                match row.and_then(|row| lines.get(row)) {
-                    Some(line) => error_at_line(*line, write_error(&message)),
-                    None => write_error(&message),
-                }
+            let copied = self.with_writes(|writes, host| Ok(writes.copy(write, &texts, host)));
+            copied.map_err(|reason| write_error(&reason))?.map_err(|CopyError { row, message }| match row
+                .and_then(|row| lines.get(row))
+            {
+                Some(line) => error_at_line(*line, write_error(&message)),
+                None => write_error(&message),
             })?;
             rows += lines.len() as u64;
         }

@@ -9,7 +9,8 @@ mod time;
 mod write;
 
 use streamkeeper_pg_catalog::Type;
-use streamkeeper_sql::expr::postgres::is_interval;
+use streamkeeper_sql::expr::postgres::{UNCONSTRAINED_NUMERIC, is_interval};
+use streamkeeper_sql::parser::TextType;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 pub(crate) use self::binary::decode_as_text;
@@ -24,7 +25,12 @@ const DAY_MICROS: i64 = 86_400_000_000;
 pub(crate) fn type_of(kind: &TypeKind) -> Type {
     use TypeKind as T;
     match kind {
-        T::Char(_) | T::Varchar(_) | T::Null => Type::TEXT,
+        T::Char(_) | T::Varchar(_) | T::Null => match TextType::of(kind) {
+            Some(TextType::Uuid) => Type::UUID,
+            Some(TextType::Json) => Type::JSON,
+            Some(TextType::Jsonb) => Type::JSONB,
+            None => Type::TEXT,
+        },
         T::Boolean => Type::BOOL,
         T::TinyInt | T::SmallInt => Type::INT2,
         T::Int => Type::INT4,
@@ -50,6 +56,7 @@ pub(crate) fn type_of(kind: &TypeKind) -> Type {
 /// The type modifier (`atttypmod`) of a column, or -1 if it has none.
 pub(crate) fn type_modifier(kind: &TypeKind) -> i32 {
     match kind {
+        _ if *kind == UNCONSTRAINED_NUMERIC => -1,
         TypeKind::Decimal { precision, scale } => (i32::from(*precision) << 16 | i32::from(*scale)) + 4,
         TypeKind::Time(digits) | TypeKind::Timestamp(digits) | TypeKind::TimestampLtz(digits) => {
             i32::from(*digits).min(6)
@@ -103,7 +110,8 @@ pub(crate) fn type_named(name: &str) -> Option<(Type, Option<TypeKind>)> {
     let numbers: Vec<u32> = numbers.collect::<Option<_>>()?;
 
     let data_type = match &*[parts[0], parts.get(2).unwrap_or(&"")].concat() {
-        "text" | "string" | "name" | "uuid" | "json" | "jsonb" => Type::TEXT,
+        "text" | "string" | "name" => Type::TEXT,
+        "uuid" => Type::UUID,
         "varchar" | "character varying" | "bpchar" => Type::VARCHAR,
         "bool" | "boolean" => Type::BOOL,
         "int2" | "smallint" => Type::INT2,

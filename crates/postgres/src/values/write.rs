@@ -11,13 +11,18 @@ use arrow::datatypes::{
 };
 use streamkeeper_formats::encode::JsonValues;
 use streamkeeper_pg_catalog::Type;
-use streamkeeper_sql::expr::postgres::{Interval, intervals, is_interval};
+use streamkeeper_sql::expr::postgres::{
+    Interval, UNCONSTRAINED_NUMERIC, intervals, is_interval, parse_uuid, without_trailing_zeros,
+};
 use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::TypeKind;
 
 use super::time::{put, write_date, write_interval, write_time, write_timestamp};
 use super::{DAY_MICROS, POSTGRES_EPOCH_DAYS, type_of, write_length_prefixed};
 use crate::error::{Result, error};
+
+/// The first byte of a `jsonb` value in the binary format.
+const JSONB_VERSION: u8 = 1;
 
 enum Values<'a> {
     Nulls,
@@ -26,8 +31,11 @@ enum Values<'a> {
     Integers(Vec<i64>, usize),
     Floats(&'a [f32]),
     Doubles(&'a [f64]),
-    /// The unscaled values, and their scale.
-    Decimals(&'a [i128], u32),
+    /// Each unscaled value, with the scale in which it is shown.
+    Decimals(Vec<(i128, u32)>),
+    /// Only for the binary format.
+    Uuids(Vec<u128>),
+    Jsonb(&'a StringArray),
     Texts(&'a StringArray),
     Bytes(&'a BinaryArray),
     Dates(&'a [i32]),
@@ -72,8 +80,18 @@ impl<'a> Writer<'a> {
             T::Float => Values::Floats(array.as_primitive::<Float32Type>().values()),
             T::Double => Values::Doubles(array.as_primitive::<Float64Type>().values()),
             T::Decimal { scale, .. } => {
-                Values::Decimals(array.as_primitive::<Decimal128Type>().values(), u32::from(*scale))
+                let scale = u32::from(*scale);
+                let is_unpadded = *kind == UNCONSTRAINED_NUMERIC;
+                let shown = |value: &i128| {
+                    if is_unpadded { without_trailing_zeros(*value, scale) } else { (*value, scale) }
+                };
+                Values::Decimals(array.as_primitive::<Decimal128Type>().values().iter().map(shown).collect())
             }
+            T::Varchar(_) if is_binary && type_of(kind) == Type::UUID => {
+                let uuids = array.as_string::<i32>().iter().map(|text| text.map_or(Some(0), parse_uuid));
+                Values::Uuids(uuids.collect::<Option<_>>().ok_or_else(|| failed(&"it is not a uuid"))?)
+            }
+            T::Varchar(_) if type_of(kind) == Type::JSONB => Values::Jsonb(array.as_string()),
             T::Char(_) | T::Varchar(_) | T::Variant => Values::Texts(array.as_string()),
             T::Binary(_) | T::Varbinary(_) | T::Bitmap => Values::Bytes(array.as_binary()),
             T::Date => Values::Dates(array.as_primitive::<Date32Type>().values()),
@@ -126,15 +144,17 @@ impl<'a> Writer<'a> {
             Values::Integers(values, _) => put!(out, "{}", values[row]),
             Values::Floats(values) => write_float(values[row], 1e6, out),
             Values::Doubles(values) => write_float(values[row], 1e15, out),
-            Values::Decimals(values, scale) => {
-                let number = values[row].unsigned_abs();
+            Values::Decimals(values) => {
+                let (value, scale) = &values[row];
+                let number = value.unsigned_abs();
                 let scale_factor = 10u128.pow(*scale);
-                put!(out, "{}{}", if values[row] < 0 { "-" } else { "" }, number / scale_factor);
+                put!(out, "{}{}", if *value < 0 { "-" } else { "" }, number / scale_factor);
                 if *scale > 0 {
                     put!(out, ".{:0width$}", number % scale_factor, width = *scale as usize);
                 }
             }
-            Values::Texts(values) => out.extend(values.value(row).as_bytes()),
+            Values::Uuids(values) => put!(out, "{:032x}", values[row]),
+            Values::Texts(values) | Values::Jsonb(values) => out.extend(values.value(row).as_bytes()),
             Values::Bytes(values) => {
                 out.extend(b"\\x");
                 values.value(row).iter().for_each(|byte| put!(out, "{byte:02x}"));
@@ -174,7 +194,12 @@ impl<'a> Writer<'a> {
             Values::Integers(values, bytes) => out.extend(&values[row].to_be_bytes()[8 - bytes..]),
             Values::Floats(values) => out.extend(values[row].to_be_bytes()),
             Values::Doubles(values) => out.extend(values[row].to_be_bytes()),
-            Values::Decimals(values, scale) => write_numeric(values[row], *scale, out),
+            Values::Decimals(values) => write_numeric(values[row].0, values[row].1, out),
+            Values::Uuids(values) => out.extend(values[row].to_be_bytes()),
+            Values::Jsonb(_) => {
+                out.push(JSONB_VERSION);
+                self.write_text(row, out);
+            }
             Values::Bytes(values) => out.extend(values.value(row)),
             Values::Dates(values) => {
                 out.extend(values[row].saturating_sub(POSTGRES_EPOCH_DAYS as i32).to_be_bytes())

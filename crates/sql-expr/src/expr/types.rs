@@ -5,6 +5,8 @@
 
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
+use crate::parser::TextType;
+
 /// Maximum precision of a DECIMAL.
 pub(crate) const MAX_PRECISION: u8 = 38;
 
@@ -106,6 +108,11 @@ fn common_kind(a: &TypeKind, b: &TypeKind) -> Option<TypeKind> {
     }
     Some(match (a, b) {
         (Char(m), Char(n)) if m == n => Char(*m),
+        (Char(m) | Varchar(m), Char(n) | Varchar(n))
+            if m != n && TextType::of(&Varchar(*m.max(n))).is_some() =>
+        {
+            DataType::string().kind
+        }
         (Char(m) | Varchar(m), Char(n) | Varchar(n)) => Varchar(*m.max(n)),
         (Binary(m) | Varbinary(m), Binary(n) | Varbinary(n)) => Varbinary(*m.max(n)),
         (x, y) if is_numeric(x) && is_numeric(y) => match (exact_digits(x), exact_digits(y)) {

@@ -42,6 +42,9 @@ pub struct UserFunctions {
     /// Whether the job's plan version predates PostgreSQL's equality of floats, and distinguishes `-0` from `0`.
     #[doc(hidden)]
     pub has_signed_zero_keys: bool,
+    /// Whether the job's plan version treats `uuid` and `json` as `text`, and pads a `numeric`.
+    #[doc(hidden)]
+    pub has_earlier_postgres_types: bool,
     /// The session's warnings. They are stored here because user code constructs `EvalContext`, so adding a
     /// field to it would be a breaking change.
     #[doc(hidden)]

@@ -34,7 +34,10 @@ pub use self::follow::TableChangelogOperator;
 #[doc(hidden)]
 pub use self::inputs::FollowedTables;
 #[doc(hidden)]
-pub use self::plain::{CommitSource, KeySet, LocalTable, TableTransaction, Uncommitted};
+pub use self::plain::{
+    CommitSource, KeySet, LocalTable, SequencePositions, TableTransaction, Uncommitted, complete_keys,
+    key_text,
+};
 #[doc(hidden)]
 pub use self::reader::MaterializedLookupTable;
 pub use self::reader::Reader;

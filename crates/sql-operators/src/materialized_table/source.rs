@@ -213,6 +213,8 @@ impl BatchSender {
         };
 
         read_all(responses, &|received| match received.chunk {
+            // An empty batch would mark a version boundary.
+            ShardChunk::Rows(rows) if rows.num_rows() == 0 => Ok(true),
             ShardChunk::Rows(rows) => Ok(self.send(Message::Rows(rows))),
             ShardChunk::Whole => {
                 let should_continue = || self.should_continue() && !(received.has_ended)();

@@ -18,7 +18,7 @@ use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Shape;
 use super::inputs::FollowedTables;
-use super::plain::WriteQueue;
+use super::plain::{Sequences, WriteQueue};
 use super::rows::with_count_column;
 use super::shard::{Committer, Shard, ShardHandle, ShardState};
 use crate::account::{Footprint, SqlOperator, TtlOptions};
@@ -28,6 +28,10 @@ use crate::unmatched::UnmatchedRetractions;
 /// as one keyed frame, because the deltas of release 0.2.0 held only keyed state.
 const WRITES_STATE: &str = "table-writes";
 const WRITES_FINGERPRINT: &str = "write ids v1";
+
+/// The name of the state with the sequences of a plain table. A table without identity columns has none.
+const SEQUENCES_STATE: &str = "table-sequences";
+const SEQUENCES_FINGERPRINT: &str = "sequence limits v1";
 
 /// While clients look up keys, the writer releases the shard's lock after this many rows. Applying them takes
 /// about half a millisecond.
@@ -115,6 +119,9 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
             for frame in latest.keyed(WRITES_STATE, WRITES_FINGERPRINT)? {
                 state.writes = WriteQueue::restored(&frame?.1, Instant::now());
             }
+            for frame in latest.keyed(SEQUENCES_STATE, SEQUENCES_FINGERPRINT)? {
+                state.sequences = Sequences::restored(&frame?.1);
+            }
         }
         if !context.restored.is_empty() {
             state.end_epoch(0, false, self.followed_tables.versions_at(0))?;
@@ -180,10 +187,14 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         let builds_on = self.builds_on.take();
         let has_ended = self.has_ended;
         let inputs = self.followed_tables.versions_at(checkpoint);
-        let (rows, writes) = self.with_state(|state| {
+        let (rows, writes, sequences) = self.with_state(|state| {
             builds_on.into_iter().for_each(|latest| state.rows.builds_on(latest));
             state.end_epoch(checkpoint, has_ended, inputs)?;
-            Ok((state.rows.snapshot_with_summary(checkpoint)?, state.writes.snapshot()))
+            Ok((
+                state.rows.snapshot_with_summary(checkpoint)?,
+                state.writes.snapshot(),
+                state.sequences.snapshot(),
+            ))
         })?;
         if self.committer.is_none() {
             return Ok(rows);
@@ -191,6 +202,9 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
 
         Ok(Some(Box::new(move |state| {
             state.keyed_rows(WRITES_STATE, WRITES_FINGERPRINT, 0, 0, writes);
+            if !sequences.is_empty() {
+                state.keyed_rows(SEQUENCES_STATE, SEQUENCES_FINGERPRINT, 0, 0, sequences);
+            }
             rows.map_or(Ok(()), |write_rows| write_rows(state))
         })))
     }

@@ -217,7 +217,7 @@ pub(crate) fn parse_column(cursor: &mut Cursor) -> Result<(ColumnDef, Option<Pri
         ));
     } else if cursor.peek(&["DEFAULT"]) {
         return Err(SqlError::validation(
-            "Flink SQL does not support DEFAULT values for columns",
+            "Flink SQL does not support DEFAULT values for columns; the PostgreSQL dialect does (--dialect postgres)",
             cursor.span(),
         ));
     }

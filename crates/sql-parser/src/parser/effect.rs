@@ -67,7 +67,11 @@ impl Effect {
             | Statement::UnloadModule(_)
             | Statement::UseModules(_) => Self::Session,
 
-            Statement::CreateTable(create) if create.options.is_empty() => Self::TableDefinition,
+            Statement::CreateTable(create)
+                if create.options.iter().all(|(key, _)| super::rules::is_rule_option(key)) =>
+            {
+                Self::TableDefinition
+            }
             Statement::CreateTable(create) if create.as_query.is_some() => Self::Data,
             Statement::CreateTable(_)
             | Statement::CreateView(_)

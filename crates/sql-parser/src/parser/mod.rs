@@ -79,7 +79,9 @@ pub use postgres::{
     DIALECT_KEY, Dialect, canonical_query, canonical_statement, canonical_statement_in, postgres_source,
 };
 #[doc(hidden)]
-pub use postgres::{TokenKind, clause_marker, column_name, folded, scan_tokens, using_alias};
+pub use postgres::{
+    TextType, TokenKind, clause_marker, column_name, folded, rules, scan_tokens, using_alias,
+};
 pub use quoting::quote;
 pub use script::parse_script;
 #[doc(hidden)]

@@ -71,6 +71,7 @@ use crate::error::SqlError;
 use crate::expr::call_site::CallSite;
 use crate::expr::watermark::CURRENT_WATERMARK;
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type};
+use crate::parser::rules::TableRules;
 use crate::plan::features::Feature;
 use crate::plan::volatile::{has_unlabelled_calls, label_calls};
 use crate::plan::{Column, Node, Plan, Table, all_columns};
@@ -122,6 +123,18 @@ pub trait RelationResolver {
     #[doc(hidden)]
     fn respell_target(&self, name: &mut ast::ObjectName) {
         self.respell(None, name);
+    }
+
+    /// The defaults and constraints of a plain table.
+    #[doc(hidden)]
+    fn table_rules(&self, _table: &Table) -> Result<TableRules, SqlError> {
+        Ok(TableRules::default())
+    }
+
+    /// The names of the tables that have a foreign key to a plain table. They are in its database.
+    #[doc(hidden)]
+    fn referencing_tables(&self, _table: &Table) -> Vec<String> {
+        Vec::new()
     }
 
     /// The number of lookups that the resolver has recorded for the statement.

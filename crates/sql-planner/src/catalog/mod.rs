@@ -34,6 +34,7 @@ mod permanent;
 pub mod plain;
 mod show;
 mod table;
+mod table_rules;
 mod temporary;
 
 use std::borrow::Cow;
@@ -366,6 +367,9 @@ impl Catalog {
                 base.remove_catalog_options();
                 if inferred::has_physical_columns(create) {
                     base.reduce_to_template();
+                }
+                if create.options.iter().any(|(key, _)| key == "connector") {
+                    base.remove_rules();
                 }
                 like::merge(&base, create, &like.options)?
             }

@@ -40,16 +40,15 @@ impl Storage {
 }
 
 impl CatalogTable {
-    /// Whether this defines a plain table. That requires a definition without options, and without any clause
-    /// that needs a connector.
+    /// Whether this defines a plain table. That requires a definition without any option or clause that needs a
+    /// connector.
     #[doc(hidden)]
     pub fn is_plain(&self) -> bool {
         let has_metadata =
             self.columns.iter().any(|column| matches!(column.source, ColumnSource::Metadata { .. }));
-        self.options.is_empty()
+        !self.has_connector_options()
             && self.stream.is_none()
             && self.materialized.is_none()
-            && self.watermark.is_none()
             && self.partition_keys.is_empty()
             && !has_metadata
             && self.columns.iter().any(|column| column.source == ColumnSource::Physical)
@@ -59,10 +58,9 @@ impl CatalogTable {
     #[doc(hidden)]
     pub fn stored_in(&self, storage: Storage) -> Self {
         let options = [("connector", CONNECTOR), (STORAGE, storage.name())];
-        Self {
-            options: options.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
-            ..self.clone()
-        }
+        let mut table = self.clone();
+        table.options.extend(options.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        table
     }
 }
 

@@ -172,7 +172,7 @@ impl CatalogTable {
     pub(super) fn set_primary_key(&mut self, key: &PrimaryKey) -> Result<()> {
         let span = key.columns.first().map_or(Span::empty(), |c| c.span);
         // Allow an enforced key on a table without options: it may be a plain table, which enforces its key.
-        if key.enforced && !self.options.is_empty() {
+        if key.enforced && self.has_connector_options() {
             let message = "a PRIMARY KEY must be NOT ENFORCED, because Streamkeeper does not own the data and \
              cannot check it; write PRIMARY KEY (…) NOT ENFORCED";
             return Err(SqlError::validation(message, span));

@@ -73,6 +73,7 @@ features! {
     SeparateKeyDeletes since 4: "deletes without values that reach a keyed sink through a shared expression",
     VolatileQueries since 4: "one evaluation of each query that calls RAND, UUID or a non-deterministic UDF",
     LazySubqueryErrors since 4: "subqueries that fail only for the outer rows that use their value",
+    PostgresColumns since 4: "PostgreSQL's uuid, json and unpadded numeric, and the defaults and constraints of plain tables",
     PostgresFloatKeys since 4: "keys in which -0 equals 0, in the PostgreSQL dialect",
     PositionDeletes since 4: "Iceberg upserts without equality deletes, which all engines can read",
     JvmTimeZone since 4: "-Duser.timezone as the default of the session time zone",

@@ -100,6 +100,42 @@ impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
     }
 }
 
+/// The watermark strategy of a plain table's changelog. The rows of a commit or snapshot are in no order, so the
+/// watermark advances only with the empty batch that ends them.
+#[derive(Debug, Clone)]
+pub(super) struct CommitWatermark {
+    expression: ExprRef,
+    is_waited_for: bool,
+    largest: Timestamp,
+}
+
+impl CommitWatermark {
+    pub(super) fn new(expression: ExprRef, is_waited_for: bool) -> Self {
+        Self { expression, is_waited_for, largest: MIN_WATERMARK }
+    }
+}
+
+impl WatermarkStrategy<RecordBatch> for CommitWatermark {
+    fn generator(&self, restored: Timestamp) -> Box<dyn WatermarkGenerator<RecordBatch>> {
+        Box::new(Self { largest: restored, ..self.clone() })
+    }
+
+    fn is_waited_for(&self) -> bool {
+        self.is_waited_for
+    }
+}
+
+impl WatermarkGenerator<RecordBatch> for CommitWatermark {
+    fn on_batch(&mut self, batch: &mut RecordBatch) -> OperatorResult<Option<Timestamp>> {
+        if batch.num_rows() == 0 {
+            return Ok(Some(self.largest).filter(|watermark| *watermark > MIN_WATERMARK));
+        }
+        let watermarks = evaluate(&self.expression, batch)?;
+        self.largest = to_millis(&watermarks, batch.num_rows())?.iter().copied().fold(self.largest, Ord::max);
+        Ok(None)
+    }
+}
+
 /// Generates the watermarks of one split.
 struct Generator {
     expression: ExprRef,

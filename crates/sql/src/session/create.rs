@@ -1,16 +1,21 @@
 //! Executes CREATE and ALTER for tables and views. A definition is added to the catalog once the types of its
 //! columns are resolved.
 
+use std::collections::BTreeMap;
+
 use sqlparser::ast::{ObjectName, Spanned};
+use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::Field;
 
 use super::tables::CatalogResolver;
 use super::{Result, Session, tables};
 use crate::binder::Binder;
+use crate::catalog::plain::Storage;
 use crate::catalog::{CatalogObject, CatalogTable, CatalogView, CreateOutcome, DEFAULT_CATALOG, ObjectPath};
 use crate::error::SqlError;
 use crate::expr::EvalContext;
 use crate::parser::{AlterView, CreateTable, CreateView};
+use crate::plan::features::Feature;
 use crate::plan::fields;
 
 /// The columns of a view.
@@ -27,10 +32,43 @@ pub(super) fn view_fields(
 
 impl Session {
     pub(super) fn create_table(&mut self, create: &CreateTable) -> Result<CreateOutcome> {
-        let table = self.define_table(create)?;
+        let mut table = self.define_table(create)?;
+        self.resolve_rules(&self.catalog.path(&create.name)?, create.temporary, &mut table)?;
         let created = self.catalog.add_table(create, table)?;
         self.warn_of_different_definition(&created);
         Ok(created)
+    }
+
+    /// Validates the defaults and constraints of a plain table, and rewrites them to their stored form.
+    pub(super) fn resolve_rules(
+        &self,
+        path: &ObjectPath,
+        is_temporary: bool,
+        table: &mut CatalogTable,
+    ) -> Result<()> {
+        if !table.is_plain() || table.options.is_empty() {
+            return Ok(());
+        }
+        if !is_temporary && self.catalog.is_external(&path.catalog) {
+            return Err(SqlError::unsupported(
+                "A default or constraint in an external catalog",
+                Span::empty(),
+            ));
+        }
+        if !self.features().has(Feature::PostgresColumns) {
+            let what = "Before plan version 4, as during an upgrade, a default or constraint";
+            return Err(SqlError::unsupported(what, Span::empty()));
+        }
+        self.catalog.resolve_rules(path, is_temporary, table)?;
+
+        let ctx = self.context();
+        let names = self.resolver(&ctx);
+        let resolved = names.resolve(path, &table.stored_in(Storage::Session), &BTreeMap::new())?;
+        // The location of an error refers to the rule's own text, not to the statement.
+        Binder::new(&names, &ctx).check_rules(&resolved, table.rules()?).map_err(|mut error| {
+            error.location = None;
+            error
+        })
     }
 
     /// Builds the definition of a new table. One that is incomplete without physical columns takes them from its source.

@@ -70,7 +70,7 @@ use self::plain::PlainTables;
 #[doc(hidden)]
 pub use self::plain::{
     CopyError, CreatedTable, PlannedWrite, PreparedWrite, RowsRequest, SessionObjects, StagedNames,
-    Transaction, WriteArguments, write_summary,
+    Transaction, WriteArguments, WriteOutcome, write_summary,
 };
 use self::plan_choice::PlanChoice;
 use self::streams::RegisteredStream;
@@ -350,6 +350,7 @@ impl Session {
         functions.warnings = self.planner_warnings.clone();
         functions.parses_only_millis = !self.features().has(Feature::ParsedTimestampPrecision);
         functions.has_earlier_postgres_results = !self.features().has(Feature::PostgresResults);
+        functions.has_earlier_postgres_types = !self.features().has(Feature::PostgresColumns);
         functions.has_signed_zero_keys = !self.features().has(Feature::PostgresFloatKeys);
         let database = self.catalog.current().database.clone();
         let models = self.models.asked(config::predict_options(&self.config));

@@ -30,6 +30,7 @@ use crate::catalog::{
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{EvalContext, ScalarExpr, cast};
 use crate::parser::CreateTable;
+use crate::parser::rules::{TableRules, is_rule_option};
 use crate::plan::batch::scan_snapshots;
 use crate::plan::features::Feature;
 use crate::plan::table::{Metadata, Table, TableColumn, Watermark};
@@ -75,6 +76,17 @@ impl RelationResolver for CatalogResolver<'_> {
 
     fn settings(&self) -> QuerySettings {
         self.settings
+    }
+
+    fn table_rules(&self, table: &Table) -> Result<TableRules, SqlError> {
+        match self.catalog.object(&path_of(table)) {
+            Some(CatalogObject::Table(table)) => table.rules(),
+            _ => Ok(TableRules::default()),
+        }
+    }
+
+    fn referencing_tables(&self, table: &Table) -> Vec<String> {
+        self.catalog.referencing_tables(&path_of(table)).into_iter().map(|path| path.object).collect()
     }
 
     fn lookup_count(&self) -> usize {
@@ -190,6 +202,11 @@ impl RelationResolver for CatalogResolver<'_> {
             None => self.find(database, &[path.to_owned()], hints, span),
         }
     }
+}
+
+fn path_of(table: &Table) -> ObjectPath {
+    let [catalog, database, object] = table.path.clone();
+    ObjectPath { catalog, database, object }
 }
 
 /// Whether a job's statements declare this object as a plain table.
@@ -363,6 +380,10 @@ pub(super) fn resolve(
     jars: &Arc<JarConnectors>,
 ) -> Result<Table, SqlError> {
     let mut options: BTreeMap<String, String> = table.options.iter().cloned().collect();
+    if table.option("connector") == Some(CONNECTOR) {
+        // Rules concern only writes, so a new index or default must not change the uids of the table's readers.
+        options.retain(|key, _| !is_rule_option(key));
+    }
     options.extend(hints.iter().map(|(k, v)| (k.clone(), v.clone())));
 
     let jar = jar_table(path, table, &options, ctx, jars)?;

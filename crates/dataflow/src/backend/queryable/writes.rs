@@ -65,6 +65,11 @@ pub enum WriteRequest {
     Await,
     /// Ends the session. The client knows the outcome, so the shard drops the write's id.
     Close,
+    /// Checks that a `Commit` with these arguments would succeed. The response is `Locked`, or the rejection.
+    Validate { truncates: bool, max_table_bytes: u64 },
+    /// Reserves `count` positions in the sequence of an identity column, in a session that writes no rows. The
+    /// client may use them once `Await` has finished.
+    Reserve { column: u32, count: u64 },
 }
 
 /// The state of a write after a request.
@@ -81,6 +86,8 @@ pub enum WriteResponse {
     /// The final outcome. `Ok` means that the write is durable and visible. `Err` holds the reason why the
     /// write was rejected, in which case the table is unchanged.
     Finished(Result<(), String>),
+    /// The first position that `Reserve` has reserved.
+    Reserved(u64),
 }
 
 /// One attempt at a write. Dropping it releases the lock.

@@ -8,6 +8,9 @@ use std::cmp::Ordering;
 /// Maximum nesting depth of a document.
 const MAX_JSON_DEPTH: usize = 512;
 
+/// Limits a complete value to 128 levels, because a PostgreSQL connection parses it on its small stack.
+const COMPLETE_START_DEPTH: usize = MAX_JSON_DEPTH - 128;
+
 /// A JSON value.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Json {
@@ -25,6 +28,13 @@ impl Json {
         // Request memory first, because the tree can be several times as large as the text.
         crate::expr::budget::allow(text.len().saturating_mul(4))?;
         JsonParser { text, at: 0 }.parse_value(0)
+    }
+
+    /// Like [`Self::parse`], for a text that holds nothing but the value.
+    pub(crate) fn parse_complete(text: &str) -> Option<Self> {
+        crate::expr::budget::allow(text.len().saturating_mul(4))?;
+        let mut parser = JsonParser { text, at: 0 };
+        parser.parse_value(COMPLETE_START_DEPTH).filter(|_| parser.peek().is_none())
     }
 
     /// The approximate size of the value in memory, in bytes.
@@ -152,6 +162,31 @@ pub(crate) fn write_text(text: &str, out: &mut String) {
     out.push('"');
 }
 
+/// The source texts of an object's values with their names, or those of an array's elements. A scalar has none.
+/// Returns `None` if the text is invalid.
+pub(crate) fn members(text: &str) -> Option<Vec<(Option<String>, &str)>> {
+    crate::expr::budget::allow(text.len().saturating_mul(4))?;
+    let mut parser = JsonParser { text, at: 0 };
+    let end = match parser.peek()? {
+        b'{' => b'}',
+        b'[' => b']',
+        _ => return Json::parse_complete(text).map(|_| Vec::new()),
+    };
+    parser.at += 1;
+
+    let mut members = Vec::new();
+    while !parser.consume(end) {
+        if !members.is_empty() && !parser.consume(b',') {
+            return None;
+        }
+        let name = if end == b'}' { Some(parser.parse_name()?) } else { None };
+        let start = parser.at;
+        parser.parse_value(COMPLETE_START_DEPTH + 1)?;
+        members.push((name, text[start..parser.at].trim_start()));
+    }
+    parser.peek().is_none().then_some(members)
+}
+
 struct JsonParser<'a> {
     text: &'a str,
     at: usize,
@@ -209,11 +244,7 @@ impl JsonParser<'_> {
                     return Some(Json::Object(fields));
                 }
                 loop {
-                    self.peek().filter(|b| *b == b'"')?;
-                    let name = self.parse_string()?;
-                    if !self.consume(b':') {
-                        return None;
-                    }
+                    let name = self.parse_name()?;
                     fields.push((name, self.parse_value(depth + 1)?));
                     if self.consume(b'}') {
                         return Some(Json::Object(fields));
@@ -225,6 +256,12 @@ impl JsonParser<'_> {
             }
             _ => self.parse_number(),
         }
+    }
+
+    /// Parses the name of an object's field, and the colon after it.
+    fn parse_name(&mut self) -> Option<String> {
+        self.peek().filter(|byte| *byte == b'"')?;
+        self.parse_string().filter(|_| self.consume(b':'))
     }
 
     fn parse_number(&mut self) -> Option<Json> {

@@ -16,7 +16,7 @@ mod json;
 mod json_index;
 
 mod json_path;
-mod json_text;
+pub(crate) mod json_text;
 pub(super) mod lists;
 pub(super) mod maps;
 mod math;

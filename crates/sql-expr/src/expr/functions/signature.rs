@@ -262,7 +262,11 @@ impl Function {
                     ResultNullability::Always => true,
                     ResultNullability::Never => false,
                 };
-                let kind = result(&args);
+                let mut kind = result(&args);
+                // A string that is derived from a `uuid` or `json` need not be one.
+                if crate::parser::TextType::of(&kind).is_some() {
+                    kind = DataType::string().kind;
+                }
                 Ok(typed_call(self.name, args, DataType { kind, nullable }))
             }
             Resolution::Inferred(infer) => match infer(args)? {

@@ -21,7 +21,7 @@ use super::operators::{
 };
 use super::table::{call, resolve};
 use super::types::{PARAMETER, PgType, Target, kind_of, literal_text, no_overload_error};
-use super::{Bound, flink_call, functions, has_corrections, input, invalid, to_sql_error};
+use super::{Bound, flink_call, functions, has_corrections, input, invalid, json, to_sql_error};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::bind::{Scope, bind_expr};
 use crate::expr::functions::lookup;
@@ -300,7 +300,10 @@ impl Expressions<'_> {
     }
 
     fn bind_cast(&self, value: &Ast, data_type: &ast::DataType) -> Bound {
-        let target = Target::from_ast(data_type)?;
+        let mut target = Target::from_ast(data_type)?;
+        if self.ctx.functions.has_earlier_postgres_types {
+            target = target.without_text_types();
+        }
         let value = match (value, &target) {
             (Ast::Array(array), Target::Array(_)) if array.elem.is_empty() => literal_string("{}"),
             (Ast::Array(array), Target::Array(element)) => {
@@ -351,6 +354,9 @@ impl Expressions<'_> {
         let (name, args) = match (step, kind_of(&value)) {
             (AccessExpr::Subscript(Subscript::Index { index }), TypeKind::Array(_)) => {
                 ("$element", vec![self.bind(index)?])
+            }
+            (AccessExpr::Subscript(Subscript::Index { index }), TypeKind::Varchar(_)) => {
+                return json::subscript(value, self.bind(index)?, self.ctx).map(Some);
             }
             (AccessExpr::Subscript(Subscript::Slice { lower_bound, upper_bound, stride: None }), _) => {
                 let bound = |bound: &Option<Ast>, default| {
@@ -409,6 +415,7 @@ impl Expressions<'_> {
             "=" | "<>" | "<" | "<=" | ">" | ">=" => self.bind_comparison(&symbol, left, right)?,
             "+" | "-" | "*" | "/" | "%" | "&" | "|" | "#" => self.bind_arithmetic(&symbol, left, right)?,
             "^" => self.resolve_call("power", vec![left, right])?,
+            "->" | "->>" | "#>" | "#>>" => json::extract(&symbol, left, right, ctx)?,
             "^@" => call("starts_with", vec![left, right], ctx)?,
             "||" => operators::concatenate(left, right, ctx)?,
             "~" | "~*" | "!~" | "!~*" => {

@@ -15,9 +15,11 @@ use super::interval::{Interval, is_interval};
 use super::kernel::{
     Bytes, DAY, Input, Numeric, Output, Result, element_type, fail, list_array, out_of_range,
 };
-use super::table::{FIRST_ARGUMENT_TYPE, Overload, overload};
+use super::table::{FIRST_ARGUMENT_TYPE, Overload, TEXT, overload};
+use super::text_types::{normalized, text_type_of};
 use super::types::{
-    PARAMETER, PgType, Target, array_of, decimal, kind_of, literal_integer, literal_text, max_digits,
+    PARAMETER, PgType, Target, UNCONSTRAINED_NUMERIC, array_of, decimal, kind_of, literal_integer,
+    literal_text, max_digits, without_trailing_zeros,
 };
 use super::{Bound, flink_call, has_corrections, input, invalid, output, to_sql_error};
 use crate::error::SqlError;
@@ -27,11 +29,21 @@ use crate::expr::infer::typed_call;
 use crate::expr::types::{MAX_PRECISION, exact_digits};
 use crate::expr::zone_use::cast_uses_zone;
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, fold, literal, literal_null};
+use crate::parser::TextType;
 use crate::zone::Zone;
 
 const CAST: &str = "cast";
+const UNPADDED: &str = "$unpadded";
 
-pub(super) const TABLE: &[Overload] = &[overload(CAST, "A", FIRST_ARGUMENT_TYPE, convert_argument)];
+pub(super) const TABLE: &[Overload] = &[
+    overload(CAST, "A", FIRST_ARGUMENT_TYPE, convert_argument),
+    overload(UNPADDED, "N", TEXT, strict!(|a, value: Numeric| unpadded_text(&value))),
+];
+
+fn unpadded_text(value: &Numeric) -> String {
+    let (unscaled, scale) = without_trailing_zeros(value.unscaled, value.scale);
+    decimal_text(unscaled, scale)
+}
 
 /// The kernel that casts its argument to the type of its result.
 pub(super) fn convert_argument(args: &Args<'_>) -> Result<ArrayRef> {
@@ -91,7 +103,11 @@ fn result_kind(expr: &ScalarExpr, target: &Target, zone: Zone) -> Result<TypeKin
             TypeKind::TimestampLtz(precision(*to)?)
         }
         (Target::Plain(PgType::Timestamp | PgType::TimestampTz), _) => from.clone(),
-        (Target::Plain(PgType::Text), _) if matches!(from, TypeKind::Varchar(_)) => from.clone(),
+        (Target::Plain(PgType::Text), _)
+            if matches!(from, TypeKind::Varchar(_)) && TextType::of(from).is_none() =>
+        {
+            from.clone()
+        }
         (Target::Plain(to), _) => to.kind(),
     })
 }
@@ -135,7 +151,7 @@ fn is_lossless(from: &TypeKind, to: &TypeKind) -> bool {
             scale <= to_scale && precision - scale <= to_precision - to_scale
         }
         (_, TypeKind::Double, _) => PgType::of(from).is_integer() || *from == TypeKind::Float,
-        (TypeKind::Char(_) | TypeKind::Varchar(_), TypeKind::Varchar(_), _) => true,
+        (TypeKind::Char(_) | TypeKind::Varchar(_), TypeKind::Varchar(_), _) => TextType::of(to).is_none(),
         (TypeKind::Date, TypeKind::Timestamp(..=6), _) => true,
         _ => false,
     }
@@ -177,6 +193,23 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         }
         _ if *kind_of(&expr) == to.kind => Ok(expr),
         _ if *kind_of(&expr) == TypeKind::Null => Ok(literal_null(to)),
+        _ if PgType::of(kind_of(&expr)) != PgType::Text && TextType::of(&to.kind).is_some() => {
+            let name = TextType::of(&to.kind).map_or("text", TextType::name);
+            Err(invalid(
+                SqlState::CannotCoerce
+                    .tag(format!("cannot cast type {} to {name}", PgType::of_expr(&expr).name())),
+            ))
+        }
+        _ if *kind_of(&expr) == UNCONSTRAINED_NUMERIC
+            && PgType::of(&to.kind) == PgType::Text
+            && !ctx.functions.has_earlier_postgres_types =>
+        {
+            cast_to(
+                typed_call(UNPADDED, vec![expr], DataType::string().with_nullable(to.nullable)),
+                target,
+                ctx,
+            )
+        }
         // Build an empty array directly, because a ROW element type has no cast from text.
         _ if matches!(to.kind, TypeKind::Array(_)) && literal_text(&expr) == Some("{}") => {
             Ok(literal(empty_list(&to).map_err(|error| invalid(error.0))?, to))
@@ -207,6 +240,7 @@ pub fn assign(expr: ScalarExpr, column: &TypeKind, ctx: &EvalContext) -> Bound {
     let to = PgType::of(column);
     let is_same_category = from.is_number() && to.is_number() || from.is_datetime() && to.is_datetime();
     match to {
+        _ if TextType::of(column).is_some() => cast_to(expr, &Target::Exact(column.clone()), ctx),
         // Cast to text without a length limit, because the sink enforces the column's length.
         PgType::Text if !matches!(from, PgType::Text | PgType::Other) => {
             cast_to(expr, &Target::Plain(to), ctx)
@@ -241,6 +275,7 @@ pub fn unify(
         return Err(mismatch(other, common));
     }
 
+    let target = common_text_type(&exprs).map_or(target, Target::Exact);
     let convert = |expr: ScalarExpr| match (PgType::of_expr(&expr), common) {
         (PgType::Array | PgType::Other, _) => Ok(expr),
         _ => cast_to(expr, &target, ctx),
@@ -258,6 +293,15 @@ pub fn unify(
         }
     };
     exprs.into_iter().map(|expr| cast_to(expr, &Target::Exact(kind.clone()), ctx)).collect()
+}
+
+/// The common type of expressions of which one is a `uuid`, `json` or `jsonb`. Constants take that type, because a
+/// client's parameters arrive as `text`.
+fn common_text_type(exprs: &[ScalarExpr]) -> Option<TypeKind> {
+    let text_type = exprs.iter().find_map(text_type_of)?;
+    let converts =
+        |expr: &ScalarExpr| text_type_of(expr).map_or(expr.is_constant(), |other| other == text_type);
+    Some(if exprs.iter().all(converts) { text_type.kind() } else { PgType::Text.kind() })
 }
 
 /// Converts a constant `interval` to one of Flink's interval types, which windows require, if that is
@@ -287,6 +331,9 @@ fn map_values<'a, T: Input<'a>, R: Output>(
 /// Evaluates a cast that [`can_cast`] accepts.
 fn convert(array: &ArrayRef, from: &DataType, to: &DataType, zone: Zone) -> Result<ArrayRef> {
     use PgType as P;
+    if let (P::Text, Some(text_type)) = (P::of(&from.kind), TextType::of(&to.kind)) {
+        return map_values(array, to, |text: &str| normalized(text_type, text));
+    }
     match (P::of(&from.kind), P::of(&to.kind)) {
         (P::Unknown, _) => Ok(arrow::array::new_null_array(&to.to_arrow(), array.len())),
         (P::Boolean, P::Text) => {

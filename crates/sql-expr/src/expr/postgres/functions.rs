@@ -1,6 +1,8 @@
 //! Resolves calls of PostgreSQL functions, either by rewriting them to other expressions or by looking them
 //! up in the overload table.
 
+use streamkeeper_dataflow::sql_state::SqlState;
+
 use super::casts::{cast_to, unify};
 use super::operators::{
     arithmetic, cast_to_type, coerce_array_and_element, compare, concatenate, resolve_unknown,
@@ -9,6 +11,7 @@ use super::table::{call, resolve};
 use super::types::{PgType, Target, kind_of, literal_text, no_overload_error};
 use super::{Bound, flink_call, invalid};
 use crate::expr::{EvalContext, ScalarExpr, literal_int, literal_null, literal_string};
+use crate::parser::TextType;
 
 /// Maps an alias to the function's name in the overload table.
 fn canonical_name(name: &str) -> &str {
@@ -54,7 +57,11 @@ pub(super) fn bind(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Resu
             [],
         ) => flink_call("NOW", vec![]),
         ("random", []) => flink_call("RAND", vec![]),
-        ("gen_random_uuid", []) => flink_call("UUID", vec![]),
+        ("gen_random_uuid", []) if ctx.functions.has_earlier_postgres_types => flink_call("UUID", vec![]),
+        ("gen_random_uuid", []) => flink_call("UUID", vec![]).and_then(|text| cast_to(text, &Target::Exact(TextType::Uuid.kind()), ctx)),
+        ("nextval" | "currval" | "setval" | "lastval", _) => Err(invalid(SqlState::FeatureNotSupported.tag(format!(
+            "{name}() is not supported: declare a SERIAL or identity column, and read its values with RETURNING"
+        )))),
         ("array_cat", [left, right]) => concatenate(left.clone(), right.clone(), ctx),
         ("array_append" | "array_position" | "array_remove", [array, value])
         | ("array_prepend", [value, array])

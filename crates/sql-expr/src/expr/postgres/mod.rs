@@ -9,6 +9,7 @@
 //! - `table`: the function table, whose names are in lower case and are part of operator uids; `kernel`:
 //!   evaluation of its functions; `capabilities`: which of them are total or strict; `integers`: that of integer arithmetic
 //! - `math`, `strings`, `regexp`, `datetime`, `arrays`: the functions; `interval`: the `interval` type
+//! - `text_types`: `uuid`, `json` and `jsonb`; `json`: their operators
 //! - `exact`: exact results of `power`, `sqrt` and `log`; `clock_series`: a series that ends at the current time
 //! - `input`, `output`: the text formats of values; `format_datetime`, `format_number`: `to_char` and its
 //!   inverses
@@ -29,12 +30,14 @@ mod functions;
 mod input;
 mod integers;
 mod interval;
+mod json;
 mod math;
 mod operators;
 mod output;
 mod regexp;
 mod strings;
 mod table;
+mod text_types;
 mod types;
 
 pub use self::bind::{ALL, ANY, Expressions, SERIES, WHOLE_ROW, arguments};
@@ -43,7 +46,8 @@ pub use self::casts::{assign, cast_to, evaluate, unify};
 pub use self::clock_series::ClockSeries;
 pub use self::interval::{Interval, interval_length, intervals, is_interval};
 pub(crate) use self::table::kernel;
-pub use self::types::{PgType, Target};
+pub use self::text_types::{normalized, parse_uuid};
+pub use self::types::{PgType, Target, UNCONSTRAINED_NUMERIC, without_trailing_zeros};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{EvalContext, FunctionError, ScalarExpr};
 

@@ -7,6 +7,7 @@ use streamkeeper_types::schema::TypeKind;
 use super::casts::{cast_to, constant_interval, fold_constant, narrowed_interval, unify};
 use super::interval::LENGTH_FIELD;
 use super::table::{call, resolve};
+use super::text_types::{comparable, text_type_of};
 use super::types::{PgType, Target, kind_of, literal_text, max_digits, no_overload_error};
 use super::{Bound, flink_call, invalid};
 use crate::error::SqlError;
@@ -15,6 +16,7 @@ use crate::expr::types::MAX_PRECISION;
 use crate::expr::{
     EvalContext, ScalarExpr, literal, literal_boolean, literal_int, literal_null, literal_string,
 };
+use crate::parser::TextType;
 use crate::zone::Zone;
 
 pub(super) const DISTINCT: &str = "IS DISTINCT FROM";
@@ -96,7 +98,14 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
     }
 
     let [left_type, right_type] = [&left, &right].map(|side| PgType::of_expr(side).name());
-    let [left, right] = coerce_operands(left, right, ctx)?;
+    let text_type = text_type_of(&left).or_else(|| text_type_of(&right));
+    if text_type == Some(TextType::Jsonb) && matches!(operator, "<" | "<=" | ">" | ">=") {
+        let message =
+            format!("the operator {operator} is not supported for jsonb: cast the result of ->> instead");
+        return Err(invalid(SqlState::FeatureNotSupported.tag(message)));
+    }
+    let [left, right] =
+        coerce_operands(comparable(left, text_type, ctx)?, comparable(right, text_type, ctx)?, ctx)?;
     let both_are = |pg_type| [&left, &right].iter().all(|side| PgType::of_expr(side) == pg_type);
 
     if both_are(PgType::Interval) {
@@ -172,6 +181,11 @@ pub(super) fn null_test(test: &str, value: ScalarExpr) -> Bound {
 
 /// Binds `value IN (list)`.
 pub(super) fn is_in(value: ScalarExpr, list: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
+    let text_type = list.iter().chain([&value]).find_map(text_type_of);
+    let value = comparable(value, text_type, ctx)?;
+    let list: Vec<_> =
+        list.into_iter().map(|item| comparable(item, text_type, ctx)).collect::<Result<_, _>>()?;
+
     let pg_type = PgType::of_expr(&value);
     let can_use_flink_in =
         pg_type.is_integer() || matches!(pg_type, PgType::Text | PgType::Date | PgType::Boolean);
@@ -300,6 +314,13 @@ fn is_fixed_shift(timestamp: &ScalarExpr, interval: &ScalarExpr, ctx: &EvalConte
 
 /// Binds `||`, which concatenates texts or arrays.
 pub(super) fn concatenate(left: ScalarExpr, right: ScalarExpr, ctx: &EvalContext) -> Bound {
+    let is_jsonb = |side: &ScalarExpr| text_type_of(side) == Some(TextType::Jsonb);
+    let may_be_jsonb = |side: &ScalarExpr| is_jsonb(side) || side.is_constant();
+    if (is_jsonb(&left) || is_jsonb(&right)) && may_be_jsonb(&left) && may_be_jsonb(&right) {
+        let message = "the operator || is not supported for jsonb: to concatenate texts, cast it to text";
+        return Err(invalid(SqlState::FeatureNotSupported.tag(message)));
+    }
+
     let singleton_array = |value| flink_call("ARRAY", vec![value]);
     match [&left, &right].map(PgType::of_expr) {
         [PgType::Array, PgType::Array | PgType::Unknown] | [PgType::Unknown, PgType::Array] => {

@@ -11,13 +11,14 @@ use streamkeeper_types::schema::TypeKind;
 use super::casts::{cast_to, fold_constant};
 use super::types::{PgType, Target};
 use super::{
-    Bound, arrays, casts, datetime, exact, format_datetime, format_number, interval, math, regexp, strings,
+    Bound, arrays, casts, datetime, exact, format_datetime, format_number, interval, json, math, regexp,
+    strings, text_types,
 };
 use crate::expr::functions::Kernel;
 use crate::expr::infer::typed_call;
 use crate::expr::{EvalContext, ScalarExpr, literal_string};
 
-const TABLES: [&[Overload]; 10] = [
+const TABLES: [&[Overload]; 12] = [
     arrays::TABLE,
     casts::TABLE,
     datetime::TABLE,
@@ -25,9 +26,11 @@ const TABLES: [&[Overload]; 10] = [
     format_datetime::TABLE,
     format_number::TABLE,
     interval::TABLE,
+    json::TABLE,
     math::TABLE,
     regexp::TABLE,
     strings::TABLE,
+    text_types::TABLE,
 ];
 
 /// How the result type is derived.

@@ -14,7 +14,7 @@ use super::kernel::Input;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::expr::types::{MAX_PRECISION, exact_digits, is_integer};
-use crate::parser;
+use crate::parser::{self, TextType};
 
 /// The function name of the placeholder call for a query parameter whose type is not inferred yet. The call's
 /// argument is the parameter's index.
@@ -22,6 +22,19 @@ pub(super) const PARAMETER: &str = "parameter";
 
 /// The minimum scale to which a `numeric` is reduced when its digits exceed the maximum precision.
 pub(super) const MIN_SCALE: u32 = 16;
+
+/// The type of a `numeric` without a precision. Its values are printed without trailing zeros.
+pub const UNCONSTRAINED_NUMERIC: TypeKind =
+    TypeKind::Decimal { precision: MAX_PRECISION, scale: MIN_SCALE as u8 };
+
+/// Reduces a decimal to its smallest scale.
+pub fn without_trailing_zeros(mut unscaled: i128, mut scale: u32) -> (i128, u32) {
+    while scale > 0 && unscaled % 10 == 0 {
+        unscaled /= 10;
+        scale -= 1;
+    }
+    (unscaled, scale)
+}
 
 /// A PostgreSQL type. Within a category, each variant converts implicitly to the later ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -205,7 +218,17 @@ impl Target {
         match (PgType::of(kind), kind) {
             (_, TypeKind::Array(element)) => Self::Array(Box::new(Self::without_modifiers(&element.kind))),
             (PgType::Other, _) => Self::Exact(kind.clone()),
+            _ if TextType::of(kind).is_some() => Self::Exact(kind.clone()),
             (plain, _) => Self::Plain(plain),
+        }
+    }
+
+    /// Replaces `uuid`, `json` and `jsonb` with `text`.
+    pub(super) fn without_text_types(self) -> Self {
+        match self {
+            Self::Exact(kind) if TextType::of(&kind).is_some() => Self::Plain(PgType::Text),
+            Self::Array(element) => Self::Array(Box::new(element.without_text_types())),
+            other => other,
         }
     }
 
@@ -222,14 +245,18 @@ impl Target {
             return Some(Self::Array(Box::new(Self::parse(element)?)));
         }
 
+        if let Some(text_type) = TextType::named(name) {
+            return Some(Self::Exact(text_type.kind()));
+        }
+
         let parts: Vec<&str> = name.split(['(', ')']).collect();
         let numbers = parts.get(1).into_iter().flat_map(|numbers| numbers.split(','));
         let numbers: Vec<u32> = numbers.map(|number| number.trim().parse().ok()).collect::<Option<_>>()?;
 
         let plain = match &*[parts[0], parts.get(2).copied().unwrap_or("")].concat() {
             "char" | "character" if numbers.is_empty() => return Some(Self::Exact(TypeKind::Varchar(1))),
-            "text" | "string" | "name" | "uuid" | "json" | "jsonb" | "varchar" | "character varying"
-            | "bpchar" | "char" | "character" => PgType::Text,
+            "text" | "string" | "name" | "varchar" | "character varying" | "bpchar" | "char"
+            | "character" => PgType::Text,
             "bool" | "boolean" => PgType::Boolean,
             "int2" | "smallint" => PgType::SmallInt,
             "int4" | "int" | "integer" => PgType::Integer,

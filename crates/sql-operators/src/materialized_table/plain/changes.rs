@@ -71,17 +71,21 @@ pub(super) fn data_bytes(rows: &RecordBatch) -> u64 {
 
 /// The error for a row whose key the table already has.
 pub(super) fn duplicate_key_message(shape: &Shape, rows: &RecordBatch, row: usize) -> String {
+    let key = key_text(shape, &shape.key, rows, row);
+    SqlState::UniqueViolation
+        .tag(format!("duplicate key value violates the primary key: {key} already exists"))
+}
+
+/// Some columns of a row, for an error message: `(a, b)=(1, 2)`.
+#[doc(hidden)]
+pub fn key_text(shape: &Shape, columns: &[usize], rows: &RecordBatch, row: usize) -> String {
     let value = |at: &usize| {
         let text = shown(rows.column(*at), &shape.columns[*at].data_type, row, Zone::UTC).unwrap_or_default();
         text.chars().take(MAX_SHOWN_CHARS).collect::<String>()
     };
-    let names: Vec<&str> = shape.key.iter().map(|at| shape.columns[*at].name.as_str()).collect();
-    let values: Vec<String> = shape.key.iter().map(value).collect();
-    SqlState::UniqueViolation.tag(format!(
-        "duplicate key value violates the primary key: ({})=({}) already exists",
-        names.join(", "),
-        values.join(", ")
-    ))
+    let names: Vec<&str> = columns.iter().map(|at| shape.columns[*at].name.as_str()).collect();
+    let values: Vec<String> = columns.iter().map(value).collect();
+    format!("({})=({})", names.join(", "), values.join(", "))
 }
 
 #[derive(Clone, Copy)]

@@ -4,12 +4,16 @@ use std::fmt;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::job::new_lineage;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::queryable::TableLocation;
+use streamkeeper_types::schema::to_arrow_schema;
 
+use super::{SequencePositions, Sequences};
 use crate::materialized_table::Shape;
+use crate::materialized_table::rows::with_count_column;
 use crate::materialized_table::shard::{Committer, Shard, ShardHandle, ShardState};
 
 /// The rows of a plain table in this process. They are charged to the process's state memory, and spill like
@@ -46,9 +50,37 @@ impl LocalTable {
         &self.shard.shape
     }
 
-    /// Whether the table is known to have no rows.
+    /// Whether the table is known to have no rows, and to have generated no values.
     pub fn is_empty(&self) -> bool {
-        self.shard.with_state(|state| Ok(state.rows.tiers.state.total_count == 0)).unwrap_or(false)
+        self.shard
+            .with_state(|state| {
+                Ok(state.rows.tiers.state.total_count == 0 && state.sequences.positions().is_empty())
+            })
+            .unwrap_or(false)
+    }
+
+    /// The positions of the table's sequences.
+    ///
+    /// # Errors
+    /// When the table's state has failed.
+    pub fn sequences(&self) -> OperatorResult<SequencePositions> {
+        self.shard.with_state(|state| Ok(state.sequences.positions()))
+    }
+
+    /// Continues the sequences of another table.
+    ///
+    /// # Errors
+    /// When the table's state has failed.
+    pub fn set_sequences(&self, positions: SequencePositions) -> OperatorResult<()> {
+        self.shard.with_state(|state| {
+            state.sequences = Sequences::starting_at(positions);
+            Ok(())
+        })
+    }
+
+    /// The schema of the rows that [`LocalTable::export`] produces.
+    pub fn export_schema(&self) -> SchemaRef {
+        to_arrow_schema(&with_count_column(&self.shape().columns))
     }
 
     /// Passes all rows to `each`, with their counts as a last column.

@@ -7,22 +7,25 @@
 //! job, and commits at once.
 //!
 //! - the shard's side: [`queue`] orders the writes (no I/O), [`session`] applies one, and [`source`] requests
-//!   its checkpoint; [`local`]: a table without a job
+//!   its checkpoint; [`sequences`] numbers the rows of identity columns; [`local`]: a table without a job
 //! - the client's side: [`changes`] holds the uncommitted rows, and [`transaction`] commits them, retrying on
-//!   failures; [`key_set`] finds repeated keys
+//!   failures; [`key_set`] finds and counts repeated keys
 
 mod changes;
 mod key_set;
 mod local;
 mod queue;
+mod sequences;
 mod session;
 mod source;
 mod transaction;
 
-pub use self::changes::Uncommitted;
-pub use self::key_set::KeySet;
+pub use self::changes::{Uncommitted, key_text};
+pub use self::key_set::{KeySet, complete_keys};
 pub use self::local::LocalTable;
 pub(super) use self::queue::WriteQueue;
+pub use self::sequences::SequencePositions;
+pub(super) use self::sequences::Sequences;
 pub(super) use self::session::ShardWriteSession;
 pub use self::source::CommitSource;
 pub use self::transaction::TableTransaction;

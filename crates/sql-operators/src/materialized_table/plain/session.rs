@@ -139,6 +139,13 @@ impl ShardWriteSession {
             Ok(Some((Ok(()), epoch)))
         })?;
 
+        self.announce_change();
+        Ok(())
+    }
+
+    /// Wakes the readers of a published change, or requests the checkpoint that publishes it.
+    fn announce_change(&self) {
+        let shard = &self.shard;
         match &self.committer {
             Committer::Immediate => shard.notify_published(),
             Committer::Checkpoint(is_requested) => {
@@ -147,7 +154,35 @@ impl ShardWriteSession {
                 shard.writer_wakeups.notify();
             }
         }
-        Ok(())
+    }
+
+    fn validate(&self, truncates: bool, max_table_bytes: u64) -> OperatorResult<WriteResponse> {
+        self.shard.with_state(|state| {
+            if state.writes.renew(self.session, Instant::now()) != Some(true) {
+                return Ok(WriteResponse::LockLost);
+            }
+            let rejection = self.rejection_message(state, &self.staged, truncates, max_table_bytes)?;
+            Ok(rejection.map_or(WriteResponse::Locked, |reason| WriteResponse::Finished(Err(reason))))
+        })
+    }
+
+    /// Reserves positions of a sequence, which needs no lock.
+    fn reserve(&mut self, column: u32, count: u64) -> OperatorResult<WriteResponse> {
+        let (first, epoch, was_visible) = self.shard.with_state(|state| {
+            state.writes.leave(self.session);
+            let (first, epoch) = state.sequences.reserve(column, count, state.rows.tiers.state.epoch);
+            let was_visible = is_visible(state, epoch);
+            if !was_visible && matches!(self.committer, Committer::Immediate) {
+                state.publish(epoch as u64)?;
+            }
+            Ok((first, epoch, was_visible))
+        })?;
+
+        self.outcome = Some((Ok(()), epoch));
+        if !was_visible {
+            self.announce_change();
+        }
+        Ok(WriteResponse::Reserved(first))
     }
 
     /// The error message if the staged rows must be rejected.
@@ -215,6 +250,10 @@ impl ShardWriteSession {
                 self.commit(truncates, max_table_bytes)?;
                 self.wait_for_response(Self::poll_outcome)
             }
+            WriteRequest::Validate { truncates, max_table_bytes } => {
+                self.validate(truncates, max_table_bytes)
+            }
+            WriteRequest::Reserve { column, count } => self.reserve(column, count),
             WriteRequest::Await => self.wait_for_response(Self::poll_outcome),
             WriteRequest::Close => self.shard.with_state(|state| {
                 state.writes.remove_applied_write(self.write);

@@ -32,6 +32,20 @@ impl Lexeme<'_> {
         self.text.eq_ignore_ascii_case(text)
     }
 
+    pub(super) fn is_any(&self, texts: &[&str]) -> bool {
+        texts.iter().any(|text| self.is(text))
+    }
+
+    /// The name that the lexeme spells, without its double quotes or backticks.
+    pub(super) fn unquoted(&self) -> String {
+        for quote in ["\"", "`"] {
+            if let Some(inner) = self.text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote)) {
+                return inner.replace(&quote.repeat(2), quote);
+            }
+        }
+        self.text.to_owned()
+    }
+
     pub(super) fn end(&self) -> usize {
         self.start + self.text.len()
     }

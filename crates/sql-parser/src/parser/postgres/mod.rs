@@ -9,7 +9,8 @@
 //! - `statement`: rewrites a statement to its canonical form
 //! - `script`: rewrites each statement of a script to which `table.sql-dialect` applies
 //! - `rewrite`: rewrites the syntax that `sqlparser` lacks
-//! - `columns`: translates the types and constraints of `CREATE TABLE`
+//! - `columns`: translates the types and constraints of `CREATE TABLE`; `rules`: the defaults and constraints of
+//!   a plain table; `text_types`: `uuid`, `json` and `jsonb`
 //!
 //! Invariant: only the root of a query is marked as PostgreSQL. The mark is an entry in `Query::settings`
 //! that holds the query's source text.
@@ -18,9 +19,12 @@ mod columns;
 mod lexer;
 mod names;
 mod rewrite;
+#[doc(hidden)]
+pub mod rules;
 mod scanner;
 pub(super) mod script;
 mod statement;
+mod text_types;
 
 use sqlparser::ast::{Expr, Ident, Query, Setting, Value};
 use sqlparser::dialect::PostgreSqlDialect;
@@ -32,6 +36,7 @@ pub use self::names::{column_name, folded};
 pub use self::rewrite::{clause_marker, using_alias};
 pub use self::scanner::{TokenKind, scan_tokens};
 pub use self::statement::{canonical_statement, canonical_statement_in};
+pub use self::text_types::TextType;
 use super::balance::balance;
 use super::quoting::quote;
 use super::{Result, depth, field_access};

@@ -44,10 +44,20 @@ impl Binder<'_> {
     /// Binds a top-level query in the PostgreSQL dialect. For the query of an INSERT, `targets` has the types
     /// of the target columns.
     pub(super) fn postgres_query(&mut self, query: &ast::Query, targets: &[TypeKind]) -> Result<Plan> {
+        self.postgres_rows(query, targets, targets.is_empty())
+    }
+
+    /// Like [`Self::postgres_query`]. Unless `is_ordered`, the order of the rows does not matter.
+    pub(super) fn postgres_rows(
+        &mut self,
+        query: &ast::Query,
+        targets: &[TypeKind],
+        is_ordered: bool,
+    ) -> Result<Plan> {
         let was_postgres = std::mem::replace(&mut self.is_postgres, true);
         let plan = self.normalized(query).and_then(|query| self.normalized_query(&query, targets));
         self.is_postgres = was_postgres;
-        let plan = if targets.is_empty() { order::ordered_at_top(plan?) } else { unordered(plan?) };
+        let plan = if is_ordered { order::ordered_at_top(plan?) } else { unordered(plan?) };
         let converted = |(at, value): (usize, ScalarExpr)| match (targets.get(at), PgType::of_expr(&value)) {
             (Some(target), _) => assign(value, target, self.ctx),
             (None, PgType::Unknown) => cast_to(value, &Target::Plain(PgType::Text), self.ctx),

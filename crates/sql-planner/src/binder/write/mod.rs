@@ -11,9 +11,15 @@
 //! ```
 //!
 //! Values are converted by PostgreSQL's assignment casts in both dialects, so a value that does not fit is an
-//! error. The `postgres` submodule binds the statements that only the PostgreSQL dialect has.
+//! error.
+//!
+//! - `postgres`: the statements that only the PostgreSQL dialect has; `returning`: their results
+//! - `defaults`: the values that a statement omits; `constraints`: unique keys, checks and foreign keys
 
+mod constraints;
+mod defaults;
 mod postgres;
+mod returning;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,14 +29,17 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
+pub use self::constraints::{BoundConstraints, ConstrainedTable, Reference, UniqueColumns};
+pub use self::defaults::GeneratedColumn;
 pub use self::postgres::postgres_statement;
+pub use self::returning::Returning;
 use super::from::name_parts;
 use super::insert::{is_implicitly_castable, nullable_throughout};
 use super::{Binder, ResolvedRelation, implicit_cast};
 use crate::error::SqlError;
 use crate::expr::postgres::{PgType, Target, assign, cast_to};
 use crate::expr::{ScalarExpr, literal_null};
-use crate::parser::{Insert, OnConflict, parse_query, postgres_source};
+use crate::parser::{Insert, OnConflict, TextType, parse_query, postgres_source};
 use crate::plan::{Column, Node, Plan, Table, all_columns};
 
 type Result<T> = std::result::Result<T, SqlError>;
@@ -48,7 +57,14 @@ pub struct BoundWrite {
     pub deleted: Option<Vec<ScalarExpr>>,
     /// The row to insert, as expressions over each row of the query.
     pub inserted: Option<Vec<ScalarExpr>>,
+    /// The columns of `inserted` that get generated values.
+    pub generated: Vec<GeneratedColumn>,
+    /// The columns that an UPDATE assigns.
+    pub updated_columns: Option<Vec<usize>>,
     pub on_conflict: ConflictAction,
+    /// The keys whose conflicts `on_conflict` handles. Only [`ConflictAction::Skip`] can have several.
+    pub conflict_keys: Vec<Vec<usize>>,
+    pub returning: Option<Returning>,
 }
 
 /// How to handle an inserted row whose key already exists.
@@ -88,7 +104,11 @@ impl BoundWrite {
             truncates: false,
             deleted: None,
             inserted: None,
+            generated: Vec::new(),
+            updated_columns: None,
             on_conflict: ConflictAction::Fail,
+            conflict_keys: Vec::new(),
+            returning: None,
         }
     }
 
@@ -118,14 +138,19 @@ impl Binder<'_> {
             return Err(SqlError::validation(format!("Table '{}' has no partitions", table.name()), span));
         }
 
+        let conflict_keys = match insert.on_conflict {
+            Some(OnConflict::Nothing) => self.all_keys(&table)?,
+            Some(OnConflict::Deduplicate) => Vec::from_iter(table.scanned_key()),
+            None | Some(OnConflict::Error) => Vec::new(),
+        };
         let on_conflict = match insert.on_conflict {
-            _ if table.primary_key.is_empty() => ConflictAction::Fail,
+            _ if conflict_keys.is_empty() => ConflictAction::Fail,
             None | Some(OnConflict::Error) => ConflictAction::Fail,
             Some(OnConflict::Nothing) => ConflictAction::Skip,
             Some(OnConflict::Deduplicate) => ConflictAction::Replace,
         };
-        let write = self.insert_query(table, &insert.columns, &insert.source, span)?;
-        Ok(BoundWrite { truncates: insert.overwrite, on_conflict, ..write })
+        let write = self.insert_query(table, &insert.columns, &insert.source, false, span)?;
+        Ok(BoundWrite { truncates: insert.overwrite, on_conflict, conflict_keys, ..write })
     }
 
     fn insert_query(
@@ -133,41 +158,65 @@ impl Binder<'_> {
         table: Arc<Table>,
         columns: &[Ident],
         source: &Query,
+        has_result: bool,
         span: Span,
     ) -> Result<BoundWrite> {
         let is_postgres = postgres_source(source).is_some();
         let mut targets = target_columns(&table, columns, is_postgres)?;
-        let plan = match is_postgres {
-            true => self
-                .postgres_query(&postgres::without_defaults(source), &column_type_kinds(&table, &targets))?,
-            false => self.query(source)?,
+        let defaults = self.defaults(&table)?;
+
+        let mut generated = Vec::new();
+        let plan = if is_postgres {
+            let mut source = source.clone();
+            let mut kinds = column_type_kinds(&table, &targets);
+            if let SetExpr::Values(values) = &*source.body {
+                kinds.truncate(values.rows.first().map_or(0, |row| row.content.len()));
+            }
+            generated = defaults.substitute_in_values(&mut source, &targets)?;
+            // Identity values and returned rows follow the query's order. SQLAlchemy matches its objects by it.
+            let is_ordered = has_result || !defaults.omitted_identities(&[]).is_empty();
+            self.postgres_rows(&source, &kinds, is_ordered)?
+        } else {
+            self.query(source)?
         };
 
+        let mut values = all_columns(&plan.schema);
+        let conditions = values.split_off(values.len() - generated.len());
+        generated.iter_mut().zip(conditions).for_each(|(column, condition)| column.condition = condition);
+
         if is_postgres && columns.is_empty() {
-            targets.truncate(plan.schema.len());
+            targets.truncate(values.len());
         }
-        if plan.schema.len() != targets.len() {
+        if values.len() != targets.len() {
             let message =
-                format!("INSERT has {} expressions for {} target columns", plan.schema.len(), targets.len());
+                format!("INSERT has {} expressions for {} target columns", values.len(), targets.len());
             return Err(invalid(SqlState::SyntaxError, message, span));
         }
+        if generated.is_empty() {
+            targets.iter().try_for_each(|column| defaults.check_assignable(*column))?;
+        }
+        generated.extend(defaults.omitted_identities(&targets));
 
         let parses_text = !is_postgres && matches!(*source.body, SetExpr::Values(_));
-        let values = targets.into_iter().zip(all_columns(&plan.schema));
-        let inserted = self.new_row(&table, null_row(&table), values, parses_text, span)?;
-        Ok(BoundWrite { inserted: Some(inserted), ..BoundWrite::new(table, Some(plan)) })
+        let row = self.default_row(&defaults, &targets)?;
+        let inserted = self.new_row(&table, row, targets.into_iter().zip(values), parses_text, span)?;
+        Ok(BoundWrite { inserted: Some(inserted), generated, ..BoundWrite::new(table, Some(plan)) })
     }
 
     /// Binds a COPY, whose rows have one text column for each of `columns`. Also returns these columns.
-    pub fn plain_copy(&self, table: Arc<Table>, columns: &[Ident]) -> Result<(BoundWrite, Vec<Field>)> {
+    pub fn plain_copy(&mut self, table: Arc<Table>, columns: &[Ident]) -> Result<(BoundWrite, Vec<Field>)> {
         let targets = target_columns(&table, columns, true)?;
         let fields: Vec<Field> = targets.iter().map(|at| table.physical[*at].clone()).collect();
         let texts: Vec<Column> =
             fields.iter().map(|field| Column::new(&field.name, DataType::string())).collect();
 
+        let defaults = self.defaults(&table)?;
+        let generated = defaults.omitted_identities(&targets);
+        let row = self.default_row(&defaults, &targets)?;
+
         let values = targets.into_iter().zip(all_columns(&texts));
-        let inserted = self.new_row(&table, null_row(&table), values, true, Span::empty())?;
-        Ok((BoundWrite { inserted: Some(inserted), ..BoundWrite::new(table, None) }, fields))
+        let inserted = self.new_row(&table, row, values, true, Span::empty())?;
+        Ok((BoundWrite { inserted: Some(inserted), generated, ..BoundWrite::new(table, None) }, fields))
     }
 
     /// Binds a Flink SQL UPDATE of a plain table. Without `assignments`, it binds a DELETE.
@@ -198,6 +247,16 @@ impl Binder<'_> {
         let is_update = assignments.is_some();
         let (names, mut values): (Vec<&Ident>, Vec<Expr>) = assignments.into_iter().flatten().unzip();
         let targets = column_positions(&table, names, is_postgres)?;
+
+        let defaults = self.defaults(&table)?;
+        let mut generated = Vec::new();
+        for (column, value) in targets.iter().zip(&mut values) {
+            if !is_postgres {
+                defaults.check_assignable(*column)?;
+            } else if defaults.substitute(*column, value)? {
+                generated.extend(defaults.generated(*column));
+            }
+        }
         if is_postgres {
             for (value, kind) in values.iter_mut().zip(column_type_kinds(&table, &targets)) {
                 self.infer_assigned_parameter(value, &kind)?;
@@ -226,12 +285,22 @@ impl Binder<'_> {
         let new = old.split_off(width);
         let old = self.new_row(&table, null_row(&table), old.into_iter().enumerate(), false, span)?;
         let inserted = match is_update {
-            true => {
-                Some(self.new_row(&table, old.clone(), targets.into_iter().zip(new), !is_postgres, span)?)
-            }
+            true => Some(self.new_row(
+                &table,
+                old.clone(),
+                targets.iter().copied().zip(new),
+                !is_postgres,
+                span,
+            )?),
             false => None,
         };
-        Ok(BoundWrite { deleted: Some(old), inserted, ..BoundWrite::new(table, Some(plan)) })
+        Ok(BoundWrite {
+            deleted: Some(old),
+            inserted,
+            generated,
+            updated_columns: is_update.then_some(targets),
+            ..BoundWrite::new(table, Some(plan))
+        })
     }
 
     /// Assigns each of `values` to its position in `row`, converted to the column's type. With `parses_text`,
@@ -289,10 +358,15 @@ impl Plan {
 /// itself, because a cast would silently truncate a value.
 fn unconstrained_type(data_type: &DataType) -> DataType {
     match data_type.kind {
+        _ if TextType::of(&data_type.kind).is_some() => nullable_throughout(data_type),
         TypeKind::Char(_) | TypeKind::Varchar(_) => DataType::string(),
         TypeKind::Binary(_) | TypeKind::Varbinary(_) => TypeKind::Varbinary(MAX_LENGTH).into(),
         _ => nullable_throughout(data_type),
     }
+}
+
+fn stored_columns(table: &Table) -> Vec<Column> {
+    table.physical.iter().map(|field| Column::new(&field.name, field.data_type.clone())).collect()
 }
 
 fn null_row(table: &Table) -> Vec<ScalarExpr> {

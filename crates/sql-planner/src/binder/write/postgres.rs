@@ -1,6 +1,7 @@
 //! Binds the writes that only the PostgreSQL dialect has: `UPDATE … FROM`, `DELETE … USING`,
 //! `INSERT … ON CONFLICT`, and any of them after `WITH`.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -12,13 +13,17 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
-use super::{BoundWrite, ConflictAction, Result, RowChange, column_positions, invalid, null_row, query_of};
+use super::{
+    BoundWrite, ConflictAction, Result, RowChange, column_positions, invalid, null_row, query_of,
+    stored_columns,
+};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
 use crate::error::SqlError;
+use crate::expr::ScalarExpr;
 use crate::expr::postgres::{PgType, assign};
-use crate::parser::{Statement, postgres_source, walk};
-use crate::plan::{Column, Table, all_columns};
+use crate::parser::{Statement, canonical_query, folded, parse_query, postgres_source, walk};
+use crate::plan::{Table, all_columns};
 
 /// The query that holds an INSERT, UPDATE or DELETE of the PostgreSQL dialect, if the statement is one.
 pub fn postgres_statement(statement: &Statement) -> Option<&Query> {
@@ -26,22 +31,6 @@ pub fn postgres_statement(statement: &Statement) -> Option<&Query> {
     let Statement::Query(query) = &**inner else { return None };
     let is_write = matches!(*query.body, SetExpr::Insert(_) | SetExpr::Update(_) | SetExpr::Delete(_));
     (is_write && postgres_source(query).is_some()).then_some(query)
-}
-
-/// Replaces the keyword DEFAULT with NULL, the default of every column.
-fn without_default(value: &mut Expr) {
-    if matches!(value, Expr::Identifier(name) if name.quote_style.is_none() && name.value.eq_ignore_ascii_case("default"))
-    {
-        *value = Expr::value(ast::Value::Null);
-    }
-}
-
-pub(super) fn without_defaults(source: &Query) -> Query {
-    let mut source = source.clone();
-    if let SetExpr::Values(values) = &mut *source.body {
-        values.rows.iter_mut().flat_map(|row| &mut row.content).for_each(without_default);
-    }
-    source
 }
 
 fn last_part(name: &ObjectName) -> Result<&Ident> {
@@ -78,16 +67,10 @@ fn assigned_values(assignments: &[Assignment]) -> Result<Vec<(&Ident, Expr)>> {
             }
         };
         for (name, value) in names.iter().zip(values) {
-            let mut value = value.clone();
-            without_default(&mut value);
-            assigned.push((last_part(name)?, value));
+            assigned.push((last_part(name)?, value.clone()));
         }
     }
     Ok(assigned)
-}
-
-fn reject_returning(has_returning: bool, span: Span) -> Result<()> {
-    if has_returning { Err(SqlError::unsupported("RETURNING", span)) } else { Ok(()) }
 }
 
 /// Returns `inner` with the dialect and the `WITH` clause of `outer`.
@@ -143,10 +126,25 @@ impl Binder<'_> {
         Ok(())
     }
 
+    /// Binds an expression that a write evaluates without a job. `clause` names its position in error messages.
+    pub(super) fn row_expression(&mut self, clause: &str, expr: Expr, scope: &Scope) -> Result<ScalarExpr> {
+        let unsupported = walk::expressions(&expr, |expr| match expr {
+            Expr::Subquery(_) | Expr::Exists { .. } | Expr::InSubquery { .. } => {
+                ControlFlow::Break("A subquery")
+            }
+            _ => ControlFlow::Continue(()),
+        });
+        match unsupported {
+            ControlFlow::Break(what) => {
+                Err(SqlError::unsupported(format!("{what} in {clause}"), expr.span()))
+            }
+            ControlFlow::Continue(()) => self.standalone_expression(expr, scope),
+        }
+    }
+
     fn postgres_update(&mut self, statement: &Query, update: &ast::Update) -> Result<BoundWrite> {
         let (name, alias) = target_name_and_alias(&update.table)?;
         let table = self.postgres_target(name, "UPDATE")?;
-        reject_returning(update.returning.is_some(), name.span())?;
         if update.limit.is_some() || !update.order_by.is_empty() {
             return Err(SqlError::unsupported("ORDER BY or LIMIT in an UPDATE", name.span()));
         }
@@ -167,12 +165,16 @@ impl Binder<'_> {
         }
 
         let query = inherit_context(statement, query_of(from, update.selection.clone())?)?;
-        self.bind_row_change(RowChange {
+        let write = self.bind_row_change(RowChange {
             table,
             alias,
             query,
             assignments: Some(assigned_values(&update.assignments)?),
-        })
+        })?;
+        match update.from {
+            Some(_) => self.with_returning_after_join(write, name, alias, update.returning.as_deref()),
+            None => self.with_returning(write, name, alias, update.returning.as_deref()),
+        }
     }
 
     fn postgres_delete(&mut self, statement: &Query, delete: &ast::Delete) -> Result<BoundWrite> {
@@ -182,7 +184,6 @@ impl Binder<'_> {
         };
         let (name, alias) = target_name_and_alias(relation)?;
         let table = self.postgres_target(name, "DELETE")?;
-        reject_returning(delete.returning.is_some(), name.span())?;
         if delete.limit.is_some() || !delete.order_by.is_empty() {
             return Err(SqlError::unsupported("ORDER BY or LIMIT in a DELETE", name.span()));
         }
@@ -193,7 +194,11 @@ impl Binder<'_> {
             selection = Some(Expr::Exists { subquery, negated: false });
         }
         let query = inherit_context(statement, query_of(from.clone(), selection)?)?;
-        self.bind_row_change(RowChange { table, alias, query, assignments: None })
+        let write = self.bind_row_change(RowChange { table, alias, query, assignments: None })?;
+        match delete.using {
+            Some(_) => self.with_returning_after_join(write, name, alias, delete.returning.as_deref()),
+            None => self.with_returning(write, name, alias, delete.returning.as_deref()),
+        }
     }
 
     fn postgres_insert(&mut self, statement: &Query, insert: &ast::Insert) -> Result<BoundWrite> {
@@ -202,36 +207,36 @@ impl Binder<'_> {
         };
         let span = name.span();
         let table = self.postgres_target(name, "This form of INSERT")?;
-        reject_returning(insert.returning.is_some(), span)?;
-        let Some(source) = &insert.source else { return Err(SqlError::unsupported("DEFAULT VALUES", span)) };
-
-        let alias = insert.table_alias.as_ref().map_or_else(|| last_part(name), |alias| Ok(&alias.alias))?;
-        let on_conflict = match &insert.on {
-            None => ConflictAction::Fail,
-            Some(OnInsert::OnConflict(clause)) => self.conflict_action(&table, alias, clause)?,
-            Some(_) => return Err(SqlError::unsupported("ON DUPLICATE KEY", span)),
+        let source = match &insert.source {
+            Some(source) => (**source).clone(),
+            None => *parse_query(&canonical_query("VALUES (DEFAULT)"))?,
         };
-
         let columns =
             insert.columns.iter().map(|name| last_part(name).cloned()).collect::<Result<Vec<_>>>()?;
-        let write =
-            self.insert_query(table, &columns, &inherit_context(statement, (**source).clone())?, span)?;
-        Ok(BoundWrite { on_conflict, ..write })
+        let source = inherit_context(statement, source)?;
+        let mut write =
+            self.insert_query(table.clone(), &columns, &source, insert.returning.is_some(), span)?;
+
+        let alias = insert.table_alias.as_ref().map_or_else(|| last_part(name), |alias| Ok(&alias.alias))?;
+        match &insert.on {
+            None => {}
+            Some(OnInsert::OnConflict(clause)) => {
+                write.conflict_keys = self.conflict_keys(&table, clause, span)?;
+                write.on_conflict = match &clause.action {
+                    _ if write.conflict_keys.is_empty() => ConflictAction::Fail,
+                    OnConflictAction::DoNothing => ConflictAction::Skip,
+                    OnConflictAction::DoUpdate(update) => self.conflict_update(&table, alias, update)?,
+                };
+            }
+            Some(_) => return Err(SqlError::unsupported("ON DUPLICATE KEY", span)),
+        }
+        self.with_returning(write, name, alias, insert.returning.as_deref())
     }
 
-    fn conflict_action(
-        &mut self,
-        table: &Table,
-        alias: &Ident,
-        clause: &ast::OnConflict,
-    ) -> Result<ConflictAction> {
-        let span = alias.span;
-        let mut key = table.scanned_key().unwrap_or_default();
-        key.sort_unstable();
-
-        let targets_primary_key = match (&clause.conflict_target, &clause.action) {
-            (None, OnConflictAction::DoNothing) if key.is_empty() => return Ok(ConflictAction::Fail),
-            (None, OnConflictAction::DoNothing) => true,
+    /// The keys that an `ON CONFLICT` clause applies to.
+    fn conflict_keys(&self, table: &Table, clause: &ast::OnConflict, span: Span) -> Result<Vec<Vec<usize>>> {
+        let key = match (&clause.conflict_target, &clause.action) {
+            (None, OnConflictAction::DoNothing) => return self.all_keys(table),
             (None, OnConflictAction::DoUpdate(_)) => {
                 return Err(invalid(
                     SqlState::SyntaxError,
@@ -239,22 +244,21 @@ impl Binder<'_> {
                     span,
                 ));
             }
-            (Some(ConflictTarget::OnConstraint(_)), _) => !key.is_empty(),
+            (Some(ConflictTarget::OnConstraint(name)), _) => {
+                let name = folded(last_part(name)?);
+                let named = self.unique_keys(table)?.into_iter().find(|key| key.name == name);
+                named.map(|key| key.columns).or_else(|| table.scanned_key())
+            }
             (Some(ConflictTarget::Columns(names)), _) => {
-                let mut named = column_positions(table, names, true)?;
-                named.sort_unstable();
-                named == key
+                let named = column_positions(table, names, true)?;
+                self.all_keys(table)?
+                    .into_iter()
+                    .find(|key| BTreeSet::from_iter(key) == BTreeSet::from_iter(&named))
             }
         };
-        if !targets_primary_key {
-            let message = "there is no unique or exclusion constraint matching the ON CONFLICT specification";
-            return Err(invalid(SqlState::InvalidColumnReference, message, span));
-        }
 
-        match &clause.action {
-            OnConflictAction::DoNothing => Ok(ConflictAction::Skip),
-            OnConflictAction::DoUpdate(update) => self.conflict_update(table, alias, update),
-        }
+        let message = "there is no unique or exclusion constraint matching the ON CONFLICT specification";
+        Ok(vec![key.ok_or_else(|| invalid(SqlState::InvalidColumnReference, message, span))?])
     }
 
     fn conflict_update(
@@ -263,26 +267,23 @@ impl Binder<'_> {
         alias: &Ident,
         update: &ast::DoUpdate,
     ) -> Result<ConflictAction> {
+        const CLAUSE: &str = "ON CONFLICT DO UPDATE";
         let span = alias.span;
-        let schema: Vec<Column> =
-            table.physical.iter().map(|field| Column::new(&field.name, field.data_type.clone())).collect();
-        let name = if alias.quote_style.is_some() { alias.value.clone() } else { alias.value.to_lowercase() };
-        let existing = Scope::of(schema.clone(), vec![name]);
+        let schema = stored_columns(table);
+        let existing = Scope::of(schema.clone(), vec![folded(alias)]);
         let scope = existing.join(&Scope::of(schema, vec!["excluded".to_owned()]));
 
         let (names, values): (Vec<_>, Vec<_>) = assigned_values(&update.assignments)?.into_iter().unzip();
-        let is_subquery = |expr: &Expr| match expr {
-            Expr::Subquery(_) | Expr::Exists { .. } | Expr::InSubquery { .. } => ControlFlow::Break(()),
-            _ => ControlFlow::Continue(()),
-        };
-        if values.iter().chain(&update.selection).any(|expr| walk::expressions(expr, is_subquery).is_break())
-        {
-            return Err(SqlError::unsupported("A subquery in ON CONFLICT DO UPDATE", span));
-        }
-
+        let defaults = self.defaults(table)?;
         let mut assigned = Vec::new();
-        for (at, value) in column_positions(table, names, true)?.into_iter().zip(values) {
-            assigned.push((at, self.standalone_expression(value, &scope)?));
+        for (at, mut value) in column_positions(table, names, true)?.into_iter().zip(values) {
+            if defaults.substitute(at, &mut value)? {
+                return Err(SqlError::unsupported(
+                    format!("DEFAULT for an identity column in {CLAUSE}"),
+                    span,
+                ));
+            }
+            assigned.push((at, self.row_expression(CLAUSE, value, &scope)?));
         }
         let unchanged = all_columns(&existing.schema).into_iter().enumerate();
         let columns = self.new_row(table, null_row(table), unchanged.chain(assigned), false, span)?;
@@ -290,7 +291,7 @@ impl Binder<'_> {
         let condition = update
             .selection
             .clone()
-            .map(|condition| self.standalone_expression(condition, &scope))
+            .map(|condition| self.row_expression(CLAUSE, condition, &scope))
             .transpose()?;
         if condition.as_ref().is_some_and(|condition| PgType::of_expr(condition) != PgType::Boolean) {
             return Err(invalid(SqlState::DatatypeMismatch, "argument of WHERE must be type boolean", span));

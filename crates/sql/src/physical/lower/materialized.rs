@@ -11,6 +11,7 @@ use crate::analysis::pushdown::InListPredicate;
 use crate::analysis::table_keys::{KEY_READ, enumerate_keys, shape};
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::account::SqlOperator;
+use crate::operators::bad_rows::null_on_error;
 use crate::operators::materialized_table::{
     CommitSource, FollowedTables, MaterializedLookupTable, QuerySnapshot, ReadMode, Reader, Shape,
     ShardWriter, TableChangelogOperator, TableSource,
@@ -18,6 +19,7 @@ use crate::operators::materialized_table::{
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::{Implementation, PhysicalNode, SourceSpec, State};
+use crate::physical::watermark::CommitWatermark;
 use crate::plan::changelog::ChangelogMode;
 use crate::plan::digest::{fields_text, fingerprint, table_text};
 use crate::plan::{Plan, Table};
@@ -142,10 +144,16 @@ impl Lowering<'_> {
             table.path[2],
             if matches!(reads, ReadMode::Keys(_)) { "Lookup" } else { "Source" }
         );
-        let source = Arc::new(TableSource { reader, reads });
-        let node = self
-            .source_node(plan, OperatorKind::Source, SourceSpec::new(source))
-            .with_state(meaning::of_source(table));
+        let mut source = SourceSpec::new(Arc::new(TableSource { reader, reads }));
+        // A snapshot needs no watermarks: none of its rows is late, and its end closes all windows.
+        if let Some(watermark) = table.watermark.as_ref().filter(|_| table.is_changelog()) {
+            let read_position = |column: usize| read.iter().position(|at| *at == column).unwrap_or(0);
+            let expression = self.compile(&watermark.expression.remap_columns(&read_position))?;
+            let is_waited_for = self.usage.waits_for_watermarks;
+            source.watermarks =
+                Some(Arc::new(CommitWatermark::new(null_on_error(expression), is_waited_for)));
+        }
+        let node = self.source_node(plan, OperatorKind::Source, source).with_state(meaning::of_source(table));
         let stream = self.start(PhysicalNode { name, ..node }, 1);
         if !table.is_changelog() {
             return Ok(stream);

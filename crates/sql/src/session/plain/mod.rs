@@ -5,7 +5,9 @@
 //!   … AS; `created_table`: the table to drop if that fails
 //! - `prepared`: writes that are planned once for many executions; `direct_query`: their rows; `projection`:
 //!   their expressions
-//! - `write`: runs a planned write; `transaction`: commits one or more writes
+//! - `write`: a planned write; `input`: its rows; `change`: applies them; `identity`: generated values;
+//!   `constraints`: checks, unique keys and foreign keys
+//! - `transaction`: one or more writes; `open_tables`: their commit
 //! - `staging`: the tables that a transaction has dropped or replaced
 //!
 //! A session without a cluster runs each write itself. A cluster's session returns the write as a
@@ -14,8 +16,13 @@
 //! Invariant: rows are deleted only by a write, or with their table. A table that has rows cannot be altered.
 
 mod binding;
+mod change;
+mod constraints;
 mod created_table;
 mod direct_query;
+mod identity;
+mod input;
+mod open_tables;
 mod planning;
 mod prepared;
 mod projection;
@@ -40,12 +47,13 @@ use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::sql_state::SqlState;
 
 pub(super) use self::binding::bind_write;
+pub use self::change::{CopyError, WriteOutcome};
 pub use self::created_table::CreatedTable;
 pub use self::prepared::{PreparedWrite, WriteArguments};
 pub(super) use self::scope::PlainScope;
 pub use self::staging::SessionObjects;
 pub use self::transaction::Transaction;
-pub use self::write::{CopyError, PlannedWrite, write_summary};
+pub use self::write::{PlannedWrite, write_summary};
 use super::{MaterializedTableMode, PlannedJob, Result, Session, StatementResult, tables};
 use crate::catalog::plain::Storage;
 use crate::catalog::{CatalogObject, CatalogSnapshot, ObjectPath, permanent_path};
@@ -84,8 +92,8 @@ pub(super) struct PlainTables {
     /// The cluster's tables for which writes were planned since its catalog was loaded.
     written: BTreeSet<TableName>,
     requests: BTreeMap<(String, String), RowsRequest>,
-    /// Whether the table with the uncommitted writes has been dropped.
-    has_dropped_written_table: bool,
+    /// The tables with uncommitted writes that have been dropped.
+    dropped_written_tables: Vec<TableKey>,
 }
 
 impl PlainTables {
@@ -184,7 +192,7 @@ impl Session {
     #[doc(hidden)]
     pub fn read_within(&mut self, transaction: &Transaction) {
         self.plain.rows.uncommitted = transaction.uncommitted();
-        self.plain.has_dropped_written_table = false;
+        self.plain.dropped_written_tables.clear();
     }
 
     /// Plans the job that holds the rows of a plain table.
@@ -234,12 +242,7 @@ impl Session {
         let is_in_cluster = self.started_tables().contains(&name) || self.plain.written.contains(&name);
         key.1 == Storage::Cluster && is_in_cluster
             || self.plain.rows.local.has_rows(key)
-            || self.uncommitted_table() == Some(key)
-    }
-
-    /// The table to which the open transaction has written.
-    fn uncommitted_table(&self) -> Option<&TableKey> {
-        self.plain.rows.uncommitted.as_ref().map(|(key, _)| key)
+            || self.plain.rows.uncommitted.contains_key(key)
     }
 
     /// Runs the write that a statement has planned, unless the caller is to run it.
@@ -251,9 +254,8 @@ impl Session {
 
         configure_memory(&self.config);
         let created = write.created_table();
-        let verb = write.verb();
-        match write.run(&LocalHost(self.plain.interrupt.clone())) {
-            Ok(rows) => Ok(StatementResult::Ok(write_summary(verb, rows))),
+        match write.run_for_result(&LocalHost(self.plain.interrupt.clone()), self.context().time_zone) {
+            Ok(result) => Ok(result),
             Err(reason) => {
                 created.map_or(Ok(()), |table| self.drop_created(&table))?;
                 Err(to_validation_error(reason))
@@ -295,12 +297,14 @@ impl Session {
             };
             keys.extend(self.catalog.own_objects().into_iter().filter_map(key));
         }
-        keys.extend(self.uncommitted_table().cloned());
+        keys.extend(self.plain.rows.uncommitted.keys().cloned());
         keys
     }
 
     fn discard_rows(&mut self, key: &TableKey) -> Result<()> {
-        self.plain.has_dropped_written_table |= self.uncommitted_table() == Some(key);
+        if self.plain.rows.uncommitted.contains_key(key) {
+            self.plain.dropped_written_tables.push(key.clone());
+        }
         self.plain.rows.local.remove(key).map_err(to_validation_error)?;
         if key.1 != Storage::Cluster {
             return Ok(());

@@ -13,12 +13,19 @@ use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::binding::bind_write;
+use super::change::{Change, Conflict};
+use super::constraints::{CheckedTable, Constraints};
+use super::identity::Generator;
+use super::input::{BatchSender, Query, Rows};
+use super::open_tables::Target;
 use super::projection::{Projection, compile_over};
-use super::write::{BatchSender, Change, Conflict, PlannedWrite, Query, Rows, Target};
+use super::write::PlannedWrite;
 use super::{table_name, to_validation_error};
 use crate::analysis::table_keys::shape as table_shape;
 use crate::binder::Binder;
-use crate::binder::write::{BoundWrite, ConflictAction, postgres_statement};
+use crate::binder::write::{
+    BoundConstraints, BoundWrite, ConflictAction, GeneratedColumn, Returning, postgres_statement,
+};
 use crate::catalog::plain::Storage;
 use crate::config;
 use crate::error::SqlError;
@@ -111,7 +118,7 @@ impl Session {
             self.reset_statement_state();
             let ctx = self.context();
             let names = self.resolver(&ctx);
-            let binder = Binder::new(&names, &ctx);
+            let mut binder = Binder::new(&names, &ctx);
             let (bound, fields) = binder.plain_copy(binder.postgres_target(table, "COPY FROM")?, columns)?;
             Ok((self.planned_write(&bound, Rows::None)?, fields))
         })?
@@ -191,14 +198,62 @@ impl Session {
         let scans_table =
             |plan: &&Plan| matches!(&plan.node, Node::Scan { table: read, .. } if read.path == table.path);
         let reads_table = bound.query.iter().any(|query| query.nodes_with_lookups().iter().any(scans_table));
+
+        let generator = |GeneratedColumn { column, identity, condition }: &GeneratedColumn| {
+            Ok(Generator {
+                column: *column,
+                identity: *identity,
+                condition: compile_over(condition, width, ctx)?,
+            })
+        };
+        let returning = |Returning { fields, values }: &Returning| {
+            Projection::new(values, fields, width, ctx).map(|projection| (fields.clone(), projection))
+        };
+        let constraints = self.compile_constraints(bound, ctx)?;
+        let reads_keys = !constraints.unique_keys.is_empty() || !constraints.incoming.is_empty();
         Ok(Arc::new(Change {
-            target: self.write_target(table)?,
-            needs_lock: reads_table || !matches!(on_conflict, Conflict::Fail),
+            constraints,
+            needs_lock: reads_table || reads_keys || !matches!(on_conflict, Conflict::Fail),
             truncates: bound.truncates,
             deleted: bound.deleted.as_ref().map(project).transpose()?,
             inserted: bound.inserted.as_ref().map(project).transpose()?,
+            generators: bound.generated.iter().map(generator).collect::<Result<_>>()?,
             on_conflict,
+            conflict_keys: bound.conflict_keys.clone(),
+            returning: bound.returning.as_ref().map(returning).transpose()?,
         }))
+    }
+
+    fn compile_constraints(&self, write: &BoundWrite, ctx: &EvalContext) -> Result<Constraints> {
+        let BoundConstraints { tables: bound_tables, unique_keys, outgoing, incoming } =
+            Binder::new(&self.resolver(ctx), ctx).constraints(write)?;
+
+        let mut tables = Vec::new();
+        for bound in bound_tables {
+            let checks = bound
+                .checks
+                .into_iter()
+                .map(|(name, condition)| Ok((name, compile_over(&condition, 0, ctx)?)));
+            tables.push(CheckedTable {
+                target: self.write_target(&bound.table)?,
+                checks: checks.collect::<Result<_>>()?,
+            });
+        }
+        Ok(Constraints { tables, unique_keys, outgoing, incoming })
+    }
+
+    /// The columns of a write's `RETURNING` clause, if it has one.
+    ///
+    /// # Errors
+    /// When the statement is invalid.
+    #[doc(hidden)]
+    pub fn describe_write(&mut self, statement: &Statement) -> Result<Option<Vec<Field>>> {
+        self.reset_statement_state();
+        self.in_batch_or_streaming_mode(|session| {
+            let ctx = session.context();
+            let bound = bind_write(&mut Binder::new(&session.resolver(&ctx), &ctx), statement)?;
+            Ok(bound.and_then(|bound| bound.returning).map(|returning| returning.fields))
+        })
     }
 
     fn write_target(&self, table: &Table) -> std::result::Result<Target, SqlError> {

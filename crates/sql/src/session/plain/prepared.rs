@@ -16,8 +16,10 @@ use arrow::datatypes::SchemaRef;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind, to_arrow_schema};
 
 use super::binding::bind_write;
+use super::change::Change;
 use super::direct_query::DirectQuery;
-use super::write::{Change, PlannedWrite, Rows};
+use super::input::Rows;
+use super::write::PlannedWrite;
 use crate::binder::Binder;
 use crate::binder::write::{BoundWrite, ConflictAction};
 use crate::expr::live_config::reads_config;
@@ -108,7 +110,7 @@ impl PreparedWrite {
     /// Returns the write for one execution. Returns `None` if the arguments have other types, or the plan belongs
     /// to another session. The caller must discard the plan when a table or a setting changes.
     pub fn bind(&self, arguments: &WriteArguments, session: &Session) -> Option<PlannedWrite> {
-        if !Arc::ptr_eq(&self.change.target.store, &session.plain.rows.local) {
+        if !Arc::ptr_eq(&self.change.target().store, &session.plain.rows.local) {
             return None;
         }
 
@@ -172,6 +174,11 @@ impl Session {
 /// Whether the expressions of a write are within the limits, and can serve any values of their arguments.
 fn is_reusable(bound: &BoundWrite) -> bool {
     let mut exprs: Vec<&ScalarExpr> = bound.inserted.iter().chain(&bound.deleted).flatten().collect();
+    let returned = bound.returning.iter().flat_map(|returning| &returning.values);
+    if returned.clone().any(reads_argument) {
+        return false;
+    }
+    exprs.extend(returned);
     if let ConflictAction::Update { columns, condition } = &bound.on_conflict {
         exprs.extend(columns.iter().chain(condition));
     }

@@ -4,7 +4,7 @@
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::queryable::{Directory, TableName};
 
-use super::{key_of, table_name};
+use super::{Transaction, key_of, table_name};
 use crate::catalog::plain::Storage;
 use crate::catalog::{Catalog, DEFAULT_CATALOG, ObjectPath, permanent_path};
 use crate::config::max_plain_table_bytes;
@@ -39,10 +39,12 @@ impl Session {
         saved.tables.keys().any(|key| !current.contains_key(key))
     }
 
-    /// Whether the table with the transaction's uncommitted writes has been dropped. The caller must then
-    /// discard these writes.
-    pub fn has_dropped_written_table(&self) -> bool {
-        self.plain.has_dropped_written_table
+    /// Discards a transaction's writes to the tables that the last statement has dropped. Returns whether it had any.
+    pub fn discard_writes_to_dropped_tables(&mut self, transaction: &mut Transaction) -> bool {
+        let dropped = std::mem::take(&mut self.plain.dropped_written_tables);
+        dropped.iter().for_each(|table| transaction.discard(table));
+        self.read_within(transaction);
+        !dropped.is_empty()
     }
 
     /// Sets the staged names, and releases the rows of the tables that are no longer staged.
