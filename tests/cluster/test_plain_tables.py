@@ -117,7 +117,7 @@ def test_transactions_are_honoured_or_rejected_by_name(host, db):
             second.commit()
 
         for statements, state in [
-            (["INSERT INTO a VALUES (2)", "INSERT INTO b VALUES (2)"], "0A000"),
+            (["INSERT INTO b VALUES (2)", "INSERT INTO a VALUES (1)"], "23505"),
             (["INSERT INTO a VALUES (2)", "FLUSH"], "0A000"),
             (["INSERT INTO a VALUES (2)", "SAVEPOINT s", "INSERT INTO a VALUES (3)", "ROLLBACK TO s"], "0A000"),
             (["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "INSERT INTO a VALUES (2)"], "0A000"),
