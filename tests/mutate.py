@@ -43,14 +43,15 @@ def main(below, mutations, build, arguments=(), timeout_s=120, **environment):
     environment = {**os.environ, "CARGO_TARGET_DIR": target, "RUST_BACKTRACE": "0", **environment}
     passed = failed = 0
     with tempfile.TemporaryDirectory() as folder:
-        for name in ("Cargo.toml", "Cargo.lock", "crates"):
-            source = os.path.join(ROOT, name)
-            copy = shutil.copytree if os.path.isdir(source) else shutil.copy
-            copy(source, os.path.join(folder, name))
+        if not check:
+            for name in ("Cargo.toml", "Cargo.lock", "crates"):
+                source = os.path.join(ROOT, name)
+                copy = shutil.copytree if os.path.isdir(source) else shutil.copy
+                copy(source, os.path.join(folder, name))
         for name, file, old, new in mutations:
             if only and not re.search(only, name):
                 continue
-            path = os.path.join(folder, below, file)
+            path = os.path.join(ROOT if check else folder, below, file)
             with open(path) as f:
                 text = f.read()
             if text.count(old) != 1:

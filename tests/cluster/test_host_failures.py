@@ -89,7 +89,7 @@ class HostCluster:
         while not condition():
             if time.monotonic() > start + seconds:
                 fail(f"{what}: not within {seconds} s; logs are in {self.directory}")
-            time.sleep(0.01)
+            time.sleep(min(0.01 + (time.monotonic() - start) / 10, 0.3))
         return time.monotonic() - start
 
 

@@ -34,6 +34,7 @@ def resident_mib(process):
 def test_many_jobs_and_tables(parameters, directory):
     args = parameters(jobs=1000, tables=1000)
     cluster = Cluster(args.binary, f"keeper:{args.binary}", directory, slots=args.jobs // 3 + 2, session_ms=20_000)
+    cluster.max_poll_interval_s = 0.01
 
     def ask(path, body=None, method=None, name=None):
         leader = name or "jm0"

@@ -89,10 +89,16 @@ def cleanup(directory: str) -> Iterator[contextlib.ExitStack]:
         yield stack
 
 
+@pytest.fixture(scope="session")
+def postgres_template() -> Iterator[Postgres]:
+    with tempfile.TemporaryDirectory(prefix="streamkeeper-test-") as path:
+        yield Postgres(path)
+
+
 @pytest.fixture(scope="module")
-def postgres(request: pytest.FixtureRequest) -> Iterator[Postgres]:
+def postgres(request: pytest.FixtureRequest, postgres_template: Postgres) -> Iterator[Postgres]:
     with scratch_directory(request) as path, contextlib.ExitStack() as stack:
-        server = Postgres(path)
+        server = Postgres(path, template=postgres_template)
         stack.callback(server.stop)
         server.start()
         yield server

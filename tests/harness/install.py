@@ -193,7 +193,7 @@ def pip_target(name: str, *arguments: str) -> None:
     target = FOREIGN / name
     if not (target / "complete").exists():
         shutil.rmtree(target, ignore_errors=True)
-        run(sys.executable, "-m", "pip", "install", "-q", "--timeout", 60, "--no-cache-dir", "--no-deps", "--target", target, *arguments)
+        run(sys.executable, "-m", "pip", "install", "-q", "--timeout", 60, "--no-cache-dir", "--no-compile", "--no-deps", "--target", target, *arguments)
         (target / "complete").touch()
 
 

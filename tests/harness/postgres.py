@@ -12,14 +12,18 @@ from server import free_port
 class Postgres:
     user = "postgres"
 
-    def __init__(self, directory, programs=None):
+    def __init__(self, directory, programs=None, template=None):
+        """`template` is a server that has never run. Copying its files is cheaper than `initdb`, but repeats its system identifier."""
         self.programs = programs or max(glob.glob("/usr/lib/postgresql/*/bin"))
         self.directory, self.port = directory, free_port()
         self.url = f"jdbc:postgresql://127.0.0.1:{self.port}/postgres"
         if os.getuid() == 0:
             user = pwd.getpwnam("postgres")
             os.chown(directory, user.pw_uid, user.pw_gid)
-        self.control("initdb", "-A", "trust", "-U", "postgres")
+        if template:
+            subprocess.run(["cp", "-a", f"{template.directory}/data", directory], check=True)
+        else:
+            self.control("initdb", "--no-sync", "-A", "trust", "-U", "postgres")
 
     def control(self, program, *arguments):
         command = [f"{self.programs}/{program}", "-D", f"{self.directory}/data", *arguments]

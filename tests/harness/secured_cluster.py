@@ -1,6 +1,8 @@
 """A cluster with one user per role, and authenticated requests to its JobManagers."""
 
 import base64
+import hashlib
+import hmac
 import http.client
 import os
 import subprocess
@@ -9,18 +11,34 @@ from processes import Cluster
 
 ROLES = ["see", "operate", "administer"]
 PASSWORD = "open sesame"
+# The minimum of RFC 7677. With the default of `user add`, a connection costs more than most statements.
+CHEAP_ITERATIONS = 4096
+
+
+def cheap_password_hash() -> str:
+    """The SCRAM-SHA-256 hash of `PASSWORD`, in the format of the users file."""
+    salt = os.urandom(16)
+    salted_password = hashlib.pbkdf2_hmac("sha256", PASSWORD.encode(), salt, CHEAP_ITERATIONS)
+    stored_key = hashlib.sha256(hmac.digest(salted_password, b"Client Key", "sha256")).digest()
+    server_key = hmac.digest(salted_password, b"Server Key", "sha256")
+    fields = [base64.b64encode(field, b"./").decode().rstrip("=") for field in (salt, stored_key + server_key)]
+    return "$".join(["", "scram-sha-256", str(CHEAP_ITERATIONS), *fields])
 
 
 class SecuredCluster(Cluster):
     """Two JobManagers without TaskManagers, unless more are asked for. Each role has a user of its name; `more` are users who may see."""
 
-    def __init__(self, binary, directory, more=(), **sizes):
+    def __init__(self, binary, directory, more=(), cheap_hashes=True, **sizes):
         self.users = f"{directory}/users"
         sizes = {"job_managers": 2, "task_managers": 0, **sizes}
         super().__init__(binary, f"keeper:{binary}", directory, keys=[f"security.rest.users={self.users}"], **sizes)
-        for role in ROLES:
-            subprocess.run([binary, "user", "add", role, "--role", role, "--file", self.users],
-                           input=PASSWORD + "\n", text=True, check=True, capture_output=True, timeout=60)
+        if cheap_hashes:
+            with open(os.open(self.users, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
+                file.writelines(f"{role}:{role}:{cheap_password_hash()}\n" for role in ROLES)
+        else:
+            for role in ROLES:
+                subprocess.run([binary, "user", "add", role, "--role", role, "--file", self.users],
+                               input=PASSWORD + "\n", text=True, check=True, capture_output=True, timeout=60)
         with open(self.users) as file:
             kept = next(line.split(":", 2)[2] for line in file if line.startswith("see:"))
         with open(self.users, "a") as file:

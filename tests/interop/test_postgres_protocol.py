@@ -317,7 +317,7 @@ def test_tls(host):
                     ["pkcs12", "-export", "-in", certificate, "-inkey", key, "-out", store, "-passout", "pass:of-the-store"]):
         subprocess.run(["openssl", *command], check=True, capture_output=True, timeout=60)
     keys = [f"security.ssl.rest.{key}" for key in ("enabled=true", f"keystore={store}", "keystore-password=of-the-store", f"truststore={certificate}")]
-    own = PostgresCluster(host.binary, f"{host.directory}/tls", keys, job_managers=1, task_managers=1, slots=4)
+    own = PostgresCluster(host.binary, f"{host.directory}/tls", keys, cheap_hashes=False, job_managers=1, task_managers=1, slots=4)
     verified = f"{own.url('jm0')}?sslmode=verify-full&sslrootcert={certificate}"
 
     def answers(_):

@@ -125,7 +125,7 @@ def load(binary, module_directory):
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard_limit, 4096), hard_limit))
     users = [f"user{number}" for number in range(5 * LOOKS)]
-    cluster = SecuredCluster(binary, module_directory, more=users, job_managers=1)
+    cluster = SecuredCluster(binary, module_directory, more=users, cheap_hashes=False, job_managers=1)
     try:
         cluster.start_all()
         yield LoadTest(cluster, iter(users))

@@ -11,6 +11,7 @@ import urllib.request
 ELEMENT = "element-6066-11e4-a52e-4f735466cecf"
 FLAGS = ["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update",
          "--disable-sync"]
+MAX_TYPED_CHARACTERS = 20
 
 # One atomic script, because the page may be re-rendered at any time.
 VISIBLE = """((xpath) => {
@@ -68,7 +69,7 @@ class Browser:
                 return found
             if time.monotonic() > end:
                 raise RuntimeError(f"not within {seconds} s: {what}")
-            time.sleep(0.05)
+            time.sleep(0.2)
 
     def run(self, script, *arguments):
         return self.call("POST", "/execute/async", {"script": script, "args": list(arguments)})
@@ -105,8 +106,9 @@ class Browser:
     def write(self, xpath, text):
         """Replaces what is in a field."""
         element = self.wait(xpath, lambda: self.find(xpath))[-1]
-        self.js("arguments[0].value = ''", element)
-        self.call("POST", f"/element/{element[ELEMENT]}/value", {"text": text})
+        # Each keystroke renders a frame, so only the end of a long text is typed.
+        self.js("arguments[0].value = arguments[1]", element, text[:-MAX_TYPED_CHARACTERS])
+        self.call("POST", f"/element/{element[ELEMENT]}/value", {"text": text[-MAX_TYPED_CHARACTERS:]})
 
     def keys(self, *keys):
         """Presses keys one after the other, wherever the focus is."""

@@ -32,7 +32,7 @@ fi
 
 if wants clients && [ ! -e "$dir/rest-venv/complete-1" ]; then
     python3 -m venv --clear "$dir/rest-venv"
-    again "$dir/rest-venv/bin/pip" install -q --timeout 60 flink-job-manager-api==1.0.2 schemathesis==4.32.5
+    again "$dir/rest-venv/bin/pip" install -q --timeout 60 --no-compile flink-job-manager-api==1.0.2 schemathesis==4.32.5
     touch "$dir/rest-venv/complete-1"
 fi
 
@@ -40,7 +40,7 @@ fi
 if wants flink && [ ! -e "$dir/flink/complete-2.3.0" ]; then
     rm -rf "$dir/flink"
     [ -x "$dir/venv/bin/pip" ] || python3 -m venv "$dir/venv"
-    again "$dir/venv/bin/pip" install -q --timeout 60 --no-cache-dir --no-deps --only-binary :all: --python-version 3.11 \
+    again "$dir/venv/bin/pip" install -q --timeout 60 --no-cache-dir --no-compile --no-deps --only-binary :all: --python-version 3.11 \
         --platform manylinux2014_x86_64 --target "$dir/flink" apache-flink==2.3.0 apache-flink-libraries==2.3.0
     test -x "$dir/flink/pyflink/bin/flink"
     test -e "$dir/flink/pyflink/lib/flink-dist-2.3.0.jar"

@@ -55,6 +55,7 @@ def main():
     directory = tempfile.mkdtemp(prefix="budget-")
     slots = args.jobs // 3 + 2
     cluster = Cluster(args.binary, args.zookeeper or f"keeper:{args.binary}", directory, slots=slots, session_ms=10_000)
+    cluster.max_poll_interval_s = 0.01
     try:
         cluster.start_all()
         cluster.until("three TaskManagers", lambda: (cluster.ask("/overview") or {}).get("taskmanagers") == 3)

@@ -81,6 +81,7 @@ def main():
     args = parser.parse_args()
     directory = tempfile.mkdtemp(prefix="leader-kills-")
     cluster = Cluster(args.binary, args.zookeeper or f"keeper:{args.binary}", directory, session_ms=10_000)
+    cluster.max_poll_interval_s = 0.01
     try:
         cluster.start_all()
         cluster.until("a leader", lambda: cluster.ask("/overview"))

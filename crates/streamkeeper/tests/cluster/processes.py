@@ -17,6 +17,9 @@ import server  # noqa: E402
 
 
 class Cluster:
+    # Polling costs more CPU time than most jobs do, so `until` backs off to this interval. A benchmark lowers it.
+    max_poll_interval_s = 0.3
+
     def __init__(self, binary, zookeeper, directory, job_managers=2, task_managers=3, slots=2, session_ms=4000, keys=()):
         self.binary, self.directory = os.path.abspath(binary), directory
         os.makedirs(f"{directory}/logs", exist_ok=True)
@@ -110,7 +113,7 @@ class Cluster:
             found = condition()
             if found:
                 return found, time.monotonic() - start
-            time.sleep(0.01)
+            time.sleep(min(0.02 + (time.monotonic() - start) / 4, self.max_poll_interval_s))
         sys.exit(f"{what}: not within {seconds} s; logs are in {self.directory}/logs")
 
     def leading(self):
