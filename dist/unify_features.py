@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Keeps `cargo test -p CRATE` from rebuilding what `cargo test --workspace` has built.
 
-    dist/unify_features.py            # rewrites the dependencies of crates/test-features
-    dist/unify_features.py --check    # only lists the packages that would be built again
+    dist/unify_features.py                     # rewrites the dependencies of crates/test-features
+    dist/unify_features.py --check             # only lists the packages that would be built again
+    dist/unify_features.py --check --step 8    # checks `cargo build` and every eighth crate
 
 Cargo enables the features that the selected crates ask for, so each selection can need another build of `tokio` or
 `syn`, and of everything above them. `crates/test-features` asks for the features of the whole workspace. It is a
@@ -98,12 +99,13 @@ def unify(crates: list[str]) -> dict[Library, list[str]]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--check", action="store_true")
+    parser.add_argument("--step", type=int, default=1)
     arguments = parser.parse_args()
 
     packages = cargo_json("metadata", "--no-deps", "--format-version=1")["packages"]
     # The tests of a procedural macro are built for the host, where the features of the target do not apply.
     crates = [package["name"] for package in packages if package["targets"][0]["kind"] != ["proc-macro"]]
-    rebuilt = rebuilt_libraries(crates, resolved_features("--workspace")) if arguments.check else unify(crates)
+    rebuilt = rebuilt_libraries(crates[:: arguments.step], resolved_features("--workspace")) if arguments.check else unify(crates)
 
     for library, causes in sorted(rebuilt.items()):
         print(f"{library.package_id.split('#')[1]} is rebuilt by {', '.join(causes)}")

@@ -19,8 +19,9 @@ def has_unit_tests(source):
     return re.search(r"#\[(tokio::)?test\b", source) is not None
 
 
-def test_each_crate_resolves_the_features_of_the_workspace():
-    command = [sys.executable, ROOT / "dist/unify_features.py", "--check"]
+def test_each_crate_resolves_the_features_of_the_workspace(pytestconfig):
+    step = "1" if pytestconfig.option.long else "8"
+    command = [sys.executable, ROOT / "dist/unify_features.py", "--check", "--step", step]
     result = subprocess.run(command, capture_output=True, text=True, timeout=900, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
 

@@ -66,7 +66,8 @@ def test_only_changes_that_can_alter_a_row_are_backfilled(shop):
     shop.follows(a=TOTALS)
 
 
-@pytest.mark.parametrize("options", [[], pytest.param(["--set=table.plan.version=3"], marks=pytest.mark.nightly)], ids=["latest", "version-3"])
+@pytest.mark.nightly
+@pytest.mark.parametrize("options", [[], ["--set=table.plan.version=3"]], ids=["latest", "version-3"])
 def test_repeated_backfills_leave_other_sinks_alone(shop, options):
     """The job takes all slots of the cluster."""
     shop.run("-p", "2", *options, a=COPY, b=TOTALS)
@@ -92,6 +93,7 @@ def test_repeated_backfills_leave_other_sinks_alone(shop, options):
     shop.follows(b=TOTALS + "; SELECT -1, 0")
 
 
+@pytest.mark.nightly
 def test_tables_join_and_leave_the_reader_which_keeps_its_slot(shop):
     bonuses = "SELECT id, bonus FROM customers"
     slots = [f"{shop.schema}_orders"]
@@ -331,7 +333,8 @@ def test_files_and_tables_are_read_again(any_memory, shop):
         assert shop.holds("a", expected)
 
 
-@pytest.mark.parametrize("options", [{"source.monitor-interval": "100 ms"}, pytest.param({}, marks=pytest.mark.nightly)], ids=["monitored", "bounded"])
+@pytest.mark.nightly
+@pytest.mark.parametrize("options", [{"source.monitor-interval": "100 ms"}, {}], ids=["monitored", "bounded"])
 def test_backfill_is_refused_while_a_consumed_file_is_missing(shop, options):
     inbox = Path(shop.directory, "in")
     inbox.mkdir()
@@ -420,6 +423,7 @@ def test_transactions_stay_whole_unless_checkpoints_must_be_unaligned(shop, unal
     assert ("TransactionBuffer" in plan.stdout) == is_buffered
 
 
+@pytest.mark.nightly
 def test_unchanged_insert_keeps_the_state_that_it_has_shared(shop):
     shop.tables = shop.tables.replace("'postgres-cdc'", "'postgres-cdc', 'changelog-mode' = 'upsert'")
     shop.run(a=TOTALS, b=FILTERED)

@@ -16,6 +16,7 @@ import pytest
 
 from harness.checks import fail
 from harness.paths import PROGRAMS
+from harness.sampling import sampled
 from processes import Cluster
 
 SOON = {"for": "1 s"}
@@ -232,7 +233,7 @@ def poison(host):
 GROUPS = [[hot_key, slow_function, stuck_sink], [slow_disk, full_disk, lost_worker], [late_rows, poison, wrong_clock, little_memory]]
 
 
-@pytest.mark.parametrize("faults", GROUPS, ids=lambda faults: "-".join(fault.__name__ for fault in faults))
+@pytest.mark.parametrize("faults", sampled(GROUPS, 3), ids=lambda faults: "-".join(fault.__name__ for fault in faults))
 def test_root_cause_is_reported(parameters, directory, cleanup, faults):
     host = Host(parameters(default_rules=0), f"{directory}/cluster", task_managers=2)
     cleanup.callback(host.stop_all)

@@ -200,7 +200,7 @@ def run(args: SimpleNamespace, expected: list[str], wanted: int, round_number: i
 
 @pytest.mark.netns
 def test_jobs_survive_the_loss_of_a_host(parameters):
-    args = parameters(faults=(4, 100), jobs=3, rate=(1500, 700))
+    args = parameters(faults=(2, 100), jobs=(2, 3), rate=(1500, 700))
     expected = flights.undisturbed(args.binary)
     print(f"undisturbed: {len(expected)} rows", flush=True)
     took: dict[str, list] = collections.defaultdict(list)

@@ -81,6 +81,7 @@ def restart(cluster, *names):
         cluster.start(name)
 
 
+@pytest.mark.nightly
 def test_modules_survive_restarts_leader_changes_and_upgrades(cluster, directory):
     # A cancelled job keeps its files for as long as its checkpoint.
     script = "SET 'execution.checkpointing.retention-after-cancel' = '0 s';" + FUNCTION + JOB.format(out=f"{directory}/out", call="scale(n)")

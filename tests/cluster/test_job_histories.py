@@ -19,7 +19,7 @@ def check_histories(parameters, directory, postgres):
 
 
 def test_jdbc(check_histories):
-    check_histories(outputs.JDBC, ("0..4", "0..830"))
+    check_histories(outputs.JDBC, ("0..1", "0..830"))
 
 
 @pytest.mark.nightly

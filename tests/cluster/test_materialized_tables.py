@@ -20,7 +20,6 @@ from harness.postgres_cluster import PostgresCluster, has
 from harness.postgres_drivers import connect, outcome
 from harness.secured_cluster import PASSWORD
 
-ACCOUNTS = 20_000
 BALANCES = """MATERIALIZED TABLE balances (PRIMARY KEY (account) NOT ENFORCED) FRESHNESS = INTERVAL '1' SECOND AS
     SELECT account, SUM(amount) AS balance, COUNT(*) AS entries
     FROM (SELECT payer AS account, -amount AS amount FROM transfers UNION ALL SELECT payee, amount FROM transfers) GROUP BY account"""
@@ -29,12 +28,13 @@ BALANCES = """MATERIALIZED TABLE balances (PRIMARY KEY (account) NOT ENFORCED) F
 class Bank:
     """The cluster, and what its table must come to."""
 
-    def __init__(self, host, seed):
+    def __init__(self, host, seed, accounts):
+        self.accounts = accounts
         self.host, self.random, self.files = host, random.Random(seed), 0
         self.balances, self.entries = collections.Counter(), collections.Counter()
 
     def transfers(self, count):
-        rows = [{"payer": self.random.randrange(ACCOUNTS), "payee": self.random.randrange(ACCOUNTS), "amount": self.random.randrange(1000)}
+        rows = [{"payer": self.random.randrange(self.accounts), "payee": self.random.randrange(self.accounts), "amount": self.random.randrange(1000)}
                 for _ in range(count)]
         for row in rows:
             self.balances[row["payer"]] -= row["amount"]
@@ -42,9 +42,9 @@ class Bank:
             self.entries.update([row["payer"], row["payee"]])
         return rows
 
-    def pay(self, count=2_000):
+    def pay(self):
         self.files += 1
-        self.host.add_file("transfers", f"file-{self.files}", self.transfers(count))
+        self.host.add_file("transfers", f"file-{self.files}", self.transfers(self.accounts // 10))
 
     def sql(self, statement, **who):
         with connect(self.host.url("jm1", "jm0", **who)) as connection:
@@ -94,7 +94,7 @@ def tls(directory):
 
 def create(bank):
     for statement in [
-        bank.host.folder("transfers", "payer INT NOT NULL, payee INT NOT NULL, amount BIGINT", bank.transfers(30_000)),
+        bank.host.folder("transfers", "payer INT NOT NULL, payee INT NOT NULL, amount BIGINT", bank.transfers(bank.accounts * 3 // 2)),
         "SET 'parallelism.default' = '2'; CREATE " + BALANCES,
         # Without a key, and with equal rows.
         "CREATE MATERIALIZED TABLE debts AS SELECT balance / 100 AS hundreds FROM balances WHERE balance < 0",
@@ -187,9 +187,9 @@ def end(bank):
 @pytest.mark.needs("psql")
 def test_reads_are_consistent_through_the_lifecycle(parameters, directory):
     pytest.importorskip("psycopg")
-    args = parameters(kills=(1, 20))
-    host = PostgresCluster(args.binary, f"{directory}/cluster", keys=["taskmanager.memory.managed.size=1m", *tls(directory)], task_managers=2, slots=4)
-    bank = Bank(host, args.seed)
+    args = parameters(kills=(1, 20), accounts=(5_000, 20_000), memory=("256k", "1m"))
+    host = PostgresCluster(args.binary, f"{directory}/cluster", keys=[f"taskmanager.memory.managed.size={args.memory}", *tls(directory)], task_managers=2, slots=4)
+    bank = Bank(host, args.seed, args.accounts)
     reader = Reader(bank)
     try:
         host.start_all()

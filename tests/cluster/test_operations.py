@@ -7,7 +7,7 @@ from harness.scripts import run_python
 
 
 def test_rescale_and_upgrade_under_kills(parameters):
-    args = parameters(steps=(8, 50), rate=(800, 400))
+    args = parameters(steps=(5, 50), rate=(1100, 400))
     run_python(CLUSTER_SCRIPTS / "operations.py", args.binary, "--steps", args.steps, "--rate", args.rate, "--seed", args.seed)
 
 

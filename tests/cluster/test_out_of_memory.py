@@ -52,6 +52,7 @@ def rows(cluster, job):
     return max(subtask["metrics"].get("numRecordsIn", 0) for subtask in subtasks(cluster, job))
 
 
+@pytest.mark.nightly
 def test_only_the_greedy_job_fails(binary, directory, cleanup):
     keys = ["taskmanager.memory.managed.size=128m", f"io.tmp.dirs={directory}"]
     cluster = Cluster(binary, f"keeper:{binary}", directory, job_managers=1, task_managers=1, slots=2, keys=keys)

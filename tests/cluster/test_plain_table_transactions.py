@@ -158,7 +158,7 @@ def random_transaction(rng):
 
 @pytest.mark.needs("postgres")
 def test_random_reloads_have_postgresqls_results(host, postgres, parameters):
-    args = parameters(transactions=(25, 1000))
+    args = parameters(transactions=(8, 1000))
     rng = random.Random(args.seed)
     oracle_url = f"postgresql://postgres@127.0.0.1:{postgres.port}/postgres"
     with connect(oracle_url, prepare_threshold=None) as oracle, connect(host.url(), prepare_threshold=None) as db:

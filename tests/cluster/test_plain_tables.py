@@ -298,7 +298,7 @@ class Writer(threading.Thread):
 
 def test_no_acknowledged_write_is_lost_or_repeated_through_kills(host, parameters):
     # With the ballast, the table is large enough for incremental checkpoints.
-    args = parameters(rounds=(1, 8), ballast=(0, 50_000))
+    args = parameters(rounds=(1, 8), ballast=(0, 50_000), victim_step=(3, 1))
     with connect(host.url("jm0")) as db:
         db.execute("CREATE TABLE log (writer int, serial int, part int); CREATE TABLE counter AS SELECT 0 AS n")
         db.execute("CREATE MATERIALIZED VIEW parts AS SELECT writer, serial, count(*) AS n FROM log GROUP BY writer, serial")
@@ -317,7 +317,7 @@ def test_no_acknowledged_write_is_lost_or_repeated_through_kills(host, parameter
             writer.start()
         for _ in range(args.rounds):
             everything = list(host.running)
-            victims = [[name] for name in everything] + [everything]
+            victims = [[name] for name in everything[:: args.victim_step]] + [everything]
             for names in rng.sample(victims, len(victims)):
                 await_progress()
                 time.sleep(rng.random() / 10)

@@ -10,14 +10,14 @@ APACHE = [pytest.mark.nightly, pytest.mark.needs("zookeeper")]
 
 @pytest.mark.parametrize("zookeeper_kind", ["keeper", pytest.param("apache39", marks=APACHE), pytest.param("apache38", marks=APACHE)])
 def test_kills_and_freezes(parameters, zookeeper_kind):
-    args = parameters(faults=(4, 200), rate=(3500, 1200))
+    args = parameters(faults=(2, 200), rate=(3500, 1200))
     server = [] if zookeeper_kind == "keeper" else ["--zookeeper", zookeeper_kind]
     run_python(CLUSTER_SCRIPTS / "chaos.py", args.binary, *server, "--faults", args.faults, "--rate", args.rate, "--seed", args.seed, "--verbose")
 
 
 @pytest.mark.needs("netns")
 def test_network_partitions(parameters):
-    args = parameters(cuts=(2, 30), rate=(1800, 600))
+    args = parameters(cuts=(1, 30), rate=(2400, 600))
     run_python(CLUSTER_SCRIPTS / "partitions.py", args.binary, "--cuts", args.cuts, "--rate", args.rate, "--seed", args.seed, "--verbose")
 
 

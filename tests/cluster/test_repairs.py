@@ -15,6 +15,7 @@ from harness.checks import until
 from harness.local_sql import sql_rows
 from harness.paths import ROOT
 from harness.repairs import Job, Standalone
+from harness.sampling import sampled
 
 psycopg = pytest.importorskip("psycopg")
 
@@ -536,7 +537,7 @@ REMEDIES = {
 }
 
 
-@pytest.mark.parametrize("name", REMEDIES)
+@pytest.mark.parametrize("name", sampled(REMEDIES, 3))
 def test_remedy_of_a_failure_works(new_job, name):
     remedy = REMEDIES[name]
     job = new_job(remedy.query, remedy.columns)

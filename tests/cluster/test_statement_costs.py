@@ -85,7 +85,7 @@ def write(db: Any, statement: str, values: dict[str, Any]) -> str:
 
 @pytest.mark.needs("postgres")
 def test_random_prepared_writes_have_postgresqls_results(db: Any, postgres: Any, parameters: Callable[..., SimpleNamespace]) -> None:
-    args = parameters(statements=(80, 1500))
+    args = parameters(statements=(25, 1500))
     rng = random.Random(args.seed)
     with connect(f"postgresql://postgres@127.0.0.1:{postgres.port}/postgres") as oracle:
         for server in (db, oracle):

@@ -98,6 +98,7 @@ def test_paimon_stores_all_types(binary: str, directory: str) -> None:
     assert JsonRunner(binary, settings(*downloaded("paimon"), flink=OLD_FLINK)).lines(script) == expected
 
 
+@pytest.mark.nightly
 def test_readers_lookups_and_sinks_run_their_own_copies(binary: str, directory: str) -> None:
     sql = SqlRunner(binary, settings(compile_ledger(Path(directory))))
     script = table("t", "n BIGINT, pt AS PROCTIME()", "unshared") + table("d", "n BIGINT", "unshared") + table("o", "n BIGINT", "ledger", path=directory)

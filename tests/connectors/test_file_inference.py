@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from harness.sampling import sampled
+
 pytest.importorskip("pyarrow")
 pytest.importorskip("fastavro")
 
@@ -161,7 +163,7 @@ def is_same(found: Any, written: Any) -> bool:
     return bool(found == (None if written is ... else written) or found == str(written))
 
 
-@pytest.mark.parametrize(("name", "form"), CASES)
+@pytest.mark.parametrize(("name", "form"), sampled(CASES, 3))
 def test_surprise_after_the_sample(parameters: Callable[..., SimpleNamespace], tmp_path: Path, name: str, form: str) -> None:
     settings, surprise = parameters(rounds=(1, 20)), SURPRISES[name]
     expected = surprise.late if surprise.expected is ... else surprise.expected

@@ -47,7 +47,7 @@ def runner(binary, kafka):
 
 def test_random_pipelines(binary, directory, postgres, kafka):
     """The long round is in tests/sql/test_pipelines.py."""
-    Round(binary, directory, postgres, KafkaSink, kafka).check("2900..2903")
+    Round(binary, directory, postgres, KafkaSink, kafka).check("2900..2901")
 
 
 def test_startup_modes_and_metadata(runner):

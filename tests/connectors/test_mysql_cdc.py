@@ -472,7 +472,7 @@ def strike(database: BinlogServer, cluster: Cluster, what: str, rng: random.Rand
 
 
 def test_copies_are_exact_under_faults(runner, parameters):
-    args = parameters(faults=(4, 50), rows=6000, chunk=40)
+    args = parameters(faults=(2, 50), rows=(2000, 6000), chunk=40)
     database, rng, counts, written = runner.database, random.Random(args.seed), collections.Counter(), collections.Counter()
     database.ask(TABLES.format(numbers=", ".join(f"({n + 1})" for n in range(args.rows))))
     orders, items = "name STRING, region STRING, amount BIGINT, note STRING", "shop INT, id BIGINT, price DECIMAL(10, 2), at TIMESTAMP(6)"

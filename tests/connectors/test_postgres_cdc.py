@@ -301,7 +301,7 @@ def test_server_shutdown_with_a_blocked_sink(runner, directory):
 
 
 def test_copies_are_exact_under_faults(runner, parameters, directory):
-    database, args = runner.database, parameters(faults=(4, 100), rows=30_000)
+    database, args = runner.database, parameters(faults=(2, 100), rows=(10_000, 30_000))
     rng, counts = random.Random(args.seed), collections.Counter()
     for statement in TABLES.format(rows=args.rows).strip().split(";\n"):
         database.ask(statement)

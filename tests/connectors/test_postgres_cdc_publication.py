@@ -216,7 +216,7 @@ def test_temporary_slot_survives_ddl_but_not_its_job(database, start):
 
 
 def test_random_mirrors_stay_equal_or_stop_with_the_cause(database, parameters, directory):
-    args = parameters(seeds=(3, 150))
+    args = parameters(seeds=(1, 150))
     outcomes = collections.Counter()
     with connect(f"postgresql://postgres@127.0.0.1:{database.port}/postgres", prepare_threshold=None) as connection:
         # Each version gets other seeds.

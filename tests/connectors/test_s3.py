@@ -293,6 +293,7 @@ def test_exactly_once_under_kills(runner, parameters):
                 # A kill before the first checkpoint has nothing to go on from.
                 end = time.monotonic() + 30
                 while not begun and time.monotonic() < end:
+                    time.sleep(0.05)
                     begun = any(key.endswith("/_latest") for key in runner.s3.keys("checkpoints/"))
                 time.sleep(rng.uniform(0.3, 1.3))
                 check(job.poll() is None, f"the job has ended early: {job.poll()}")
@@ -381,6 +382,7 @@ def test_restore_from_a_live_run_forks(runner):
             process.wait()
 
 
+@pytest.mark.nightly
 def test_cluster_checkpoints_and_savepoints(runner, parameters):
     """A cluster with all its checkpoints in S3, whose processes are killed; a savepoint there, and what it goes on to."""
     args = parameters(faults=(4, 50))

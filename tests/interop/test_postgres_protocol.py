@@ -346,6 +346,7 @@ def psql_reads(host, *names):
         yield ",".join(said.split()) if re.fullmatch(r"(\w+=\d+\n)*", said) else f"failed: {said}"
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("psql", "pgjdbc", "node-postgres")
 def test_clients_during_failover(host):
     """Each client reads again and again, at the leader as long as that lives; one more reads at the standby. Then a row changes."""

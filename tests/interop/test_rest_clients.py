@@ -9,8 +9,8 @@ CLIENTS_PYTHON = FOREIGN / "rest-venv/bin/python"
 
 
 @pytest.mark.needs("chromium")
-def test_web_ui(binary):
-    run_python(REST_SCRIPTS / "page.py", binary)
+def test_web_ui(binary, pytestconfig):
+    run_python(REST_SCRIPTS / "page.py", binary, *([] if pytestconfig.option.long else ["--short"]))
 
 
 @pytest.mark.needs("rest-clients")

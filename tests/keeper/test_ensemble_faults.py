@@ -199,7 +199,7 @@ MIXED = [pytest.mark.nightly, pytest.mark.needs("zookeeper")]
 
 @pytest.mark.parametrize("layout", ["k,k,k", pytest.param("k,k,apache39", marks=MIXED), pytest.param("k,apache38,k", marks=MIXED)])
 def test_histories_are_linearizable(parameters, layout):
-    run(parameters(layout=layout, faults=(8, 100), only=""))
+    run(parameters(layout=layout, faults=(4, 100), only=""))
 
 
 @pytest.mark.nightly

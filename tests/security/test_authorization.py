@@ -147,10 +147,10 @@ class Rights:
             expect_that(f"{method} {path} at {name} answers nobody {statuses[0]}", statuses[0] != 403)
             self.check(f"{method} {path} at {name}", self.manual.role(method, path), [status in (401, 403) for status in statuses])
 
-    def check_command(self, command):
+    def check_command(self, command, job_managers):
         if command not in self.manual.commands or command not in ARGUMENTS:
             return expect_that(f"`{command}` is not in docs/reference/rest.md, or has no arguments in this test", False)
-        for name in self.cluster.rest:
+        for name in job_managers:
             refused = []
             for user in EVERYBODY[:1] if command in LONG else EVERYBODY:
                 done = self.cluster.command(name, user, *command.split(), *ARGUMENTS[command])
@@ -196,7 +196,9 @@ def cluster(binary, module_directory):
         cluster.stop_all()
 
 
-def test_roles_match_the_manual(binary, cluster):
+def test_roles_match_the_manual(binary, cluster, parameters):
+    # The standby forwards commands to the leader. Routes are always checked at both.
+    job_managers = parameters(job_managers=("jm1", "jm0,jm1")).job_managers.split(",")
     begun = cluster.command("jm0", "operate", "run", "-e", SCRIPT, "--detached", "--job-id", A_JOB)
     if begun.returncode != 0:
         fail(f"run: {begun.stderr}")
@@ -204,7 +206,7 @@ def test_roles_match_the_manual(binary, cluster):
     rights, tried = Rights(cluster), [routes(), list(commands(binary))]
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         for done in [*(pool.submit(rights.check_route, *route) for route in tried[0]),
-                     *(pool.submit(rights.check_command, command) for command in tried[1])]:
+                     *(pool.submit(rights.check_command, command, job_managers) for command in tried[1])]:
             done.result()
     for command in set(rights.manual.commands) - set(tried[1]):
         expect_that(f"the manual has a command `{command}` that talks to no cluster", False)

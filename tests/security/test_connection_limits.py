@@ -14,6 +14,7 @@ import time
 import pytest
 
 from harness.checks import fail
+from harness.sampling import sampled
 from harness.secured_cluster import SecuredCluster
 
 # What people notice is a second, what a load balancer does not forgive a few. Test machines are busy.
@@ -141,10 +142,11 @@ def test_idle_connections(load):
     load.silent()
 
 
+@pytest.mark.nightly
 def test_slow_requests(load):
     load.slow()
 
 
-@pytest.mark.parametrize("source", ["127.0.0.2", "127.0.0.1"])
+@pytest.mark.parametrize("source", sampled(["127.0.0.1", "127.0.0.2"], 2))
 def test_password_guessing(load, source):
     load.guesses(source)

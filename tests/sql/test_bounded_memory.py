@@ -402,7 +402,7 @@ def run_case(args, case, data, directory, before_restore=lambda: None):
     return figures
 
 
-SHORT_ROUND = {"group-by", "first-row-backlog", "hop-many-slices", "over-batch", "order-by"}
+SHORT_ROUND = {"group-by", "first-row-backlog", "over-batch", "order-by"}
 
 
 @pytest.fixture(scope="module")

@@ -184,7 +184,7 @@ def run(binary, directory, script):
     return {row: count for row, count in counts.items() if count}
 
 
-@pytest.fixture(params=["batch", "streaming"])
+@pytest.fixture(params=[pytest.param("batch", marks=pytest.mark.nightly), "streaming"])
 def ours(request, binary, tmp_path):
     tables = declare_tables(tmp_path, request.param)
     return lambda query: run(binary, tmp_path, f"{tables} SET 'table.sql-dialect' = 'postgres'; {query}")

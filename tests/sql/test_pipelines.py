@@ -22,7 +22,7 @@ def check_pipelines(parameters, directory, postgres):
 
 
 def test_iceberg(check_pipelines):
-    check_pipelines(sinks.IcebergSink, ("100..112", "0..2700"))
+    check_pipelines(sinks.IcebergSink, ("100..104", "0..2700"))
 
 
 def test_metadata_update_of_a_row_with_a_null_join_key(binary, directory, postgres):
@@ -30,7 +30,7 @@ def test_metadata_update_of_a_row_with_a_null_join_key(binary, directory, postgr
 
 
 def test_jdbc(check_pipelines):
-    check_pipelines(sinks.JdbcSink, ("2700..2704", "2700..2800"))
+    check_pipelines(sinks.JdbcSink, ("2700..2702", "2700..2800"))
 
 
 def test_znodes(check_pipelines, binary):

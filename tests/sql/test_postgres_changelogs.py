@@ -10,6 +10,8 @@ import subprocess
 
 import pytest
 
+from harness.sampling import sampled
+
 COLUMNS = ("id", "g", "x", "y")
 STATISTICS = ("corr", "covar_samp", "regr_intercept", "regr_r2")
 QUERIES = {
@@ -56,8 +58,7 @@ def final_rows(directory):
     return {row: count for row, count in counts.items() if count}
 
 
-@pytest.mark.parametrize("memory", ["64mb", "1b"])
-@pytest.mark.parametrize("name", QUERIES)
+@pytest.mark.parametrize(("name", "memory"), sampled([(name, memory) for name in QUERIES for memory in ("64mb", "1b")], 3))
 def test_restored_job_ends_with_the_rows_of_postgres(binary, postgres, tmp_path, parameters, name, memory):
     given = parameters(changes=(300, 3000))
     events, rows = history(given.seed, given.changes)

@@ -16,6 +16,7 @@ import pytest
 
 from harness.postgres import Postgres
 from harness.postgres_generator import AGGREGATES, SCALARS, WINDOWS, Generator
+from harness.sampling import sampled
 from server import free_port
 
 ZONES = ["Europe/Berlin", "America/New_York", "UTC"]
@@ -268,7 +269,7 @@ QUERIES = [
 ]
 
 
-@pytest.mark.parametrize("query", QUERIES + MAINTAINED, ids=lambda query: query[:60])
+@pytest.mark.parametrize("query", QUERIES + sampled(MAINTAINED, 4), ids=lambda query: query[:60])
 def test_query(clients: tuple[Client, Client], query: str) -> None:
     ours, theirs = clients
     for client in clients:

@@ -197,20 +197,20 @@ def compare(args, directory, *, flink_jars=None, kills=False, wide=False, styles
 
 
 def test_parallelism_and_batch_mode(parameters, directory):
-    compare(parameters(seeds=("0..16", "0..5000")), directory)
+    compare(parameters(seeds=("0..8", "0..5000")), directory)
 
 
 def test_qualifying_aliasing_wrapping_and_widening(parameters, directory):
     """Metamorphic checks: the way in which a query is written does not change its rows."""
-    compare(parameters(seeds=("0..6", "0..1000")), directory, styles=True)
+    compare(parameters(seeds=("0..2", "0..1000")), directory, styles=True)
 
 
 def test_many_batches_at_high_parallelism(parameters, directory):
-    compare(parameters(seeds=("0..2", "0..200")), directory, wide=True)
+    compare(parameters(seeds=("0..1", "0..200")), directory, wide=True)
 
 
 def test_kills_and_restores(parameters, directory):
-    compare(parameters(seeds=("0..5", "0..500")), directory, kills=True)
+    compare(parameters(seeds=("0..2", "0..500")), directory, kills=True)
 
 
 @pytest.mark.manual

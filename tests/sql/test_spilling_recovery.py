@@ -130,7 +130,7 @@ def check_damage(args, stored):
 
 @pytest.mark.parametrize("storage", ["files", pytest.param("s3", marks=pytest.mark.nightly)])
 def test_spilled_state_survives_kills(request, parameters, directory, storage):
-    args = parameters(kills=(3, 8), rows=(60_000, 120_000))
+    args = parameters(kills=(2, 8), rows=(20_000, 120_000))
     rng = random.Random(args.seed)
     data, calm, wild = (f"{directory}/{name}" for name in ("data", "calm", "wild"))
     os.makedirs(calm)

@@ -56,7 +56,7 @@ def final_rows(binary: str, script: str, options: list[str]) -> collections.Coun
 # Integer arithmetic can fail in the PostgreSQL dialect, so its subqueries have error columns.
 @pytest.mark.parametrize("dialect", ["default", pytest.param("postgres", marks=pytest.mark.nightly)])
 def test_random_subqueries_agree_with_sqlite(parameters: Callable[..., SimpleNamespace], directory: str, dialect: str) -> None:
-    args = parameters(seeds=("0..40", "0..5000"))
+    args = parameters(seeds=("0..16", "0..5000"))
     first, last = map(int, args.seeds.split(".."))
     different, without_oracle, with_rows = [], [], 0
     for seed in range(first, last):
@@ -114,7 +114,7 @@ def test_random_subqueries_fail_only_for_rows_that_use_invalid_values(parameters
 
     If the planner warns that it exceeds a limit, it may fail for both tenants. It must still never return wrong rows.
     """
-    args = parameters(seeds=("0..15", "0..1500"))
+    args = parameters(seeds=("0..6", "0..1500"))
     faults = []
     for seed in range(*map(int, args.seeds.split(".."))):
         generator = SubqueryGenerator(seed, sqlite=False)

@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Does an operator's week on the web page with Chromium: submits, watches, changes, rescales, upgrades, stops and goes on.
 
-    page.py path/to/streamkeeper [DIRECTORY]
+    page.py path/to/streamkeeper [DIRECTORY | --short]
 
 Pictures of all views go to the directory, if there is one: with a wide screen and a telephone's, light and dark.
+`--short` only runs queries, submits a job, and opens each view.
 """
 import os
 import re
@@ -329,7 +330,7 @@ def on_a_telephone(browser):
     browser.device(1280, 900, False)
 
 
-def tour(cluster, browser, address, directory=None):
+def tour(cluster, browser, address, directory=None, is_short=False):
     browser.open(address)
     browser.see("No jobs are running", "slots free")
     with open(MODULES) as modules:
@@ -337,26 +338,29 @@ def tour(cluster, browser, address, directory=None):
     assert not wrong, wrong
     monday(browser)
     job = browser.wait("the job's page", lambda: re.search(r"jobs/(\w+)", browser.js("location.hash"))).group(1)
-    tuesday(browser, cluster)
-    wednesday(browser, job)
-    thursday_and_friday(browser)
-    saturday(browser, job)
-    savepoints(browser)
-    by_keyboard(browser)
+    if not is_short:
+        tuesday(browser, cluster)
+        wednesday(browser, job)
+        thursday_and_friday(browser)
+        saturday(browser, job)
+        savepoints(browser)
+        by_keyboard(browser)
     pictures(browser, job, directory)
-    plain_table(browser)
-    backfill(browser, cluster)
+    if not is_short:
+        plain_table(browser)
+        backfill(browser, cluster)
     # Console errors for rejected requests are expected, but not for blocked scripts or styles.
     complaints = [text for text in browser.complaints() if "Failed to load resource" not in text]
     assert not complaints, "\n".join(complaints)
 
 
 def main():
-    directory = sys.argv[2] if len(sys.argv) > 2 else None
+    is_short = sys.argv[2:] == ["--short"]
+    directory = sys.argv[2] if len(sys.argv) > 2 and not is_short else None
     if directory:
         os.makedirs(directory, exist_ok=True)
     with Standalone(sys.argv[1], keys=KEYS) as cluster, Browser(cluster.directory) as browser:
-        tour(cluster, browser, f"http://{cluster.rest}", directory)
+        tour(cluster, browser, f"http://{cluster.rest}", directory, is_short)
     print("the week was done on the web page")
 
 
