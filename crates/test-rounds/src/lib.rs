@@ -95,6 +95,11 @@ pub fn pairs<A: Clone, B: Clone>(left: &[A], right: &[B]) -> Vec<(A, B)> {
     Round::from_environment().pairs(left, right)
 }
 
+/// All cases in the long round, and otherwise the first of every `step`.
+pub fn sample<T>(cases: impl IntoIterator<Item = T>, step: usize) -> Vec<T> {
+    cases.into_iter().step_by(if is_long() { 1 } else { step }).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::Round;

@@ -162,6 +162,9 @@ fn rescaling_reassigns_key_groups_without_reprocessing_rows() {
         reassigned += work.reassignment_count.load(Ordering::SeqCst);
         assert!(reassigned > before, "seed {seed}: no task was reassigned");
         restored += work.restored.load(Ordering::SeqCst);
+        if seed > 0 && reassigned > 20 && restored > 20 && !streamkeeper_test_rounds::is_long() {
+            break;
+        }
     }
     assert!(reassigned > 20 && restored > 20, "{reassigned} reassigned, {restored} restored");
 }

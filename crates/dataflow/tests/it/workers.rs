@@ -545,19 +545,26 @@ fn tasks_restart_when_checkpoint_failures_exceed_the_limit() {
 
 #[test]
 fn tasks_keep_running_when_their_master_is_replaced() {
-    for seed in 0..8 {
+    for seed in streamkeeper_test_rounds::seeds(2, 8) {
         assert_eq!(run(seed, Faults::Leaders), (0, false), "seed {seed}: no task may restart");
     }
 }
 
 #[test]
 fn output_is_exactly_once_under_worker_and_master_failures() {
-    let restarts: u32 = (100..112).map(|seed| run(seed, Faults::LeadersAndWorkers).0).sum();
+    let mut restarts = 0;
+    for seed in 100..112 {
+        restarts += run(seed, Faults::LeadersAndWorkers).0;
+        if restarts > 5 && !streamkeeper_test_rounds::is_long() {
+            break;
+        }
+    }
     assert!(restarts > 5, "lost workers caused only {restarts} restarts");
 }
 
 #[test]
 fn stop_with_savepoint_succeeds_under_worker_and_master_failures() {
-    let stopped = (200..216).filter(|seed| run(*seed, Faults::UntilStopped).1).count();
+    let enough = streamkeeper_test_rounds::count(5, 16) as usize;
+    let stopped = (200..216).filter(|seed| run(*seed, Faults::UntilStopped).1).take(enough).count();
     assert!(stopped > 4, "only {stopped} runs stopped with a savepoint");
 }

@@ -154,7 +154,7 @@ fn restore_causes_no_lost_duplicated_or_late_records() {
         sums!(late, ProcessingTimeSessionWindows::with_gap(ms(3))),
     ];
     for (n, harness) in harnesses.iter().enumerate() {
-        for seed in 1..=3 {
+        for seed in 1..=streamkeeper_test_rounds::count(1, 3) {
             let steps = random_steps(seed, 30);
             let plain = run(harness, late, &steps, false);
             let restored = run(harness, late, &steps, true);
@@ -208,7 +208,7 @@ fn aligned_and_general_operators_emit_the_same_results() {
         let aligned: Sums = sums!(late, assigner(), .allowed_lateness(ms(lateness)));
         let general: Sums =
             sums!(late, assigner(), .trigger(OpaqueEventTimeTrigger), .allowed_lateness(ms(lateness)));
-        for seed in 1..=3 {
+        for seed in 1..=streamkeeper_test_rounds::count(1, 3) {
             let steps = random_steps(seed, 30);
             let aligned = run(&aligned, late, &steps, true);
             let general = run(&general, late, &steps, true);
@@ -242,7 +242,7 @@ where
 {
     let late = &OutputTag::new("late");
     let harness: Sums = sums!(late, assigner);
-    for seed in 1..=3 {
+    for seed in 1..=streamkeeper_test_rounds::count(1, 3) {
         // All rows are at least 2 ms ahead of the watermark. A closer row would merge with a session that has
         // just fired.
         let steps = random_steps(seed, -1);

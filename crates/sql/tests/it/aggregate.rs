@@ -439,7 +439,9 @@ fn spilled_groups_emit_the_same_changes_as_groups_in_memory() {
     let calls = [Sum, Avg, Min, Max, Count, VarPop].map(|function| call(&input, function, &[1], false));
     let [tiny, unlimited] =
         [1, usize::MAX].map(|limit| Arc::new(StateMemory::new(limit, std::env::temp_dir())));
-    for (seed, keys) in (0..).zip([&[0][..], &[2], &[0, 1], &[0, 2], &[4, 0]]) {
+    for (seed, keys) in
+        streamkeeper_test_rounds::sample((0..).zip([&[0][..], &[2], &[0, 1], &[0, 2], &[4, 0]]), 3)
+    {
         for changelog in [false, true] {
             let make = || GroupAggregate::new(spec(keys, calls.to_vec(), changelog));
             let mut random = Random(seed);

@@ -110,7 +110,7 @@ fn random_aggregation(random: &mut Random, is_batch: bool) -> String {
 
 #[test]
 fn random_aggregations_have_the_same_final_rows_with_any_rules() {
-    for seed in streamkeeper_test_rounds::seeds(20, 1000) {
+    for seed in streamkeeper_test_rounds::seeds(8, 1000) {
         let random = &mut Random(seed);
         let mut scripts = random_tables(random, if seed % 16 == 0 { 40_000 } else { 1_500 });
         let consumer = CONSUMERS[seed as usize % CONSUMERS.len()];
@@ -320,7 +320,7 @@ fn slicing_preserves_the_results_of_windows_with_grouping_sets() {
         &["SUM(v)", "COUNT(DISTINCT v)", "MAX(v) FILTER (WHERE a > 0)", "AVG(v * 1.5)"];
     const UNSLICED_CALLS: &[&str] = &["LAST_VALUE(v)", "SUM(v / 3e0)", "MAX(window_end)"];
 
-    for seed in streamkeeper_test_rounds::seeds(12, 500) {
+    for seed in streamkeeper_test_rounds::seeds(4, 500) {
         let random = &mut Random(seed);
         let mut content = String::new();
         for row in 0..150 {

@@ -109,7 +109,9 @@ const JOINS: &[&str] = &[
 fn joins_on_computed_keys_match_nested_loops() {
     for (seed, condition) in EQUALITIES.iter().enumerate() {
         let table = Table::new(seed as u64);
-        for join in [0, 3].map(|offset| JOINS[(seed + offset) % JOINS.len()]) {
+        for join in
+            streamkeeper_test_rounds::sample([0, 3].map(|offset| JOINS[(seed + offset) % JOINS.len()]), 2)
+        {
             table.check(join, condition);
             let plan = table.explain(&join.replace('?', condition));
             assert!(!plan.contains("NestedLoop") && !plan.contains("[single]"), "{plan}");

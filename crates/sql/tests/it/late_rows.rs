@@ -75,7 +75,8 @@ fn run_query(
 fn deterministic_result(query: &str, columns: &str) -> Vec<String> {
     let directory = tempfile::tempdir().expect("a directory");
     let expected = run_query(directory.path(), query, columns, 1, None);
-    for (parallelism, pace) in [(1, Some(20_000)), (2, None), (4, Some(80_000))] {
+    let variants = [(4, Some(80_000)), (1, Some(20_000)), (2, None)];
+    for (parallelism, pace) in streamkeeper_test_rounds::sample(variants, 3) {
         let found = run_query(directory.path(), query, columns, parallelism, pace);
         assert_eq!(found, expected, "{query} with parallelism {parallelism}, at {pace:?} rows/s");
     }

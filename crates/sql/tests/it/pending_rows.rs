@@ -16,6 +16,7 @@ use streamkeeper_sql::operators::join::TemporalJoin;
 use streamkeeper_sql::operators::match_recognize::MatchRecognize;
 use streamkeeper_sql::operators::over::timed::TimedOver;
 use streamkeeper_sql::operators::spec::{Bound, Frame, JoinKind, JoinSpec, TemporalJoinSpec};
+use streamkeeper_test_rounds::sample;
 
 use crate::join_support::{Random, at, lines, sorted};
 use crate::{match_recognize, over};
@@ -117,7 +118,7 @@ fn first_row_deduplication_spills_pending_rows() {
 #[test]
 fn event_time_over_spills_pending_rows() {
     for (rows, start) in
-        [(false, Bound::Unbounded), (true, Bound::Offset(-2)), (false, Bound::Offset(-15_000))]
+        sample([(false, Bound::Unbounded), (true, Bound::Offset(-2)), (false, Bound::Offset(-15_000))], 3)
     {
         let spec = over::spec(Some(1), Frame { rows, start, end: Bound::Offset(0) });
         assert_spills(&numeric_input(1), || TimedOver::new(spec.clone()).with_ttl(TTL));
@@ -143,7 +144,7 @@ fn temporal_join_spills_pending_rows() {
         right_time: 1,
         last_rows: false,
     };
-    for ttl in [Duration::ZERO, TTL] {
+    for ttl in sample([TTL, Duration::ZERO], 2) {
         assert_spills(&numeric_input(2), || TemporalJoin::new(spec.clone()).with_ttl(ttl));
     }
 }

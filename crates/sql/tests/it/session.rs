@@ -354,7 +354,7 @@ fn flight_queries_match_flink() {
             .expect("the expected result is readable");
         let mut expected: Vec<&str> = expected_csv.lines().collect();
         expected.sort_unstable();
-        for parallelism in [1, 2] {
+        for parallelism in streamkeeper_test_rounds::sample([1, 2], 2) {
             let output = tempfile::tempdir().expect("a directory");
             let sink = format!(
                 "'connector' = 'filesystem', 'path' = '{}', 'format' = 'csv'",

@@ -7,7 +7,6 @@ use streamkeeper_sql::config;
 use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::session::{BoundQuery, QueryStream, Session, StatementResult};
-use streamkeeper_test_rounds::is_long;
 
 /// A query, and the statements that precede it.
 pub(super) struct Case {
@@ -48,11 +47,6 @@ pub(super) fn recorded_cases() -> Vec<Case> {
     assert!(cases.len() > 500, "{} cases", cases.len());
     cases.sort_by(|a, b| a.name.cmp(&b.name));
     cases
-}
-
-/// All cases in the long round, and otherwise one in `step`.
-pub(super) fn sample(cases: Vec<Case>, step: usize) -> Vec<Case> {
-    cases.into_iter().step_by(if is_long() { 1 } else { step }).collect()
 }
 
 impl Case {

@@ -4,8 +4,9 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_test_rounds::sample;
 
-use super::cases::{Case, pipeline_cases, recorded_cases, sample};
+use super::cases::{Case, pipeline_cases, recorded_cases};
 use super::run::{Destination, Outcome, plan, run};
 
 /// Applies the remedy for a stream with two event times.
@@ -52,7 +53,7 @@ fn differences(case: &Case, parallelism: usize) -> String {
 #[test]
 fn recorded_cases_have_the_same_rows_in_each_destination() {
     let mut found = String::new();
-    for mut case in sample(recorded_cases(), 7) {
+    for mut case in sample(recorded_cases(), 21) {
         if case.query.starts_with("CREATE") {
             case.query.drain(..case.query.find("SELECT").unwrap());
         }
@@ -64,7 +65,7 @@ fn recorded_cases_have_the_same_rows_in_each_destination() {
 /// Unbounded queries do not end, so their operators are compared instead of their rows.
 #[test]
 fn stream_has_the_operators_of_an_insert() {
-    for case in sample(pipeline_cases(), 7).iter().filter(|case| !case.query.contains("CONFIG")) {
+    for case in sample(pipeline_cases(), 13).iter().filter(|case| !case.query.contains("CONFIG")) {
         let [sink, stream] = [Destination::Sink, Destination::Stream].map(|destination| {
             let mut session = case.session(3).unwrap();
             // SQL in a program reads no statistics.

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use expect_test::expect;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_test_rounds::sample;
 
-use super::cases::{execute, graph_of, pipeline_cases, recorded_cases, sample};
+use super::cases::{execute, graph_of, pipeline_cases, recorded_cases};
 use super::run::Changes;
 
 fn execution_plan(session: &mut Session, statement: &str) -> Option<String> {
@@ -69,7 +70,7 @@ fn check(session: &mut Session, statement: &str) {
 fn execution_plan_has_the_operators_and_exchanges_of_the_job() {
     let mut cases = recorded_cases();
     cases.extend(pipeline_cases());
-    for case in sample(cases, 17) {
+    for case in sample(cases, 37) {
         for parallelism in [1, 3] {
             let Ok(mut session) = case.session(parallelism) else { continue };
             check(&mut session, &case.query);

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql_planner::plan::digest::fingerprint;
+use streamkeeper_test_rounds::sample;
 
-use super::cases::{Case, graph_of, pipeline_cases, recorded_cases, sample};
+use super::cases::{Case, graph_of, pipeline_cases, recorded_cases};
 use super::run::Changes;
 
 const LAST_RELEASED_VERSION: usize = 3;

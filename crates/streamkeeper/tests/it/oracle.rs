@@ -27,7 +27,7 @@ fn with_parallelism(sql: &str, parallelism: usize) -> String {
 
 fn check_files(suite: &str, query: &str, input: &Path) {
     let answer = |extension: &str| data_path(&format!("{suite}/answers/{query}.{extension}"));
-    for parallelism in [1, 2] {
+    for parallelism in streamkeeper_test_rounds::sample([2, 1], 2) {
         let out = tempfile::tempdir().expect("temp dir");
         let sink = format!(
             "'connector' = 'filesystem', 'path' = 'file://{}', 'format' = 'csv'",

@@ -145,7 +145,7 @@ fn event_time_results_over_updates_do_not_depend_on_input_speed() {
         })
         .collect();
     assert!(cases.len() > 20, "{} queries", cases.len());
-    for (rate, parallelism) in [(1_000, 1), (4_000, 3)] {
+    for (rate, parallelism) in streamkeeper_test_rounds::sample([(4_000, 3), (1_000, 1)], 2) {
         let file = "'connector'='filesystem'";
         let paced = |sql: &str| sql.replace(file, &format!("{file},'source.max-rows-per-second'='{rate}'"));
         let slow: Vec<(&str, String)> = cases.iter().map(|(name, sql, _)| (*name, paced(sql))).collect();
@@ -216,7 +216,8 @@ fn short_queries_match_flink_except_for_listed_differences() {
 
     let runnable: Vec<(&str, &str)> =
         cases.iter().filter(|(name, ..)| !fails(name)).map(|(name, sql, ..)| (*name, *sql)).collect();
-    let ours = [run_queries(&runnable, 1), run_queries(&runnable, 2)];
+    let serial_results = run_queries(&runnable, 1);
+    let parallel_results = run_queries(&streamkeeper_test_rounds::sample(runnable.iter().copied(), 8), 2);
     let mut differences = head.to_owned();
     let mut mismatches = String::new();
     for (name, sql, flink, final_rows_only) in &cases {
@@ -225,9 +226,9 @@ fn short_queries_match_flink_except_for_listed_differences() {
         } else {
             let is_nondeterministic =
                 *final_rows_only || TWO_INPUT_KEYWORDS.iter().any(|word| sql.contains(word));
-            let serial = &ours[0][*name];
-            let parallel = &ours[1][*name];
-            if !ORDER_SENSITIVE_FUNCTIONS.iter().any(|word| sql.contains(word))
+            let serial = &serial_results[*name];
+            if let Some(parallel) = parallel_results.get(*name)
+                && !ORDER_SENSITIVE_FUNCTIONS.iter().any(|word| sql.contains(word))
                 && !results_agree(parallel, serial, true)
             {
                 writeln!(mismatches, "{name}: with two tasks {parallel:#?}\nwith one {serial:#?}")

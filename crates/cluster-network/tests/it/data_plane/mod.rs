@@ -35,7 +35,7 @@ fn jobs_terminate_with_each_row_delivered_once() {
         println!("{:?}", Scenario::from_seed(seed));
     }
 
-    let seeds = streamkeeper_test_rounds::seeds(40, 1000);
+    let seeds = streamkeeper_test_rounds::seeds(12, 1000);
     let mut runs = Vec::new();
     let mut violations = Vec::new();
     for seed in seeds.clone() {

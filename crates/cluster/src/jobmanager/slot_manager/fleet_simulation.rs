@@ -115,7 +115,7 @@ impl Fleet {
 #[test]
 fn balancing_of_skewed_jobs_converges_to_even_cpu_usage() {
     // Without spare slots, only swaps are possible.
-    for seed in streamkeeper_test_rounds::seeds(2, 5) {
+    for seed in streamkeeper_test_rounds::seeds(1, 5) {
         let mut fleet = Fleet::new(seed, if seed.is_multiple_of(2) { 4 } else { 0 });
         let before = fleet.imbalance();
         let mut moves: Vec<usize> = (0..17).map(|round| fleet.round(round)).collect();

@@ -108,7 +108,7 @@ fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
     assert!(template.operator.is_reassignable());
     let mut kept = 0;
     let mut now = 0;
-    let seeds = seeds(10, 300);
+    let seeds = seeds(4, 300);
     for seed in seeds.clone() {
         let label = format!("{name}, seed {seed}");
         kept += run(

@@ -80,7 +80,7 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
 ) {
     let directory = tempfile::tempdir().expect("a directory");
     let spilled_before = SPILL_COUNT.get();
-    for seed in seeds(4, 400) {
+    for seed in seeds(2, 400) {
         let label = format!("{name} on disk, seed {seed}");
         let random = &mut Xorshift(seed + 1);
         let budget = [600, 1, 6_000, 1][seed as usize % 4];

@@ -222,7 +222,11 @@ fn incremental_checkpoint_stays_small_after_few_changes_to_large_keys() {
     const MAX_DELTA_BYTES: usize = 20_000;
     const MIN_STATE_BYTES: usize = 4 * MAX_DELTA_BYTES;
 
-    for_each_case(|_, case| {
+    for_each_case(|number, case| {
+        if number % 4 != 1 && !streamkeeper_test_rounds::is_long() {
+            return;
+        }
+
         let CheckpointSizes { full, deltas } = checkpoint_sizes(case, usize::MAX).unwrap();
         let delta = deltas[deltas.len() - 1];
         println!("{:40} {full:>9} bytes in full, {delta:>9} after 5 changes", case.name);
@@ -352,8 +356,8 @@ fn run_with_merged_runs(case: &Case, seed: u64) {
 #[test]
 fn merged_runs_restore_the_state_of_an_uninterrupted_run() {
     for_each_case(|number, case| {
-        // Each seed covers a third of the operators.
-        for seed in streamkeeper_test_rounds::seeds(1, 30).filter(|seed| (seed + number) % 3 == 0) {
+        // Each seed covers a third of the operators, and the quick round half of those.
+        for seed in streamkeeper_test_rounds::seeds(number % 2, 30).filter(|seed| (seed + number) % 3 == 0) {
             run_with_merged_runs(case, 1_000 * seed + number);
         }
     });

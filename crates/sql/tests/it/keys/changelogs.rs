@@ -62,7 +62,7 @@ pub(super) fn inserts_and_retractions_alternate(changes: &[String], key: &[usize
 
 #[test]
 fn random_changelogs_are_correct_and_ordered_by_their_upsert_keys() {
-    for seed in streamkeeper_test_rounds::seeds(12, 1500) {
+    for seed in streamkeeper_test_rounds::seeds(4, 1500) {
         let mut random = Random(seed);
         let mut settled = Scripts::new("SET 'execution.runtime-mode' = 'batch'");
         let mut changing = Scripts::new(&format!(

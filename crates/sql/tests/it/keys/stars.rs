@@ -80,7 +80,7 @@ fn has_multi_join(graph: &JobGraph) -> bool {
 
 #[test]
 fn random_star_joins_over_changelogs_match_the_result_over_final_rows() {
-    let seeds = streamkeeper_test_rounds::seeds(6, 1000);
+    let seeds = streamkeeper_test_rounds::seeds(4, 1000);
     let mut rewritten = 0;
     for seed in seeds.clone() {
         let mut random = Random(seed);
@@ -141,7 +141,7 @@ fn final_states(scripts: &mut Scripts, script: &str) -> Vec<String> {
 
 #[test]
 fn random_star_joins_have_no_state_once_all_rows_are_deleted() {
-    for seed in streamkeeper_test_rounds::seeds(3, 300) {
+    for seed in streamkeeper_test_rounds::seeds(2, 300) {
         let mut random = Random(seed);
         let [mut changing, mut settled] = random_sessions(&mut random);
         let has_old_rows = seed % 3 == 0;

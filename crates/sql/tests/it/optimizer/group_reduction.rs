@@ -106,7 +106,7 @@ fn group_reduction_shares_its_join_and_is_disabled_by_a_ttl() {
 
 #[test]
 fn group_reduction_preserves_the_results() {
-    for seed in streamkeeper_test_rounds::seeds(2, 200) {
+    for seed in streamkeeper_test_rounds::seeds(1, 200) {
         let mut scripts = session(seed);
         for (query, _) in queries() {
             let [with, without] = with_and_without_rule(&query).map(|script| scripts.rows(&script));

@@ -9,7 +9,7 @@ use crate::script_support::Scripts;
 
 #[test]
 fn random_queries_have_the_same_rows_with_any_rules() {
-    let seeds = streamkeeper_test_rounds::seeds(20, 5_000);
+    let seeds = streamkeeper_test_rounds::seeds(4, 5_000);
     let mut compared = 0;
     for seed in seeds.clone() {
         compared += u64::from(check_random_query(seed));

@@ -30,17 +30,15 @@ fn stacked_views_with_repeated_references_are_planned_once() {
             0,
         ),
     ];
-    for (body, joins) in VIEW_BODIES {
-        for mode in ["batch", "streaming"] {
-            let mut scripts = star_schema_session();
-            scripts.changes(&format!("SET 'execution.runtime-mode' = '{mode}'; {}", stacked_views(30, body)));
+    for ((body, joins), mode) in streamkeeper_test_rounds::pairs(&VIEW_BODIES, &["batch", "streaming"]) {
+        let mut scripts = star_schema_session();
+        scripts.changes(&format!("SET 'execution.runtime-mode' = '{mode}'; {}", stacked_views(30, body)));
 
-            let query = "SELECT SUM(v) FROM v30 WHERE id > 3";
-            let planned = join_count(&plan_job(&mut scripts, query).graph);
-            assert!((joins..=2 * joins).contains(&planned), "{planned} joins in {mode} mode: {body}");
-            let explained = scripts.changes(&format!("EXPLAIN {query}")).concat();
-            assert!(explained.contains("Reused(reference_id=[1])"), "{explained}");
-        }
+        let query = "SELECT SUM(v) FROM v30 WHERE id > 3";
+        let planned = join_count(&plan_job(&mut scripts, query).graph);
+        assert!((joins..=2 * joins).contains(&planned), "{planned} joins in {mode} mode: {body}");
+        let explained = scripts.changes(&format!("EXPLAIN {query}")).concat();
+        assert!(explained.contains("Reused(reference_id=[1])"), "{explained}");
     }
 }
 

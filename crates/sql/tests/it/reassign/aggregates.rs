@@ -6,6 +6,7 @@ use streamkeeper_dataflow::state::StateSegment;
 use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
+use streamkeeper_test_rounds::{pairs, sample};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::{Case, Input, check};
@@ -71,9 +72,7 @@ fn spec(keys: &[usize], aggregates: Vec<AggregateCall>, changelog: bool) -> Grou
 #[test]
 fn group_aggregate_state_survives_reassignment() {
     // The key layouts: one integer, two integers, a string, mixed types, and no key.
-    for (keys, changelog) in
-        streamkeeper_test_rounds::pairs(&[&[0][..], &[0, 1], &[2], &[2, 3], &[]], &[true, false])
-    {
+    for (keys, changelog) in sample(pairs(&[&[0][..], &[0, 1], &[2], &[2, 3], &[]], &[true, false]), 3) {
         let case = Case::new(vec![Input::new(fields(), changelog, keys, row)]);
         let make = || GroupAggregate::new(spec(keys, calls(&fields()), changelog));
         check(&format!("by {keys:?}, changelog {changelog}"), &case, make);

@@ -6,6 +6,7 @@ use streamkeeper_sql::operators::join::{IntervalJoin, RegularJoin, TemporalJoin,
 use streamkeeper_sql::operators::spec::{
     IntervalJoinSpec, JoinKind, JoinSpec, RegularJoinSpec, TemporalJoinSpec, WindowJoinSpec,
 };
+use streamkeeper_test_rounds::{pairs, sample};
 use streamkeeper_types::schema::Field;
 
 use super::{Case, Input, WATERMARK_LAG_MS, check};
@@ -57,9 +58,7 @@ const JOIN_KINDS: [JoinKind; 6] =
 
 #[test]
 fn regular_join_state_survives_reassignment() {
-    for (kind, changelog) in
-        streamkeeper_test_rounds::pairs(&JOIN_KINDS, &[[true, true], [false, true], [false, false]])
-    {
+    for (kind, changelog) in sample(pairs(&JOIN_KINDS, &[[true, true], [false, true], [false, false]]), 3) {
         let spec = RegularJoinSpec {
             join: join(kind, changelog[0]),
             left_changelog: changelog[0],
@@ -73,7 +72,7 @@ fn regular_join_state_survives_reassignment() {
 
 #[test]
 fn interval_join_state_survives_reassignment() {
-    for kind in [JoinKind::Inner, JoinKind::Left, JoinKind::Full] {
+    for kind in sample([JoinKind::Full, JoinKind::Left, JoinKind::Inner], 3) {
         let spec = IntervalJoinSpec {
             join: join(kind, kind == JoinKind::Left),
             left_time: 1,
@@ -87,7 +86,7 @@ fn interval_join_state_survives_reassignment() {
 
 #[test]
 fn window_join_state_survives_reassignment() {
-    for kind in JOIN_KINDS {
+    for kind in sample(JOIN_KINDS, 6) {
         for keys in [&[0][..], &[]] {
             let left_keys = keys.to_vec();
             let right_keys = keys.to_vec();
@@ -102,9 +101,10 @@ fn window_join_state_survives_reassignment() {
 
 #[test]
 fn temporal_join_pending_rows_and_versions_survive_reassignment() {
-    for (kind, left, right) in
-        [(JoinKind::Inner, false, true), (JoinKind::Left, true, true), (JoinKind::Left, false, false)]
-    {
+    for (kind, left, right) in sample(
+        [(JoinKind::Left, true, true), (JoinKind::Inner, false, true), (JoinKind::Left, false, false)],
+        3,
+    ) {
         let spec = TemporalJoinSpec {
             join: join(kind, false),
             left_changelog: left,

@@ -11,6 +11,7 @@ use streamkeeper_sql::operators::over::sorted::SortedOver;
 use streamkeeper_sql::operators::over::timed::TimedOver;
 use streamkeeper_sql::operators::spec::{Bound, Frame, SortKey};
 use streamkeeper_sql::parser::OnConflict;
+use streamkeeper_test_rounds::sample;
 
 use super::{Case, Input, check};
 use crate::join_support::{Random, at};
@@ -27,7 +28,7 @@ fn input(changelog: bool) -> Input {
 
 #[test]
 fn over_state_survives_reassignment() {
-    for (name, start) in [("all rows", Bound::Unbounded), ("some rows", Bound::Offset(-3))] {
+    for (name, start) in sample([("all rows", Bound::Unbounded), ("some rows", Bound::Offset(-3))], 2) {
         let spec = over::spec(Some(1), Frame { rows: true, start, end: Bound::Offset(0) });
         let case = Case { sequenced_state: Some("over-rows"), ..Case::new(vec![input(false)]) };
         check(name, &case, || TimedOver::new(spec.clone()));

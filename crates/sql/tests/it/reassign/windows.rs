@@ -8,6 +8,7 @@ use streamkeeper_sql::operators::spec::{
 };
 use streamkeeper_sql::operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
 use streamkeeper_sql::operators::window_rank::WindowRank;
+use streamkeeper_test_rounds::{pairs, sample};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::{Case, Input, check};
@@ -81,7 +82,7 @@ fn case(keys: &[usize]) -> Case {
 fn window_aggregate_panes_survive_reassignment() {
     let attached = WindowInput::Attached { start: 4, end: 5 };
     let windows = [by_time(TUMBLE), by_time(HOP), by_time(CUMULATE), attached];
-    for (window, keys) in streamkeeper_test_rounds::pairs(&windows, &[&[0][..], &[0, 2]]) {
+    for (window, keys) in sample(pairs(&windows, &[&[0][..], &[0, 2]]), 3) {
         let make = || WindowAggregate::new(spec(window.clone(), keys, calls(&fields(), true)));
         // All keys of a CUMULATE window must be at the same step, so the watermarks must be equal.
         let uneven_watermarks = window != by_time(CUMULATE);
@@ -91,7 +92,7 @@ fn window_aggregate_panes_survive_reassignment() {
 
 #[test]
 fn session_window_state_survives_reassignment() {
-    for keys in [&[0][..], &[0, 2]] {
+    for keys in sample([&[0][..], &[0, 2]], 2) {
         // Order-sensitive functions are omitted, because a restore may change the order in which sessions
         // merge.
         let make = || WindowAggregate::new(spec(by_time(SESSION), keys, calls(&fields(), false)));
@@ -136,7 +137,7 @@ fn window_aggregate_survives_reassignment_between_one_and_two_phase_plans() {
 
 #[test]
 fn window_table_function_state_survives_reassignment() {
-    for (kind, keys) in [(SESSION, &[0][..]), (SESSION, &[0, 2]), (HOP, &[0])] {
+    for (kind, keys) in sample([(SESSION, &[0][..]), (SESSION, &[0, 2]), (HOP, &[0])], 2) {
         let mut output = fields();
         output.extend([timestamp("start"), timestamp("end"), timestamp("time")]);
         let spec =
