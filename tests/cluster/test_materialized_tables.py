@@ -75,7 +75,8 @@ class Reader(threading.Thread):
 
     def run(self):
         before = 0
-        while not self.is_over.wait(0.1):
+        # Each read scans the table, so the reader slows down once it has enough of them.
+        while not self.is_over.wait(0.1 if self.reads <= 20 else 0.5):
             found = self.bank.sql("SELECT coalesce(sum(balance), 0), coalesce(sum(entries), 0) FROM balances", user="see")
             if isinstance(found, str):
                 self.errors.append(found)
