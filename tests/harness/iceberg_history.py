@@ -24,6 +24,7 @@ from harness.runner import SqlRunner, with_clause
 
 pytest.importorskip("pyiceberg")
 
+from pyiceberg.manifest import ManifestContent, ManifestEntryStatus
 from pyiceberg.table import StaticTable
 from pyiceberg.table.snapshots import Snapshot
 
@@ -72,6 +73,21 @@ class SnapshotChecker:
                 expected = self.expected_rows(snapshot, rows)
                 check(rows == expected, f"{snapshot!r}\nexpected {expected}\ngot      {rows}")
                 self.rows[snapshot.snapshot_id] = rows
+                if snapshot.summary["engine-name"] == "streamkeeper" and snapshot.first_row_id is not None:
+                    self.check_removed_vectors(snapshot)
+
+    def check_removed_vectors(self, snapshot: Snapshot) -> None:
+        """Java's expiry deletes the file of a removed vector, so that file must have no live vector."""
+        manifests = [manifest for manifest in snapshot.manifests(self.loaded.io) if manifest.content == ManifestContent.DELETES]
+        live = set()
+        removed = set()
+        for manifest in manifests:
+            for entry in manifest.fetch_manifest_entry(self.loaded.io, discard_deleted=False):
+                if entry.status != ManifestEntryStatus.DELETED:
+                    live.add(entry.data_file.file_path)
+                elif entry.snapshot_id == snapshot.snapshot_id:
+                    removed.add(entry.data_file.file_path)
+        check(not live & removed, f"{snapshot!r} removes only some vectors of {live & removed}")
 
     def read(self, snapshot: Snapshot) -> list[Row]:
         records = self.loaded.scan(snapshot_id=snapshot.snapshot_id).to_arrow().to_pylist()

@@ -1,9 +1,10 @@
 //! Writes deleted positions: as position delete files in format version 2, and as deletion vectors in 3.
 //!
-//! Each vector has its own Puffin file. So when a snapshot expires, any engine can delete the files that the
-//! snapshot removed, without checking them for other live vectors.
+//! Invariant: a snapshot removes all vectors of a Puffin file, or none. When it expires, Iceberg's Java library
+//! may delete the files that it removed, without checking them for live vectors. So each vector has its own
+//! file, and the [stranded](stranded_vectors) vectors of other engines are copied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use arrow::array::{Int64Array, StringArray};
@@ -15,7 +16,7 @@ use super::file::{Layout, OpenFile};
 use super::writer::data_directory;
 use crate::iceberg::format::manifest::{Content, ContentFile, ManifestEntry};
 use crate::iceberg::format::schema::position_columns;
-use crate::iceberg::read::PositionsByFile;
+use crate::iceberg::read::{PositionsByFile, read_positions};
 use crate::iceberg::table::Table;
 use crate::iceberg::{puffin, random_uuid};
 
@@ -88,6 +89,30 @@ fn write_vector(
     };
     table.storage.write(&file.path, bytes)?;
     Ok(ManifestEntry { vector: Some(blob), ..ManifestEntry::added(file) })
+}
+
+/// The vectors among `live` that are not removed, but share their file with one that is.
+pub(super) fn stranded_vectors<'a>(
+    live: impl IntoIterator<Item = &'a ManifestEntry>,
+    is_removed: impl Fn(&ManifestEntry) -> bool,
+) -> Vec<&'a ManifestEntry> {
+    let vectors = live.into_iter().filter(|entry| entry.vector.is_some());
+    let (removed, mut retained): (Vec<_>, Vec<_>) = vectors.partition(|entry| is_removed(entry));
+
+    let removed_paths: HashSet<&String> = removed.iter().map(|entry| &entry.file.path).collect();
+    retained.retain(|entry| removed_paths.contains(&entry.file.path));
+    retained
+}
+
+/// Writes a vector to a file of its own.
+pub(super) fn copy_vector(table: &Table, vector: &ManifestEntry) -> OperatorResult<ManifestEntry> {
+    let Some((path, positions)) = read_positions(table, vector)?.into_iter().next() else {
+        return Err(table.fatal_error(format!("a deletion vector in {} has no data file", vector.file.path)));
+    };
+
+    let partition = vector.file.partition.clone();
+    let data = ContentFile { path, spec: vector.file.spec, partition, ..ContentFile::default() };
+    write_vector(table, &DeletedRows { data: &data, positions })
 }
 
 /// Writes one position delete file, for one or more data files of a partition.

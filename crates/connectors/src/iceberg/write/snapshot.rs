@@ -16,6 +16,7 @@ use super::super::random_uuid;
 use super::super::table::Table;
 use super::listing::FileListing;
 use super::merge::{MAX_ENTRIES, ManifestSize, MergePolicy};
+use super::position_deletes::{copy_vector, stranded_vectors};
 use crate::api::connector::OptionMap;
 
 /// A snapshot whose manifests are written, but which is not yet committed.
@@ -220,6 +221,19 @@ impl PendingSnapshot {
         );
     }
 
+    /// Adds a copy of each vector. Returns the ids of the originals, which the caller must remove.
+    fn copy_vectors(&mut self, table: &Table, vectors: &[&ManifestEntry]) -> OperatorResult<HashSet<String>> {
+        let copies = table.map_concurrently(vectors, |vector| copy_vector(table, vector))?;
+
+        let mut added = EntryGroups::new();
+        for (copy, original) in copies.iter().zip(vectors) {
+            self.written_files.push(copy.file.path.clone());
+            self.add_file(&mut added, copy, original.sequence);
+        }
+        added.values().try_for_each(|entries| self.add_manifest(table, entries))?;
+        Ok(vectors.iter().map(|vector| vector.id().into_owned()).collect())
+    }
+
     /// Writes manifests with the added files, and without the removed ones. Returns the paths of the parent's
     /// manifests that they replace.
     fn apply_changes(
@@ -235,11 +249,17 @@ impl PendingSnapshot {
             self.add_file(&mut merged, entry, sequence);
         }
 
-        let is_removed = |entry: &ManifestEntry| changes.removed.contains(&*entry.id());
+        let mut removed = changes.removed.clone();
+        if !removed.is_empty() {
+            let stranded = stranded_vectors(listing.entries(), |entry| removed.contains(&*entry.id()));
+            removed.extend(self.copy_vectors(table, &stranded)?);
+        }
+
+        let is_removed = |entry: &ManifestEntry| removed.contains(&*entry.id());
         let mut replaced = HashSet::new();
         for manifest in parent_manifests {
             let listed = listing.manifest_entries(manifest);
-            if changes.removed.is_empty() || !listed.iter().any(is_removed) {
+            if removed.is_empty() || !listed.iter().any(is_removed) {
                 continue;
             }
             replaced.insert(manifest.path.clone());
@@ -360,10 +380,20 @@ impl PendingSnapshot {
         let is_partitioned = spec.map_err(|reason| table.fatal_error(reason))?.is_partitioned();
         let replaced: HashSet<(i32, &Partition)> =
             new_files.iter().map(|new| (new.file.spec, &new.file.partition)).collect();
+        let is_overwritten = |entry: &ManifestEntry| {
+            !is_partitioned || replaced.contains(&(entry.file.spec, &entry.file.partition))
+        };
+
+        let mut deletes = Vec::new();
+        for manifest in manifests.iter().filter(|manifest| manifest.has_deletes) {
+            table.for_each_live_entry(manifest, |entry| deletes.push(entry))?;
+        }
+        let copied = self.copy_vectors(table, &stranded_vectors(&deletes, is_overwritten))?;
+
         for manifest in manifests {
             let mut entries = Vec::new();
             table.for_each_live_entry(&manifest, |entry| {
-                if is_partitioned && !replaced.contains(&(entry.file.spec, &entry.file.partition)) {
+                if !is_overwritten(&entry) && !copied.contains(&*entry.id()) {
                     return entries.push(ManifestEntry { status: Status::Existing, ..entry });
                 }
                 self.count_file(&entry, REMOVED);
