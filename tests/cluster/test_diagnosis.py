@@ -102,8 +102,8 @@ class Host(Cluster):
         self.leading()
         self.until("all TaskManagers", lambda: len((self.ask("/taskmanagers") or {"taskmanagers": []})["taskmanagers"]) == len(self.workers))
         self.watch()
-        # That it has no slots to spare, either.
-        self.usual = {*self.doctor(), "slots"}
+        # That it has no slots to spare, either. ZooKeeper's latency depends on the load of the machine.
+        self.usual = {*self.doctor(), "slots", "latency"}
 
     def submit_job(self, name, sql, *options):
         return self.submit(JOB.format(name=name, sql=sql), *options)
