@@ -78,6 +78,7 @@ def drawn(seed):
 @pytest.mark.parametrize(("seed", "how", "steps", "ending"), [
     (0, "savepoint", ["checkpoint"], "cancel"),
     pytest.param(0, "savepoint", [], "cancel", marks=pytest.mark.nightly),
+    pytest.param(0, "stop", [], "cancel", marks=pytest.mark.nightly),
     *map(drawn, range(12)),
 ])
 def test_restore_reverts_the_changes_after_its_savepoint(cluster, postgres, cleanup, seed, how, steps, ending):

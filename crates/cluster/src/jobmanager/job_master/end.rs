@@ -408,6 +408,13 @@ impl RemainingCheckpoints {
         };
         let (to_keep, to_delete): (Vec<CheckpointId>, Vec<CheckpointId>) =
             retained.into_iter().partition(|id| is_retained || kept.contains(id));
+        if to_keep.is_empty() && context.services.may_exist(&location) {
+            let storage = context.services.storage(&location);
+            if let Err(error) = storage.and_then(|storage| storage.complete_undo_histories(&location.lineage))
+            {
+                failed(&error);
+            }
+        }
         if !to_delete.is_empty() {
             match context.services.storage(&location) {
                 Ok(storage) => storage.delete_after_end(&to_delete, &kept, self.restored.is_none()),

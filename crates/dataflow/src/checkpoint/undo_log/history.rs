@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use object_store::path::Path;
 use serde::{Deserialize, Serialize};
-use streamkeeper_files::{disk, explain};
+use streamkeeper_files::explain;
 
 use super::segment::{SegmentName, name_hash};
 use super::{LOG_DIRECTORY, Segment, child, group_segments};
@@ -52,7 +52,7 @@ const MAX_HISTORY_FILES: usize = 50_000;
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The progress of one savepoint's history.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct History {
     savepoint: CheckpointId,
     taken_ms: Timestamp,
@@ -65,6 +65,27 @@ struct History {
 }
 
 impl History {
+    fn new(savepoint: &Manifest, results: u64) -> Self {
+        Self {
+            savepoint: savepoint.checkpoint,
+            taken_ms: savepoint.timestamp_ms,
+            results,
+            next_barrier: savepoint.checkpoint,
+            ..Self::default()
+        }
+    }
+
+    /// The inverse of [`Self::name`].
+    fn parse(name: &str) -> Option<Self> {
+        let mut parts = name.splitn(3, '-');
+        Some(Self {
+            taken_ms: parts.next()?.parse().ok()?,
+            savepoint: parts.next()?.parse().ok()?,
+            results: u64::from_str_radix(parts.next()?, 16).ok()?,
+            ..Self::default()
+        })
+    }
+
     fn name(&self) -> String {
         format!("{}-{}-{:x}", self.taken_ms, self.savepoint, self.results)
     }
@@ -102,20 +123,20 @@ impl SavepointHistories {
     /// Continues from the checkpoint that tasks are about to restore. If that is an imported savepoint, its history
     /// becomes part of the job's undo log.
     pub(crate) fn on_restore(&mut self, restored: Option<&Manifest>, now_ms: Timestamp) -> Result<(), Error> {
-        self.open = Some(restored.map(|manifest| self.histories_of(manifest)).unwrap_or_default());
+        self.open = Some(restored.map(|manifest| histories_of(manifest, self.results)).unwrap_or_default());
         let Some(manifest) = restored else { return Ok(()) };
         if manifest.origin.is_none() || self.has_imported {
             return Ok(());
         }
 
         if is_imported_savepoint(manifest) && now_ms - manifest.timestamp_ms < RETENTION_MS {
-            self.import(&self.new_history(manifest), &manifest.lineage)?;
+            self.import(&History::new(manifest, self.results), &manifest.lineage)?;
         }
         for history in self.open.iter().flatten().filter(|history| now_ms - history.taken_ms < RECORDING_MS) {
             self.link(history, &manifest.lineage)?;
         }
         self.has_imported = true;
-        self.delete_expired(now_ms);
+        self.storage.delete_expired_histories(now_ms);
         Ok(())
     }
 
@@ -127,7 +148,7 @@ impl SavepointHistories {
         latest: Option<CheckpointId>,
     ) -> Result<(), Error> {
         let known = match (self.open.replace(Vec::new()), latest) {
-            (None, Some(latest)) => self.histories_of(&self.storage.manifest(latest)?),
+            (None, Some(latest)) => histories_of(&self.storage.manifest(latest)?, self.results),
             (open, _) => open.unwrap_or_default(),
         };
 
@@ -136,43 +157,20 @@ impl SavepointHistories {
             manifest.names.insert(MANIFEST_KEY.to_owned(), serde_json::json!(open).to_string());
         }
         if manifest.kind == BarrierKind::Savepoint {
-            let history = self.new_history(manifest);
+            let history = History::new(manifest, self.results);
             self.link(&history, &manifest.lineage)?;
             open.push(history);
-            self.delete_expired(manifest.timestamp_ms);
+            self.storage.delete_expired_histories(manifest.timestamp_ms);
         }
         self.open = Some(open);
         Ok(())
     }
 
-    fn new_history(&self, savepoint: &Manifest) -> History {
-        History {
-            savepoint: savepoint.checkpoint,
-            taken_ms: savepoint.timestamp_ms,
-            results: self.results,
-            next_barrier: savepoint.checkpoint,
-            bytes: 0,
-            files: 0,
-        }
-    }
-
-    /// The histories that tasks of this job continue if they restore `manifest`, oldest first.
-    fn histories_of(&self, manifest: &Manifest) -> Vec<History> {
-        let listed = manifest.names.get(MANIFEST_KEY).and_then(|text| serde_json::from_str(text).ok());
-        let mut histories: Vec<History> = listed.unwrap_or_default();
-        histories.retain(|history| history.results == self.results);
-        if is_imported_savepoint(manifest) {
-            histories.push(self.new_history(manifest));
-        }
-        histories
-    }
-
-    fn directory(&self, history: &History) -> Path {
-        child(&self.storage.root, format_args!("{HISTORY_DIRECTORY}/{}", history.name()))
-    }
-
     fn link(&self, history: &History, lineage: &str) -> Result<(), Error> {
-        let path = child(&self.directory(history), format_args!("{LINK_DIRECTORY}/{:x}", name_hash(lineage)));
+        let path = child(
+            &self.storage.history_directory(history),
+            format_args!("{LINK_DIRECTORY}/{:x}", name_hash(lineage)),
+        );
         self.storage.put_log_file(&path, lineage.as_bytes().to_vec(), history.savepoint)
     }
 
@@ -206,7 +204,7 @@ impl SavepointHistories {
 
             let merged = self.storage.read_segments(&log, &group)?.concat();
             for history in &histories {
-                let path = child(&self.directory(history), group[0]);
+                let path = child(&self.storage.history_directory(history), group[0]);
                 self.storage.put_log_file(&path, merged.clone(), manifest.checkpoint)?;
             }
         }
@@ -217,11 +215,12 @@ impl SavepointHistories {
     fn import(&self, history: &History, own_lineage: &str) -> Result<(), Error> {
         // List the lineages first, because a job that still runs moves their segments into the history.
         let mut logs = Vec::new();
-        for lineage in self.linked_lineages(history)?.iter().filter(|lineage| *lineage != own_lineage) {
+        for lineage in self.storage.linked_lineages(history)?.iter().filter(|lineage| *lineage != own_lineage)
+        {
             let storage = self.storage.of_lineage(lineage)?;
-            logs.push((storage.path(LOG_DIRECTORY), self.latest_segments(history, &storage)?));
+            logs.push((storage.path(LOG_DIRECTORY), storage.latest_segments(history)?));
         }
-        let directory = self.directory(history);
+        let directory = self.storage.history_directory(history);
         let recorded = self.storage.list_segments(&directory)?;
         logs.insert(0, (directory, recorded));
 
@@ -236,20 +235,57 @@ impl SavepointHistories {
         }
         Ok(())
     }
+}
+
+impl CheckpointStorage {
+    /// Adds the end of an ended job's undo log to the histories that it continues, before that log is deleted.
+    ///
+    /// # Errors
+    /// When the storage fails.
+    #[doc(hidden)]
+    pub fn complete_undo_histories(&self, lineage: &str) -> Result<(), Error> {
+        let log = self.path(LOG_DIRECTORY);
+        if self.list_segments(&log)?.is_empty() {
+            return Ok(());
+        }
+
+        for history in self.stored_histories()? {
+            if !self.linked_lineages(&history)?.iter().any(|linked| linked == lineage) {
+                continue;
+            }
+            for group in group_segments(self.latest_segments(&history)?) {
+                let path = child(&self.history_directory(&history), group[0]);
+                self.put_log_file(&path, self.read_segments(&log, &group)?.concat(), history.savepoint)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn history_directory(&self, history: &History) -> Path {
+        child(&self.root, format_args!("{HISTORY_DIRECTORY}/{}", history.name()))
+    }
+
+    /// The histories of all jobs, without their progress.
+    fn stored_histories(&self) -> Result<Vec<History>, Error> {
+        let root = child(&self.root, HISTORY_DIRECTORY);
+        let listing = self.runtime.block_on(self.store.list_with_delimiter(Some(&root)));
+        let listing = listing.map_err(|error| self.read_error(HISTORY_DIRECTORY, explain(&error)))?;
+        Ok(listing.common_prefixes.iter().filter_map(|path| History::parse(path.filename()?)).collect())
+    }
 
     fn linked_lineages(&self, history: &History) -> Result<Vec<String>, Error> {
         let mut lineages = Vec::new();
-        for link in self.storage.list_log_files(&child(&self.directory(history), LINK_DIRECTORY))? {
-            lineages.push(String::from_utf8_lossy(&self.storage.read_log_file(&link.location)?).into_owned());
+        for link in self.list_log_files(&child(&self.history_directory(history), LINK_DIRECTORY))? {
+            lineages.push(String::from_utf8_lossy(&self.read_log_file(&link.location)?).into_owned());
         }
         Ok(lineages)
     }
 
-    /// The segments of a lineage that continue a history, and that no checkpoint has added to it.
-    fn latest_segments(&self, history: &History, lineage: &CheckpointStorage) -> Result<Vec<Segment>, Error> {
-        let barriers = match lineage.list()?.manifests.pop_last() {
+    /// The segments of this lineage that continue a history, and that no checkpoint has added to it.
+    fn latest_segments(&self, history: &History) -> Result<Vec<Segment>, Error> {
+        let barriers = match self.list()?.manifests.pop_last() {
             Some(latest) if latest >= history.savepoint => {
-                let continued = self.histories_of(&lineage.manifest(latest)?);
+                let continued = histories_of(&self.manifest(latest)?, history.results);
                 if continued.iter().all(|other| other.name() != history.name()) {
                     return Ok(Vec::new());
                 }
@@ -259,33 +295,38 @@ impl SavepointHistories {
             _ => history.savepoint..=history.savepoint,
         };
 
-        let mut segments = lineage.list_segments(&lineage.path(LOG_DIRECTORY))?;
+        let mut segments = self.list_segments(&self.path(LOG_DIRECTORY))?;
         segments.retain(|segment| {
             barriers.contains(&segment.name.barrier) && !segment.name.writer.is_from_history()
         });
         Ok(segments)
     }
 
-    /// Deletes the expired histories of all jobs.
-    fn delete_expired(&self, now_ms: Timestamp) {
-        let store = &*self.storage.store;
-        let root = child(&self.storage.root, HISTORY_DIRECTORY);
-        let taken_ms = |directory: &Path| directory.filename()?.split('-').next()?.parse::<Timestamp>().ok();
-
-        let deleted: object_store::Result<()> = self.storage.runtime.block_on(async {
-            for directory in store.list_with_delimiter(Some(&root)).await?.common_prefixes {
-                if taken_ms(&directory).is_some_and(|taken_ms| now_ms - taken_ms > RETENTION_MS + DAY_MS) {
-                    let files = disk::list_objects(store, &directory).await?;
-                    disk::delete_objects(store, files.into_iter().map(|file| file.location).collect())
-                        .await?;
+    fn delete_expired_histories(&self, now_ms: Timestamp) {
+        let delete = || -> Result<(), Error> {
+            for history in self.stored_histories()? {
+                if history.taken_ms < now_ms - RETENTION_MS - DAY_MS {
+                    let files = self.list_log_files(&self.history_directory(&history))?;
+                    self.delete_all(files.into_iter().map(|file| file.location).collect());
                 }
             }
             Ok(())
-        });
-        if let Err(error) = deleted {
-            tracing::warn!("cannot delete the expired undo logs in {root}: {}", explain(&error));
+        };
+        if let Err(error) = delete() {
+            tracing::warn!("cannot delete the expired undo logs of savepoints: {error}");
         }
     }
+}
+
+/// The histories that a job with these `results` continues if it restores `manifest`, oldest first.
+fn histories_of(manifest: &Manifest, results: u64) -> Vec<History> {
+    let listed = manifest.names.get(MANIFEST_KEY).and_then(|text| serde_json::from_str(text).ok());
+    let mut histories: Vec<History> = listed.unwrap_or_default();
+    histories.retain(|history| history.results == results);
+    if is_imported_savepoint(manifest) {
+        histories.push(History::new(manifest, results));
+    }
+    histories
 }
 
 fn is_imported_savepoint(manifest: &Manifest) -> bool {
