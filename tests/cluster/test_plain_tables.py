@@ -247,7 +247,7 @@ def test_only_drop_removes_rows_and_a_savepoint_restores_them(host, db):
     job = job_of(host, "precious")
     for words in [["cancel", job], ["stop", job, "--savepoint-path", f"{host.directory}/savepoints"]]:
         assert "DROP TABLE" in command(host, *words)
-    assert outcome(db, "ALTER TABLE precious RENAME TO other") == "0A000"
+    assert outcome(db, "ALTER TABLE precious SET ('connector' = 'print')") == "0A000"
     assert "error" not in command(host, "gc", "--yes")
     savepoint = re.search(rf"{host.directory}/savepoints/\S+", command(host, "savepoint", job, f"{host.directory}/savepoints"))[0]
 

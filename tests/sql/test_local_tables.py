@@ -17,6 +17,9 @@ STOCK = "CREATE TABLE stock (id INT PRIMARY KEY NOT ENFORCED, n INT, twice AS 2 
     ("INSERT INTO stock VALUES (2, 1), (3, 2), (3, 3) ON CONFLICT DO NOTHING", ["1,10,20", "2,20,40", "3,2,4"]),
     ("INSERT INTO stock VALUES (2, 1), (3, 2), (3, 3) ON CONFLICT DO DEDUPLICATE", ["1,10,20", "2,1,2", "3,3,6"]),
     ("INSERT OVERWRITE stock SELECT id, SUM(n) + 1 FROM stock WHERE id = 2 GROUP BY id", ["2,21,42"]),
+    ("ALTER TABLE stock RENAME COLUMN n TO m; ALTER TABLE stock ADD COLUMN note STRING FIRST; ALTER TABLE stock DROP COLUMN id", [",10,20", ",20,40"]),
+    (("CREATE VIEW v AS SELECT * FROM stock WHERE stock.n > 10; ALTER TABLE stock RENAME TO other; ALTER TABLE other RENAME n TO m;"
+      "ALTER TABLE other ADD n INT; ALTER VIEW v RENAME TO stock"), ["2,20,40"]),
     ("TRUNCATE TABLE stock; FLUSH; INSERT INTO stock (id) VALUES (1)", ["1,,"]),
     ("DROP TABLE stock; CREATE TABLE stock (id INT PRIMARY KEY NOT ENFORCED, n INT)", []),
     ("CREATE TEMPORARY TABLE stock (id INT); INSERT INTO stock VALUES (7); DROP TEMPORARY TABLE stock", ["1,10,20", "2,20,40"]),
@@ -27,7 +30,8 @@ def test_statements_of_flink_sql(binary, script, rows):
 
 @pytest.mark.parametrize(("script", "message"), [
     ("INSERT INTO stock VALUES (3, 1), (2, 1)", "(id)=(2) already exists"),
-    ("ALTER TABLE stock RENAME TO other", "once rows have been written"),
+    ("ALTER TABLE stock SET ('connector' = 'print')", "would lose its rows"),
+    ("ALTER TABLE stock ADD note STRING NOT NULL", "violates not-null constraint"),
     ("CREATE TABLE stock AS SELECT 1 AS id", "already exists"),
     ("EXECUTE STATEMENT SET BEGIN INSERT INTO stock VALUES (5, 5); END", "only an INSERT of its own"),
     ("CREATE TABLE g (id INT, n INT) WITH ('connector' = 'datagen'); INSERT INTO stock SELECT * FROM g", "add a LIMIT"),

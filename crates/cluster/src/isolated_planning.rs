@@ -27,7 +27,7 @@ use crate::lock::lock;
 use crate::pipeline::PipelineController;
 use crate::planner::{JobPlan, PlanError, Planner, ReplicationSlot};
 use crate::sealed;
-use crate::tables::plain::WriteSummary;
+use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
 
 const STACK_BYTES: usize = 16 << 20;
 
@@ -170,6 +170,14 @@ impl Planner for IsolatedPlanner {
     }
 
     /// A write may take long, so it runs without a timeout on the caller's thread. The caller handles panics.
+    fn copy_rows(
+        &self,
+        tables: Vec<(TableName, InheritedRows)>,
+        host: &dyn TableHost,
+    ) -> Result<Box<dyn NewRows>, String> {
+        self.planner.copy_rows(tables, host)
+    }
+
     fn write(&self, spec: &JobSpec, host: &dyn TableHost) -> Result<WriteSummary, String> {
         self.planner.write(&sealed::open_job(spec)?, host)
     }

@@ -20,7 +20,7 @@ use crate::console::SqlConsole;
 use crate::job_files::content::PackedFile;
 use crate::journal::JobJournal;
 use crate::pipeline::PipelineController;
-use crate::tables::plain::WriteSummary;
+use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
 
 /// The key, in the details of a spec and of its result, that marks a SELECT whose rows a client fetches.
 /// Without it, the rows are printed.
@@ -205,6 +205,19 @@ pub trait Planner: Send + Sync {
     /// When the statement is invalid, or fails.
     #[doc(hidden)]
     fn write(&self, _spec: &JobSpec, _host: &dyn TableHost) -> Result<WriteSummary, String> {
+        Err("this cluster runs a compiled program, and has no tables".into())
+    }
+
+    /// Copies the rows of altered plain tables. Their predecessors stay locked until the result is dropped.
+    ///
+    /// # Errors
+    /// When a table is unavailable, or a row does not fit its new definition.
+    #[doc(hidden)]
+    fn copy_rows(
+        &self,
+        _tables: Vec<(TableName, InheritedRows)>,
+        _host: &dyn TableHost,
+    ) -> Result<Box<dyn NewRows>, String> {
         Err("this cluster runs a compiled program, and has no tables".into())
     }
 

@@ -22,9 +22,13 @@ mod value;
 
 #[doc(hidden)]
 pub use activity::Activity;
+#[doc(hidden)]
+pub use catalog::QueryInputs;
 pub use catalog::{Catalog, Column, Relation};
 pub use names::column_name;
 pub use parse::parse;
+#[doc(hidden)]
+pub use referenced_tables::user_tables;
 pub use referenced_tables::{ReferencedTables, reads};
 pub use types::Type;
 pub use value::{Value, parse_array};

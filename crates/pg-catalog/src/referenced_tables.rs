@@ -21,11 +21,22 @@ pub enum ReferencedTables {
 /// Classifies the tables that the query references.
 pub fn reads(query: &Query) -> ReferencedTables {
     let mut finder = TableFinder::default();
-    match query.visit(&mut finder) {
-        ControlFlow::Break(()) => ReferencedTables::Users,
-        ControlFlow::Continue(()) if finder.reads_system_table => ReferencedTables::Catalog,
-        ControlFlow::Continue(()) => ReferencedTables::Nothing,
+    let _ = query.visit(&mut finder);
+    if finder.has_unnamed_input || !finder.user_tables.is_empty() {
+        ReferencedTables::Users
+    } else if finder.reads_system_table {
+        ReferencedTables::Catalog
+    } else {
+        ReferencedTables::Nothing
     }
+}
+
+/// The schema, if any, and the name of each user table or view in the query's FROM clauses.
+#[doc(hidden)]
+pub fn user_tables(query: &Query) -> Vec<(Option<String>, String)> {
+    let mut finder = TableFinder::default();
+    let _ = query.visit(&mut finder);
+    finder.user_tables
 }
 
 #[derive(Default)]
@@ -34,6 +45,9 @@ struct TableFinder {
     /// after its own query.
     ctes: Vec<(Vec<String>, usize)>,
     reads_system_table: bool,
+    user_tables: Vec<(Option<String>, String)>,
+    /// Whether the query has a `TABLE` clause or a table function.
+    has_unnamed_input: bool,
 }
 
 impl Visitor for TableFinder {
@@ -48,11 +62,8 @@ impl Visitor for TableFinder {
             .collect();
         let in_scope = if query.with.as_ref().is_some_and(|with| with.recursive) { names.len() } else { 0 };
         self.ctes.push((names, in_scope));
-        if matches!(*query.body, SetExpr::Table(_)) {
-            ControlFlow::Break(())
-        } else {
-            ControlFlow::Continue(())
-        }
+        self.has_unnamed_input |= matches!(*query.body, SetExpr::Table(_));
+        ControlFlow::Continue(())
     }
 
     fn post_visit_query(&mut self, _: &Query) -> ControlFlow<()> {
@@ -74,9 +85,9 @@ impl Visitor for TableFinder {
                         .any(|(names, in_scope)| names.iter().take(*in_scope).any(|n| *n == name)) => {}
                 (None, name) if tables::find("pg_catalog", &name).is_some() => self.reads_system_table = true,
                 (Some(schema), _) if tables::is_system(&schema) => self.reads_system_table = true,
-                _ => return ControlFlow::Break(()),
+                name => self.user_tables.push(name),
             },
-            TableFactor::TableFunction { .. } => return ControlFlow::Break(()),
+            TableFactor::TableFunction { .. } => self.has_unnamed_input = true,
             _ => {}
         }
         ControlFlow::Continue(())

@@ -30,6 +30,8 @@ pub(crate) enum Store {
     Comments,
     Functions,
     Materialized,
+    Dependencies,
+    RewriteRules,
     /// The server's connections.
     Activity,
     /// The session's settings. This variant must stay last, because it determines the number of stores.
@@ -69,6 +71,7 @@ impl Store {
             }
             Store::Defaults => "adrelid oid; adnum int2; adbin text",
             Store::Sequences => "seqrelid oid; seqtypid oid; seqstart int8; seqincrement int8; seqmax int8; seqmin int8",
+            Store::Dependencies | Store::RewriteRules => "deptype \"char\"; objid oid; refobjid oid",
             Store::Comments => "objoid oid; objsubid int4; description text",
             Store::Functions => "oid oid; proname name; prorettype oid; proargtypes oidvector",
             Store::Materialized => "relid oid; schemaname name; relname name; hasindexes bool; definition text",

@@ -229,8 +229,8 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
         fdwacl text[]; fdwoptions text[]"),
     ("pg_available_extensions", 12_009, Store::Empty, "name name; default_version text; comment text"),
     ("pg_auth_members", 1261, Store::Empty, "roleid oid; member oid; grantor oid; admin_option bool"),
-    ("pg_depend", 2608, Store::Empty, r#"classid oid; objid oid; objsubid int4; refclassid oid; refobjid oid;
-        refobjsubid int4; deptype "char""#),
+    ("pg_depend", 2608, Store::Dependencies, r#"classid oid=2618; objid oid; objsubid int4=0; refclassid oid=1259;
+        refobjid oid; refobjsubid int4=0; deptype "char""#),
     ("pg_enum", 3501, Store::Empty, "oid oid; enumtypid oid; enumsortorder float4; enumlabel name"),
     ("pg_extension", 3079, Store::Empty, "oid oid; extname name; extowner oid; extnamespace oid; extrelocatable bool;
         extversion text"),
@@ -247,7 +247,8 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
     ("pg_publication_namespace", 6237, Store::Empty, "oid oid; pnpubid oid; pnnspid oid"),
     ("pg_publication_rel", 6106, Store::Empty, "oid oid; prpubid oid; prrelid oid; prqual text; prattrs int2vector"),
     ("pg_range", 3541, Store::Empty, "rngtypid oid; rngsubtype oid; rngmultitypid oid; rngcollation oid"),
-    ("pg_rewrite", 2618, Store::Empty, r#"oid oid; rulename name; ev_class oid; ev_type "char"; ev_enabled "char""#),
+    ("pg_rewrite", 2618, Store::RewriteRules, r#"oid oid=objid; rulename name='_RETURN'; ev_class oid=objid;
+        ev_type "char"='1'; ev_enabled "char"='O'"#),
     ("pg_shdescription", 2396, Store::Empty, "objoid oid; classoid oid; description text"),
     ("pg_statistic_ext", 3381, Store::Empty, r#"oid oid; stxrelid oid; stxname name; stxnamespace oid; stxowner oid;
         stxstattarget int4; stxkeys int2vector; stxkind "char"[]"#),

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::error::{Error, Result, syntax_error, unsupported};
+use streamkeeper_sql::parser::check_supported;
+
+use crate::error::{Error, Result, of_sql, syntax_error, unsupported};
 use crate::lexer::{Cursor, TokenKind};
 use crate::settings;
 
@@ -82,31 +84,6 @@ impl TransactionModes {
     }
 }
 
-/// Leading keywords of the PostgreSQL statements that are not supported.
-const UNSUPPORTED_STATEMENTS: &[&str] = &[
-    "CHECKPOINT",
-    "CLUSTER",
-    "COMMENT",
-    "DO",
-    "GRANT",
-    "LISTEN",
-    "LOCK",
-    "MERGE",
-    "NOTIFY",
-    "PREPARE",
-    "REINDEX",
-    "REVOKE",
-    "VACUUM",
-    "CREATE UNIQUE",
-    "CREATE EXTENSION",
-    "CREATE ROLE",
-    "CREATE USER",
-    "CREATE SCHEMA",
-    "CREATE SEQUENCE",
-    "CREATE TRIGGER",
-    "CREATE TYPE",
-];
-
 fn parse_name(tokens: &mut Cursor<'_, '_>) -> Result<String> {
     tokens.take_name().map(|name| name.value().into_owned()).ok_or_else(|| tokens.unexpected_token_error())
 }
@@ -126,14 +103,10 @@ fn parse_name_or_all(tokens: &mut Cursor<'_, '_>) -> Result<Option<String>> {
 pub(crate) fn parse(text: &str, mut cursor: Cursor<'_, '_>) -> Result<Option<Command>> {
     let tokens = &mut cursor;
     let Some(first) = tokens.clone().take_kind(&[TokenKind::Word]) else { return Ok(None) };
-    if first.is("select") {
+    if ["select", "insert", "update", "delete"].iter().any(|keyword| first.is(keyword)) {
         return Ok(None);
     }
-    if let Some(words) =
-        UNSUPPORTED_STATEMENTS.iter().find(|words| tokens.clone().take(&words.split(' ').collect::<Vec<_>>()))
-    {
-        return Err(unsupported(words));
-    }
+    check_supported(text).map_err(|cause| of_sql(&cause))?;
 
     tokens.0 = &tokens.0[1..];
     let command = match &*first.value() {
@@ -226,10 +199,11 @@ fn parse_set(tokens: &mut Cursor<'_, '_>) -> Result<Option<Command>> {
         Some(_) => return Ok(Some(Command::NoOp("SET"))),
         None => {}
     }
-    if tokens.take_any(&["role", "authorization"]).is_some() {
+    if let Some(keyword) = tokens.take_any(&["role", "authorization"]) {
+        let statement = if keyword == "role" { "SET ROLE" } else { "SET SESSION AUTHORIZATION" };
         // Accept only a reset of the role, which connection pools send. The role never changes here.
         let is_reset = tokens.take_any(&["none", "default"]).is_some();
-        return if is_reset { Ok(Some(Command::NoOp("SET"))) } else { Err(unsupported("SET ROLE")) };
+        return if is_reset { Ok(Some(Command::NoOp("SET"))) } else { Err(unsupported(statement)) };
     }
 
     let name = match tokens.take_any(&["names", "schema"]) {

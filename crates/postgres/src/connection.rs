@@ -93,6 +93,7 @@ impl Connection {
     fn send_ready_for_query(&mut self) -> io::Result<()> {
         self.session.close_unheld_portals();
         self.session.set_idle();
+        self.session.pending_notices.drain(..).try_for_each(|notice| self.wire.put_notice(&notice))?;
         self.wire.encoding = self.session.settings().client_encoding();
         if self.reported_settings.as_ref() != Some(self.session.settings()) {
             for (name, value) in self.session.settings().changes_to_report(self.reported_settings.as_ref()) {

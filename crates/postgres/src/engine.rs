@@ -170,10 +170,13 @@ pub trait Engine: Send {
     }
 }
 
-/// The DDL that a transaction defers to its commit: drops of plain tables, and the changes that depend on them.
+/// The DDL that a transaction defers to its commit.
 pub trait StagedDdl {
     /// Whether the last statement was staged, rather than applied at once.
     fn includes_last_statement(&self) -> bool;
+
+    /// Whether some DDL was applied before the commit, because a job needed its objects.
+    fn has_published(&self) -> bool;
 
     /// Marks the current state for [`StagedDdl::roll_back_to`].
     fn set_savepoint(&mut self) -> usize;

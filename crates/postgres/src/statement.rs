@@ -561,7 +561,7 @@ impl Preparer<'_> {
                         && has_leading_word("table")
                         && !has_leading_word("materialized")
                         && is_postgres_table(tokens)
-                    || has_leading_word("drop") && has_leading_word("table") && !has_flink_syntax(tokens)
+                    || is_ddl(tokens) && !has_flink_syntax(tokens)
                     || tokens.iter().any(|token| token.kind == TokenKind::Quoted)
             }
         };
@@ -641,6 +641,12 @@ fn is_postgres_only_write(text: &str) -> bool {
         |token: Token<'_>| ["insert", "update", "delete"].iter().any(|keyword| token.is(keyword));
     lexer::tokens(text).any(is_keyword)
         && canonical_statement(text, &|_| None).is_ok_and(|text| text.starts_with("EXECUTE"))
+}
+
+/// Whether a statement may be DDL with PostgreSQL's own grammar.
+fn is_ddl(tokens: &[Token<'_>]) -> bool {
+    let mut cursor = Cursor(tokens);
+    cursor.take(&["create", "schema"]) || cursor.take_any(&["alter", "drop", "comment"]).is_some()
 }
 
 fn is_query(mut cursor: Cursor<'_, '_>) -> bool {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_pg_catalog::{Catalog, Column, Relation};
+use streamkeeper_pg_catalog::{Catalog, Column, QueryInputs, Relation, user_tables};
 use streamkeeper_sql::catalog::{
     Catalog as SqlCatalog, CatalogObject, DEFAULT_DATABASE, Definition, ObjectPath,
 };
@@ -21,6 +21,7 @@ use crate::lock;
 use crate::values::{type_modifier, type_of};
 
 pub(crate) const PUBLIC_SCHEMA: &str = "public";
+const TEMPORARY_SCHEMA: &str = "pg_temp";
 
 /// A table or a view.
 #[derive(Debug)]
@@ -40,6 +41,7 @@ pub(crate) struct Table {
 struct CachedRelation {
     relation: Relation,
     materialized_query: Option<String>,
+    inputs: Option<QueryInputs>,
     rules: TableRules,
     /// The definitions of the object and of its inputs. `None` for a view whose inputs are missing.
     sources: Option<Vec<(ObjectPath, Option<Definition>)>>,
@@ -57,6 +59,8 @@ pub struct Tables {
     objects: AssertUnwindSafe<SqlCatalog>,
     pg_catalog: OnceLock<Catalog>,
     relations: Arc<RelationCache>,
+    /// The temporary tables and views of one connection.
+    temporary: Vec<Relation>,
     /// The database name of each schema.
     databases: BTreeMap<String, String>,
     /// The tables and views that statements have named, by lower-case name.
@@ -90,7 +94,33 @@ impl Tables {
             .collect();
 
         let objects = AssertUnwindSafe(session.catalog().clone());
-        Self { objects, pg_catalog: OnceLock::new(), relations, databases, tables: Mutex::default() }
+        Self {
+            objects,
+            pg_catalog: OnceLock::new(),
+            relations,
+            temporary: Vec::new(),
+            databases,
+            tables: Mutex::default(),
+        }
+    }
+
+    /// The snapshot for a catalog query of a connection, whose own objects are in `session`.
+    pub(crate) fn with_temporary_objects(self: Arc<Self>, session: &SqlCatalog) -> Arc<Self> {
+        let relation = |(path, object): (&ObjectPath, _)| {
+            to_relation(TEMPORARY_SCHEMA.to_owned(), path.object.clone(), object).0
+        };
+        let temporary: Vec<Relation> = session.temporary_objects().map(relation).collect();
+        if temporary.is_empty() {
+            return self;
+        }
+        Arc::new(Self {
+            objects: AssertUnwindSafe(self.objects.0.clone()),
+            pg_catalog: OnceLock::new(),
+            relations: self.relations.clone(),
+            temporary,
+            databases: self.databases.clone(),
+            tables: Mutex::default(),
+        })
     }
 
     /// The system catalogs. The calling thread needs a large stack.
@@ -98,7 +128,8 @@ impl Tables {
         self.pg_catalog.get_or_init(|| {
             let mut cache = lock(&self.relations.0);
             let mut previous = std::mem::take(&mut *cache);
-            let mut relations = Vec::new();
+            let mut relations = self.temporary.clone();
+            let mut inputs = Vec::new();
             let mut materialized = BTreeMap::new();
             let mut rules = BTreeMap::new();
             for (path, _) in self.objects.permanent() {
@@ -108,11 +139,13 @@ impl Tables {
                     materialized.insert((cached.relation.schema.clone(), path.object.clone()), query.clone());
                 }
                 rules.insert((cached.relation.schema.clone(), path.object.clone()), cached.rules.clone());
+                inputs.extend(cached.inputs.clone());
                 relations.push(cached.relation.clone());
                 cache.insert(path, cached);
             }
             Catalog::new(self.databases.keys().cloned().collect(), relations)
                 .with_materialized(materialized)
+                .with_inputs(inputs)
                 .with_rules(rules)
         })
     }
@@ -141,7 +174,21 @@ impl Tables {
             materialized_query: materialized
                 .map(|definition| hidden(&definition.query.to_string()).into_owned()),
             rules,
+            inputs: self.inputs_of(path, &parsed.object),
             sources: parsed.unbound.is_none().then(|| sources.collect()),
+        })
+    }
+
+    fn inputs_of(&self, path: &ObjectPath, object: &CatalogObject) -> Option<QueryInputs> {
+        let (query, database) = object.query()?;
+        let qualified = |(schema, name): (Option<String>, String)| {
+            (self.schema_for_database(schema.as_ref().unwrap_or(&database.database)).to_owned(), name)
+        };
+        Some(QueryInputs {
+            relation: qualified((Some(path.database.clone()), path.object.clone())),
+            inputs: user_tables(query).into_iter().map(qualified).collect(),
+            is_materialized_view: matches!(object, CatalogObject::Table(_))
+                && postgres_source(query).is_some(),
         })
     }
 

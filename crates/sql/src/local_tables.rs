@@ -37,20 +37,19 @@ struct OpenTable {
     file: Option<File>,
 }
 
-/// The names in the cluster's catalog that a transaction has dropped or redefined, but not committed. A plain
+/// The names in the cluster's catalog that a transaction has created or redefined, but not committed. A plain
 /// table with such a name is a new one, and the session holds its rows until the commit.
 #[derive(Debug, Clone, Default)]
 #[doc(hidden)]
 pub struct StagedNames {
-    pub databases: BTreeSet<String>,
     /// Tables and views, by database and name.
     pub objects: BTreeSet<(String, String)>,
 }
 
 impl StagedNames {
-    /// Whether an object or its database is staged.
+    /// Whether an object is staged.
     pub fn contains(&self, database: &str, object: &str) -> bool {
-        self.databases.contains(database) || self.objects.contains(&(database.to_owned(), object.to_owned()))
+        self.objects.contains(&(database.to_owned(), object.to_owned()))
     }
 }
 
@@ -157,6 +156,13 @@ impl LocalTables {
     pub(crate) fn remove(&self, key: &TableKey) -> io::Result<()> {
         self.lock().remove(key);
         self.path(key).filter(|path| path.exists()).map_or(Ok(()), fs::remove_file)
+    }
+
+    /// Replaces the rows of a table.
+    pub(crate) fn replace(&self, key: &TableKey, rows: Arc<LocalTable>) -> OperatorResult<()> {
+        let file = self.path(key).map(|path| write_file(&rows, &path)).transpose()?.flatten();
+        self.lock().insert(key.clone(), OpenTable { rows, file });
+        Ok(())
     }
 
     /// Runs `commit`, which changes a table's rows, and then persists the table.

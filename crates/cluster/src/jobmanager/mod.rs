@@ -66,6 +66,7 @@ mod table_notices;
 mod table_sources;
 mod table_status;
 mod table_supervisor;
+mod table_swap;
 mod tables;
 mod takeover;
 pub mod view;

@@ -3,16 +3,13 @@
 //! A plain table gets its rows from statements instead of a query, and stores them in a dedicated job.
 //!
 //! Invariant: a plain table's job is replaced only by one that restores its latest checkpoint, unless the table
-//! is dropped. No request can cancel or stop the job.
-
-use std::collections::BTreeMap;
-use std::sync::Arc;
+//! is dropped or [swapped](super::table_swap). No request can cancel or stop the job.
 
 use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec};
 use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::queryable::{Directory, ShardError, TableLocation, TableName};
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_zookeeper::block_on;
 
@@ -45,28 +42,6 @@ impl TableHost for ClusterHost<'_> {
     }
 }
 
-/// Locates the shard of a job that no table references yet.
-struct JobDirectory {
-    handle: JobManagerHandle,
-    job: JobId,
-}
-
-impl Directory for JobDirectory {
-    fn find(
-        &self,
-        _table: &TableName,
-        _is_suspect: bool,
-    ) -> std::result::Result<Arc<TableLocation>, ShardError> {
-        let job = self.job;
-        let documents =
-            self.handle.read_job_documents(job).map_err(|error| ShardError::Passing(error.to_string()))?;
-        let Some(running) = documents.filter(|documents| documents.result.is_none()) else {
-            return Err(ShardError::Gone(format!("its new job {job} has ended")));
-        };
-        self.handle.directory().locate_job(&job.to_string(), &running).map(Arc::new)
-    }
-}
-
 fn object_change(table: &TableName, content: Option<CatalogObject>, version: i32) -> Change {
     Change::Object {
         database: table.database.clone(),
@@ -81,43 +56,6 @@ impl JobManagerHandle {
     #[doc(hidden)]
     pub fn table_host<'a>(&self, check_cancelled: CancellationCheck<'a>) -> Box<dyn TableHost + 'a> {
         Box::new(ClusterHost { handle: self.clone(), check_cancelled })
-    }
-
-    /// Changes the catalog atomically, so that the new plain `tables` among the changes appear with their rows.
-    /// Each gets a job first, which `load` fills. Until the catalog is written, the previous tables stay intact.
-    ///
-    /// # Errors
-    /// As [`JobManagerHandle::change_catalog`], and when `load` fails.
-    #[doc(hidden)]
-    pub fn change_catalog_with_rows(
-        &self,
-        changes: &[Change],
-        tables: &[TableName],
-        load: impl Fn(&TableName, Box<dyn Directory>) -> std::result::Result<(), String>,
-    ) -> Result<Vec<String>> {
-        let mut jobs = BTreeMap::new();
-        let loaded = changes.iter().try_for_each(|change| {
-            let Change::Object { database, object, content: Some(definition), .. } = change else {
-                return Ok(());
-            };
-            let table = TableName { database: database.clone(), name: object.clone() };
-            if !tables.contains(&table) {
-                return Ok(());
-            }
-
-            let job = JobId::random();
-            jobs.insert(table.clone(), job);
-            self.submit(job, plain::job_spec(&table, definition, None))?;
-            load(&table, Box::new(JobDirectory { handle: self.clone(), job }))
-                .map_err(|reason| Error::InvalidObject { object: table.to_string(), reason })
-        });
-        debug_assert!(loaded.is_err() || jobs.len() == tables.len(), "each table with rows has a definition");
-
-        let changed = loaded.and_then(|()| self.change_catalog_and_link(changes, &jobs));
-        if changed.is_err() {
-            jobs.iter().for_each(|(table, job)| self.retire(table, *job));
-        }
-        changed
     }
 
     /// Plans and runs a statement that writes to a plain table. `spec` carries a [`WriteMarker`].

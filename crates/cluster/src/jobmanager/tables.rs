@@ -52,6 +52,15 @@ struct AffectedJobs {
     inputs: Vec<TableName>,
 }
 
+/// The part of a catalog change that [replaces plain tables](super::table_swap).
+#[derive(Clone, Copy)]
+pub(super) struct TableSwap<'a> {
+    /// The job that holds the rows of each table.
+    pub(super) jobs: &'a BTreeMap<TableName, JobId>,
+    /// Checks, just before the catalog is written, that these rows are still current.
+    pub(super) confirm: &'a dyn Fn() -> Result<()>,
+}
+
 /// The spec that a change requests for its table's job.
 fn requested_spec(change: &Change) -> Option<JobSpec> {
     let Change::Object { content: Some(content), .. } = change else { return None };
@@ -78,14 +87,18 @@ impl JobManagerHandle {
     /// new jobs do not serve their rows within a few seconds.
     #[doc(hidden)]
     pub fn change_catalog_with_notices(&self, changes: &[Change]) -> Result<Vec<String>> {
-        self.change_catalog_and_link(changes, &BTreeMap::new())
+        if super::table_swap::inherited_rows(changes).is_empty() {
+            self.change_catalog_and_link(changes, None)
+        } else {
+            self.change_catalog_and_copy_rows(changes)
+        }
     }
 
-    /// Changes the catalog, and in the same write links new plain tables to the `loaded` jobs that hold their rows.
+    /// Changes the catalog, and in the same write links new plain tables to the jobs of a `swap`.
     pub(super) fn change_catalog_and_link(
         &self,
         changes: &[Change],
-        loaded: &BTreeMap<TableName, JobId>,
+        swap: Option<TableSwap<'_>>,
     ) -> Result<Vec<String>> {
         let mut changes = changes.to_vec();
         let mut jobs = AffectedJobs::default();
@@ -94,10 +107,13 @@ impl JobManagerHandle {
             changes.iter().filter_map(requested_spec).flat_map(|spec| self.input_tables(&spec)).collect();
 
         let statement_guard = self.statement_lock.read().unwrap_or_else(PoisonError::into_inner);
-        let begun = changes.iter_mut().try_for_each(|change| self.begin_change(change, &mut jobs));
+        let begun =
+            changes.iter_mut().try_for_each(|change| self.begin_change(change, swap.is_some(), &mut jobs));
         for change in &mut changes {
             if let Change::Object { database, object, content: Some(content), .. } = change
-                && let Some(job) = loaded.get(&TableName { database: database.clone(), name: object.clone() })
+                && let Some(swap) = &swap
+                && let Some(job) =
+                    swap.jobs.get(&TableName { database: database.clone(), name: object.clone() })
             {
                 *content = plain::with_job(content, *job);
             }
@@ -107,7 +123,9 @@ impl JobManagerHandle {
             for (table, job) in jobs.previous.iter().chain(&jobs.started) {
                 self.schedule_table_releases(table, *job)?;
             }
-            self.write_catalog(&changes)
+            let Some(swap) = &swap else { return self.write_catalog(&changes) };
+            (swap.confirm)()?;
+            self.write_catalog(&changes).inspect(|()| streamkeeper_dataflow::fault::point("tables-swapped"))
         });
         drop(statement_guard);
 
@@ -132,8 +150,9 @@ impl JobManagerHandle {
         self.release_sources(table, job, spec);
     }
 
-    /// Executes the refresh request in a catalog change, and stores the result in the change.
-    fn begin_change(&self, change: &mut Change, jobs: &mut AffectedJobs) -> Result<()> {
+    /// Executes the refresh request in a catalog change, and stores the result in the change. Without a request, only
+    /// a swap may replace the definition of a table with rows.
+    fn begin_change(&self, change: &mut Change, is_swap: bool, jobs: &mut AffectedJobs) -> Result<()> {
         let Change::Object { database, object, content, version } = change else { return Ok(()) };
         let table = TableName { database: database.clone(), name: object.clone() };
         let request = content
@@ -157,6 +176,7 @@ impl JobManagerHandle {
         let has_plain_rows = existing.as_ref().is_some_and(plain::is_plain) && !old.job.is_empty();
         let Some(request) = request else {
             return match existing {
+                _ if is_swap => Ok(()),
                 Some(existing) if has_plain_rows && existing.statement == content.statement => {
                     *content = existing;
                     Ok(())
@@ -188,6 +208,14 @@ impl JobManagerHandle {
                 jobs.started.push((table.clone(), job));
                 *content = self.submit_plain_job(&table, content, job, Some(path))?;
             }
+            return Ok(());
+        }
+
+        if request.wish == RefreshAction::Keep
+            && old.job.is_empty()
+            && existing.as_ref().is_some_and(is_materialized)
+        {
+            // An interrupted swap has left the table without a job. Its definition can change all the same.
             return Ok(());
         }
 

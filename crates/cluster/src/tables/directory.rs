@@ -21,7 +21,7 @@ use streamkeeper_zookeeper::{State, block_on};
 
 pub(crate) use super::remote::Credentials;
 use super::remote::{Peer, RemoteShard};
-use super::{job_of, plain};
+use super::{is_materialized, job_of, plain};
 use crate::jobmanager::documents::AssignmentDetails;
 use crate::lock::lock;
 use crate::time::now_ms;
@@ -87,9 +87,14 @@ impl TableDirectory {
             self.cluster.sync().await?;
             let object = CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
             let is_plain = object.as_ref().is_some_and(|object| plain::is_plain(&object.value));
+            let is_materialized = object.as_ref().is_some_and(|object| is_materialized(&object.value));
             let id = match object.and_then(|object| job_of(&object.value)) {
                 Some(id) => id,
                 None if is_plain => return Ok(Ok(ShardAssignment::default())),
+                None if is_materialized => {
+                    let reason = "it has no job yet: ALTER MATERIALIZED TABLE … REFRESH starts one";
+                    return Ok(Err(ShardError::Passing(reason.to_owned())));
+                }
                 None => {
                     return Ok(Err(ShardError::Gone(SqlState::UndefinedTable.tag("it has been dropped"))));
                 }

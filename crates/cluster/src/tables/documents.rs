@@ -15,7 +15,7 @@ use streamkeeper_dataflow::queryable::TableName;
 use crate::job_id::JobId;
 
 /// The key of a materialized table's state, or of a refresh request, in a catalog object's details.
-const MATERIALIZED_KEY: &str = "materialized";
+pub(super) const MATERIALIZED_KEY: &str = "materialized";
 
 /// The key of the [`TableMarker`] in a job spec's details.
 const TABLE_MARKER_KEY: &str = "table";
@@ -78,10 +78,17 @@ pub struct RefreshRequest {
 }
 
 impl RefreshRequest {
-    /// Whether a changed object carries a request, and so gets its rows from a job that the change starts.
+    /// The request that a changed object carries.
     #[doc(hidden)]
-    pub fn is_attached_to(object: &CatalogObject) -> bool {
-        object.details.get(MATERIALIZED_KEY).is_some()
+    pub fn of(object: &CatalogObject) -> Option<Self> {
+        Self::deserialize(object.details.get(MATERIALIZED_KEY)?).ok()
+    }
+
+    /// Removes any request from a changed object.
+    pub(crate) fn detach(object: &mut CatalogObject) {
+        if let Some(details) = object.details.as_object_mut() {
+            details.remove(MATERIALIZED_KEY);
+        }
     }
 
     /// Attaches the request to a catalog object.

@@ -4,12 +4,14 @@
 //! never has one. From then on, the job's checkpoints are the only copy of the rows.
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::{CatalogObject, ObjectKind};
 use streamkeeper_coordination::jobs::{Job, JobKind, JobSpec};
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::queryable::{Directory, TableName};
 
+use super::documents::MATERIALIZED_KEY;
 use super::{TableDetails, TableMarker, is_materialized, job_of};
 use crate::job_id::JobId;
 
@@ -74,6 +76,49 @@ pub(crate) fn is_table_job(job: &Job) -> bool {
     let spec = job.spec.as_ref().map(|spec| &spec.value.details);
     let result = job.result.as_ref().map(|result| &result.value.details);
     spec.or(result).is_some_and(|details| details.get(PLAIN_MARKER_KEY).is_some())
+}
+
+/// The request of an altered or renamed plain table for the rows of its predecessor.
+///
+/// It takes the place of a [`RefreshRequest`](super::RefreshRequest), with a `wish` that earlier releases reject.
+/// With any wish that they know, they would discard the rows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "wish", rename_all = "lowercase")]
+pub enum InheritedRows {
+    /// The table's job continues.
+    Retain,
+    /// A new job gets a copy of the rows. Only the planner interprets `rewrite`.
+    Copy { rewrite: Value },
+}
+
+impl InheritedRows {
+    /// The request that a changed object carries.
+    pub fn of(object: &CatalogObject) -> Option<Self> {
+        Self::deserialize(object.details.get(MATERIALIZED_KEY)?).ok()
+    }
+
+    /// Attaches the request to a changed object.
+    pub fn attach(&self, object: &mut CatalogObject) {
+        object.details[MATERIALIZED_KEY] = json!(self);
+    }
+}
+
+/// The rows with which plain tables appear in a catalog change.
+pub trait NewRows {
+    /// The tables that have rows.
+    fn tables(&self) -> Vec<TableName>;
+
+    /// Writes a table's rows to the empty job that `job` locates.
+    ///
+    /// # Errors
+    /// When the job is unavailable, or the statement is cancelled.
+    fn load(&self, table: &TableName, job: Box<dyn Directory>, host: &dyn TableHost) -> Result<(), String>;
+
+    /// Checks that the rows are still current.
+    ///
+    /// # Errors
+    /// When another session may have changed a table that they replace.
+    fn confirm(&self) -> Result<(), String>;
 }
 
 /// Marks a spec whose last statement writes to a plain table, or is a FLUSH.

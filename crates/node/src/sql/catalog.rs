@@ -130,16 +130,11 @@ pub fn define(
     load_from(&Catalog::from_entries(databases, objects), session)
 }
 
-/// The session's requests to discard or restore the rows of plain (non-materialized) tables.
-fn rows_requests(session: &Session) -> impl Iterator<Item = (ObjectName, RefreshRequest)> {
-    session.rows_requests().iter().map(|(name, request)| (name.clone(), job_spec::rows_request(request)))
-}
-
 impl LoadedCatalog {
     /// The session's changes since the catalog was loaded.
     pub fn changes_in(&self, session: &Session) -> Vec<Change> {
         let request = |(name, job): (&ObjectName, _)| (name.clone(), job_spec::refresh_request(name, job));
-        let requests = rows_requests(session).chain(session.table_jobs().iter().map(request)).collect();
+        let requests = session.table_jobs().iter().map(request).collect();
         self.changes(session, &requests)
     }
 
@@ -154,7 +149,7 @@ impl LoadedCatalog {
         session: &Session,
         prepare: impl Fn(&mut JobSpec) -> Result<(), E>,
     ) -> Result<Vec<Change>, E> {
-        let mut refresh_requests: BTreeMap<_, _> = rows_requests(session).collect();
+        let mut refresh_requests = BTreeMap::new();
         for (name, job) in session.table_jobs() {
             let mut request = job_spec::refresh_request(name, job);
             prepare(&mut request.spec)?;
@@ -214,7 +209,7 @@ impl LoadedCatalog {
         }
 
         let mut names = self.changed_names(session, &databases);
-        names.extend(refresh_requests.keys().cloned());
+        names.extend(refresh_requests.keys().chain(session.rows_requests().keys()).cloned());
         let (drops, writes): (Vec<_>, Vec<_>) = names
             .iter()
             .filter_map(|name| self.object_change(session, name, refresh_requests.get(name)))
@@ -240,7 +235,8 @@ impl LoadedCatalog {
         let stored = self.catalog.get(database, name);
         let definition = session.catalog().definition(&permanent_path(database, name));
         let is_unchanged = definition == stored.map(|stored| to_definition(database, &stored.value));
-        if is_unchanged && (request.is_none() || definition.is_none()) {
+        let rows_request = session.rows_requests().get(&(database.clone(), name.clone()));
+        if is_unchanged && (request.is_none() && rows_request.is_none() || definition.is_none()) {
             return None;
         }
 
@@ -248,6 +244,9 @@ impl LoadedCatalog {
             let mut object = to_catalog_object(database, &definition);
             if definition.is_materialized() || request.is_some() {
                 request.unwrap_or(&RefreshRequest::default()).attach(&mut object);
+            } else if let Some(request) = rows_request {
+                let table = TableName { database: database.clone(), name: name.clone() };
+                job_spec::attach_rows_request(&table, request, &mut object);
             }
             object
         });

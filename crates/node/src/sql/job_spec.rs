@@ -6,9 +6,9 @@ use std::path::Path;
 use serde_json::{Value, json};
 use streamkeeper_cluster::QUERY;
 use streamkeeper_cluster::config::is_own;
-use streamkeeper_cluster::tables::plain::WriteMarker;
+use streamkeeper_cluster::tables::plain::{InheritedRows, WriteMarker};
 use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest, TableMarker};
-use streamkeeper_coordination::catalog::ObjectName;
+use streamkeeper_coordination::catalog::{CatalogObject, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::config::{Config, RECOVERY_PATH, is_of_zookeeper_client};
@@ -123,13 +123,18 @@ pub(super) fn refresh_request(name: &ObjectName, job: &TableJob) -> RefreshReque
     RefreshRequest { wish, spec: table(name, job), settings: job.settings.clone() }
 }
 
-/// Builds the request that discards or restores the rows of a plain table.
-pub(super) fn rows_request(request: &RowsRequest) -> RefreshRequest {
-    let mut settings = BTreeMap::new();
-    if let RowsRequest::Restore(path) = request {
-        settings.insert(RECOVERY_PATH.to_owned(), path.clone());
+/// Attaches the request for a plain table's rows to its changed catalog object.
+pub(super) fn attach_rows_request(table: &TableName, request: &RowsRequest, object: &mut CatalogObject) {
+    let restart =
+        |settings| RefreshRequest { wish: RefreshAction::Create, settings, ..RefreshRequest::default() };
+    match request {
+        RowsRequest::Discard => restart(BTreeMap::new()).attach(object),
+        RowsRequest::Restore(path) => {
+            restart([(RECOVERY_PATH.to_owned(), path.clone())].into()).attach(object)
+        }
+        RowsRequest::Rewrite(rewrite) if rewrite.keeps_job(table) => InheritedRows::Retain.attach(object),
+        RowsRequest::Rewrite(rewrite) => InheritedRows::Copy { rewrite: json!(rewrite) }.attach(object),
     }
-    RefreshRequest { wish: RefreshAction::Create, settings, ..RefreshRequest::default() }
 }
 
 #[cfg(test)]

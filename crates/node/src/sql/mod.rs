@@ -27,6 +27,7 @@ pub mod scan;
 mod scripts;
 mod session;
 mod staged_catalog;
+mod staged_rows;
 mod statement_summary;
 pub mod statements;
 

@@ -12,7 +12,7 @@ use streamkeeper_cluster::console::SqlConsole;
 use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile, SCRIPT_DIRECTORY};
 use streamkeeper_cluster::journal::JobJournal;
 use streamkeeper_cluster::pipeline::PipelineController;
-use streamkeeper_cluster::tables::plain::{self, WriteSummary};
+use streamkeeper_cluster::tables::plain::{self, InheritedRows, NewRows, WriteSummary};
 use streamkeeper_cluster::tables::{TableMarker, generation};
 use streamkeeper_cluster::{
     JobPlan, PLAN_VERSION, PlanError, Planner, QUERY, ReplicationSlot, SHADOW_SUFFIX, plan_record,
@@ -306,6 +306,14 @@ impl Planner for SqlPlanner {
 
     fn input_tables(&self, spec: &JobSpec) -> Vec<TableName> {
         streamkeeper_sql::session::materialized_inputs(&spec.statements)
+    }
+
+    fn copy_rows(
+        &self,
+        tables: Vec<(TableName, InheritedRows)>,
+        host: &dyn TableHost,
+    ) -> Result<Box<dyn NewRows>, String> {
+        super::staged_rows::copy_rows(self.defaults.clone(), tables, host)
     }
 
     fn write(&self, spec: &JobSpec, host: &dyn TableHost) -> Result<WriteSummary, String> {

@@ -197,12 +197,17 @@ impl ClientSession {
         } else {
             settings
         };
+        let is_postgres_ddl = statement.postgres_ddl().is_some();
+        let temporary_before = if is_postgres_ddl { self.temporary_names() } else { Vec::new() };
         let loaded = catalog::load_from(catalog, &mut self.session);
         let planned = self
             .plan_with_settings(statement, source, settings)
             .map(|outcome| (outcome, loaded.changes_in(&self.session)));
         self.session.forget_definitions();
 
+        if is_postgres_ddl {
+            self.update_temporary_sizes(&temporary_before);
+        }
         if planned.is_ok()
             && let Some(name) = name
         {
@@ -213,6 +218,20 @@ impl ClientSession {
             }
         }
         planned
+    }
+
+    fn temporary_names(&self) -> Vec<String> {
+        self.session.catalog().temporary_objects().map(|(path, _)| path.to_string()).collect()
+    }
+
+    /// Accounts for a statement that may have dropped or renamed any of the temporary objects `before`.
+    fn update_temporary_sizes(&mut self, before: &[String]) {
+        let after = self.temporary_names();
+        let removed = before.iter().filter(|name| !after.contains(name));
+        let freed_bytes = removed.filter_map(|name| self.object_sizes.remove(name)).sum();
+        if let Some(renamed) = after.into_iter().find(|name| !before.contains(name)) {
+            self.object_sizes.insert(renamed, freed_bytes);
+        }
     }
 
     /// Plans a statement with per-statement settings, which do not affect later statements.

@@ -1,23 +1,22 @@
 //! The catalog changes that a transaction defers to its commit. Performs no I/O.
 //!
-//! The drop of a plain table is staged, because it deletes the only copy of the rows. So is each later change
-//! that depends on a staged one. The transaction sees the catalog with these changes, and other sessions see it
-//! without them.
+//! The DDL of plain tables, views and schemas is staged, and so is each later change that depends on it. The
+//! transaction sees the catalog with these changes, and other sessions see it without them.
 //!
 //! Invariant: a commit replaces only the objects that the transaction has seen.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use streamkeeper_cluster::tables::{RefreshRequest, is_materialized, plain};
+use streamkeeper_cluster::tables::plain::{self, InheritedRows};
+use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest, is_materialized};
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::catalog::{
     Catalog, CatalogObject, Change, DatabaseContent, MAX_CHANGES, ObjectKind, ObjectName,
 };
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::sql_state::SqlState;
-use streamkeeper_sql::session::{RowsRequest, StagedNames};
-
-use super::job_spec;
+use streamkeeper_sql::session::StagedNames;
 
 /// The net change of a table or view.
 #[derive(Clone)]
@@ -25,25 +24,40 @@ struct StagedObject {
     /// The object in the cluster's catalog, when the transaction first changed it.
     original: Option<Arc<Versioned<CatalogObject>>>,
     content: Option<Arc<CatalogObject>>,
-    /// Whether the original was dropped, so that `content` inherits neither its rows nor its job.
-    was_dropped: bool,
+    /// Whether the transaction itself has created the original, and [published](StagedCatalog::after_publication) it.
+    is_own: bool,
 }
 
-/// The net change of a database that was dropped, and possibly created again.
+impl StagedObject {
+    /// Whether the object keeps the job of the original, which holds its rows.
+    fn retains_job(&self) -> bool {
+        self.content.as_deref().and_then(InheritedRows::of) == Some(InheritedRows::Retain)
+    }
+
+    /// The request for a job that only the commit starts, and that provides the object's rows.
+    fn pending_job(&self) -> Option<RefreshRequest> {
+        let content = self.content.as_deref()?;
+        let request = RefreshRequest::of(content)?;
+        let is_refresh = is_materialized(content) && request.wish != RefreshAction::Keep;
+        if is_refresh || request.settings.contains_key(RECOVERY_PATH) { Some(request) } else { None }
+    }
+
+    fn visible_content(&self) -> Option<CatalogObject> {
+        let mut content = self.content.as_deref()?.clone();
+        if let Some(original) = &self.original
+            && self.retains_job()
+        {
+            content.details.clone_from(&original.value.details);
+        }
+        Some(content)
+    }
+}
+
+/// The net change of a database.
 #[derive(Clone)]
 struct StagedDatabase {
     original_version: Option<i32>,
     content: Option<DatabaseContent>,
-}
-
-/// The two catalog writes of a commit.
-#[derive(Default)]
-pub(super) struct CommitPlan {
-    /// All drops, and the new tables.
-    pub(super) swap: Vec<Change>,
-    /// The new materialized tables, and the views that may read them. A refresh job starts before its catalog
-    /// write, so as a part of the swap it would read the dropped tables.
-    pub(super) dependents: Vec<Change>,
 }
 
 /// The uncommitted catalog changes of one transaction.
@@ -55,6 +69,13 @@ pub(super) struct StagedCatalog {
 
 fn has_query(object: &CatalogObject) -> bool {
     object.kind == ObjectKind::View || is_materialized(object)
+}
+
+/// Whether a change creates, alters or drops a table with a connector.
+pub(super) fn concerns_connector(catalog: &Catalog, change: &Change) -> bool {
+    let Change::Object { database, object, content, .. } = change else { return false };
+    let existing = catalog.get(database, object).map(|existing| &existing.value);
+    content.as_ref().or(existing).is_some_and(|object| !has_query(object) && !plain::is_plain(object))
 }
 
 fn object_change(
@@ -79,31 +100,31 @@ impl StagedCatalog {
     }
 
     pub(super) fn names(&self) -> StagedNames {
-        StagedNames {
-            databases: self.databases.keys().cloned().collect(),
-            objects: self.objects.keys().cloned().collect(),
-        }
+        let replaced = self.objects.iter().filter(|(_, staged)| !staged.retains_job());
+        StagedNames { objects: replaced.map(|(name, _)| name.clone()).collect() }
     }
 
     /// The catalog as the transaction sees it.
     pub(super) fn overlay(&self, committed: &Catalog) -> Catalog {
-        let objects = self
-            .objects
-            .iter()
-            .map(|(name, staged)| object_change(name, staged.content.as_deref().cloned(), None));
+        let objects =
+            self.objects.iter().map(|(name, staged)| object_change(name, staged.visible_content(), None));
         let changes: Vec<Change> = self.databases.iter().map(database_change).chain(objects).collect();
         committed.with(&changes)
     }
 
     /// Whether a statement's changes must be staged. It was planned against `catalog`, and reads the `used` objects.
     pub(super) fn must_stage(&self, catalog: &Catalog, changes: &[Change], used: &[ObjectName]) -> bool {
-        let names = self.names();
         changes.iter().any(|change| match change {
             Change::Database { database, content, .. } => {
-                let has_staged_object = names.objects.iter().any(|(parent, _)| parent == database);
-                names.databases.contains(database) || content.is_none() && has_staged_object
+                let has_staged_object = self.objects.keys().any(|(parent, _)| parent == database);
+                self.databases.contains_key(database) || content.is_none() && has_staged_object
             }
-            Change::Object { database, object, .. } if names.contains(database, object) => true,
+            Change::Object { database, object, .. }
+                if self.databases.contains_key(database)
+                    || self.objects.contains_key(&(database.clone(), object.clone())) =>
+            {
+                true
+            }
             Change::Object { database, object, content: None, .. } => {
                 catalog.get(database, object).is_some_and(|dropped| plain::is_plain(&dropped.value))
             }
@@ -117,10 +138,9 @@ impl StagedCatalog {
 
     /// Rejects the use of a table whose rows come from a job that only the commit starts.
     pub(super) fn check_available(&self, name: &ObjectName) -> Result<(), String> {
-        let content = self.objects.get(name).and_then(|staged| staged.content.as_deref());
-        if content.is_some_and(RefreshRequest::is_attached_to) {
+        if self.objects.get(name).and_then(StagedObject::pending_job).is_some() {
             return Err(SqlState::FeatureNotSupported.tag(format!(
-                "cannot use `{}.{}` yet, because it depends on a DROP TABLE of this transaction: COMMIT first",
+                "cannot use `{}.{}` yet, because its job starts only when this transaction commits: COMMIT first",
                 name.0, name.1
             )));
         }
@@ -136,16 +156,15 @@ impl StagedCatalog {
                     let unchanged = StagedDatabase { original_version: version, content: None };
                     self.databases.entry(database).or_insert(unchanged).content = content;
                 }
-                Change::Object { database, object, content, .. } => {
+                Change::Object { database, object, mut content, .. } => {
                     let original = catalog.get(&database, &object).cloned();
                     let name = (database, object);
-                    if content.is_some() {
-                        self.check_available(&name)?;
+                    if let Some(content) = &mut content {
+                        self.carry_pending_job(&name, content)?;
                     }
 
-                    let unchanged = StagedObject { original, content: None, was_dropped: false };
+                    let unchanged = StagedObject { original, content: None, is_own: false };
                     let staged = self.objects.entry(name).or_insert(unchanged);
-                    staged.was_dropped |= content.is_none();
                     staged.content = content.map(Arc::new);
                 }
             }
@@ -155,6 +174,17 @@ impl StagedCatalog {
             let message =
                 format!("a transaction can change at most {MAX_CHANGES} objects: COMMIT more often");
             return Err(SqlState::ProgramLimitExceeded.tag(message));
+        }
+        Ok(())
+    }
+
+    /// Passes an object's pending request for a job on to its next definition, unless that has its own.
+    fn carry_pending_job(&self, name: &ObjectName, content: &mut CatalogObject) -> Result<(), String> {
+        let Some(pending) = self.objects.get(name).and_then(StagedObject::pending_job) else { return Ok(()) };
+        match RefreshRequest::of(content).filter(|_| is_materialized(content)).map(|request| request.wish) {
+            Some(RefreshAction::Keep) => pending.attach(content),
+            Some(RefreshAction::Create | RefreshAction::Refresh) => {}
+            _ => return self.check_available(name),
         }
         Ok(())
     }
@@ -172,35 +202,41 @@ impl StagedCatalog {
         Ok(())
     }
 
-    pub(super) fn commit_plan(&self) -> CommitPlan {
-        let mut plan = CommitPlan::default();
+    /// The net changes. A database is created before its objects, and dropped after them.
+    pub(super) fn changes(&self) -> Vec<Change> {
         let created = self.databases.iter().filter(|(_, staged)| staged.content.is_some());
-        plan.swap.extend(created.map(database_change));
+        let mut changes: Vec<Change> = created.map(database_change).collect();
 
-        let starts_refresh_job =
-            self.objects.values().any(|staged| staged.content.as_deref().is_some_and(is_materialized));
         for (name, staged) in &self.objects {
-            let mut version = staged.original.as_ref().map(|original| original.version);
-            match staged.content.as_deref().cloned() {
-                Some(content) if starts_refresh_job && has_query(&content) => {
-                    if staged.was_dropped && version.is_some() {
-                        plan.swap.push(object_change(name, None, version.take()));
-                    }
-                    plan.dependents.push(object_change(name, Some(content), version));
-                }
-                Some(mut content) => {
-                    if staged.was_dropped && !RefreshRequest::is_attached_to(&content) {
-                        job_spec::rows_request(&RowsRequest::Discard).attach(&mut content);
-                    }
-                    plan.swap.push(object_change(name, Some(content), version));
-                }
-                None if version.is_some() => plan.swap.push(object_change(name, None, version)),
-                None => {}
+            let version = staged.original.as_ref().map(|original| original.version);
+            if staged.content.is_some() || version.is_some() {
+                changes.push(object_change(name, staged.content.as_deref().cloned(), version));
             }
         }
 
-        let dropped = self.databases.iter().filter(|(_, staged)| staged.content.is_none());
-        plan.swap.extend(dropped.map(database_change));
-        plan
+        let dropped = self
+            .databases
+            .iter()
+            .filter(|(_, staged)| staged.content.is_none() && staged.original_version.is_some());
+        changes.extend(dropped.map(database_change));
+        changes
+    }
+
+    /// Whether the changes can be applied before the commit, because they change no existing plain table.
+    pub(super) fn can_publish(&self) -> bool {
+        let is_plain = |original: &Arc<Versioned<CatalogObject>>| plain::is_plain(&original.value);
+        self.objects.values().all(|staged| staged.is_own || !staged.original.as_ref().is_some_and(is_plain))
+    }
+
+    /// What remains after the changes were applied early: the commit replaces the tables that the transaction has
+    /// `written`, because the session holds these writes.
+    pub(super) fn after_publication(&self, committed: &Catalog, written: &[ObjectName]) -> Self {
+        let mut objects = self.objects.clone();
+        objects.retain(|name, _| written.contains(name));
+        for ((database, name), staged) in &mut objects {
+            staged.original = committed.get(database, name).cloned();
+            staged.is_own = true;
+        }
+        Self { databases: BTreeMap::new(), objects }
     }
 }

@@ -5,8 +5,20 @@
 use super::scan::{Kind, pieces};
 
 /// Keywords that follow the name of a statement's object, and thus end the summary.
-const END_KEYWORDS: [&str; 10] =
-    ["as", "comment", "like", "partition", "postgres", "select", "using", "values", "where", "with"];
+const END_KEYWORDS: [&str; 12] = [
+    "as",
+    "comment",
+    "default",
+    "is",
+    "like",
+    "partition",
+    "postgres",
+    "select",
+    "using",
+    "values",
+    "where",
+    "with",
+];
 
 /// Keywords after which a string names the statement's object.
 const NAMING_KEYWORDS: [&str; 5] = ["jar", "job", "plan", "reset", "set"];
@@ -15,12 +27,14 @@ const MAX_TOKENS: usize = 16;
 
 /// The leading keywords of a statement and the name of its object, such as `DROP VIEW payroll`.
 pub(super) fn summary(text: &str) -> String {
-    // A write in the PostgreSQL dialect is wrapped in a string literal, so summarize the literal's content.
-    let text = text.strip_prefix("EXECUTE POSTGRES '").unwrap_or(text);
+    // Writes and DDL in the PostgreSQL dialect are wrapped in a string literal, so summarize the literal's content.
+    let wrapped = text.strip_prefix("EXECUTE POSTGRES '").or(text.strip_prefix("CALL POSTGRES '"));
+    let text = wrapped.unwrap_or(text);
     let mut summary = String::new();
     let mut expects_string = false;
     for token in pieces(text).filter(|token| token.kind != Kind::Comment).take(MAX_TOKENS) {
         let is_included = match token.kind {
+            Kind::Word if summary.is_empty() && token.is("comment") => true,
             Kind::Word => !END_KEYWORDS.iter().any(|keyword| token.is(keyword)),
             Kind::Quoted('\'') => expects_string,
             Kind::Quoted(_) => true,

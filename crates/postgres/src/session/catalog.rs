@@ -129,7 +129,7 @@ impl Session {
         statement: &Statement,
         parameters: &[Option<String>],
     ) -> Result<Rows> {
-        let tables = self.engine.tables()?;
+        let tables = self.engine.tables()?.with_temporary_objects(self.engine.session().catalog());
         let current = self.engine.session().catalog().current().database.clone();
         let admission = &self.shared.admission;
         let interrupt = &self.client.interrupt;

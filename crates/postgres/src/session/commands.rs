@@ -123,11 +123,11 @@ impl Session {
             return Ok(self.apply_settings(settings).map(|()| "COMMIT")?);
         }
 
+        let has_published = self.engine.staged_ddl().is_some_and(|ddl| ddl.has_published());
         self.roll_back()?;
-        if has_irreversible_changes {
+        if has_irreversible_changes || has_published {
             wire.put_notice(
-                "ROLLBACK has no effect on DDL and job submissions, which are applied immediately, except on \
-                 dropping and replacing tables without a connector",
+                "ROLLBACK has no effect on jobs, on the objects that they use, and on DDL that only Flink has",
             )?;
         }
         Ok(self.apply_settings(settings_at_start).map(|()| "ROLLBACK")?)
@@ -225,7 +225,9 @@ impl Session {
             Some(revision) if revision == self.writes.revision() => {}
             Some(_) => return Err(unsupported("ROLLBACK TO a savepoint between two writes")),
             None => {
-                return Err(unsupported("ROLLBACK TO a savepoint between a write and the DROP of its table"));
+                return Err(unsupported(
+                    "ROLLBACK TO a savepoint between a write and the DROP or ALTER of its table",
+                ));
             }
         }
         self.roll_back_ddl(savepoint.staged_ddl)?;

@@ -21,7 +21,7 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_pg_catalog::Type;
 use streamkeeper_sql::parser::{Effect, parse_statement};
 use streamkeeper_sql::planning::bounded;
-use streamkeeper_sql::session::Transaction as Writes;
+use streamkeeper_sql::session::{DdlMode, Transaction as Writes};
 use streamkeeper_sql::zone::Zone;
 
 use self::write_plans::WritePlans;
@@ -130,6 +130,8 @@ pub(crate) struct Session {
     /// The parameter types that the client declared for the unnamed statement.
     unnamed_types: Vec<Type>,
     write_plans: WritePlans,
+    /// The notices of implicit commits that the client has not received yet.
+    pub(crate) pending_notices: Vec<String>,
     portals: BTreeMap<String, Portal>,
 }
 
@@ -170,6 +172,7 @@ impl Session {
             statement_bytes: 0,
             unnamed_types: Vec::new(),
             write_plans: WritePlans::default(),
+            pending_notices: Vec::new(),
             portals: BTreeMap::new(),
         };
         session.apply_startup_parameters(startup_parameters)?;
@@ -472,6 +475,9 @@ impl Session {
 
     /// Executes a statement in the engine. A planner permit is held while the statement is planned.
     fn run_statement(&mut self, text: &str) -> Result<StatementOutput> {
+        let is_in_block = self.transaction.is_some() || self.engine.staged_ddl().is_some();
+        self.engine.session().set_ddl_mode(if is_in_block { DdlMode::InBlock } else { DdlMode::Autocommit });
+
         let interrupt = &self.client.interrupt;
         let planner_permit = Cell::new(Some(self.shared.admission.planners.acquire(interrupt)?));
         self.engine.execute(text, &|| {
@@ -494,7 +500,9 @@ impl Session {
         let notice = self.dialect_notice(text, &tag)?;
         let output =
             self.run_statement(text).inspect_err(|_| self.engine.session().read_within(&self.writes))?;
+        let copied = self.copy_altered_rows();
         self.discard_writes_to_dropped_table();
+        copied?;
 
         if let Some(write) = self.engine.take_write() {
             self.generation += u64::from(write.created_table().is_some());

@@ -19,7 +19,7 @@ use super::{ExecuteOutcome, Portal, Session, column_types, result_type_changed_e
 use crate::command::TransactionModes;
 use crate::copy::{CopyDecoder, CopyFormat, DecodedBatch, error_at_line};
 use crate::engine::Role;
-use crate::error::{Error, Result, error, of_message, unsupported};
+use crate::error::{Error, Result, error, of_message, of_sql, unsupported};
 use crate::rows::{Failure, Rows};
 use crate::settings::IMPLICIT_FLUSH;
 use crate::statement::{Action, Statement};
@@ -116,6 +116,18 @@ impl Session {
         self.sync_settings_from_engine(Some(&previous_database))
     }
 
+    /// Copies the rows of the tables that the last statement has altered or renamed.
+    pub(super) fn copy_altered_rows(&mut self) -> Result<()> {
+        if !self.engine.session().has_pending_copies() {
+            return Ok(());
+        }
+        let interrupt = &self.client.interrupt;
+        let _permit = self.shared.admission.queries.acquire(interrupt)?;
+        let check = || interrupt.check().map_err(|cause| SqlState::QueryCanceled.tag(cause.message));
+        let host = self.engine.table_host(&check).ok_or_else(|| unsupported("ALTER TABLE on this server"))?;
+        self.engine.session().copy_altered_rows(&mut self.writes, &*host).map_err(|cause| of_sql(&cause))
+    }
+
     /// Discards the uncommitted writes if their table was dropped, so that they cannot reach its successor.
     pub(super) fn discard_writes_to_dropped_table(&mut self) {
         if !self.engine.session().discard_writes_to_dropped_tables(&mut self.writes) {
@@ -150,8 +162,7 @@ impl Session {
         if next.is_some_and(Statement::is_reload_step) {
             return self.commit_writes();
         }
-        // Only a materialized table has notices, and an implicit transaction stages none.
-        self.commit().map(drop)
+        self.commit().map(|notices| self.pending_notices.extend(notices))
     }
 
     fn modes(&self) -> TransactionModes {

@@ -35,8 +35,8 @@ pub use self::follow::TableChangelogOperator;
 pub use self::inputs::FollowedTables;
 #[doc(hidden)]
 pub use self::plain::{
-    CommitSource, KeySet, LocalTable, SequencePositions, TableTransaction, Uncommitted, complete_keys,
-    key_text,
+    CommitSource, KeySet, LocalTable, RenewingHost, SequencePositions, TableTransaction, Uncommitted,
+    complete_keys, key_text,
 };
 #[doc(hidden)]
 pub use self::reader::MaterializedLookupTable;

@@ -113,6 +113,7 @@ fn alter_table(cursor: &mut Cursor) -> Result<AlterTable> {
         return Ok(AlterTable::RenameTo(cursor.name()?));
     }
     if cursor.take(&["RENAME"]) {
+        skip_column_keyword(cursor, cursor.peek_at(2, "TO"));
         let from = cursor.ident()?;
         cursor.expect(&["TO"])?;
         return Ok(AlterTable::RenameColumn { from, to: cursor.ident()? });
@@ -135,6 +136,10 @@ fn alter_table(cursor: &mut Cursor) -> Result<AlterTable> {
             let options = cursor.with_options()?;
             return Ok(AlterTable::AddPartition { if_not_exists, partition, options });
         }
+        skip_column_keyword(
+            cursor,
+            !cursor.peek_at(1, "AS") && !cursor.is_type_at(1) || cursor.is_type_at(2),
+        );
         return Ok(AlterTable::Add(parse_table_elements(cursor)?));
     }
 
@@ -155,8 +160,16 @@ fn alter_table(cursor: &mut Cursor) -> Result<AlterTable> {
     if cursor.take(&["DISTRIBUTION"]) {
         return Ok(AlterTable::DropDistribution);
     }
+    skip_column_keyword(cursor, cursor.parser.peek_nth_token_ref(1).token != Token::EOF);
     let columns = if cursor.peek_token(&Token::LParen) { cursor.idents()? } else { vec![cursor.ident()?] };
     Ok(AlterTable::DropColumns(columns))
+}
+
+/// Skips the optional keyword `COLUMN`. Unless a name follows, that word is itself the column's name.
+fn skip_column_keyword(cursor: &mut Cursor, precedes_name: bool) {
+    if precedes_name {
+        cursor.take(&["COLUMN"]);
+    }
 }
 
 /// Parses one table element, or several in parentheses.

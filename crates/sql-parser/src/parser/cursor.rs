@@ -143,6 +143,17 @@ impl Cursor {
         Ok(expr)
     }
 
+    /// Consumes `POSTGRES 'text'` if it is next, and returns the text with its source location.
+    pub(crate) fn postgres_text(&mut self) -> Option<(String, Span)> {
+        let literal = self.parser.peek_nth_token(1);
+        let Token::SingleQuotedString(text) = literal.token else { return None };
+        if !self.take(&[postgres::DIALECT_KEYWORD]) {
+            return None;
+        }
+        self.parser.advance_token();
+        Some((text, literal.span))
+    }
+
     pub(crate) fn query(&mut self) -> Result<Box<Query>> {
         if self.take(&[postgres::DIALECT_KEYWORD]) {
             let origin = self.span().start;
@@ -154,6 +165,12 @@ impl Cursor {
         field_access::normalize(&mut *query);
         dialect_check::check(&*query)?;
         Ok(query)
+    }
+
+    /// Whether a data type starts at offset `ahead`.
+    pub(crate) fn is_type_at(&self, ahead: usize) -> bool {
+        let start = self.parser.index() + ahead;
+        start < self.tokens.len() && parse_type(&self.tokens, start).is_ok()
     }
 
     pub(crate) fn data_type(&mut self) -> Result<TypeName> {

@@ -14,7 +14,7 @@ pub enum Effect {
     Settings,
     /// Changes only objects of the session, and deletes no rows.
     Session,
-    /// Creates a table without options, or drops a table.
+    /// Creates a table without options, drops a table, or is DDL in the PostgreSQL dialect.
     TableDefinition,
     /// Changes other objects in a catalog.
     Catalog,
@@ -45,6 +45,7 @@ impl Effect {
     pub fn of(statement: &Statement) -> Self {
         match statement {
             _ if statement.is_flush() => Self::Session,
+            _ if statement.postgres_ddl().is_some() => Self::TableDefinition,
             Statement::Show(show) => Self::of_show(show.kind),
             Statement::Drop(drop) => Self::of_drop(drop),
             Statement::Use(_) | Statement::Describe { .. } => Self::Names,

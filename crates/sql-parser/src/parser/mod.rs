@@ -76,6 +76,11 @@ pub use field_access::{field_access, field_name};
 pub use parameters::ParameterValues;
 #[doc(hidden)]
 pub use postgres::{
+    AlterRelation, ColumnChange, ColumnChanges, Ddl, DropBehavior, DropObjects, QueryText, RelationChange,
+    TableAction, check_supported, double_quoted,
+};
+#[doc(hidden)]
+pub use postgres::{
     DIALECT_KEY, Dialect, canonical_query, canonical_statement, canonical_statement_in, postgres_source,
 };
 #[doc(hidden)]

@@ -150,6 +150,9 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
     }
 
     if cursor.take(&["CALL"]) {
+        if let Some((text, span)) = cursor.postgres_text() {
+            return Ok(Statement::from_postgres_ddl(text, span));
+        }
         return Ok(Statement::Call(cursor.expr()?));
     }
     if cursor.take(&["COMPILE"]) {

@@ -96,7 +96,8 @@ impl Catalog {
     }
 
     /// The path of an object after `RENAME TO new`, which must be in the same database.
-    pub(super) fn renamed_path(&self, path: &ObjectPath, new: &ObjectName) -> Result<ObjectPath> {
+    #[doc(hidden)]
+    pub fn renamed_path(&self, path: &ObjectPath, new: &ObjectName) -> Result<ObjectPath> {
         let mut new_path = self.path(new)?;
         if new.0.len() == 1 {
             new_path = path.parent().object(new_path.object);
@@ -112,18 +113,30 @@ impl Catalog {
     fn rename(&mut self, name: &ObjectName, new: &ObjectName) -> Result<()> {
         let path = self.path(name)?;
         let new_path = self.renamed_path(&path, new)?;
-        let Some(database) = self.database_mut(&path.parent()) else { return Ok(()) };
-        if database.objects.get(&new_path.object).is_some() {
+        self.move_object(&path, &new_path).map_err(|error| error.at(new.span()))
+    }
+
+    /// Gives a table or view another path, in an existing database.
+    #[doc(hidden)]
+    pub fn move_object(&mut self, path: &ObjectPath, new_path: &ObjectPath) -> Result<()> {
+        let is_taken =
+            if self.is_temporary(path) { self.is_temporary(new_path) } else { self.has_permanent(new_path) };
+        if is_taken {
             return Err(SqlError::catalog(
                 SqlState::DuplicateTable.tag(format!("`{new_path}` already exists")),
-            )
-            .at(new.span()));
+            ));
         }
-        if let Some(mut object) = database.objects.remove(&path.object) {
-            // Discard the stored statement, which has the old name. Looking up the object has already parsed
-            // it.
-            object.modify();
-            database.objects.insert(new_path.object, object);
+        if let Some(object) = self.temporary.remove(path) {
+            self.temporary.insert(new_path.clone(), object);
+            return Ok(());
+        }
+
+        // Discard the stored statement, which has the old name.
+        self.object_mut(path);
+        let entry =
+            self.database_mut(&path.parent()).and_then(|database| database.objects.remove(&path.object));
+        if let (Some(entry), Some(database)) = (entry, self.database_mut(&new_path.parent())) {
+            database.objects.insert(new_path.object.clone(), entry);
         }
         Ok(())
     }
@@ -249,7 +262,7 @@ fn unknown_column_error(column: &Ident) -> SqlError {
     SqlError::validation(format!("column `{}` does not exist in the table", column.value), column.span)
 }
 
-fn drop_column(table: &mut CatalogTable, column: &Ident) -> Result<()> {
+pub(super) fn drop_column(table: &mut CatalogTable, column: &Ident) -> Result<()> {
     let Some(at) = table.columns.iter().position(|c| c.name == column.value) else {
         return Err(unknown_column_error(column));
     };

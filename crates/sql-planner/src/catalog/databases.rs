@@ -49,6 +49,15 @@ impl Catalog {
         Ok(names)
     }
 
+    #[doc(hidden)]
+    pub fn set_client_database(&mut self, database: &str) {
+        self.client_database = Some(database.to_owned());
+    }
+
+    pub(super) fn is_client_database(&self, name: &str) -> bool {
+        self.client_database.as_deref() == Some(name) && !self.catalogs.contains_key(name)
+    }
+
     /// `USE [catalog.]database`.
     ///
     /// # Errors

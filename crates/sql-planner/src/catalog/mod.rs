@@ -6,6 +6,7 @@
 //! - `table`: table definitions and their validation;
 //! - `like`: `CREATE TABLE … LIKE`; `materialized`: materialized tables;
 //! - `alter`: `ALTER TABLE` and `ALTER VIEW`; `partitions`: the partition statements and `ANALYZE TABLE`;
+//! - `altered_table`: `ALTER TABLE` with PostgreSQL's rules;
 //! - `show`: `SHOW CREATE …` and `DESCRIBE`, in Flink's format;
 //! - `permanent`: the part of `default_catalog` that a cluster persists; `lazy_entry`: a lazily parsed table
 //!   or view; `objects`: a database's objects, which sessions share;
@@ -16,6 +17,8 @@
 //! ([`CatalogTable::set_type`]), calls [`CatalogTable::check_watermark`] and adds the table with
 //! [`Catalog::add_table`].
 mod alter;
+#[doc(hidden)]
+pub mod altered_table;
 mod built_in;
 mod catalogs;
 mod databases;
@@ -178,6 +181,8 @@ pub struct Catalog {
     attached: Option<AttachedSnapshot>,
     /// The tables that were declared stale apart from the attached catalog, each with the reason.
     stale_tables: BTreeMap<TableName, String>,
+    /// The database of a PostgreSQL client. It stands for the current catalog, unless a catalog has that name.
+    client_database: Option<String>,
 }
 
 impl Default for Catalog {
@@ -196,6 +201,7 @@ impl Catalog {
             external_changes: ExternalChanges::default(),
             attached: None,
             stale_tables: BTreeMap::new(),
+            client_database: None,
         }
     }
 
@@ -214,6 +220,9 @@ impl Catalog {
         let (catalog, database, object) = match &parts[..] {
             [object] => (&current.catalog, &current.database, object),
             [database, object] => (&current.catalog, database, object),
+            [first, database, object] if self.is_client_database(first) => {
+                (&current.catalog, database, object)
+            }
             [catalog, database, object] => (catalog, database, object),
             _ => {
                 let message = format!(

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sqlparser::ast::Query;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_types::schema::Field;
 
@@ -24,6 +25,17 @@ impl ObjectPath {
 }
 
 impl CatalogObject {
+    /// The query of a view or materialized table, and the database of its unqualified names.
+    #[doc(hidden)]
+    pub fn query(&self) -> Option<(&Query, &DatabasePath)> {
+        match self {
+            Self::View(view) => Some((&view.query, &view.database)),
+            Self::Table(table) => {
+                table.materialized.as_ref().map(|definition| (&*definition.query, &definition.database))
+            }
+        }
+    }
+
     /// The text of `SHOW CREATE TABLE` or `SHOW CREATE VIEW`.
     pub fn show_create(&self, path: &ObjectPath, temporary: bool) -> String {
         match self {

@@ -8,6 +8,12 @@ use super::{Catalog, CatalogObject, CatalogTable, CatalogView, Result};
 use crate::parser::to_sql;
 
 impl Catalog {
+    /// The session's temporary tables and views.
+    #[doc(hidden)]
+    pub fn temporary_objects(&self) -> impl Iterator<Item = (&super::ObjectPath, &CatalogObject)> {
+        self.temporary.iter()
+    }
+
     /// Adds a temporary table to the current database.
     ///
     /// # Errors

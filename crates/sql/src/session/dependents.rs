@@ -12,11 +12,12 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::tables::CatalogResolver;
-use super::{Result, Session};
+use super::{Result, Session, StatementLookups};
 use crate::binder::Binder;
 use crate::catalog::materialized::{CONNECTOR, Shape};
-use crate::catalog::{CatalogObject, CatalogTable, ObjectPath};
+use crate::catalog::{CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath, ObjectPath};
 use crate::error::SqlError;
+use crate::expr::EvalContext;
 use crate::parser::{Drop, DropKind, Statement, parse_statement};
 use crate::plan::{Node, Plan};
 
@@ -24,8 +25,8 @@ use crate::plan::{Node, Plan};
 const MAX_NAMED_DEPENDENTS: usize = 20;
 
 /// A view or materialized table that reads an object, directly or not.
-struct Dependent {
-    path: ObjectPath,
+pub(super) struct Dependent {
+    pub(super) path: ObjectPath,
     kind: DependentKind,
     /// The dependent's bound query, or `None` if the query is currently invalid.
     plan: Option<Plan>,
@@ -147,7 +148,7 @@ impl Session {
 
     /// Rejects a change that breaks `dependents` if a materialized view is involved. Otherwise warns if
     /// materialized tables become stale.
-    fn check_broken_dependents(
+    pub(super) fn check_broken_dependents(
         &mut self,
         name: &ObjectName,
         path: &ObjectPath,
@@ -189,12 +190,50 @@ impl Session {
 
     /// The permanent objects that read an object, directly or through each other.
     fn dependents(&self, root: &ObjectPath) -> Vec<Dependent> {
-        let mut candidates: Vec<(ObjectPath, String)> = self
-            .catalog
-            .permanent_where(|object| object.is_view || object.is_materialized)
-            .filter(|(path, _)| path != root)
-            .map(|(path, definition)| (path, definition.statement.to_lowercase()))
-            .collect();
+        self.dependents_among(root, self.stored_queries())
+    }
+
+    /// Like [`Self::dependents`], with the views that only this session has.
+    pub(super) fn all_dependents(&self, root: &ObjectPath) -> Vec<Dependent> {
+        // A permanent object does not depend on a temporary one that hides its input.
+        let is_temporary = self.catalog.is_temporary(root);
+        let mut candidates = if is_temporary { Vec::new() } else { self.stored_queries() };
+
+        let mut own: Vec<ObjectPath> =
+            self.catalog.temporary_objects().map(|(path, _)| path.clone()).collect();
+        if !is_temporary && self.catalog.catalogs().len() > 1 {
+            let permanent = self
+                .catalog
+                .own_objects()
+                .into_iter()
+                .filter(|(_, is_temporary)| !is_temporary)
+                .map(|(path, _)| path);
+            own.extend(
+                permanent.filter(|path| {
+                    path.catalog != DEFAULT_CATALOG || self.catalog.definition(path).is_none()
+                }),
+            );
+        }
+        for path in own {
+            if let Some(CatalogObject::View(view)) = self.catalog.object(&path) {
+                candidates.push((path, view.text.to_lowercase()));
+            }
+        }
+        self.dependents_among(root, candidates)
+    }
+
+    /// The permanent views and materialized tables, each with its definition in lower case.
+    fn stored_queries(&self) -> Vec<(ObjectPath, String)> {
+        let definitions = self.catalog.permanent_where(|object| object.is_view || object.is_materialized);
+        definitions.map(|(path, definition)| (path, definition.statement.to_lowercase())).collect()
+    }
+
+    fn dependents_among(
+        &self,
+        root: &ObjectPath,
+        mut candidates: Vec<(ObjectPath, String)>,
+    ) -> Vec<Dependent> {
+        candidates.retain(|(path, _)| path != root);
         let mut dependents = Vec::new();
         let mut inputs = vec![root.clone()];
         while let Some(input) = inputs.pop() {
@@ -218,27 +257,38 @@ impl Session {
     /// Returns the object at `path` as a dependent, if its query reads `input`.
     fn as_dependent_of(&self, path: &ObjectPath, input: &ObjectPath) -> Option<Dependent> {
         let object = self.catalog.object(path)?;
-        let (query, database) = match object {
-            CatalogObject::View(view) => (&view.query, &view.database),
-            CatalogObject::Table(table) => {
-                table.materialized.as_ref().map(|definition| (&definition.query, &definition.database))?
-            }
-        };
+        let (query, database) = object.query()?;
+        let (plan, lookups) = self.bind_stored(query, database, true);
 
-        let mut ctx = self.context();
+        let reads = lookups.object_paths.contains(input);
+        reads.then_some(Dependent { path: path.clone(), kind: kind_of(object)?, plan: plan.ok() })
+    }
+
+    /// Binds a stored query, and returns the names that it has resolved. If the query is invalid in streaming mode
+    /// with `reads_changelogs`, the other modes are tried.
+    pub(super) fn bind_stored(
+        &self,
+        query: &Query,
+        database: &DatabasePath,
+        reads_changelogs: bool,
+    ) -> (Result<Plan>, StatementLookups) {
         let lookups = Mutex::default();
-        ctx.streaming = true;
-        let names = CatalogResolver {
-            lookups: &lookups,
-            base_database: Some(database),
-            reads_changelogs: true,
-            is_confined: false,
-            ..self.resolver(&ctx)
+        let bind = |streaming: bool, reads_changelogs: bool| {
+            let ctx = EvalContext { streaming, ..self.context() };
+            let names = CatalogResolver {
+                lookups: &lookups,
+                base_database: Some(database),
+                reads_changelogs,
+                is_confined: false,
+                ..self.resolver(&ctx)
+            };
+            Binder::new(&names, &ctx).query(query)
         };
-        let plan = Binder::new(&names, &ctx).query(query).ok();
 
-        let reads = super::lock_lookups(&lookups).object_paths.contains(input);
-        reads.then_some(Dependent { path: path.clone(), kind: kind_of(object)?, plan })
+        let plan = bind(true, reads_changelogs)
+            .or_else(|_| bind(true, !reads_changelogs))
+            .or_else(|_| bind(false, false));
+        (plan, std::mem::take(&mut *super::lock_lookups(&lookups)))
     }
 }
 
@@ -264,9 +314,11 @@ fn reads_changed_columns(plan: &Plan, path: &ObjectPath, old: &Shape, new: &Shap
 }
 
 fn format_dependents<'a>(dependents: impl Iterator<Item = &'a Dependent>) -> String {
-    let mut names: Vec<String> = dependents
-        .map(|dependent| format!("`{}.{}`", dependent.path.database, dependent.path.object))
-        .collect();
+    format_paths(dependents.map(|dependent| &dependent.path))
+}
+
+pub(super) fn format_paths<'a>(paths: impl Iterator<Item = &'a ObjectPath>) -> String {
+    let mut names: Vec<String> = paths.map(|path| format!("`{}.{}`", path.database, path.object)).collect();
     names.sort();
     names.dedup();
     let more = names.len().saturating_sub(MAX_NAMED_DEPENDENTS);

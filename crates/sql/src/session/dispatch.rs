@@ -15,6 +15,10 @@ impl Session {
         }
 
         let ok = || Ok(StatementResult::Ok("OK".to_owned()));
+        if let Some((text, span)) = statement.postgres_ddl() {
+            return self.execute_postgres_ddl(text, span).and_then(|()| ok());
+        }
+
         match statement {
             Statement::Query(query) => Ok(StatementResult::Job(Box::new(self.query_job(query)?))),
             Statement::Insert(insert) => {

@@ -326,7 +326,7 @@ impl Session {
         Ok(StatementResult::Ok("OK".to_owned()))
     }
 
-    fn new_table_job(
+    pub(super) fn new_table_job(
         &self,
         path: &ObjectPath,
         table: &CatalogTable,
@@ -376,7 +376,7 @@ impl Session {
 
     /// Builds the table that a statement declares, and plans its job in streaming mode. Names are resolved in
     /// `database`, and relative paths in the table's own directory.
-    fn plan_materialized(
+    pub(super) fn plan_materialized(
         &mut self,
         path: &ObjectPath,
         create: &CreateMaterializedTable,
@@ -493,6 +493,6 @@ fn derived_key(plan: &Plan, features: PlanFeatures) -> Vec<usize> {
     smallest.into_iter().flatten().copied().collect()
 }
 
-fn job_statements(path: &ObjectPath, table: &CatalogTable, job: PlannedJob) -> Vec<String> {
+pub(super) fn job_statements(path: &ObjectPath, table: &CatalogTable, job: PlannedJob) -> Vec<String> {
     job.definitions.into_iter().chain([table.show_create(path, false)]).collect()
 }

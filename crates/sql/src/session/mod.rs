@@ -12,6 +12,7 @@
 //! - `explain`: EXPLAIN; `modules`: LOAD, UNLOAD, USE and SHOW of modules
 //! - `files`: files queried by path
 //! - `table_as`: CREATE TABLE … AS; `materialized`: materialized tables; `plain`: tables without a connector
+//! - `ddl`: DDL with PostgreSQL's rules
 //! - `dependents`: what DROP and ALTER break, and which tables are stale
 //! - `queries`: SELECT and EXPLAIN ANALYZE
 //! - `plan_choice`: the plan version of each job
@@ -24,6 +25,7 @@ mod catalogs;
 mod change_logs;
 mod compiled;
 mod create;
+mod ddl;
 mod dead_letters;
 mod definitions;
 mod dependents;
@@ -54,6 +56,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sqlparser::ast::Query;
+use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::collect::{CollectSink, RowConsumer};
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::{configure, is_setting};
@@ -69,8 +72,8 @@ pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::plain::PlainTables;
 #[doc(hidden)]
 pub use self::plain::{
-    CopyError, CreatedTable, PlannedWrite, PreparedWrite, RowsRequest, SessionObjects, StagedNames,
-    Transaction, WriteArguments, WriteOutcome, write_summary,
+    CopyError, CreatedTable, DdlMode, PlannedWrite, PreparedWrite, RowsRequest, SessionObjects, StagedNames,
+    TableRewrite, Transaction, WriteArguments, WriteOutcome, write_summary,
 };
 use self::plan_choice::PlanChoice;
 use self::streams::RegisteredStream;
@@ -164,6 +167,8 @@ pub struct Session {
 struct StatementLookups {
     /// The paths of the resolved objects, in lookup order.
     object_paths: Vec<ObjectPath>,
+    /// The objects that the statement itself names, rather than its views, each with the name's source location.
+    references: Vec<(ObjectPath, Span)>,
     /// The resolved plain tables, each with the storage of its rows.
     plain_tables: BTreeMap<ObjectPath, Storage>,
     /// The tables inferred from files, by their catalog path, each with its `OPTIONS` hint.
@@ -317,6 +322,7 @@ impl Session {
         self.catalog.forget_seen();
         let mut lookups = lock_lookups(&self.lookups);
         lookups.object_paths.clear();
+        lookups.references.clear();
         lookups.plain_tables.clear();
         lookups.files.clear();
         self.models.forget_used();

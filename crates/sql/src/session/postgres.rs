@@ -96,6 +96,7 @@ impl Session {
     #[doc(hidden)]
     pub fn set_client_database(&mut self, database: &str) {
         self.client_database = Some(database.to_owned());
+        self.catalog.set_client_database(database);
     }
 
     /// Adapts a query's result to the client. The shell, a notebook and the SQL Gateway have no type for

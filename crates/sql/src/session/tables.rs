@@ -135,6 +135,9 @@ impl RelationResolver for CatalogResolver<'_> {
         let object = self.catalog.find(&path, span).map_err(|error| self.with_suggestion(error, &path))?;
 
         super::lock_lookups(self.lookups).object_paths.push(path.clone());
+        if database.is_none() {
+            super::lock_lookups(self.lookups).references.push((path.clone(), span));
+        }
         let names = [path.catalog.clone(), path.database.clone(), path.object.clone()];
 
         if let Some(table) = self.find_plain(&path, &object, hints, span)? {

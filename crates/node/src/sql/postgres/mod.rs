@@ -5,6 +5,8 @@
 //! (those without a connector). Such a user can access nothing that needs the cluster's privileges: no files,
 //! topics, models or passwords. This also holds if the user had a higher role earlier in the session.
 
+mod object_locks;
+mod planning;
 mod transaction;
 
 use std::net::{SocketAddr, TcpListener};
@@ -31,13 +33,14 @@ use streamkeeper_postgres::{
     ServerConfig, StagedDdl, StatementOutput, Tables, Verifier, of_message, of_sql,
 };
 use streamkeeper_sql::config::time_zone;
-use streamkeeper_sql::parser::{Effect, parse_statement};
+use streamkeeper_sql::parser::parse_statement;
 use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::{
     CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session, WriteArguments,
 };
 use streamkeeper_types::schema::Field;
 
+use self::object_locks::LockTable;
 use self::transaction::DdlTransaction;
 use super::catalog;
 use super::scripts::initial_config_and_directory;
@@ -87,6 +90,7 @@ pub fn serve(
         config: config.clone(),
         cached_tables: Mutex::default(),
         relations: Arc::default(),
+        object_locks: LockTable::default(),
     };
     Server::start(listener, Arc::new(PostgresBackend(Arc::new(shared))), Limits { connections, queries })
         .map(Some)
@@ -100,6 +104,7 @@ struct PostgresState {
     /// The cached tables of the most recently requested catalog.
     cached_tables: Mutex<Option<(Arc<Catalog>, Arc<Tables>)>>,
     relations: Arc<RelationCache>,
+    object_locks: LockTable,
 }
 
 fn system_error(reason: impl ToString) -> Error {
@@ -422,7 +427,7 @@ impl Engine for PostgresClient {
     }
 
     fn start(&mut self, job: PlannedJob) -> Result<JobHandle, Error> {
-        self.check_tables_available()?;
+        self.make_tables_available()?;
         let mut settings = self.session.session().config().job();
         (settings.checkpoint_interval, settings.checkpoint_directory, settings.recovery_path) =
             (None, None, None);
@@ -441,31 +446,14 @@ impl Engine for PostgresClient {
         text: &str,
         check_cancelled: &dyn Fn() -> Result<(), Error>,
     ) -> Result<StatementOutput, Error> {
-        let role = self.refresh_role()?;
-        let catalog = self.visible_catalog()?;
         self.is_statement_staged = false;
-
-        let session = &mut self.session;
-        let plan = || {
-            let statement = parse_statement(text)?.node;
-            let effect = Effect::of(&statement);
-            if effect.is_privileged() && role < Role::Operate {
-                return Ok(None);
-            }
-            let before = session.save_objects();
-            let planned = session.run(&statement, text, &Settings::new(), &catalog)?;
-            Ok(Some((planned, effect, before)))
-        };
-
-        let Some(((outcome, changes), effect, before)) =
-            bounded(plan).and_then(|planned| planned).map_err(|error| of_sql(&error))?
-        else {
-            return Err(self.permission_denied(&summary(text)));
-        };
+        let planned = self.plan(text, check_cancelled).inspect_err(|_| self.ddl.release_unused_locks())?;
 
         let notes = self.session.take_notes();
-        self.pending_audit = effect.is_audited().then(|| summary(text));
-        let output = self.stage(&outcome, changes, &catalog, before).and_then(|immediate| {
+        self.pending_audit = planned.effect.is_audited().then(|| summary(text));
+        let staged = self.stage(planned);
+        self.ddl.release_unused_locks();
+        let output = staged.and_then(|(outcome, immediate)| {
             check_cancelled()?;
             self.apply_outcome(outcome, &immediate, check_cancelled)
         });

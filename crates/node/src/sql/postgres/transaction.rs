@@ -12,9 +12,12 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_postgres::{Error, StagedDdl, Tables};
 
+use super::object_locks::ObjectLocks;
+use super::planning::PlannedStatement;
 use super::{PostgresClient, system_error};
 use crate::sql::session::SavedObjects;
 use crate::sql::staged_catalog::StagedCatalog;
+use crate::sql::staged_rows::StagedRows;
 
 /// Maximum number of savepoints that a transaction follows with staged DDL.
 const MAX_UNDO_POINTS: usize = 100;
@@ -36,11 +39,21 @@ pub(super) struct DdlTransaction {
     cached_tables: Option<(Arc<Catalog>, Arc<Tables>)>,
     /// Whether staged DDL was discarded because the user was demoted. The transaction can then only roll back.
     is_revoked: bool,
+    /// Whether some DDL was applied before the commit, so that a rollback cannot undo it.
+    has_published: bool,
+    pub(super) locks: ObjectLocks,
 }
 
 impl DdlTransaction {
     pub(super) fn is_open(&self) -> bool {
         self.is_revoked || !self.undo_points.is_empty()
+    }
+
+    /// Releases the locks if there is no staged DDL.
+    pub(super) fn release_unused_locks(&mut self) {
+        if !self.is_open() {
+            *self = Self::default();
+        }
     }
 
     /// Discards all state, so that a rollback cannot restore the objects of a demoted user.
@@ -82,20 +95,55 @@ impl PostgresClient {
         used.iter().try_for_each(|name| self.ddl.staged.check_available(name)).map_err(system_error)
     }
 
+    /// Starts the jobs of the new materialized views that the last planned statement reads. Returns whether it did.
+    pub(super) fn make_tables_available(&mut self) -> Result<bool, Error> {
+        match self.check_tables_available() {
+            Ok(()) => Ok(false),
+            Err(_) if self.ddl.staged.can_publish() => self.publish().map(|()| true),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Applies the staged DDL before the commit, because a job needs its objects.
+    fn publish(&mut self) -> Result<(), Error> {
+        self.validate()?;
+        self.apply_staged(&|| Ok(()))?.iter().for_each(|notice| tracing::info!("{notice}"));
+
+        let committed = self.shared.handle.catalog().map_err(system_error)?;
+        let remaining =
+            self.ddl.staged.after_publication(&committed, &self.session.session().written_cluster_tables());
+        // The first undo point precedes all staged tables, and so the writes to them.
+        for point in self.ddl.undo_points.iter_mut().skip(1) {
+            point.staged = remaining.clone();
+        }
+        self.replace_staged(remaining);
+        self.ddl.has_published = true;
+        Ok(())
+    }
+
+    /// Undoes the effects of planning a statement.
+    pub(super) fn undo_statement(&mut self, before: SavedObjects) {
+        self.session.take_write();
+        self.session.restore_objects(before);
+        self.restore_staged_names();
+    }
+
+    pub(super) fn restore_staged_names(&mut self) {
+        self.session.session().set_staged_names(self.ddl.staged.names());
+    }
+
     /// Stages the catalog changes of a planned statement if necessary. Returns the changes to apply at once.
-    /// `before` holds the session's objects before the statement, which an error restores.
     pub(super) fn stage(
         &mut self,
-        outcome: &StatementOutcome,
-        changes: Vec<Change>,
-        catalog: &Catalog,
-        before: SavedObjects,
-    ) -> Result<Vec<Change>, Error> {
-        let staged = match self.staged_with(outcome, &changes, catalog, &before) {
+        planned: PlannedStatement,
+    ) -> Result<(StatementOutcome, Vec<Change>), Error> {
+        let staged = self.staged_with(&planned);
+        let PlannedStatement { outcome, changes, before, .. } = planned;
+        let staged = match staged {
             Ok(Some(staged)) => staged,
-            Ok(None) => return Ok(changes),
+            Ok(None) => return Ok((outcome, changes)),
             Err(error) => {
-                self.session.restore_objects(before);
+                self.undo_statement(before);
                 return Err(error);
             }
         };
@@ -106,29 +154,25 @@ impl PostgresClient {
         if self.ddl.undo_points.len() == self.ddl.savepoint {
             self.ddl.undo_points.push(UndoPoint { staged: previous, session: before });
         }
-        Ok(Vec::new())
+        Ok((outcome, Vec::new()))
     }
 
     /// The staged catalog after a statement, or `None` if the statement is independent of the transaction's DDL.
-    fn staged_with(
-        &mut self,
-        outcome: &StatementOutcome,
-        changes: &[Change],
-        catalog: &Catalog,
-        before: &SavedObjects,
-    ) -> Result<Option<StagedCatalog>, Error> {
-        if self.session.has_write() {
-            self.check_tables_available()?;
-        }
-        let used = self.session.session().used_cluster_objects();
-        let must_stage = self.ddl.staged.must_stage(catalog, changes, &used)
-            || self.session.session().has_dropped_rows_since(&before.objects);
+    fn staged_with(&mut self, planned: &PlannedStatement) -> Result<Option<StagedCatalog>, Error> {
+        let PlannedStatement { outcome, changes, catalog, before, .. } = planned;
+        let session = self.session.session();
+        let used = session.used_cluster_objects();
+        let moves_rows = session.has_pending_copies() || session.has_dropped_rows_since(&before.objects);
+        let must_stage =
+            planned.is_transactional || moves_rows || self.ddl.staged.must_stage(catalog, changes, &used);
 
         if matches!(outcome, StatementOutcome::Job { .. })
             && (must_stage || self.ddl.staged.contains_any(&used))
         {
-            let message =
-                "cannot submit a job that uses a table which this transaction has replaced: COMMIT first";
+            if !moves_rows && self.ddl.staged.can_publish() {
+                return self.publish().map(|()| None);
+            }
+            let message = "cannot submit a job that depends on the DDL of this transaction: COMMIT first";
             return Err(system_error(SqlState::FeatureNotSupported.tag(message)));
         }
         if !must_stage {
@@ -136,12 +180,12 @@ impl PostgresClient {
         }
         if self.ddl.savepoint >= MAX_UNDO_POINTS {
             return Err(system_error(SqlState::ProgramLimitExceeded.tag(format!(
-                "a transaction can drop or replace tables after at most {MAX_UNDO_POINTS} savepoints: COMMIT more often"
+                "a transaction can run DDL after at most {MAX_UNDO_POINTS} savepoints: COMMIT more often"
             ))));
         }
 
         let mut staged = self.ddl.staged.clone();
-        staged.stage(catalog, changes.to_vec()).map_err(system_error)?;
+        staged.stage(catalog, changes.clone()).map_err(system_error)?;
         Ok(Some(staged))
     }
 
@@ -152,40 +196,22 @@ impl PostgresClient {
     }
 
     /// Applies the staged DDL to the cluster, and returns the resulting notices.
-    fn commit_staged(
+    fn apply_staged(
         &mut self,
         check_cancelled: &dyn Fn() -> Result<(), String>,
     ) -> Result<Vec<String>, Error> {
-        let plan = self.ddl.staged.commit_plan();
-        let mut notices = self.swap_tables(&plan.swap, check_cancelled)?;
-        self.replace_staged(StagedCatalog::default());
-        self.ddl = DdlTransaction::default();
-
-        notices.extend(self.change_catalog(&plan.dependents).map_err(|error| Error {
-            message: format!("the tables are committed, but not the views that read them: {}", error.message),
-            ..error
-        })?);
-        Ok(notices)
-    }
-
-    fn swap_tables(
-        &mut self,
-        changes: &[Change],
-        check_cancelled: &dyn Fn() -> Result<(), String>,
-    ) -> Result<Vec<String>, Error> {
+        let changes = self.ddl.staged.changes();
         if changes.is_empty() {
             return Ok(Vec::new());
         }
         self.affected_objects.extend(changes.iter().map(catalog_object));
 
         let handle = &self.shared.handle;
-        let host = handle.table_host(check_cancelled);
-        let session = &*self.session.session();
-        let swapped = handle.change_catalog_with_rows(changes, &session.staged_tables(), |table, job| {
-            session.load_staged_rows(table, job, &*host)?;
-            // A load can take long, so check again for concurrent changes.
-            self.ddl.staged.check_unchanged(&*handle.catalog().map_err(|error| error.to_string())?)
-        });
+        // A load can take long, so check again for concurrent changes.
+        let check_catalog =
+            || self.ddl.staged.check_unchanged(&*handle.catalog().map_err(|error| error.to_string())?);
+        let rows = StagedRows { session: &*self.session.session(), check_catalog: &check_catalog };
+        let swapped = handle.change_catalog_with_rows(&changes, &rows, &*handle.table_host(check_cancelled));
 
         let notices = swapped.map_err(system_error)?;
         self.record_in_journal("catalog change", None);
@@ -196,6 +222,10 @@ impl PostgresClient {
 impl StagedDdl for PostgresClient {
     fn includes_last_statement(&self) -> bool {
         self.is_statement_staged
+    }
+
+    fn has_published(&self) -> bool {
+        self.ddl.has_published
     }
 
     fn set_savepoint(&mut self) -> usize {
@@ -213,6 +243,7 @@ impl StagedDdl for PostgresClient {
             self.replace_staged(point.staged);
             self.shared.audit(&self.user, self.client_address, "ROLLBACK", &[], 200);
         }
+        self.ddl.release_unused_locks();
     }
 
     fn validate(&mut self) -> Result<(), Error> {
@@ -221,12 +252,17 @@ impl StagedDdl for PostgresClient {
             return Err(self.permission_denied("COMMIT"));
         }
         let committed = self.shared.handle.catalog().map_err(system_error)?;
-        self.ddl.staged.check_unchanged(&committed).map_err(system_error)
+        self.ddl.staged.check_unchanged(&committed).map_err(system_error)?;
+        self.session.session().confirm_locks().map_err(system_error)
     }
 
     fn commit(&mut self, check_cancelled: &dyn Fn() -> Result<(), String>) -> Result<Vec<String>, Error> {
         self.pending_audit = Some("COMMIT".to_owned());
-        let committed = self.commit_staged(check_cancelled);
+        let committed = self.apply_staged(check_cancelled);
+        if committed.is_ok() {
+            self.replace_staged(StagedCatalog::default());
+            self.ddl = DdlTransaction::default();
+        }
         self.audit_statement(if committed.is_ok() { 200 } else { 400 });
         committed
     }

@@ -28,7 +28,7 @@ pub use self::sequences::SequencePositions;
 pub(super) use self::sequences::Sequences;
 pub(super) use self::session::ShardWriteSession;
 pub use self::source::CommitSource;
-pub use self::transaction::TableTransaction;
+pub use self::transaction::{RenewingHost, TableTransaction};
 
 #[cfg(test)]
 mod tests;

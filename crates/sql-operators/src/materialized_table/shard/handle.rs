@@ -11,6 +11,7 @@ use streamkeeper_dataflow::queryable::writes::{WriteId, WriteSession};
 use streamkeeper_dataflow::queryable::{
     ExpectedSchema, Request, ShardChunk, ShardError, ShardHeader, ShardQuery,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, queryable};
 
 use super::Shard;
@@ -49,7 +50,8 @@ impl queryable::Shard for ShardHandle {
                 Ok(Box::new(ShardWriteSession::open(shard.clone(), committer, id)?))
             }
             _ => Err(ShardError::Unfit(
-                "it has been replaced by another table: run the statement again".into(),
+                SqlState::SerializationFailure
+                    .tag("it has been replaced by another table: run the statement again"),
             )),
         }
     }

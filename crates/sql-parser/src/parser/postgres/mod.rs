@@ -7,6 +7,8 @@
 //! - `scanner`, `lexer`: split text into tokens, before its dialect is known
 //! - `names`: derives the names of result columns
 //! - `statement`: rewrites a statement to its canonical form
+//! - `ddl`, `ddl_actions`, `ddl_cursor`: parse the DDL that has rules of its own; `unsupported`: rejects the rest
+//! - `table_references`: edits a stored query after a change of its tables
 //! - `script`: rewrites each statement of a script to which `table.sql-dialect` applies
 //! - `rewrite`: rewrites the syntax that `sqlparser` lacks
 //! - `columns`: translates the types and constraints of `CREATE TABLE`; `rules`: the defaults and constraints of
@@ -16,6 +18,9 @@
 //! that holds the query's source text.
 
 mod columns;
+mod ddl;
+mod ddl_actions;
+mod ddl_cursor;
 mod lexer;
 mod names;
 mod rewrite;
@@ -24,7 +29,9 @@ pub mod rules;
 mod scanner;
 pub(super) mod script;
 mod statement;
+mod table_references;
 mod text_types;
+mod unsupported;
 
 use sqlparser::ast::{Expr, Ident, Query, Setting, Value};
 use sqlparser::dialect::PostgreSqlDialect;
@@ -32,11 +39,15 @@ use sqlparser::keywords::Keyword;
 use sqlparser::parser::Parser;
 use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer};
 
+pub use self::ddl::{AlterRelation, Ddl, DropBehavior, DropObjects, RelationChange};
+pub use self::ddl_actions::{ColumnChange, TableAction};
 pub use self::names::{column_name, folded};
 pub use self::rewrite::{clause_marker, using_alias};
 pub use self::scanner::{TokenKind, scan_tokens};
 pub use self::statement::{canonical_statement, canonical_statement_in};
+pub use self::table_references::{ColumnChanges, QueryText, double_quoted};
 pub use self::text_types::TextType;
+pub use self::unsupported::check_supported;
 use super::balance::balance;
 use super::quoting::quote;
 use super::{Result, depth, field_access};

@@ -22,18 +22,18 @@ pub(in crate::parser) fn is_needed(text: &str, dialect: Dialect) -> bool {
 }
 
 /// Converts ascending byte offsets to locations.
-struct Locator<'a> {
+pub(super) struct Locator<'a> {
     text: &'a str,
     offset: usize,
     location: Location,
 }
 
 impl<'a> Locator<'a> {
-    fn new(text: &'a str) -> Self {
+    pub(super) fn new(text: &'a str) -> Self {
         Self { text, offset: 0, location: Location::new(1, 1) }
     }
 
-    fn advance(&mut self, offset: usize) -> Location {
+    pub(super) fn advance(&mut self, offset: usize) -> Location {
         for character in self.text[self.offset..offset].chars() {
             let Location { line, column } = self.location;
             self.location =

@@ -10,10 +10,12 @@ use std::ops::Range;
 use sqlparser::tokenizer::Location;
 
 use super::columns::{TableElements, column_list};
+use super::ddl::is_postgres_ddl;
 use super::lexer::{Kind, Lexeme, lexemes};
+use super::unsupported::check_statement;
 use super::{canonical_query, parse};
 use crate::error::{ErrorKind, SqlError};
-use crate::parser::{Result, parse_query, parse_statement, quote};
+use crate::parser::{Result, Statement, parse_query, parse_statement, quote};
 use crate::planning::bounded;
 
 /// How the names in a statement map to those in the catalog.
@@ -87,6 +89,12 @@ pub(super) fn rewrite(
     statement: &[Lexeme<'_>],
     spelling: Spelling<'_>,
 ) -> Result<CanonicalStatement> {
+    check_statement(text, statement)?;
+    if is_postgres_ddl(text, statement)? {
+        let query = Some((slice(text, statement).to_owned(), statement[0].start));
+        return Ok(CanonicalStatement { head: "CALL ".to_owned(), query, tail: String::new() });
+    }
+
     let statement = without_data_clause(statement)?;
     if let Some(name) = strip_keywords(statement, &["refresh", "materialized", "view"]) {
         let name = strip_keywords(name, &["concurrently"]).unwrap_or(name);
@@ -203,7 +211,12 @@ fn create_table(text: &str, statement: &[Lexeme<'_>], spelling: Spelling<'_>) ->
         .then(|| format!("{} ({columns}) {}", requote(&statement[..open]), requote(&statement[end..]))))
 }
 
-fn slice<'a>(text: &'a str, lexemes: &[Lexeme<'_>]) -> &'a str {
+/// Parses a statement with Flink's grammar, after converting its quotes.
+pub(super) fn as_flink_statement(text: &str, statement: &[Lexeme<'_>]) -> Result<Statement> {
+    Ok(parse_statement(&flink_text(text, statement, None, Spelling::AS_WRITTEN))?.node)
+}
+
+pub(super) fn slice<'a>(text: &'a str, lexemes: &[Lexeme<'_>]) -> &'a str {
     lexemes.first().zip(lexemes.last()).map_or("", |(first, last)| &text[first.start..last.end()])
 }
 
@@ -218,16 +231,16 @@ fn is_materialized(statement: &[Lexeme<'_>], kind: &str) -> bool {
     (1..statement.len().min(4)).any(|at| strip_keywords(&statement[at..], &["materialized", kind]).is_some())
 }
 
-/// Strips a materialized view's trailing `WITH DATA`, and rejects `WITH NO DATA`.
+/// Strips a trailing `WITH DATA`, and rejects a materialized view's `WITH NO DATA`.
 fn without_data_clause<'l, 'a>(statement: &'l [Lexeme<'a>]) -> Result<&'l [Lexeme<'a>]> {
     match statement {
+        [rest @ .., with, data] if with.is("with") && data.is("data") => Ok(rest),
         _ if !is_materialized(statement, "view") => Ok(statement),
         [.., with, no, data] if with.is("with") && no.is("no") && data.is("data") => Err(SqlError::new(
             ErrorKind::Unsupported,
             "WITH NO DATA is not supported: a materialized view is maintained continuously. To pause it, use \
              ALTER MATERIALIZED VIEW … SUSPEND",
         )),
-        [rest @ .., with, data] if with.is("with") && data.is("data") => Ok(rest),
         _ => Ok(statement),
     }
 }
@@ -316,14 +329,14 @@ fn target_name_position(statement: &[Lexeme<'_>]) -> Option<usize> {
     names_table.then_some(keywords).or(replaces)
 }
 
-fn identifier(lexeme: &Lexeme<'_>) -> String {
+pub(super) fn identifier(lexeme: &Lexeme<'_>) -> String {
     match lexeme.kind {
         Kind::Quoted => lexeme.text[1..lexeme.text.len() - 1].replace("\"\"", "\""),
         _ => lexeme.text.to_owned(),
     }
 }
 
-fn backticked(name: &str) -> String {
+pub(super) fn backticked(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
@@ -386,7 +399,10 @@ mod tests {
             ("CREATE MATERIALIZED TABLE t AS SELECT 1", "CREATE MATERIALIZED TABLE t AS SELECT 1"),
             ("CREATE TEMP VIEW v (a) AS (SELECT 1)", "CREATE TEMPORARY VIEW v (a) AS POSTGRES '(SELECT 1)'"),
             ("CREATE VIEW v AS SELECT `a` FROM t", "CREATE VIEW v AS SELECT `a` FROM t"),
-            ("DROP MATERIALIZED VIEW IF EXISTS sales", "DROP MATERIALIZED TABLE IF EXISTS `Sales`"),
+            (
+                "DROP MATERIALIZED VIEW IF EXISTS sales",
+                "CALL POSTGRES 'DROP MATERIALIZED VIEW IF EXISTS sales'",
+            ),
             (
                 "REFRESH MATERIALIZED VIEW CONCURRENTLY public.SALES",
                 "ALTER MATERIALIZED TABLE public.`Sales` REFRESH",

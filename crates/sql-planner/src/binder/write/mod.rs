@@ -53,6 +53,8 @@ pub struct BoundWrite {
     pub query: Option<Plan>,
     /// Whether all rows are deleted first.
     pub truncates: bool,
+    /// Whether the query is a join, which may yield a deleted row several times.
+    pub may_repeat_rows: bool,
     /// The row to delete, as expressions over each row of the query.
     pub deleted: Option<Vec<ScalarExpr>>,
     /// The row to insert, as expressions over each row of the query.
@@ -102,6 +104,7 @@ impl BoundWrite {
             table,
             query,
             truncates: false,
+            may_repeat_rows: false,
             deleted: None,
             inserted: None,
             generated: Vec::new(),
@@ -245,6 +248,7 @@ impl Binder<'_> {
     ) -> Result<BoundWrite> {
         let is_postgres = postgres_source(&query).is_some();
         let is_update = assignments.is_some();
+        let may_repeat_rows = matches!(&*query.body, SetExpr::Select(select) if select.from.len() > 1);
         let (names, mut values): (Vec<&Ident>, Vec<Expr>) = assignments.into_iter().flatten().unzip();
         let targets = column_positions(&table, names, is_postgres)?;
 
@@ -295,6 +299,7 @@ impl Binder<'_> {
             false => None,
         };
         Ok(BoundWrite {
+            may_repeat_rows,
             deleted: Some(old),
             inserted,
             generated,

@@ -153,14 +153,6 @@ impl Binder<'_> {
         if let Some(UpdateTableFromKind::BeforeSet(others) | UpdateTableFromKind::AfterSet(others)) =
             &update.from
         {
-            // Require a primary key. Without one, a row that matches twice is indistinguishable from two
-            // equal rows.
-            if table.primary_key.is_empty() {
-                return Err(SqlError::unsupported(
-                    "UPDATE … FROM on a table without a primary key",
-                    name.span(),
-                ));
-            }
             from.extend(others.iter().cloned());
         }
 

@@ -65,6 +65,7 @@ pub(super) struct Change {
     /// Whether the table must be locked, because the changes depend on its current rows.
     pub(super) needs_lock: bool,
     pub(super) truncates: bool,
+    pub(super) may_repeat_rows: bool,
     pub(super) deleted: Option<Projection>,
     pub(super) inserted: Option<Projection>,
     pub(super) generators: Vec<Generator>,
@@ -205,6 +206,10 @@ impl Change {
                 let is_first = seen.add(&old)?;
                 old = filter_record_batch(&old, &is_first)?;
                 rows = filter_record_batch(&rows, &is_first)?;
+            } else if self.may_repeat_rows {
+                let matches = transaction.match_stored_rows(&old)?;
+                old = take_record_batch(&old, &matches)?;
+                rows = take_record_batch(&rows, &matches)?;
             }
             transaction.delete(&old)?;
             changed.old.push(old);

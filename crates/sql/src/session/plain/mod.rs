@@ -8,16 +8,18 @@
 //! - `write`: a planned write; `input`: its rows; `change`: applies them; `identity`: generated values;
 //!   `constraints`: checks, unique keys and foreign keys
 //! - `transaction`: one or more writes; `open_tables`: their commit
-//! - `staging`: the tables that a transaction has dropped or replaced
+//! - `staging`: the tables that a transaction has created or replaced
+//! - `rewrite`: moves rows to a new name or definition; `conversion`: changes their columns
 //!
 //! A session without a cluster runs each write itself. A cluster's session returns the write as a
 //! [`PlannedJob`] without tasks, because only the cluster's processes can reach the rows.
 //!
-//! Invariant: rows are deleted only by a write, or with their table. A table that has rows cannot be altered.
+//! Invariant: rows are deleted only by a write, or with their table.
 
 mod binding;
 mod change;
 mod constraints;
+mod conversion;
 mod created_table;
 mod direct_query;
 mod identity;
@@ -26,6 +28,7 @@ mod open_tables;
 mod planning;
 mod prepared;
 mod projection;
+mod rewrite;
 mod scope;
 mod staging;
 mod table_as;
@@ -37,7 +40,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use sqlparser::ast::{ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::graph::JobGraph;
@@ -50,8 +52,11 @@ pub(super) use self::binding::bind_write;
 pub use self::change::{CopyError, WriteOutcome};
 pub use self::created_table::CreatedTable;
 pub use self::prepared::{PreparedWrite, WriteArguments};
+use self::rewrite::PendingCopy;
+pub use self::rewrite::TableRewrite;
 pub(super) use self::scope::PlainScope;
-pub use self::staging::SessionObjects;
+use self::staging::TableLock;
+pub use self::staging::{DdlMode, SessionObjects};
 pub use self::transaction::Transaction;
 pub use self::write::{PlannedWrite, write_summary};
 use super::{MaterializedTableMode, PlannedJob, Result, Session, StatementResult, tables};
@@ -76,6 +81,8 @@ pub enum RowsRequest {
     Discard,
     /// The table's rows are restored from the savepoint or checkpoint at this path.
     Restore(String),
+    /// The table was altered or renamed, and inherits its previous rows.
+    Rewrite(TableRewrite),
 }
 
 /// A session's state for plain tables, which are the tables without a connector.
@@ -91,7 +98,11 @@ pub(super) struct PlainTables {
     interrupt: Arc<AtomicBool>,
     /// The cluster's tables for which writes were planned since its catalog was loaded.
     written: BTreeSet<TableName>,
-    requests: BTreeMap<(String, String), RowsRequest>,
+    pub(super) requests: BTreeMap<(String, String), RowsRequest>,
+    ddl_mode: DdlMode,
+    pub(super) pending_copies: Vec<PendingCopy>,
+    /// The locks on the cluster's tables whose rows were copied to staged tables.
+    locks: Vec<TableLock>,
     /// The tables with uncommitted writes that have been dropped.
     dropped_written_tables: Vec<TableKey>,
 }
@@ -175,7 +186,7 @@ impl Session {
             let table = TableName { database: database.clone(), name: name.clone() };
             match request {
                 RowsRequest::Discard => started.remove(&table),
-                RowsRequest::Restore(_) => started.insert(table),
+                RowsRequest::Restore(_) | RowsRequest::Rewrite(_) => started.insert(table),
             };
         }
         started
@@ -231,7 +242,7 @@ impl Session {
     }
 
     /// The key of the table that this path resolves to, if that is a plain table.
-    fn plain_key(&self, path: &ObjectPath) -> Option<TableKey> {
+    pub(super) fn plain_key(&self, path: &ObjectPath) -> Option<TableKey> {
         let Some(CatalogObject::Table(table)) = self.catalog.object(path) else { return None };
         let storage = self.plain_scope().storage(&self.catalog, path, self.catalog.is_temporary(path))?;
         table.is_plain().then(|| key_of(path, storage))
@@ -321,31 +332,21 @@ impl Session {
         Ok(())
     }
 
-    /// Rejects an ALTER TABLE of a plain table that may have rows. If the statement requests a restore
-    /// instead, records that request and returns `true`.
-    pub(super) fn alter_plain(&mut self, name: &ObjectName, operation: &AlterTable) -> Result<bool> {
-        let path = self.catalog.path(name)?;
-        let Some(key) = self.plain_key(&path) else { return Ok(false) };
-        if self.may_have_rows(&key) {
-            let message = format!(
-                "ALTER TABLE is not supported once rows have been written to `{}`: copy them with CREATE TABLE … \
-                 AS SELECT, and drop this table",
-                path.object
-            );
-            return Err(SqlError::validation(SqlState::FeatureNotSupported.tag(message), name.span()));
-        }
+    /// Records the request if an `ALTER TABLE` restores a table from a backup, and returns whether it does.
+    pub(super) fn request_restore(&mut self, key: &TableKey, operation: &AlterTable) -> Result<bool> {
+        let AlterTable::Set(options) = operation else { return Ok(false) };
+        let path = match &options[..] {
+            [(option, path)] if option == RECOVERY_PATH && key.1 == Storage::Cluster => path,
+            _ => return Ok(false),
+        };
 
-        match operation {
-            AlterTable::Set(options)
-                if key.1 == Storage::Cluster
-                    && matches!(&options[..], [(key, _)] if key == RECOVERY_PATH) =>
-            {
-                self.plain
-                    .requests
-                    .insert((path.database, path.object), RowsRequest::Restore(options[0].1.clone()));
-                Ok(true)
-            }
-            _ => Ok(false),
+        let table = table_name(key);
+        if self.may_have_rows(key) {
+            let message =
+                format!("cannot restore `{table}` once rows have been written to it: restore a new table");
+            return Err(to_validation_error(SqlState::FeatureNotSupported.tag(message)));
         }
+        self.plain.requests.insert((table.database, table.name), RowsRequest::Restore(path.clone()));
+        Ok(true)
     }
 }

@@ -215,6 +215,7 @@ impl Session {
             constraints,
             needs_lock: reads_table || reads_keys || !matches!(on_conflict, Conflict::Fail),
             truncates: bound.truncates,
+            may_repeat_rows: bound.may_repeat_rows,
             deleted: bound.deleted.as_ref().map(project).transpose()?,
             inserted: bound.inserted.as_ref().map(project).transpose()?,
             generators: bound.generated.iter().map(generator).collect::<Result<_>>()?,

@@ -1,5 +1,8 @@
-//! The session's part of DDL in a transaction: holds the rows of the tables that replace dropped ones, and
+//! The session's part of DDL in a transaction: holds the rows of the tables that it creates or replaces, and
 //! restores the session's own tables on a rollback.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::queryable::{Directory, TableName};
@@ -9,8 +12,41 @@ use crate::catalog::plain::Storage;
 use crate::catalog::{Catalog, DEFAULT_CATALOG, ObjectPath, permanent_path};
 use crate::config::max_plain_table_bytes;
 use crate::local_tables::{StagedNames, TableSet};
-use crate::operators::materialized_table::TableTransaction;
+use crate::operators::materialized_table::{RenewingHost, TableTransaction};
 use crate::session::{Session, lock_lookups};
+
+/// How the caller applies the catalog changes of the next statement.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum DdlMode {
+    /// The caller has no transactions.
+    #[default]
+    Immediate,
+    /// The caller stages the changes of existing tables, and calls [`Session::copy_altered_rows`].
+    Autocommit,
+    /// The caller stages new tables too.
+    InBlock,
+}
+
+/// The lock on a table of the cluster. The last clone releases it.
+#[derive(Clone)]
+pub(super) struct TableLock(Arc<Mutex<TableTransaction>>);
+
+impl TableLock {
+    pub(super) fn new(holder: TableTransaction) -> Self {
+        Self(Arc::new(Mutex::new(holder)))
+    }
+
+    fn holder(&self) -> MutexGuard<'_, TableTransaction> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for TableLock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TableLock").finish_non_exhaustive()
+    }
+}
 
 /// The catalogs, temporary objects and plain tables that a session had between two statements.
 #[derive(Debug)]
@@ -18,19 +54,35 @@ use crate::session::{Session, lock_lookups};
 pub struct SessionObjects {
     catalog: Catalog,
     tables: TableSet,
+    locks: Vec<TableLock>,
 }
 
 #[doc(hidden)]
 impl Session {
+    pub fn ddl_mode(&self) -> DdlMode {
+        self.plain.ddl_mode
+    }
+
+    pub fn set_ddl_mode(&mut self, mode: DdlMode) {
+        self.plain.ddl_mode = mode;
+    }
+
     /// The session's current objects, for a later [`Session::restore_objects`].
     pub fn save_objects(&self) -> SessionObjects {
-        SessionObjects { catalog: self.catalog.clone(), tables: self.plain.rows.local.tables() }
+        SessionObjects {
+            catalog: self.catalog.clone(),
+            tables: self.plain.rows.local.tables(),
+            locks: self.plain.locks.clone(),
+        }
     }
 
     /// Undoes the creations and drops since `saved`.
     pub fn restore_objects(&mut self, saved: SessionObjects) {
         self.catalog = saved.catalog;
         self.plain.rows.local.set_tables(saved.tables);
+        self.plain.locks = saved.locks;
+        self.plain.pending_copies.clear();
+        self.plain.dropped_written_tables.clear();
     }
 
     /// Whether a table whose rows the session held has been dropped since `saved`.
@@ -42,13 +94,17 @@ impl Session {
     /// Discards a transaction's writes to the tables that the last statement has dropped. Returns whether it had any.
     pub fn discard_writes_to_dropped_tables(&mut self, transaction: &mut Transaction) -> bool {
         let dropped = std::mem::take(&mut self.plain.dropped_written_tables);
-        dropped.iter().for_each(|table| transaction.discard(table));
+        dropped.iter().for_each(|table| drop(transaction.take(table)));
         self.read_within(transaction);
         !dropped.is_empty()
     }
 
-    /// Sets the staged names, and releases the rows of the tables that are no longer staged.
+    /// Sets the staged names, and releases the rows and locks of the tables that are no longer staged.
     pub fn set_staged_names(&mut self, names: StagedNames) {
+        if names.objects.is_empty() {
+            self.plain.locks.clear();
+        }
+
         let local = &self.plain.rows.local;
         let mut tables = local.tables();
         tables.retain(|([_, database, name], storage), _| {
@@ -66,6 +122,32 @@ impl Session {
         let lookups = lock_lookups(&self.lookups);
         let paths = lookups.object_paths.iter().filter(is_in_cluster);
         paths.map(|path| (path.database.clone(), path.object.clone())).collect()
+    }
+
+    /// The cluster's tables that have uncommitted writes, by database and name.
+    pub fn written_cluster_tables(&self) -> Vec<(String, String)> {
+        let written = self.plain.rows.uncommitted.keys().filter(|key| key.1 == Storage::Cluster);
+        written.map(table_name).map(|table| (table.database, table.name)).collect()
+    }
+
+    /// Checks that no write has reached a table since its rows were copied.
+    ///
+    /// # Errors
+    /// When the lock of such a table is lost.
+    pub fn confirm_locks(&self) -> Result<(), String> {
+        self.plain
+            .locks
+            .iter()
+            .try_for_each(|lock| lock.holder().confirm_lock())
+            .map_err(|error| error.to_string())
+    }
+
+    pub(super) fn renewing_locks<'a>(&self, host: &'a dyn TableHost) -> RenewingHost<'a> {
+        let locks = self.plain.locks.clone();
+        RenewingHost {
+            host,
+            renew: Box::new(move || locks.iter().try_for_each(|lock| lock.holder().heartbeat())),
+        }
     }
 
     /// The staged tables that have rows.
@@ -90,7 +172,7 @@ impl Session {
         let rows = rows.ok_or_else(|| format!("the transaction has no rows for `{table}`"))?;
 
         let max_bytes = max_plain_table_bytes(&self.config);
-        TableTransaction::load(table.clone(), &rows, directory, max_bytes, host)
+        TableTransaction::load(table.clone(), &rows, directory, max_bytes, &self.renewing_locks(host))
             .map_err(|error| error.to_string())
     }
 }

@@ -5,7 +5,7 @@ use sqlparser::ast::{Query, Spanned};
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::{CreatedTable, object_path, to_validation_error};
+use super::{CreatedTable, DdlMode, object_path, to_validation_error};
 use crate::catalog::plain::Storage;
 use crate::catalog::{CatalogObject, CatalogTable};
 use crate::error::SqlError;
@@ -95,6 +95,9 @@ impl Session {
         if let Some(key) = self.plain_key(&path) {
             // A rollback may restore an empty predecessor, which must not share the new table's rows.
             self.plain.rows.local.remove(&key).map_err(to_validation_error)?;
+            if key.1 == Storage::Cluster && self.plain.ddl_mode == DdlMode::InBlock {
+                self.plain.rows.local.staged().objects.insert((path.database, path.object));
+            }
         }
         self.plan_populating_insert(insert, true).or_else(|error| {
             self.catalog.drop(&Drop { temporary: create.temporary, ..drop_table_if_exists(&create.name) })?;

@@ -8,14 +8,14 @@ use streamkeeper_dataflow::sql_state::SqlState;
 use super::open_tables::OpenTables;
 use super::{CopyError, PlannedWrite, TableHost, WriteOutcome};
 use crate::local_tables::TableKey;
-use crate::operators::materialized_table::Uncommitted;
+use crate::operators::materialized_table::{TableTransaction, Uncommitted};
 
 /// The uncommitted writes of a session. Dropping the transaction discards them. After a failed statement, the
 /// caller must drop the transaction unless its [revision](Transaction::revision) is unchanged.
 #[derive(Default)]
 #[doc(hidden)]
 pub struct Transaction {
-    tables: OpenTables,
+    pub(super) tables: OpenTables,
     /// The rows of the current COPY.
     copied: Vec<RecordBatch>,
 }
@@ -36,9 +36,10 @@ impl Transaction {
         self.tables.0.iter().map(|open| (open.target.key.clone(), open.changes.uncommitted())).collect()
     }
 
-    /// Discards the writes to one table, and releases its lock.
-    pub(super) fn discard(&mut self, table: &TableKey) {
-        self.tables.0.retain(|open| open.target.key != *table);
+    /// Removes the writes to one table. Dropping them releases its lock.
+    pub(super) fn take(&mut self, table: &TableKey) -> Option<TableTransaction> {
+        let position = self.tables.0.iter().position(|open| open.target.key == *table)?;
+        Some(self.tables.0.remove(position).changes)
     }
 
     /// Adds a statement's changes. With `checks_keys`, a duplicate key is reported now, and not only by the commit.

@@ -35,6 +35,20 @@ impl TableTransaction {
         self.align(&self.look_up(keys.clone())?, &self.shape.key, &keys)
     }
 
+    /// For each row of a table without a key that equals one of `rows`, the position of such a row in `rows`.
+    ///
+    /// # Errors
+    /// When the table cannot be read.
+    pub fn match_stored_rows(&self, rows: &RecordBatch) -> OperatorResult<UInt32Array> {
+        debug_assert!(self.shape.key.is_empty(), "only then are rows stored by all their columns");
+        let mut distinct = KeySet::of_columns(&self.shape, &self.shape.kept_by())?;
+        let mut positions = vec![0; rows.num_rows()];
+        (0..).zip(distinct.intern(rows)?).for_each(|(position, id)| positions[id as usize] = position);
+
+        let stored = distinct.intern(&self.look_up(rows.columns().to_vec())?)?;
+        Ok(UInt32Array::from_iter_values(stored.into_iter().map(|id| positions[id as usize])))
+    }
+
     /// Like [`Self::find`], by the columns of any unique key.
     ///
     /// # Errors

@@ -1,0 +1,46 @@
+//! The new rows of plain tables that a session holds until their catalog change is committed.
+
+use std::borrow::Borrow;
+
+use streamkeeper_cluster::tables::plain::{InheritedRows, NewRows};
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::queryable::{Directory, TableName};
+use streamkeeper_sql::session::Session;
+
+pub(super) struct StagedRows<'a, S> {
+    pub(super) session: S,
+    /// Fails after a concurrent change of the catalog that its versions do not reveal.
+    pub(super) check_catalog: &'a dyn Fn() -> Result<(), String>,
+}
+
+impl<S: Borrow<Session>> NewRows for StagedRows<'_, S> {
+    fn tables(&self) -> Vec<TableName> {
+        self.session.borrow().staged_tables()
+    }
+
+    fn load(&self, table: &TableName, job: Box<dyn Directory>, host: &dyn TableHost) -> Result<(), String> {
+        self.session.borrow().load_staged_rows(table, job, host)
+    }
+
+    fn confirm(&self) -> Result<(), String> {
+        (self.check_catalog)()?;
+        self.session.borrow().confirm_locks()
+    }
+}
+
+/// Makes the copies that a client has requested with its catalog change.
+pub(super) fn copy_rows(
+    config: Config,
+    tables: Vec<(TableName, InheritedRows)>,
+    host: &dyn TableHost,
+) -> Result<Box<dyn NewRows>, String> {
+    let mut session = Session::new(config);
+    for (table, inherited) in tables {
+        let InheritedRows::Copy { rewrite } = inherited else { continue };
+        let rewrite = serde_json::from_value(rewrite)
+            .map_err(|error| format!("invalid request for the rows of `{table}`: {error}"))?;
+        session.rewrite_table(&table, rewrite, host).map_err(|error| error.message)?;
+    }
+    Ok(Box::new(StagedRows { session, check_catalog: &|| Ok(()) }))
+}

@@ -1,0 +1,119 @@
+//! Resolves the names of schemas and relations in PostgreSQL's DDL.
+
+use sqlparser::ast::{Ident, ObjectName, ObjectNamePart};
+use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
+
+use super::rejection;
+use crate::catalog::altered_table::declared_spelling;
+use crate::catalog::{CatalogObject, DatabasePath, ObjectPath};
+use crate::parser::{DropKind, folded};
+use crate::session::{Result, Session};
+
+/// The name with exactly these parts.
+pub(super) fn exact_name(parts: &[&String]) -> ObjectName {
+    ObjectName::from(parts.iter().map(|part| Ident::with_quote('`', *part)).collect::<Vec<_>>())
+}
+
+pub(super) fn full_name(path: &ObjectPath) -> ObjectName {
+    exact_name(&[&path.catalog, &path.database, &path.object])
+}
+
+pub(super) fn kind_name(kind: DropKind) -> &'static str {
+    match kind {
+        DropKind::View => "view",
+        DropKind::MaterializedTable => "materialized view",
+        DropKind::Database => "schema",
+        _ => "table",
+    }
+}
+
+fn last_part(name: &ObjectName) -> Ident {
+    name.0.last().and_then(ObjectNamePart::as_ident).cloned().unwrap_or_else(|| Ident::new(""))
+}
+
+impl Session {
+    pub(super) fn find_schema(&self, name: &ObjectName) -> Result<DatabasePath> {
+        let schema = last_part(name);
+        // Resolve it as a relation's qualifier, for which `public` and the client's database are aliases.
+        let mut relation = name.clone();
+        relation.0.pop();
+        relation.0.extend(exact_name(&[&folded(&schema), &String::new()]).0);
+        let mut path = self.catalog.path(&relation)?.parent();
+
+        let databases = self.catalog.all_databases(&path.catalog, Span::empty())?;
+        if !databases.contains(&path.database) {
+            let missing = || {
+                rejection(SqlState::InvalidSchemaName, format!("schema \"{}\" does not exist", schema.value))
+            };
+            declared_spelling(&schema, databases.iter().map(String::as_str))
+                .ok_or_else(missing)?
+                .clone_into(&mut path.database);
+        }
+        Ok(path)
+    }
+
+    /// Whether an external catalog manages this object.
+    pub(super) fn is_external(&self, path: &ObjectPath) -> bool {
+        self.catalog.is_external(&path.catalog) && !self.catalog.is_temporary(path)
+    }
+
+    /// Resolves the name of an existing table or view. One in an external catalog is not looked up.
+    pub(super) fn find_relation(&self, name: &ObjectName) -> Result<ObjectPath> {
+        let as_written = self.catalog.path(name)?;
+        if self.is_external(&as_written) {
+            return Ok(as_written);
+        }
+
+        let database = match &name.0[..] {
+            [qualifier @ .., _] if !qualifier.is_empty() => {
+                self.find_schema(&ObjectName(qualifier.to_vec()))?
+            }
+            _ => as_written.parent(),
+        };
+        let relation = last_part(name);
+        let path = database.object(folded(&relation));
+        if self.catalog.is_temporary(&path) || self.catalog.has_permanent(&path) {
+            return Ok(path);
+        }
+
+        match declared_spelling(
+            &relation,
+            self.catalog.names(&database).iter().map(|(name, _)| name.as_str()),
+        ) {
+            Some(declared) => Ok(database.object(declared)),
+            None => Err(rejection(
+                SqlState::UndefinedTable,
+                format!("relation \"{}\" does not exist", relation.value),
+            )),
+        }
+    }
+
+    /// The kind of an existing relation, whose stored definition may be invalid.
+    pub(super) fn relation_kind(&self, path: &ObjectPath) -> DropKind {
+        let is_view = match self.catalog.object(path) {
+            Some(object) => matches!(object, CatalogObject::View(_)),
+            None => self.catalog.definition(path).is_some_and(|definition| definition.is_view),
+        };
+        if is_view {
+            DropKind::View
+        } else if self.catalog.is_materialized(path) && !self.catalog.is_temporary(path) {
+            DropKind::MaterializedTable
+        } else {
+            DropKind::Table
+        }
+    }
+
+    /// Fails unless a relation has the kind that the statement `verb` names.
+    pub(super) fn check_kind(&self, path: &ObjectPath, expected: DropKind, verb: &str) -> Result<()> {
+        let actual = self.relation_kind(path);
+        if actual == expected {
+            return Ok(());
+        }
+        let remedy = format!("use {verb} {}", kind_name(actual).to_uppercase());
+        Err(rejection(
+            SqlState::WrongObjectType,
+            format!("\"{}\" is not a {}: {remedy}", path.object, kind_name(expected)),
+        ))
+    }
+}

@@ -1,0 +1,264 @@
+//! Makes views and materialized tables follow the changes of a relation that they read.
+//!
+//! A stored query refers to relations and columns by name, so its [text is edited](QueryText). A refresh job also
+//! finds its inputs by name, so a materialized table is recomputed if its job can no longer read them.
+
+use std::collections::BTreeSet;
+
+use sqlparser::tokenizer::Location;
+use streamkeeper_dataflow::sql_state::SqlState;
+
+use super::drop::dependents_error;
+use super::names::{exact_name, full_name};
+use super::rejection;
+use crate::catalog::altered_table::AlteredTable;
+use crate::catalog::materialized::Shape;
+use crate::catalog::{CatalogObject, CatalogTable, DatabasePath, ObjectPath};
+use crate::error::SqlError;
+use crate::parser::{QueryText, Statement, parse_statement, postgres_source, to_sql};
+use crate::plan::{Node, Plan};
+use crate::session::dependents::{format_paths, is_materialized_view};
+use crate::session::materialized::job_statements;
+use crate::session::{Result, Session, TableJob, TableJobAction};
+
+/// A view or materialized table that reads a relation, directly or through views, as it was before the change.
+pub(super) struct Reader {
+    path: ObjectPath,
+    database: DatabasePath,
+    text: QueryText,
+    /// The end of each name of the relation in `text`.
+    references: Vec<Location>,
+    /// The number of result columns, or `None` if the query is invalid.
+    width: Option<usize>,
+    /// The stored columns of the relation that the result depends on.
+    used_columns: BTreeSet<String>,
+}
+
+fn scanned_columns(plan: &Plan, relation: &ObjectPath) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for plan in plan.nodes_with_lookups() {
+        if let Node::Scan { table, columns } = &plan.node
+            && table.path.iter().eq([&relation.catalog, &relation.database, &relation.object])
+        {
+            names.extend(
+                columns.iter().filter_map(|at| table.physical.get(*at)).map(|field| field.name.clone()),
+            );
+        }
+    }
+    names
+}
+
+impl Reader {
+    /// Whether a job that was planned for the `old` shape of the relation can read the `new` one.
+    fn can_read(&self, old: &Shape, new: &Shape) -> bool {
+        let used: Vec<usize> =
+            (0..old.columns.len()).filter(|at| self.used_columns.contains(&old.columns[*at].name)).collect();
+        let becomes_nullable =
+            |at: &usize| !old.columns[*at].data_type.nullable && !new.columns.contains(&old.columns[*at]);
+        new.serves(old, &used) && !used.iter().any(becomes_nullable)
+    }
+
+    fn cannot_follow(&self, cause: &str) -> SqlError {
+        let message = format!(
+            "`{}` cannot follow this change ({}): drop it first, and create it again afterwards",
+            self.path.object,
+            SqlState::untagged(cause)
+        );
+        rejection(SqlState::DependentObjectsStillExist, message)
+    }
+}
+
+impl Session {
+    pub(super) fn readers(&self, relation: &ObjectPath) -> Result<Vec<Reader>> {
+        let mut readers = Vec::new();
+        for dependent in self.all_dependents(relation) {
+            let Some((query, database)) = self.catalog.object(&dependent.path).and_then(CatalogObject::query)
+            else {
+                continue;
+            };
+            let text = QueryText::of(query)?;
+            let (plan, lookups) = self.bind_stored(&text.query, database, false);
+            if !lookups.object_paths.contains(relation) {
+                continue;
+            }
+
+            let references = lookups.references.iter().filter(|(path, _)| path == relation);
+            readers.push(Reader {
+                path: dependent.path,
+                database: database.clone(),
+                text,
+                references: references.map(|(_, span)| span.end).collect(),
+                width: plan.as_ref().ok().map(|plan| plan.schema.len()),
+                used_columns: plan
+                    .map(|plan| scanned_columns(&self.optimized(plan), relation))
+                    .unwrap_or_default(),
+            });
+        }
+        Ok(readers)
+    }
+
+    /// Updates the `readers` of a relation that has moved from `path` to `new_path`.
+    pub(super) fn follow_rename(
+        &mut self,
+        readers: &[Reader],
+        path: &ObjectPath,
+        new_path: &ObjectPath,
+    ) -> Result<()> {
+        let public = "public".to_owned();
+        let is_public =
+            self.catalog.path(&exact_name(&[&new_path.catalog, &public, &new_path.object]))? == *new_path;
+        self.edit_queries(readers, |reader| {
+            let is_postgres = postgres_source(&reader.text.query).is_some();
+            let database = if is_public && is_postgres { &public } else { &new_path.database };
+            reader.text.with_table_renamed(&reader.references, database, &new_path.object)
+        })?;
+
+        if self.stored_shape(new_path).is_none() {
+            // A job has its own copy of the definition of a view, or of a table with a connector.
+            return Ok(());
+        }
+        if self.catalog.materialized(&full_name(new_path)).is_ok() {
+            self.table_jobs.remove(&(path.database.clone(), path.object.clone()));
+            self.recompute(new_path, TableJobAction::Create)?;
+        }
+        self.recompute_readers(readers.iter())
+    }
+
+    /// Rejects the drop or a new type of a column that `readers` use. With CASCADE, drops these readers instead.
+    pub(super) fn check_used_columns(
+        &mut self,
+        readers: &[Reader],
+        path: &ObjectPath,
+        old: &CatalogTable,
+        altered: &AlteredTable,
+    ) -> Result<()> {
+        let kind_of = |table: &CatalogTable, name: &str| Some(table.column(name)?.data_type.clone()?.kind);
+        for column in &altered.previous {
+            let users = readers.iter().filter(|reader| reader.used_columns.contains(&column.name));
+            let users: BTreeSet<_> = users
+                .map(|reader| reader.path.clone())
+                .filter(|path| self.catalog.object(path).is_some())
+                .collect();
+            let object = format!("column `{}` of table `{}`", column.name, path.object);
+
+            match &column.new_name {
+                _ if users.is_empty() => {}
+                None if column.cascades => self.cascade_to(&users),
+                None => return Err(dependents_error(&object, users.iter())),
+                Some(name) if kind_of(old, &column.name) != kind_of(&altered.table, name) => {
+                    let message = format!(
+                        "cannot alter the type of {object}, which views use: drop {} first",
+                        format_paths(users.iter())
+                    );
+                    return Err(rejection(SqlState::FeatureNotSupported, message));
+                }
+                Some(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the `readers` of a table whose definition has changed.
+    pub(super) fn follow_columns(
+        &mut self,
+        readers: &[Reader],
+        path: &ObjectPath,
+        old: &CatalogTable,
+        altered: &AlteredTable,
+    ) -> Result<()> {
+        if let Some(changes) = altered.column_changes() {
+            self.edit_queries(readers, |reader| {
+                reader.text.with_previous_columns(&reader.references, &changes)
+            })?;
+        }
+        let Some((old, new)) = old.shape().zip(self.stored_shape(path)) else { return Ok(()) };
+        self.recompute_readers(readers.iter().filter(|reader| !reader.can_read(&old, &new)))
+    }
+
+    fn stored_shape(&self, path: &ObjectPath) -> Option<Shape> {
+        let CatalogObject::Table(table) = self.catalog.object(path)? else { return None };
+        table.shape()
+    }
+
+    /// Edits the queries that name the relation, and checks that each valid one stays so.
+    fn edit_queries(
+        &mut self,
+        readers: &[Reader],
+        edit: impl Fn(&Reader) -> Result<QueryText>,
+    ) -> Result<()> {
+        let mut edited = Vec::new();
+        for reader in readers.iter().filter(|reader| !reader.references.is_empty()) {
+            if self.catalog.object(&reader.path).is_none() {
+                continue;
+            }
+            let query = edit(reader).map_err(|error| reader.cannot_follow(&error.message))?.query;
+            match self.catalog.object_mut(&reader.path) {
+                Some(CatalogObject::View(view)) => {
+                    view.text = to_sql(&*query);
+                    view.query.clone_from(&query);
+                }
+                Some(CatalogObject::Table(CatalogTable { materialized: Some(definition), .. })) => {
+                    definition.query.clone_from(&query)
+                }
+                _ => {}
+            }
+            edited.push((reader, query));
+        }
+
+        for (reader, query) in edited {
+            let Some(width) = reader.width else { continue };
+            let (plan, _) = self.bind_stored(&query, &reader.database, false);
+            if plan.map_err(|error| reader.cannot_follow(&error.message))?.schema.len() != width {
+                return Err(reader.cannot_follow("its columns would change"));
+            }
+        }
+        Ok(())
+    }
+
+    fn recompute_readers<'a>(&mut self, readers: impl Iterator<Item = &'a Reader>) -> Result<()> {
+        for reader in readers {
+            if self.catalog.is_materialized(&reader.path) {
+                self.recompute(&reader.path, TableJobAction::Refresh)
+                    .map_err(|error| reader.cannot_follow(&error.message))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Plans a new job for a materialized table, from its current definition.
+    fn recompute(&mut self, path: &ObjectPath, action: TableJobAction) -> Result<()> {
+        let name = full_name(path);
+        let (_, old, definition) = self.catalog.materialized(&name)?;
+        let Statement::CreateMaterializedTable(mut create) =
+            parse_statement(&old.show_create(path, false))?.node
+        else {
+            return Err(SqlError::catalog(format!("the definition of `{path}` cannot be read")));
+        };
+        if is_materialized_view(&definition.query) {
+            // Derive the key and the nullability again, because those of the inputs may have changed.
+            create.table.columns.clear();
+        }
+
+        self.reset_statement_state();
+        // The stored query may name the database of another client.
+        let client_database = self.client_database.take();
+        let planned = self.plan_materialized(path, &create, definition.database);
+        self.client_database = client_database;
+        let (mut table, job) = planned?;
+        for (column, previous) in table.columns.iter_mut().zip(&old.columns) {
+            column.comment.clone_from(&previous.comment);
+        }
+
+        let job = TableJob {
+            statements: job_statements(path, &table, job),
+            ..self.new_table_job(path, &table, action)?
+        };
+        if self.table_jobs.insert((path.database.clone(), path.object.clone()), job).is_none() {
+            self.note(format!("`{}` is recomputed from its inputs, as by REFRESH", path.object));
+        }
+
+        let readers = if old.shape() == table.shape() { Vec::new() } else { self.readers(path)? };
+        self.catalog.put_materialized(&name, table)?;
+        self.recompute_readers(readers.iter())
+    }
+}
