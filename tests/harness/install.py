@@ -293,6 +293,15 @@ def dbt() -> None:
     raise Unavailable("dbt-flink-adapter needs Python 3.9 or 3.10")
 
 
+def dbt_postgres() -> None:
+    venv = FOREIGN / "dbt-postgres-venv"
+    if not (venv / "complete-1.9.1").exists():
+        run(sys.executable, "-m", "venv", "--clear", venv)
+        # The latest dbt-core downloads its parser from GitHub during the installation.
+        run(venv / "bin/pip", "install", "-q", "--timeout", 60, "--no-compile", "dbt-core==1.10.23", "dbt-postgres==1.9.1")
+        (venv / "complete-1.9.1").touch()
+
+
 def superset() -> None:
     venv = FOREIGN / "superset-venv"
     if not (venv / "complete-6.1.0").exists():
@@ -355,6 +364,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "busybox": lambda: debian("busybox", "busybox"),
     "chromium": lambda: run(REST_SCRIPTS / "setup.sh", "chromium", attempts=1),
     "dbt": dbt,
+    "dbt-postgres": dbt_postgres,
     "doris-jar": lambda: released_connector("doris", "org.apache.doris:flink-doris-connector-1.20:25.0.0"),
     "flink": flink,
     "flink-cdc-composer": flink_cdc_composer,
