@@ -1,6 +1,6 @@
 //! Reads the columns and the primary key of a database table, and maps their types to SQL.
 
-use streamkeeper_db_client::{mysql, postgres};
+use streamkeeper_db_client::postgres;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::DatabaseError;
@@ -93,19 +93,6 @@ pub(super) fn common_definition(
         definition.primary_key.clear();
     }
     Ok(definition)
-}
-
-pub(super) fn query_mysql(connection: &mut mysql::Connection, query: &str) -> Result<Rows, DatabaseError> {
-    let text = |value: mysql::Value<'_>| match value {
-        mysql::Value::Text(text) => String::from_utf8_lossy(text).into_owned(),
-        mysql::Value::Bits(number) => number.to_string(),
-    };
-    let mut rows = Vec::new();
-    connection.run(query.as_bytes(), &mut |row| {
-        rows.push(row.map(|value| value.map(text)).collect());
-        true
-    })?;
-    Ok(rows)
 }
 
 fn decimal_type(precision: u32, scale: u32) -> Option<TypeKind> {

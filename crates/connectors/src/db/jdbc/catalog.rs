@@ -9,7 +9,7 @@ use super::mysql::quoted as mysql_quoted;
 use crate::api::catalog::{Change, ExternalCatalog, ExternalTable, only_options};
 use crate::api::connector::OptionMap;
 use crate::db::TargetServerType;
-use crate::db::definition::{Rows, Vendor, query_mysql};
+use crate::db::definition::{Rows, Vendor};
 use crate::db::mysql::client as mysql;
 use crate::db::postgres::client as postgres;
 
@@ -77,7 +77,7 @@ impl JdbcCatalog {
                 address.user.clone_from(&self.user);
                 address.password = self.password.clone().or(address.password);
                 mysql::Connection::open(&address, TargetServerType::Any)
-                    .and_then(|mut connection| query_mysql(&mut connection, query))
+                    .and_then(|mut connection| connection.query(query))
             }
             None => {
                 let mut address = postgres::Address::of_url(&url).map_err(invalid_url)?;

@@ -7,7 +7,7 @@ use super::server::endpoint;
 use crate::api::catalog::ExternalTable;
 use crate::api::table::TableDescriptor;
 use crate::db::TargetServerType;
-use crate::db::definition::{Vendor, common_definition, query_mysql};
+use crate::db::definition::{Vendor, common_definition};
 use crate::db::mysql::client::Connection;
 
 const TABLES_QUERY: &str = "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
@@ -21,14 +21,14 @@ pub(super) fn infer_schema(
 
     let definition = Connection::open(&address, TargetServerType::Any).and_then(|mut connection| {
         let mut tables = Vec::new();
-        for row in query_mysql(&mut connection, TABLES_QUERY)? {
+        for row in connection.query(TABLES_QUERY)? {
             if let [Some(database), Some(table)] = &row[..]
                 && pattern.matches_table(database, table)
             {
                 tables.push(format!("`{}`.`{}`", database.replace('`', "``"), table.replace('`', "``")));
             }
         }
-        common_definition(Vendor::MySql, &tables, |query| query_mysql(&mut connection, query))
+        common_definition(Vendor::MySql, &tables, |query| connection.query(query))
     });
     definition.map_err(|failure| ConnectorError::invalid(failure.during(endpoint(&address)).to_string()))
 }
