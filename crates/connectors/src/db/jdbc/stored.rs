@@ -121,9 +121,14 @@ impl WrittenColumn {
         let fit = fit.ok_or_else(|| self.misfit_error(cells, row))?;
         if fit != Fit::Exact && !self.has_warned {
             self.has_warned = true;
+            let remedy = if self.stored_type == StoredType::Json {
+                "Its numbers have 64 bits, so quote longer ones, or use a text column"
+            } else {
+                "Convert them in the query, or widen the column"
+            };
             notice::warn(format_args!(
-                "{} cannot store some values exactly, so they are rounded, truncated or padded. Convert them in \
-                 the query, or widen the column and restart the job",
+                "{} cannot store some values exactly, so they are rounded, truncated or padded. {remedy} \
+                 and restart the job",
                 self.description
             ));
         }

@@ -60,6 +60,16 @@ impl<'a> Number<'a> {
         self.lowest_power().is_none()
     }
 
+    /// Whether the absolute values are equal.
+    pub(crate) fn has_magnitude_of(self, other: Number<'_>) -> bool {
+        let Some((lowest, highest)) = self.lowest_power().zip(self.highest_power()) else {
+            return other.is_zero();
+        };
+        other.lowest_power() == Some(lowest)
+            && other.highest_power() == Some(highest)
+            && (lowest..=highest).all(|power| self.digit_at(power) == other.digit_at(power))
+    }
+
     /// How well the number fits a type with `scale` fractional digits.
     pub(crate) fn fit_at_scale(self, scale: i64) -> Fit {
         Fit::exact_if(self.lowest_power().is_none_or(|power| power >= -scale))

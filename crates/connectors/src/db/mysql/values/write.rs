@@ -8,10 +8,10 @@ use std::io::Write as _;
 use streamkeeper_formats::cells::TypedArray;
 use streamkeeper_types::text::time::{civil_from_days, write_date, write_time};
 
-use super::geometry;
 use super::kind::Kind;
 use super::read::is_zero_date;
 use super::zone::{OFFSET_VARIABLE, TimeRules, ZONE_VARIABLE};
+use super::{geometry, json};
 use crate::db::values::{
     Fit, Moment, Number, StoredType, split_type_parameters, time_of_day, write_hex, write_text,
 };
@@ -228,11 +228,7 @@ fn write_duration(text: &[u8], digits: u32, out: &mut Vec<u8>) -> Option<Fit> {
 }
 
 fn write_json(text: &[u8], out: &mut Vec<u8>) -> Option<Fit> {
-    let document = str::from_utf8(text).ok()?;
-    let fit = match Number::parse(text) {
-        Some(number) if document.parse::<i64>().is_err() => number.to_double()?.1,
-        _ => Fit::Exact,
-    };
+    let fit = json::fit(str::from_utf8(text).ok()?)?;
     write_text_literal(text, out);
     Some(fit)
 }
