@@ -3,7 +3,9 @@
 use super::dialect::{JdbcWriteTarget, Session};
 use super::mysql::quoted;
 use super::mysql_writer::{on_duplicate_clause, split_tuple};
-use super::target::{ForeignKey, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows};
+use super::target::{
+    ForeignKey, LockOperation, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows,
+};
 use crate::db::DatabaseError;
 
 pub(super) struct MySqlTarget;
@@ -151,6 +153,14 @@ impl TargetDialect for MySqlTarget {
             _ => format!("'_utf8mb4 x''', HEX(CONVERT({name} USING utf8mb4)), ''''"),
         };
         format!("COALESCE(CONCAT({literal}), 'NULL')")
+    }
+
+    fn advisory_lock_sql(&self, operation: LockOperation, id: u64) -> String {
+        match operation {
+            LockOperation::Acquire => format!("GET_LOCK('streamkeeper_{id}', 0)"),
+            LockOperation::Release => format!("RELEASE_LOCK('streamkeeper_{id}')"),
+            LockOperation::Test => format!("IS_USED_LOCK('streamkeeper_{id}') IS NOT NULL"),
+        }
     }
 
     fn immediate_constraints_sql(&self) -> Option<&'static str> {

@@ -2,7 +2,9 @@
 
 use super::dialect::{JdbcWriteTarget, Session};
 use super::postgres_writer::{on_conflict_clause, to_sql_literals};
-use super::target::{ForeignKey, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows};
+use super::target::{
+    ForeignKey, LockOperation, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows,
+};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::literal;
 
@@ -138,6 +140,18 @@ impl TargetDialect for PostgresTarget {
 
     fn as_literal_sql(&self, column: &TargetColumn) -> String {
         format!("quote_nullable({})", column.name)
+    }
+
+    fn advisory_lock_sql(&self, operation: LockOperation, id: u64) -> String {
+        match operation {
+            LockOperation::Acquire => format!("pg_try_advisory_lock({id})"),
+            LockOperation::Release => format!("pg_advisory_unlock({id})"),
+            LockOperation::Test => format!(
+                "EXISTS (SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND classid = '{}' AND objid = '{}')",
+                id >> 32,
+                id as u32
+            ),
+        }
     }
 
     fn immediate_constraints_sql(&self) -> Option<&'static str> {

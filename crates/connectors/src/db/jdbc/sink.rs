@@ -10,9 +10,11 @@
 //! - `registry`, `group`: the subtasks whose changes can conflict
 //! - `table_writer`: buffered changes; `waiting`: waiting changes; `replacement`: resnapshots
 //! - `rejection`: finds the rejected changes; `cycles`, `parking`: changes that wait for each other
+//! - `cascades`: when a delete may cascade; `rendezvous`: the same across processes
 //! - `orphans`: rows whose parent is already deleted; `statements`: SQL for single rows; `connection`: retries
 
 mod boundary;
+mod cascades;
 mod connection;
 mod cycles;
 mod group;
@@ -20,6 +22,7 @@ mod orphans;
 mod parking;
 mod registry;
 mod rejection;
+mod rendezvous;
 mod replacement;
 mod statements;
 mod subtask;
@@ -171,11 +174,16 @@ impl Sink<RecordBatch> for JdbcSink {
         sink.target.has_other_unique_keys =
             checked.as_ref().is_some_and(|checked| !checked.other_keys.is_empty());
 
+        let lock_connection = SinkConnection {
+            shared: ConnectionPool::new(&self.database, context).choose_connection(Purpose::Locking),
+            ..connection.clone()
+        };
         let is_staged = self.is_resnapshot && context.is_fresh_start();
         let writer = TableWriter {
             sink,
             checked: checked.map(Arc::new),
             connection,
+            lock_connection,
             staging: if is_staged { Some(self.create_staging(context)?) } else { None },
             row_encoder: self.database.dialect.encoder(&stored, &self.fields(&self.written)),
             key_encoder: self.database.dialect.encoder(&stored, &self.fields(&self.keys)),

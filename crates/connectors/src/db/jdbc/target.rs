@@ -33,6 +33,17 @@ pub(super) trait TargetDialect: Sync {
 
     /// The statement that makes a transaction check deferred constraints at once, if there are such constraints.
     fn immediate_constraints_sql(&self) -> Option<&'static str>;
+
+    /// The boolean expression for an operation on a session's advisory lock. It does not block. `id` has 63 bits.
+    fn advisory_lock_sql(&self, operation: LockOperation, id: u64) -> String;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LockOperation {
+    Acquire,
+    Release,
+    /// Tests whether any session holds the lock.
+    Test,
 }
 
 /// A table on the server. The names of tables and columns are quoted.

@@ -6,18 +6,20 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
 use super::group::{Group, LockedMember, references_of};
 use super::registry::{Boundary, Member, Registry};
-use super::waiting::CASCADE_TIMEOUT;
+use super::rendezvous;
+use super::waiting::WaitingChange;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a barrier waits for subtasks that show no progress. A changelog then declines the checkpoint.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Like [`BARRIER_TIMEOUT`], at the end of the input, where the errors of waiting changes become final.
+/// Like [`BARRIER_TIMEOUT`], at the end of the input, where the errors of waiting changes become final. It also
+/// applies while a cascade waits for other subtasks.
 const END_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a boundary waits for subtasks that process input, but resolve no conflict.
@@ -36,18 +38,22 @@ pub(super) fn settle(own: &Member, registry: &Registry, boundary: Boundary) -> O
     publish_in_order(&task, &members, boundary)?;
 
     // A delete from before the barrier must not cascade to a row from after it.
-    let mut keys = members.iter().flat_map(|member| &member.foreign_keys);
-    let has_cascades =
-        keys.any(|key| key.cascades() && members.iter().any(|member| member.table == key.parent));
+    let has_cascades = has_cascades(&members);
     if !has_cascades && !task.iter().any(|member| member.lock().writer.is_contended) {
         return Ok(());
     }
 
-    let wait = Wait { own, boundary, started_at: Instant::now() };
+    let wait = Wait { own, boundary, has_cascades, started_at: Instant::now() };
     while !wait.poll(&mut Group::lock(&registry.related(&own.table)))? {
         interrupt::sleep(POLL_INTERVAL)?;
     }
     Ok(())
+}
+
+/// Whether a delete from one of the members' tables can cascade to another.
+fn has_cascades(members: &[Arc<Member>]) -> bool {
+    let mut keys = members.iter().flat_map(|member| &member.foreign_keys);
+    keys.any(|key| key.cascades() && members.iter().any(|member| member.table == key.parent))
 }
 
 /// Publishes the task's staged rows after those of the referenced tables.
@@ -68,9 +74,12 @@ fn publish_in_order(task: &[Arc<Member>], members: &[Arc<Member>], boundary: Bou
         let rank = references.rank(&member.table.as_str());
         let earlier = members.iter().filter(|other| references.rank(&other.table.as_str()) < rank);
         for other in earlier.filter(|other| !other.shares_task_with(member)) {
-            let started_at = Instant::now();
-            while other.lock().writer.staging.is_some() && started_at.elapsed() < BACKLOG_TIMEOUT {
-                interrupt::sleep(POLL_INTERVAL)?;
+            if !wait_until_published(other)? && has_cascades(members) {
+                return Err(OperatorError::recoverable(format_args!(
+                    "cannot replace the rows of table {}: the resnapshot of table {} makes no progress, and its \
+                     deletes could cascade to them. Check that table's source and bad rows",
+                    member.table, other.table
+                )));
             }
         }
 
@@ -84,20 +93,30 @@ fn publish_in_order(task: &[Arc<Member>], members: &[Arc<Member>], boundary: Bou
     Ok(())
 }
 
-/// Whether to cascade although the changes of child rows may still arrive, instead of declining the checkpoint.
-fn is_cascade_due(locked: &LockedMember<'_>) -> bool {
-    let writer = &locked.state.writer;
-    writer.relies_on_cascades
-        || writer
-            .waiting
-            .values()
-            .any(|waiting| waiting.awaits_cascade() && waiting.since.elapsed() >= CASCADE_TIMEOUT)
+/// Returns false if the subtask stalls with staged rows.
+fn wait_until_published(member: &Member) -> OperatorResult<bool> {
+    let started_at = Instant::now();
+    loop {
+        let state = member.lock();
+        if state.writer.staging.is_none() {
+            return Ok(true);
+        }
+        // A subtask that has passed a barrier publishes only at the next one, which this wait would block.
+        let active_at = if state.barrier.is_some() { started_at } else { state.active_at.max(started_at) };
+        if active_at.elapsed() >= BACKLOG_TIMEOUT {
+            return Ok(false);
+        }
+
+        drop(state);
+        interrupt::sleep(POLL_INTERVAL)?;
+    }
 }
 
 /// The wait of one task at a boundary.
 struct Wait<'a> {
     own: &'a Member,
     boundary: Boundary,
+    has_cascades: bool,
     started_at: Instant,
 }
 
@@ -121,6 +140,13 @@ impl Wait<'_> {
         let lagging = group.locked.iter().filter(|locked| self.lags(locked));
         let active_at = lagging.map(|locked| locked.state.active_at).fold(resolved_at, Instant::max);
 
+        let has_lagging_member = group.locked.iter().any(|locked| self.lags(locked));
+        if has_lagging_member && group.waiting().any(WaitingChange::awaits_cascade) {
+            // After the end of the input, no checkpoint can be declined instead.
+            return active_at.elapsed() > END_TIMEOUT
+                || (!is_last && resolved_at.elapsed() > BACKLOG_TIMEOUT);
+        }
+
         let timeout = if is_last { END_TIMEOUT } else { BARRIER_TIMEOUT };
         active_at.elapsed() > timeout || resolved_at.elapsed() > BACKLOG_TIMEOUT
     }
@@ -134,11 +160,14 @@ impl Wait<'_> {
         let is_complete = have_all_arrived && !is_starting && !group.spans_processes();
 
         group.flush()?;
-        if is_complete {
-            if group.states().all(|state| state.is_at_boundary) {
-                while group.retry()? {}
-                group.cascade(|locked| !locked.member.may_replay || is_cascade_due(locked))?;
+        if group.is_at_cut(self.boundary) {
+            if !is_starting {
+                self.on_cut(group)?;
+            } else if self.needs_rendezvous(group) {
+                return Ok(false);
             }
+        }
+        if is_complete {
             return self.give_up(group).map(|()| true);
         }
 
@@ -151,19 +180,34 @@ impl Wait<'_> {
         if !self.has_timed_out(group, is_last) {
             return Ok(false);
         }
-
-        if have_all_arrived {
-            group.cascade(|locked| self.is_own(locked) && is_cascade_due(locked))?;
-        }
         self.give_up(group).map(|()| true)
+    }
+
+    fn needs_rendezvous(&self, group: &Group<'_>) -> bool {
+        let is_after_end =
+            self.boundary != Boundary::EndOfInput && group.states().all(|state| state.has_input_ended);
+        let has_deletes = group.states().any(|state| state.writer.sink.changelog.is_some());
+        self.has_cascades && has_deletes && !is_after_end && group.spans_processes()
+    }
+
+    /// Settles the changes of the whole group, unless another task has done so at this boundary.
+    fn on_cut(&self, group: &mut Group<'_>) -> OperatorResult<()> {
+        if group.states().all(|state| state.cut == Some(self.boundary)) {
+            return Ok(());
+        }
+
+        if self.needs_rendezvous(group) {
+            rendezvous::attend(group, self.boundary)?;
+        } else if !group.spans_processes() {
+            while group.retry()? {}
+            group.cascade()?;
+        }
+        group.locked.iter_mut().for_each(|locked| locked.state.cut = Some(self.boundary));
+        Ok(())
     }
 
     /// Reports the task's changes that still cannot be written.
     fn give_up(&self, group: &mut Group<'_>) -> OperatorResult<()> {
-        group.cascade(|locked| {
-            let can_decline = !locked.state.has_input_ended && locked.state.writer.defers_errors();
-            self.is_own(locked) && !can_decline
-        })?;
         while self.has_waiting_changes(group) && group.retry()? {}
 
         let mut own = group.locked.iter_mut().filter(|locked| self.is_own(locked));

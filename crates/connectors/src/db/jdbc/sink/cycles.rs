@@ -1,6 +1,7 @@
 //! Writes changes that wait for each other: rows that swap unique values, or that refer to each other.
 //!
-//! Invariant: a row whose change is still rejected ends up unchanged, unless another row has taken its value.
+//! Invariant: a row whose change is still rejected ends up unchanged, unless another row has taken its value,
+//! or has come to refer to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -153,17 +154,71 @@ pub(super) fn write_atomically<'a>(
     Ok(Vec::new())
 }
 
-/// A [`Resolver`] for cycles that pass through other processes. It commits the parked rows for a moment.
+/// The interim state of one table's rows, which lets other processes write their part of a cycle.
+#[derive(Default)]
+struct Release<'a> {
+    /// The statements that restore the unique values of each key.
+    parked: BTreeMap<&'a [u8], String>,
+    /// The statements that restore the references of each key whose delete waits.
+    detached: BTreeMap<&'a [u8], String>,
+    /// The new keys, whose rows are inserted without references.
+    inserted: BTreeSet<&'a [u8]>,
+}
+
+impl<'a> Release<'a> {
+    fn begin(steps: &mut Steps<'_>, table: &TableChanges<'a>) -> Result<Self, DatabaseError> {
+        let TableChanges { sql, changes, is_cyclic } = table;
+        let Some(method) = Parking::of_references(sql).filter(|_| *is_cyclic) else {
+            return Ok(Self { parked: park(steps, table)?, ..Self::default() });
+        };
+
+        let mut stored = steps.attempt(|session| method.undo_statements(session, sql, changes))?;
+        let mut release = Self { parked: park(steps, table)?, ..Self::default() };
+        let mut statements = Vec::new();
+        for change in changes {
+            match (change.row, stored.remove(change.key)) {
+                (Some(_), None) => _ = release.inserted.insert(change.key),
+                (None, Some(undo)) => _ = release.detached.insert(change.key, undo),
+                _ => continue,
+            }
+            statements.extend(sql.detach(change));
+        }
+        steps.execute_accepted(&statements)?;
+        Ok(release)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.parked.is_empty() && self.detached.is_empty() && self.inserted.is_empty()
+    }
+
+    /// Restores the rows whose changes are still rejected.
+    fn undo(mut self, steps: &mut Steps<'_>, rejected: &TableChanges<'a>) -> Result<(), DatabaseError> {
+        let mut deletes = Vec::new();
+        let mut statements = Vec::new();
+        for &Change { key, .. } in &rejected.changes {
+            if self.inserted.contains(key) {
+                deletes.push(Change { key, row: None });
+            }
+            statements.extend(self.parked.remove(key));
+            statements.extend(self.detached.remove(key));
+        }
+
+        write_accepted(steps, &mut [TableChanges { changes: deletes, ..*rejected }])?;
+        steps.execute_accepted(&statements)
+    }
+}
+
+/// A [`Resolver`] for cycles that pass through other processes. It commits a [`Release`] for a moment.
 pub(super) fn release_values<'a>(
     session: &mut dyn Session,
     tables: &[TableChanges<'a>],
 ) -> Result<Vec<TableChanges<'a>>, DatabaseError> {
     let mut steps = Steps::committing(session);
-    let mut undos = Vec::new();
+    let mut releases = Vec::new();
     for table in tables {
-        undos.push(park(&mut steps, table)?);
+        releases.push(Release::begin(&mut steps, table)?);
     }
-    if undos.iter().all(BTreeMap::is_empty) {
+    if releases.iter().all(Release::is_empty) {
         return Ok(Vec::new());
     }
 
@@ -176,10 +231,8 @@ pub(super) fn release_values<'a>(
         }
     }
 
-    for (table, mut undo) in remaining.iter().zip(undos) {
-        steps.execute_accepted(&Vec::from_iter(
-            table.changes.iter().filter_map(|change| undo.remove(change.key)),
-        ))?;
+    for (table, release) in remaining.iter().zip(releases) {
+        release.undo(&mut steps, table)?;
     }
     Ok(without(tables, &remaining))
 }

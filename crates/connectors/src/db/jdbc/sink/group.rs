@@ -19,7 +19,7 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The backoff ends early if the group has done nothing for this long.
 const IDLE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// How long a change waits before its row's unique values are released to other processes.
+/// How long a change waits before its row's unique values and references are released to other processes.
 const RELEASE_DELAY: Duration = Duration::from_millis(400);
 /// The time between two releases that achieve nothing.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(1000);
@@ -41,13 +41,13 @@ pub(super) struct LockedMember<'a> {
 }
 
 pub(super) struct Group<'a> {
-    members: &'a [Arc<Member>],
+    pub(super) members: &'a [Arc<Member>],
     references: References<&'a str>,
     /// Referenced tables come first, and the subtasks of a sink are adjacent.
     pub(super) locked: Vec<LockedMember<'a>>,
 }
 
-fn is_same_sink(first: &LockedMember<'_>, second: &LockedMember<'_>) -> bool {
+pub(super) fn is_same_sink(first: &LockedMember<'_>, second: &LockedMember<'_>) -> bool {
     first.member.uid == second.member.uid
 }
 
@@ -134,33 +134,6 @@ impl<'a> Group<'a> {
         Ok(self.waiting_count() < count_before)
     }
 
-    /// Determines which waiting rows refer to deleted rows.
-    pub(super) fn mark_orphans(&mut self) {
-        let writers = self.states().map(|state| &state.writer);
-        let parents = Vec::from_iter(writers.filter(|writer| !writer.deleted_keys.is_empty()));
-        let mut keys = Vec::new();
-        for MemberState { writer, .. } in self.states() {
-            keys.extend(writer.waiting.values().map(|waiting| writer.orphaning_key(waiting, &parents)));
-        }
-
-        let waiting = self.locked.iter_mut().flat_map(|locked| locked.state.writer.waiting.values_mut());
-        waiting.zip(keys).for_each(|(waiting, key)| waiting.orphaned_by = key);
-    }
-
-    /// Writes the changes of the selected members that await a cascade.
-    pub(super) fn cascade(&mut self, is_selected: impl Fn(&LockedMember<'_>) -> bool) -> OperatorResult<()> {
-        loop {
-            self.mark_orphans();
-            let mut has_cascaded = false;
-            for locked in self.locked.iter_mut().filter(|locked| is_selected(locked)) {
-                has_cascaded |= locked.state.writer.cascade(|_| true)?;
-            }
-            if !has_cascaded {
-                return Ok(());
-            }
-        }
-    }
-
     fn retry_member(&mut self, index: usize, is_selected: fn(&WaitingChange) -> bool) -> OperatorResult<()> {
         let LockedMember { member, state } = &mut self.locked[index];
         if state.writer.waiting.is_empty() {
@@ -181,12 +154,13 @@ impl<'a> Group<'a> {
     }
 
     fn release_if_due(&mut self) -> OperatorResult<()> {
-        let is_due = |state: &MemberState| {
-            state.writer.sink.target.has_other_unique_keys
+        let is_due = |locked: &LockedMember<'a>| {
+            let state = &locked.state;
+            self.may_be_in_cycle(locked)
                 && state.next_release_at <= Instant::now()
                 && state.writer.waiting.values().any(|waiting| waiting.since.elapsed() >= RELEASE_DELAY)
         };
-        if !self.spans_processes() || !self.states().any(is_due) {
+        if !self.spans_processes() || !self.locked.iter().any(is_due) {
             return Ok(());
         }
 

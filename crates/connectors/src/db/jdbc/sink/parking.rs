@@ -110,6 +110,14 @@ impl Parking {
         Ok(methods)
     }
 
+    /// The method that sets a row's nullable foreign keys to NULL, if it has any.
+    pub(super) fn of_references(sql: &RowSql<'_>) -> Option<Self> {
+        let columns = sql.checked.written.iter().enumerate();
+        let references = columns.filter(|(_, column)| sql.is_optional_reference(column));
+        let placeholders = BTreeMap::from_iter(references.map(|(index, _)| (index, Placeholder::Null)));
+        (!placeholders.is_empty()).then_some(Self::Update(placeholders))
+    }
+
     fn update(sql: &RowSql<'_>, referenced: &[String], uses_null: bool) -> Option<Self> {
         let placeholder_for = |column: &TargetColumn| {
             if sql.checked.is_key_column(&column.name) || referenced.contains(&column.name) {

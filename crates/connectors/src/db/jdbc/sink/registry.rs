@@ -18,7 +18,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// A position in the input at which no change may wait.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Boundary {
     Barrier(CheckpointId),
     EndOfInput,
@@ -26,6 +26,7 @@ pub(super) enum Boundary {
 
 /// A subtask of a sink.
 pub(super) struct Member {
+    pub(super) lineage: String,
     pub(super) uid: String,
     pub(super) subtask: usize,
     pub(super) parallelism: usize,
@@ -44,9 +45,12 @@ pub(super) struct MemberState {
     pub(super) writer: TableWriter,
     /// The latest barrier that the subtask has received.
     pub(super) barrier: Option<CheckpointId>,
+    pub(super) barrier_count: u64,
     pub(super) has_input_ended: bool,
-    /// Whether no row has arrived since the latest boundary.
-    pub(super) is_at_boundary: bool,
+    /// The barrier that precedes the latest row.
+    pub(super) barrier_before_input: Option<CheckpointId>,
+    /// The latest boundary at which the group was at a consistent cut.
+    pub(super) cut: Option<Boundary>,
     /// When the subtask last processed input.
     pub(super) active_at: Instant,
     /// When the latest retry has ended.
@@ -64,6 +68,11 @@ impl MemberState {
         }
     }
 
+    /// Whether the subtask has received rows that follow the boundary.
+    pub(super) fn is_ahead_of(&self, boundary: Boundary) -> bool {
+        matches!(boundary, Boundary::Barrier(checkpoint) if self.barrier_before_input >= Some(checkpoint))
+    }
+
     /// Whether the subtask may still write changes that precede the boundary.
     pub(super) fn lags_behind(&self, boundary: Boundary) -> bool {
         self.writer.staging.is_some() || !(self.has_input_ended || self.has_received(boundary))
@@ -75,6 +84,7 @@ impl Member {
         let table = writer.checked.as_ref().map(|checked| &checked.table);
         let now = Instant::now();
         Self {
+            lineage: context.lineage.clone(),
             uid: context.uid.clone(),
             subtask: context.subtask,
             parallelism: context.parallelism,
@@ -86,8 +96,10 @@ impl Member {
             state: Mutex::new(MemberState {
                 writer,
                 barrier: None,
+                barrier_count: 0,
                 has_input_ended: false,
-                is_at_boundary: false,
+                barrier_before_input: None,
+                cut: None,
                 active_at: now,
                 retried_at: now,
                 next_retry_at: now,

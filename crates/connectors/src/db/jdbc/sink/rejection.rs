@@ -324,6 +324,14 @@ fn rejection_by(obstacle: Obstacle<'_>, sql: &RowSql<'_>, change: &Change<'_>) -
                 key.parent, key.name
             ),
         ),
+        Obstacle::Children(key) if key.cascades() => (
+            FOREIGN_KEY_VIOLATION,
+            format!(
+                "a delete would cascade through foreign key constraint {} to rows of table {} that may still \
+                 change (raise 'table.exec.deferred-errors.timeout', or run the job at parallelism 1)",
+                key.name, key.child
+            ),
+        ),
         Obstacle::Children(key) => (
             FOREIGN_KEY_VIOLATION,
             format!("a delete violates foreign key constraint {} of table {}", key.name, key.child),

@@ -1,7 +1,7 @@
 //! Builds the statements and conditions for single rows, with which conflicts are found and resolved.
 
 use super::super::dialect::{Change, JdbcWriteTarget};
-use super::super::target::{CheckedTarget, ForeignKey, TargetColumn};
+use super::super::target::{CheckedTarget, DeleteAction, ForeignKey, TargetColumn};
 
 pub(super) const NULL: &str = "NULL";
 
@@ -74,14 +74,13 @@ impl<'a> RowSql<'a> {
         self.checked.table.foreign_keys.iter().any(|key| key.columns.contains(&column.name))
     }
 
+    pub(super) fn is_optional_reference(&self, column: &TargetColumn) -> bool {
+        column.is_nullable && self.is_foreign_key_column(column) && !self.checked.is_key_column(&column.name)
+    }
+
     /// The statement that makes the row of a change refer to no other row, as far as its columns allow NULL.
     pub(super) fn detach(&self, change: &Change<'_>) -> Option<String> {
-        let is_optional = |column: &TargetColumn| {
-            column.is_nullable
-                && self.is_foreign_key_column(column)
-                && !self.checked.is_key_column(&column.name)
-        };
-        let optional = self.checked.written.iter().filter(|column| is_optional(column));
+        let optional = self.checked.written.iter().filter(|column| self.is_optional_reference(column));
         let names = Vec::from_iter(optional.map(|column| column.name.clone()));
         if names.is_empty() {
             return None;
@@ -92,7 +91,7 @@ impl<'a> RowSql<'a> {
 
         let mut values = self.checked.dialect.literals(row);
         for (value, column) in values.iter_mut().zip(&self.checked.written) {
-            if is_optional(column) {
+            if self.is_optional_reference(column) {
                 NULL.clone_into(value);
             }
         }
@@ -107,6 +106,37 @@ impl<'a> RowSql<'a> {
             (literal != NULL).then(|| self.checked.dialect.stored_value_sql(literal, column))
         };
         columns.iter().map(value_of).collect()
+    }
+
+    /// The condition that an upsert moves a stored row away from a parent whose delete would cascade to it, and
+    /// that the row has children or unwritten columns. `None` if that is impossible.
+    pub(super) fn move_condition(&self, change: &Change<'_>) -> Option<String> {
+        let row = self.checked.dialect.literals(change.row?);
+        let keys = self.checked.table.foreign_keys.iter();
+        let mut differences = Vec::new();
+        for key in keys.filter(|key| matches!(key.on_delete, DeleteAction::Cascade | DeleteAction::Other)) {
+            differences.push(match self.values_of(&key.columns, &row) {
+                Some(values) => format!("NOT ({})", equalities(&key.columns, &values).join(" AND ")),
+                None => format!("{} IS NOT NULL", key.columns[0]),
+            });
+        }
+        if differences.is_empty() {
+            return None;
+        }
+
+        let is_moving = format!(
+            "EXISTS (SELECT 1 FROM {} WHERE {} AND ({}))",
+            self.target.name,
+            self.key_condition(change.key),
+            differences.join(" OR ")
+        );
+        if self.checked.omitted_columns().next().is_some() {
+            return Some(is_moving);
+        }
+
+        let probes = self.cascade_probes(&Change { key: change.key, row: None });
+        let has_children = Vec::from_iter(probes.into_iter().map(|probe| probe.condition)).join(" OR ");
+        (!has_children.is_empty()).then(|| format!("{is_moving} AND ({has_children})"))
     }
 
     /// The probes for the rows that deleting a key would delete or update too.

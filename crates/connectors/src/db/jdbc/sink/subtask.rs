@@ -9,14 +9,13 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, SinkWriter};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_dataflow::{OperatorResult, interrupt, notice};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
 use super::boundary::{STARTUP_TIMEOUT, settle};
 use super::group::{Group, referrers_of};
 use super::registry::{Boundary, Member, MemberState, Registry};
 use super::table_writer::{Buffer, TableWriter};
-use super::waiting::CASCADE_TIMEOUT;
 
 /// How often a subtask with waiting changes checks whether a retry is due.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -27,8 +26,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a change of insert-only input waits. The policy for bad rows limits the wait of other changes.
 const INSERT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The factor by which the timeouts of inserts and cascades grow while input arrives.
+/// The factor by which the timeout of inserts grows while the group has a backlog.
 const BACKLOG_FACTOR: u32 = 12;
+
+/// A group that has had no input for this long has no backlog.
+const BACKLOG_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a cascade waits for the job's first checkpoint without a warning.
+const CASCADE_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 /// With this many waiting changes, a subtask takes no input while its parent tables catch up.
 const BACKPRESSURE_CHANGES: usize = 10_000;
@@ -42,6 +47,7 @@ pub(super) struct SubtaskWriter {
     /// The number of waiting changes that the latest backpressure has left.
     unresolved_count: usize,
     has_received_delete: bool,
+    has_warned_of_cascade: bool,
 }
 
 impl SubtaskWriter {
@@ -62,6 +68,7 @@ impl SubtaskWriter {
             retry_at: None,
             unresolved_count: 0,
             has_received_delete: false,
+            has_warned_of_cascade: false,
         }
     }
 
@@ -116,8 +123,27 @@ impl SubtaskWriter {
 
         self.wait_for_parents(&members)?;
         self.expire(&mut Group::lock(&members))?;
+        self.warn_of_waiting_cascade();
         self.schedule_retry();
         Ok(())
+    }
+
+    fn warn_of_waiting_cascade(&mut self) {
+        let state = self.member.lock();
+        if self.has_warned_of_cascade || state.barrier.is_some() {
+            return;
+        }
+
+        let mut changes = state.writer.waiting.values();
+        if changes.any(|waiting| waiting.awaits_cascade() && waiting.since.elapsed() >= CASCADE_WARNING_DELAY)
+        {
+            self.has_warned_of_cascade = true;
+            notice::warn(format_args!(
+                "table {}: a cascading delete waits for the first checkpoint, because the child rows may still \
+                 change. If the job takes no checkpoints, set 'execution.checkpointing.interval'",
+                self.member.table
+            ));
+        }
     }
 
     fn schedule_retry(&mut self) {
@@ -153,20 +179,14 @@ impl SubtaskWriter {
         Ok(())
     }
 
-    /// Cascades the deletes, and reports the other changes, that have waited long enough.
+    /// Reports the changes that have waited long enough. A cascade waits for a boundary instead.
     fn expire(&self, group: &mut Group<'_>) -> OperatorResult<()> {
-        let factor = if group.idle_time() >= CASCADE_TIMEOUT { 1 } else { BACKLOG_FACTOR };
+        let factor = if group.idle_time() >= BACKLOG_IDLE_TIMEOUT { 1 } else { BACKLOG_FACTOR };
         let own = group.locked.iter().position(|locked| std::ptr::eq(locked.member, &*self.member));
         let own = own.expect("a subtask is a member of its group");
 
         group.mark_orphans();
-        let writer = &mut group.locked[own].state.writer;
-        writer.withdraw_cascade_errors()?;
-        let timeout = if writer.relies_on_cascades { CASCADE_TIMEOUT } else { CASCADE_TIMEOUT * factor };
-        if writer.cascade(|waiting| waiting.since.elapsed() >= timeout)? {
-            group.retry()?;
-            group.mark_orphans();
-        }
+        group.locked[own].state.writer.withdraw_cascade_errors()?;
 
         // A later change may need a unique value of a row whose delete waits.
         let deletes = group.waiting().filter(|waiting| waiting.awaits_cascade());
@@ -188,9 +208,11 @@ impl SubtaskWriter {
         self.flush_alone(&members)?;
 
         let mut state = self.member.lock();
-        state.is_at_boundary = true;
         match boundary {
-            Boundary::Barrier(checkpoint) => state.barrier = Some(checkpoint),
+            Boundary::Barrier(checkpoint) => {
+                state.barrier = Some(checkpoint);
+                state.barrier_count += 1;
+            }
             Boundary::EndOfInput => state.has_input_ended = true,
         }
         drop(state);
@@ -218,8 +240,8 @@ impl SinkWriter<RecordBatch> for SubtaskWriter {
         self.wait_for_children(&batch)?;
 
         let mut state = self.member.lock();
-        let MemberState { writer, is_at_boundary, active_at, .. } = &mut *state;
-        *is_at_boundary = false;
+        let MemberState { writer, barrier, barrier_before_input, active_at, .. } = &mut *state;
+        *barrier_before_input = *barrier;
         *active_at = Instant::now();
         writer.write(&batch)?;
 

@@ -52,6 +52,8 @@ pub(super) struct TableWriter {
     /// `None` if the table's constraints are unknown.
     pub(super) checked: Option<Arc<CheckedTarget>>,
     pub(super) connection: SinkConnection,
+    /// The connection for a [rendezvous](super::rendezvous). Most jobs never open it.
+    pub(super) lock_connection: SinkConnection,
     /// Receives the rows of a resnapshot until the first barrier.
     pub(super) staging: Option<Staging>,
     pub(super) row_encoder: Box<dyn Encoder>,

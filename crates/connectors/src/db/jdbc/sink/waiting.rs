@@ -3,7 +3,7 @@
 //! Invariant: when a task acknowledges a checkpoint, none of its changes waits. Each was written, or was
 //! reported, so that it declines the checkpoint, fails the job or is a dead letter.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
@@ -15,10 +15,6 @@ use super::table_writer::TableWriter;
 
 /// Maximum number of changes that wait without the limits of the policy for bad rows.
 const MAX_UNREPORTED_CHANGES: usize = 400_000;
-
-/// How long a cascading delete waits for the changes of its child rows. It is below the default timeout for
-/// deferred errors.
-pub(super) const CASCADE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct WaitingChange {
     key: Vec<u8>,
@@ -122,17 +118,16 @@ impl TableWriter {
         written_keys.iter().try_for_each(|key| self.on_resolved(key))
     }
 
-    /// Writes the selected changes that await a cascade. Returns whether there were any.
-    pub(super) fn cascade(&mut self, is_selected: impl Fn(&WaitingChange) -> bool) -> OperatorResult<bool> {
+    /// Writes the changes that await a cascade. Returns whether there were any.
+    pub(super) fn cascade(&mut self) -> OperatorResult<bool> {
         let count_before = self.waiting.len();
         let mut all = std::mem::take(&mut self.waiting);
-        let mut orphans =
-            all.values_mut().filter(|waiting| waiting.orphaned_by.is_some() && is_selected(waiting));
+        let mut orphans = all.values_mut().filter(|waiting| waiting.orphaned_by.is_some());
         let applied = orphans.try_for_each(|waiting| self.apply_delete_action(waiting));
         self.waiting = all;
         applied?;
 
-        self.retry(&[], |waiting| waiting.rejection.would_cascade && is_selected(waiting))?;
+        self.retry(&[], |waiting| waiting.rejection.would_cascade)?;
 
         let has_cascaded = self.waiting.len() < count_before;
         self.relies_on_cascades |= has_cascaded;
