@@ -20,6 +20,8 @@ pub struct PreviousColumn {
     pub new_name: Option<String>,
     /// Whether its dependent objects are dropped with it.
     pub cascades: bool,
+    /// Whether the statement has an `ALTER COLUMN … TYPE` for it.
+    pub is_converted: bool,
     /// The expression of `TYPE … USING`, over the previous columns.
     pub using: Option<String>,
 }
@@ -57,6 +59,7 @@ impl AlteredTable {
             name: column.name.clone(),
             new_name: Some(column.name.clone()),
             cascades: false,
+            is_converted: false,
             using: None,
         });
         let mut altered = Self {
@@ -238,6 +241,7 @@ impl AlteredTable {
             (ColumnChange::Type { kind, using }, Some(data_type)) => {
                 data_type.kind = kind.clone();
                 if let Some(origin) = self.origin_mut(&name) {
+                    origin.is_converted = true;
                     origin.using.clone_from(using);
                 }
             }

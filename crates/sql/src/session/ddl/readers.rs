@@ -89,12 +89,21 @@ impl Session {
                 text,
                 references: references.map(|(_, span)| span.end).collect(),
                 width: plan.as_ref().ok().map(|plan| plan.schema.len()),
-                used_columns: plan
-                    .map(|plan| scanned_columns(&self.optimized(plan), relation))
-                    .unwrap_or_default(),
+                used_columns: match plan {
+                    Ok(plan) => scanned_columns(&self.optimized(plan), relation),
+                    Err(_) => self.mentioned_columns(&to_sql(query), relation),
+                },
             });
         }
         Ok(readers)
+    }
+
+    /// The columns that a query may use if it cannot be bound, for example because this session lacks its UDF.
+    fn mentioned_columns(&self, query: &str, relation: &ObjectPath) -> BTreeSet<String> {
+        let query = query.to_lowercase().replace("(*)", "");
+        let names =
+            self.stored_shape(relation).into_iter().flat_map(|shape| shape.columns).map(|field| field.name);
+        names.filter(|name| query.contains('*') || query.contains(&name.to_lowercase())).collect()
     }
 
     /// Updates the `readers` of a relation that has moved from `path` to `new_path`.
@@ -145,7 +154,9 @@ impl Session {
                 _ if users.is_empty() => {}
                 None if column.cascades => self.cascade_to(&users),
                 None => return Err(dependents_error(&object, users.iter())),
-                Some(name) if kind_of(old, &column.name) != kind_of(&altered.table, name) => {
+                Some(name)
+                    if column.is_converted || kind_of(old, &column.name) != kind_of(&altered.table, name) =>
+                {
                     let message = format!(
                         "cannot alter the type of {object}, which views use: drop {} first",
                         format_paths(users.iter())
