@@ -7,6 +7,7 @@ import { notice } from "./dialog.js";
 import { button, el, field, link, patch, banner, table, withCode } from "./dom.js";
 import { sidebar, vocabulary, loadVocabulary } from "./sidebar.js";
 import { addToHistory } from "./history.js";
+import { withShortTables } from "./names.js";
 import { store, loadStored } from "./storage.js";
 import { HIDDEN, findMask, withoutSecrets } from "./secrets.js";
 import { upgrade } from "./operations.js";
@@ -225,7 +226,7 @@ const perform = async () => {
       await (step.what === "job" ? submit(step) : runQuery(step));
     }
   }
-  if (output.childElementCount === 0) output.append(el("p", {}, "Done."));
+  if (output.childElementCount === planned.notes.length) output.append(el("p", {}, "Done."));
 };
 
 const runScript = async () => {
@@ -264,6 +265,9 @@ const loadSidebar = async () => {
   );
 };
 
+/** The dialect of a job's script. Without a SET, the script is in the form that Flink SQL accepts. */
+const dialectOfJob = (text) => (/^SET 'table.sql-dialect' = 'postgres/im.test(text) ? "postgres" : "flink");
+
 /** Opens a job's script for an upgrade, which also resumes an ended job. */
 export const openUpgrade = async (job) => {
   const found = await request(extension(`jobs/${job.jobid}/sql`)).catch((error) => ({ script: "-- " + error.message }));
@@ -274,9 +278,8 @@ export const openUpgrade = async (job) => {
   if (upgraded) addToHistory(script.value);
   before = upgraded ? before : draft();
   output.replaceChildren();
-  setUpgradeTarget({ jobid: job.jobid, name: job.name, hasEnded: job.ended_ms > 0 });
-  // A job's script sets its own dialect.
-  setDraft({ script: found.script ?? "-- The job's script was not retained. Paste it here.", dialect: "flink" });
+  setUpgradeTarget({ jobid: job.jobid, name: withShortTables(job.name), hasEnded: job.ended_ms > 0 });
+  setDraft({ script: found.script ?? "-- The job's script was not retained. Paste it here.", dialect: dialectOfJob(found.script) });
   if (job.error) output.append(el("pre", { class: "bad" }, "The job has failed: " + job.error));
   location.hash = "#/sql";
 };
@@ -286,7 +289,7 @@ export const openRestore = ({ script: text, from: savepoint }) => {
   if (upgraded) exitUpgrade();
   output.replaceChildren();
   if (text !== null) addToHistory(script.value);
-  setDraft({ script: text ?? script.value, dialect: text !== null && "flink", from: savepoint });
+  setDraft({ script: text ?? script.value, dialect: text !== null && dialectOfJob(text), from: savepoint });
 };
 
 /** Restores this tab's draft or, in a new tab, the last script. */

@@ -4,7 +4,7 @@ import { extension, post } from "./api.js";
 import { confirm, notifySuccess } from "./dialog.js";
 import { button, el, field, link, withCode } from "./dom.js";
 import { shortTime } from "./format.js";
-import { splitAlert } from "./names.js";
+import { splitAlert, withJobId, withShortTables } from "./names.js";
 import { remedyControls } from "./remedies.js";
 
 const isJob = (subject) => /^[0-9a-f]{32}$/.test(subject);
@@ -15,7 +15,7 @@ export const causesOf = (alerts) => alerts.firing.filter(({ follows }) => !follo
 /** Whether an alert is acknowledged or silenced. */
 export const isMuted = (alert) => Boolean(alert.acknowledged) || alert.silent_until_ms > Date.now();
 
-export const headlineOf = (text) => splitAlert(text).headline;
+export const headlineOf = (text) => withShortTables(splitAlert(text).headline);
 
 /** An alert's text without the job's name, for that job's own page. */
 export const withoutJobName = (text) => {
@@ -67,10 +67,11 @@ const muteStatus = (alert) => [
 
 const card = (alert, followers, canAct, refresh) => {
   const access = { needs: "operate" };
+  const headline = withJobId(headlineOf(alert.text), alert.subject);
   return el(
     "li",
     { class: `alert ${isMuted(alert) ? "" : alert.severity === "error" ? "bad" : "warn"}`, "data-key": `${alert.rule} ${alert.subject}` },
-    el("p", {}, el("b", {}, headlineOf(alert.text)), " ", el("small", {}, `${alert.severity} since ${shortTime(alert.since_ms)}`)),
+    el("p", {}, el("b", {}, withCode(headline)), " ", el("small", {}, `${alert.severity} since ${shortTime(alert.since_ms)}`)),
     el("p", { class: "dim" }, splitAlert(alert.text).details),
     el("p", {}, el("span", { class: "dim" }, "Impact: "), alert.means, "."),
     el("p", {}, el("span", { class: "dim" }, "Remedy: "), withCode(alert.change), "."),

@@ -17,14 +17,22 @@ const MIN_HORIZONTAL_WIDTH = 2 * WIDTH + GAP;
 /** Above this parallelism, subtasks are not drawn individually. */
 const MAX_SUBTASK_CELLS = 48;
 
-/** The number of lines that a task's name takes when wrapped at spaces. */
-const linesOf = (name, characters) => {
+/** The number of lines that a chain of operators takes when wrapped at spaces. */
+const linesOf = (names, characters) => {
   let [lines, room] = [1, characters];
-  for (const { length } of operatorsOf(name).join(" → ").split(" ")) {
+  for (const { length } of names.join(" → ").split(" ")) {
     if (length > room) [lines, room] = [lines + Math.ceil(length / characters), characters * Math.ceil(length / characters)];
     room -= length + 1;
   }
-  return Math.min(MAX_LINES, lines);
+  return lines;
+};
+
+/** The operators of a task that fit into its box. The last one is always shown, because it names the sink. */
+const shownOperators = (title) => {
+  const all = operatorsOf(title);
+  let shown = all;
+  for (let count = all.length - 2; count > 0 && linesOf(shown, LINE_LENGTH) > MAX_LINES; count--) shown = [...all.slice(0, count), "…", all.at(-1)];
+  return shown;
 };
 
 const curve = ([first, ...points]) => {
@@ -61,9 +69,12 @@ const totalRows = (vertex) => {
 /** The operator chain, with the slowest operator underlined. */
 const operators = (vertex) => {
   const slowest = slowestOperator(vertex);
-  return operatorsOf(vertex.title).map((name, at) => [
+  const names = shownOperators(vertex.title);
+  const isLast = slowest?.at === operatorsOf(vertex.title).length - 1;
+  const underlined = slowest && Math.min(slowest.at, names.length - (isLast ? 1 : 2));
+  return names.map((name, at) => [
     at > 0 && " → ",
-    slowest?.at === at ? el("u", { title: `${Math.round(slowest.percent)} % of the task's time` }, name) : name,
+    at === underlined ? el("u", { title: `${Math.round(slowest.percent)} % of the task's time` }, name) : name,
   ]);
 };
 
@@ -116,7 +127,8 @@ export const graph = (vertices, loads, failed, path, selected) => {
   // Subtract the padding of the view and of the graph.
   const room = document.getElementById("view").clientWidth - (innerWidth < 900 ? 70 : 90);
   const isNarrow = room < MIN_HORIZONTAL_WIDTH;
-  const heights = vertices.map((vertex) => (keysOf(vertex) ? 81 : 62) + 19 * linesOf(vertex.title, isNarrow ? Math.floor(room / 10) : LINE_LENGTH));
+  const lineLength = isNarrow ? Math.floor(room / 10) : LINE_LENGTH;
+  const heights = vertices.map((vertex) => (keysOf(vertex) ? 81 : 62) + 19 * Math.min(MAX_LINES, linesOf(shownOperators(vertex.title), lineLength)));
   const edges = vertices.flatMap((vertex, to) => vertex.inputs.map(({ vertex: from, exchange }) => ({ from, to, exchange })));
   const placed = isNarrow ? stack(heights, edges, room) : horizontalLayout(heights, edges);
   const lines = placed.lines.map(({ d, text }, at) => {

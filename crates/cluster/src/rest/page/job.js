@@ -58,7 +58,7 @@ const heading = (job, jobAlerts) => {
   ];
   const severity = isActive(job) && jobAlerts.length > 0 && (jobAlerts.some((one) => one.severity === "error") ? "bad" : "warn");
   return [
-    el("div", { class: "heading" }, el("h1", {}, job.name, " "), state(job.state, severity || job.state), actions(job)),
+    el("div", { class: "heading" }, el("h1", { title: job.name }, withShortTables(job.name), " "), state(job.state, severity || job.state), actions(job)),
     el("small", {}, about.filter(Boolean).join(" · "), " · ", el("code", { title: job.jobid }, job.jobid.slice(0, 8))),
   ];
 };
@@ -96,7 +96,7 @@ const backfillBanner = (job) => {
   if (successor !== job.jobid) return banner("", el("b", {}, "This job was resumed as a new one."), link("jobs/" + successor, "View the new job"));
   if (phase === "DONE") return upgrade.reason && banner("warn", el("b", {}, `The job was not upgraded: ${upgrade.reason}`));
   const action = phase === "FILLING" && button("Cancel backfill", () => cancelBackfill(job), { class: "plain", needs: "operate" });
-  return banner(phase === "INCOMPLETE" ? "bad" : "", [el("b", {}, message), " ", link("jobs/" + shadow, "Details")], action);
+  return banner(phase === "INCOMPLETE" ? "bad" : "", el("b", {}, message), link("jobs/" + shadow, "Details"), action);
 };
 
 /** Banners for the job's alerts, its errors and its bottleneck. */
@@ -193,7 +193,10 @@ const eventsOf = async (job) => [eventTable(await request(extension(`events?job=
 const tablesOf = (job) => {
   const sorted = job.tables.toSorted((a, b) => (a.phase === "streaming") - (b.phase === "streaming"));
   const css = { snapshot: "INITIALIZING", streaming: "RUNNING", suspended: "warn" };
-  const row = (one) => [withShortTables(one.table), state(one.phase.toUpperCase(), css[one.phase]), number(one.rows), lag(one.lag_ms)];
+  // A job that does not run still has the last metrics of its tasks.
+  const isRunning = job.state === "RUNNING";
+  const phaseOf = ({ phase }) => (isRunning || phase === "suspended" ? state(phase.toUpperCase(), css[phase]) : state("STOPPED", "dim"));
+  const row = (one) => [withShortTables(one.table), phaseOf(one), number(one.rows), isRunning ? lag(one.lag_ms) : null];
   return [table(["Table", "Phase", "#Rows", "#Lag"], sorted.map(row), "The job is not reading any CDC table.")];
 };
 

@@ -4,7 +4,7 @@ import { request, extension } from "./api.js";
 import { bar, button, el, figures, link, state } from "./dom.js";
 import { headlineOf } from "./firing.js";
 import { ago, duration, lag as lagOf, shortTime, number } from "./format.js";
-import { shortName } from "./names.js";
+import { shortName, withShortTables } from "./names.js";
 import { alertCauses } from "./status.js";
 import { spark } from "./spark.js";
 import { healthBanner } from "./health.js";
@@ -51,7 +51,7 @@ const row = (job) =>
     el(
       "td",
       {},
-      el("div", {}, link("jobs/" + job.jobid, job.name)),
+      el("div", {}, link("jobs/" + job.jobid, withShortTables(job.name))),
       job.attention
         ? el("small", { class: severityClass(job.attention), title: job.attention.text }, headlineOf(job.attention.text))
         : el("small", {}, subtitle(job)),

@@ -1,7 +1,7 @@
 // Short display names for tasks, and alert headlines without them. Pure.
 
 /** The operator names of a task, without suffixes such as `[Source]`. */
-export const operatorsOf = (task) => task.split(" -> ").map((name) => name.replace(/\[(Source|Sink|MaterializedTable)\](?=( #\d+)?$)/, ""));
+export const operatorsOf = (task) => task.split(" -> ").map((name) => name.replace(/\[(Source|Sink|Reader|Writer|Writes|MaterializedTable|PlainTable)\](?=( #\d+)?$)/, ""));
 
 /** A task's name, shortened to its first and last operator. */
 export const shortName = (task) => {

@@ -2,7 +2,7 @@
 
 import { request, randomId, extension, sleep, post } from "./api.js";
 import { runOperation, confirm } from "./dialog.js";
-import { el, field, link } from "./dom.js";
+import { el, field, link, withCode } from "./dom.js";
 import { withShortTables } from "./names.js";
 
 const ENDED = ["FINISHED", "CANCELED", "FAILED"];
@@ -88,7 +88,7 @@ export const cancel = async (job) => {
 
 /** A sentence that says where an ended job would resume. */
 export const resumptionOf = ({ checkpoints: { retained } }) =>
-  retained.length > 0 ? `It resumes from checkpoint ${retained.at(-1)}.` : "It has no checkpoint, so it starts again as it did originally.";
+  retained.length > 0 ? `It can resume from checkpoint ${retained.at(-1)}.` : "It has no checkpoint, so it would start again as it did originally.";
 
 /** Submits an ended job again, restoring its last retained checkpoint. */
 export const runAgain = (job) =>
@@ -127,6 +127,9 @@ export const rescale = async (job, to = job.parallelism) => {
   });
 };
 
+/** Precedes the task's name in the entry of an operator that has no description. */
+const OPERATOR_UID = /^[0-9a-f]{32} in /;
+
 const list = (title, items, css) =>
   items.length > 0
     ? [
@@ -134,7 +137,7 @@ const list = (title, items, css) =>
         el(
           "ul",
           {},
-          items.map((item) => el("li", {}, withShortTables(item))),
+          items.map((item) => el("li", {}, withCode(withShortTables(item).replace(OPERATOR_UID, "")))),
         ),
       ]
     : [];
