@@ -30,6 +30,7 @@ from harness.kafka_proxy import limited_versions, response_reader
 from harness.paths import example
 from harness.pipelines.rounds import Round
 from harness.pipelines.sinks import KafkaSink
+from harness.runner import BackgroundScript
 
 pytest.importorskip("fastavro")
 
@@ -933,3 +934,21 @@ def test_benchmark_cleans_up(runner, directory):
     while left and time.monotonic() < end:
         left = [topic for topic in runner.broker.wait().topics if topic.startswith("streamkeeper-bench")]
     check(not left, f"topics are left: {left}")
+
+
+@pytest.mark.parametrize(("parallelism", "lagging"), [(1, []), *(pytest.param(*case, marks=pytest.mark.nightly) for case in [(3, []), (1, [1, 2]), (3, [1, 2])])])
+def test_stalled_window_names_its_idle_partitions(runner, directory, cleanup, parallelism, lagging):
+    """No partition stays active. Two are empty, or have only an early row."""
+    topic = f"stalled{parallelism}{len(lagging)}"
+    runner.broker.create(topic, partitions=3)
+    early = [(partition, None, {"ts": "2026-01-01 00:00:00"}) for partition in [0, *lagging]]
+    runner.write(topic, [*early, (0, None, {"ts": "2026-01-01 02:00:00"})])
+    script = runner.table(topic, "ts TIMESTAMP(3), WATERMARK FOR ts AS ts", scan__bounded__mode="unbounded") + f"""
+        SET 'parallelism.default' = '{parallelism}';
+        SELECT 'closed' FROM TUMBLE(TABLE {topic}, DESCRIPTOR(ts), INTERVAL '1' HOUR) GROUP BY window_start, window_end"""
+
+    stalled = BackgroundScript(runner, script, directory, cleanup)
+    expected = [f"{topic}-1", f"{topic}-2", "table.exec.source.idle-timeout"]
+    stalled.until("the warning", lambda: all(part in stalled.log.read_text() for part in expected))
+    print(stalled.log.read_text())
+    runner.rows(f"SET 'table.exec.source.idle-timeout' = '1 s'; {script} LIMIT 1", ["closed"])

@@ -224,6 +224,24 @@ def saturday(browser, job):
     browser.click("Cancel")
     browser.click("Cancel job")
     browser.see("is canceled", "Canceled")
+    browser.click("Edit and resume")
+    browser.see("Preview and resume", "INSERT INTO s")
+    browser.click("Discard")
+
+
+def dialect_and_catalog(browser, cluster):
+    """PostgreSQL's syntax needs the switch, and the DDL of an Iceberg catalog is executed."""
+    browser.click("SQL", "//header")
+    browser.see("Connectors")
+    script = """CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = 'lake');
+CREATE DATABASE lake.shop; CREATE TABLE lake.shop.notes (note text)"""
+    browser.js("document.getElementById('script').value = arguments[0]", script)
+    browser.click("Run")
+    browser.see("switch the dialect to PostgreSQL")
+    browser.write("//select[@id='dialect']", "PostgreSQL")
+    browser.click("Run")
+    browser.see("Done")
+    assert os.listdir(f"{cluster.directory}/lake/shop") == ["notes"]
 
 
 def backfill(browser, cluster):
@@ -348,6 +366,7 @@ def tour(cluster, browser, address, directory=None, is_short=False):
     pictures(browser, job, directory)
     if not is_short:
         plain_table(browser)
+        dialect_and_catalog(browser, cluster)
         backfill(browser, cluster)
     # Console errors for rejected requests are expected, but not for blocked scripts or styles.
     complaints = [text for text in browser.complaints() if "Failed to load resource" not in text]

@@ -1,0 +1,219 @@
+"""The web UI's editor, repairs, backfills and mirrors, in Chromium.
+
+`--param screenshots=DIRECTORY` saves each step on a desktop and on a phone.
+"""
+
+import json
+import re
+
+import pytest
+
+from browser import Browser
+from harness.checks import until
+from harness.shop import COPY, NEGATED, TOTALS, open_shop, running_cluster
+
+pytestmark = [pytest.mark.needs("chromium"), pytest.mark.nightly]
+
+TIMEOUT_S = 90
+EDITOR = "document.getElementById('script')"
+SCREENS = {"phone": (390, 800, True), "desktop": (1280, 800, False)}
+
+cluster = pytest.fixture(running_cluster, name="cluster", scope="module")
+shop = pytest.fixture(open_shop, name="shop")
+
+
+class WebUi(Browser):
+    def __init__(self, directory, screenshots):
+        super().__init__(directory)
+        self.screenshots = screenshots
+
+    def visit(self, route):
+        self.js("document.getElementById('notices').replaceChildren()")
+        self.js("location.hash = arguments[0]", f"#/{route}")
+
+    def see(self, *patterns):
+        super().see(*patterns, seconds=TIMEOUT_S)
+
+    def click(self, name, within=""):
+        super().click(name, within, TIMEOUT_S)
+
+    def set_script(self, script):
+        until("the editor", lambda: self.js(EDITOR))
+        self.js(f"Object.assign({EDITOR}, {{ value: arguments[0] }}).dispatchEvent(new Event('input'))", script)
+
+    def edit(self, old, new):
+        script = until("the job's script", lambda: self.js(f"{EDITOR}?.value"))
+        assert old in script
+        self.set_script(script.replace(old, new))
+
+    def execute(self, script, *patterns):
+        self.set_script(script)
+        self.click("Run")
+        self.see(*patterns)
+
+    def select_dialect(self, name):
+        self.write("//select[@id='dialect']", name)
+
+    def capture(self, name):
+        """Saves the screenshots, if they are wanted, and checks that the page fits each screen."""
+        if not self.screenshots:
+            return
+        for screen, (width, height, is_dark) in SCREENS.items():
+            self.device(width, height, is_dark)
+            self.run("scrollTo(0, 0); dispatchEvent(new Event('changed')); setTimeout(arguments[0], 700)")
+            self.picture(f"{self.screenshots}/{name}-{screen}.png")
+            assert self.js("document.documentElement.scrollWidth") <= width, name
+
+
+@pytest.fixture(scope="module")
+def browser(module_directory, parameters):
+    with WebUi(module_directory, parameters(screenshots="").screenshots) as started:
+        started.device(*SCREENS["desktop"])
+        yield started
+
+
+@pytest.fixture
+def ui(browser, cluster):
+    browser.open(f"http://127.0.0.1:{cluster.rest['jm0']}/#/sql")
+    browser.see("Connectors")
+    yield browser
+    # The browser logs each rejected request.
+    assert [message for message in browser.complaints() if "Failed to load resource" not in message] == []
+    # Leaving the page saves the draft, which the next test must not find.
+    browser.js("addEventListener('pagehide', () => (sessionStorage.clear(), localStorage.clear()))")
+    browser.open("about:blank")
+
+
+def test_editor_switches_the_dialect_and_lists_plain_tables(ui):
+    ui.execute("""CREATE TABLE rides (ts TIMESTAMP(3)); CREATE TABLE zones (id INT);
+INSERT INTO rides VALUES (TIMESTAMP '2025-03-14 09:10:05')""", "1 row inserted")
+    ui.execute("SELECT date_trunc('hour', ts) AS began, count(*) FROM rides GROUP BY 1", "switch the dialect to PostgreSQL")
+    ui.capture("dialect-error")
+    ui.select_dialect("PostgreSQL")
+    ui.call("POST", "/refresh", {})
+    ui.click("Run")
+    ui.see("2025-03-14 09:00:00", "complete")
+
+    ui.visit("tables")
+    ui.see(r"(?s)Materialized tables\s+None yet.*Plain tables.*rides.*zones.*Other tables")
+    ui.capture("tables")
+    ui.visit("")
+    ui.see("No jobs yet")
+    ui.click("Plain tables 1")
+    ui.see(r"table \S*rides")
+    ui.capture("jobs")
+
+
+def test_editor_executes_catalog_ddl(ui, tmp_path):
+    catalog = f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{tmp_path}');\n"
+    ui.execute(catalog + "CREATE DATABASE lake.shop; CREATE TABLE lake.shop.t (n INT);\nINSERT INTO lake.shop.t VALUES (6 * 707)", "Submitted")
+    ui.click("insert-into_lake.shop.t")
+    ui.see("Finished")
+    ui.visit("sql")
+
+    # The table would be gone before the query starts.
+    ui.execute(catalog + "SELECT * FROM lake.shop.t; DROP TABLE lake.shop.t", "execute the statement separately")
+    ui.execute(catalog + "ALTER TABLE lake.shop.t ADD note STRING; SELECT * FROM lake.shop.t", r"4242\s+NULL", "complete")
+    ui.capture("catalog")
+    ui.execute(catalog + "DROP TABLE lake.shop.t", "Done")
+    assert not list(tmp_path.glob("shop/t/metadata/*"))
+
+
+def test_editor_says_why_a_query_has_no_rows(ui, tmp_path):
+    script = f"""CREATE TEMPORARY TABLE t (ts TIMESTAMP(3), WATERMARK FOR ts AS ts) WITH (
+  'connector' = 'filesystem', 'path' = '{tmp_path}', 'format' = 'csv', 'source.monitor-interval' = '1 s');
+SELECT COUNT(*) FROM TUMBLE(TABLE t, DESCRIPTOR(ts), INTERVAL '1' HOUR) GROUP BY window_start, window_end"""
+    for parallelism, message in (9, "9 needed.*lower parallelism.default"), (1, "windows wait for"):
+        ui.execute(f"SET 'parallelism.default' = '{parallelism}';\n{script}", message)
+        ui.capture(f"waiting-{parallelism}")
+        ui.click("Stop query")
+        ui.see("stopped")
+
+
+@pytest.mark.needs("postgres")
+def test_failed_job_is_edited_and_resumed_from_its_alert(ui, shop):
+    shop.run(a=TOTALS)
+    shop.follows(a=TOTALS)
+    shop.ask("UPDATE orders SET note = 'many', amount = 1 WHERE id = 299")
+    ui.visit(f"jobs/{shop.job}")
+    ui.see("This job has failed", r"It can resume from checkpoint \d+")
+    ui.capture("failed")
+    ui.visit("alerts")
+    ui.see(f"streamkeeper rerun {shop.job}")
+    ui.capture("alert")
+
+    ui.click("Edit and resume")
+    ui.edit("CAST(", "TRY_CAST(")
+    ui.edit("******", "secret")
+    ui.capture("edit")
+    ui.click("Preview and resume")
+    ui.see("runs as a new job", "Restored")
+    ui.capture("resume")
+    ui.click("Resume job")
+    ui.see("resumes as a new job", "Running")
+    shop.follows(a=TOTALS.replace("note", "NULLIF(note, 'many')"))
+
+
+def test_postgres_job_without_a_checkpoint_starts_again(ui, tmp_path):
+    (tmp_path / "in.csv").write_text("7x\n")
+    ui.select_dialect("PostgreSQL")
+    ui.execute(f"""SET 'pipeline.name' = 'numbers'; SET 'execution.checkpointing.interval' = '1 h';
+CREATE TABLE texts (s text) WITH ('connector' = 'filesystem', 'path' = '{tmp_path}/in.csv', 'format' = 'csv');
+CREATE TABLE ints (n int) WITH ('connector' = 'filesystem', 'path' = '{tmp_path}/out', 'format' = 'csv');
+INSERT INTO ints SELECT s::int FROM texts WHERE s <> 'none'""", "Submitted")
+    ui.click("numbers")
+    ui.see("It has no checkpoint")
+    ui.click("Edit and resume")
+    ui.edit("s::int", "rtrim(s, 'x')::int")
+    ui.capture("edit-postgres")
+    ui.click("Preview and resume")
+    ui.click("Resume job")
+    ui.see("Finished")
+    assert [path.read_text() for path in tmp_path.glob("out/part-*")] == ["7\n"]
+
+
+@pytest.mark.needs("postgres")
+def test_backfill_is_previewed_and_followed_to_its_end(ui, shop):
+    shop.run(a=COPY, b=TOTALS)
+    ui.visit(f"jobs/{shop.job}/sql")
+    ui.click("Upgrade")
+    ui.edit(COPY, NEGATED)
+    ui.edit("******", "secret")
+    ui.click("Preview upgrade")
+    ui.see(r"Backfilled\s+a", r"Unchanged\s+b")
+    ui.capture("upgrade")
+
+    with shop.hold_backfills():
+        ui.click("Upgrade job")
+        ui.see("Backfilling", "Cancel backfill")
+        ui.capture("backfill")
+    until("the backfill ends", lambda: shop.backfill().get("phase") == "DONE", 180)
+    shop.follows(a=NEGATED, b=TOTALS)
+    ui.visit(f"jobs/{shop.job}/sql")
+    ui.see(re.escape(NEGATED))
+    ui.visit("")
+    ui.see("total throughput")
+    ui.capture("jobs-after-backfill")
+
+
+@pytest.mark.needs("postgres")
+def test_mirror_shows_its_tables_and_names_its_upgrade_command(ui, shop, tmp_path):
+    source = {"type": "postgres", "hostname": "127.0.0.1", "port": shop.postgres.port, "username": "postgres", "password": "secret",
+              "tables": rf"postgres.{shop.schema}.\.*", "slot.name": "mirror"}
+    sink = {"type": "iceberg", "catalog.properties.type": "hadoop", "catalog.properties.warehouse": f"{tmp_path}/lake"}
+    pipeline = {"name": "shop mirror", "schema.change.behavior": "exception", "schema.check.interval": "1 s"}
+    (tmp_path / "shop.yaml").write_text(json.dumps({"source": source, "sink": sink, "pipeline": pipeline}))
+    shop.resume("run", "-d", f"{tmp_path}/shop.yaml")
+
+    ui.visit(f"jobs/{shop.job}/tables")
+    ui.see(r"orders\s+Streaming\s+300", r"customers\s+Streaming\s+9")
+    ui.capture("mirror-tables")
+    ui.click("Overview")
+    ui.click("Upgrade")
+    ui.see(f"streamkeeper upgrade {shop.job} -f", "throughput")
+    ui.capture("mirror")
+
+    ui.visit(f"jobs/{shop.job}/tables")
+    shop.ask("ALTER TABLE orders DROP note; UPDATE orders SET amount = 1 WHERE id = 1")
+    ui.see("was altered or dropped", r"customers\s+Stopped", f"streamkeeper upgrade {shop.job} -f")
+    ui.capture("mirror-problem")
