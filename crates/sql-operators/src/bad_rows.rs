@@ -11,12 +11,11 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use streamkeeper_types::schema::{DataType, Field};
 
-use crate::change_buffer::{is_retraction, split_kinds};
 use crate::expr::budget::Slicer;
 use crate::expr::equality::in_order;
 use crate::expr::error_rows::describe_failed_row;
 use crate::expr::{ColumnarValue, EvalError, Expr, ExprRef};
-use crate::row_kinds::missing_row_kind;
+use crate::row_kinds::{is_retraction, missing_row_kind, split_kinds};
 use crate::udf::take_bad_row_error;
 
 /// A failed row of an append-only or retract stream.

@@ -11,17 +11,16 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, RecordBatchOptions};
 use arrow::compute::{FilterBuilder, filter_record_batch};
-use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
+use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
-use streamkeeper_types::schema::{Field, to_arrow_schema};
+use streamkeeper_types::schema::Field;
 
 #[doc(hidden)]
 pub use self::failed_rows::FailedRowMatch;
-use super::ROW_KIND;
 use super::account::{Footprint, SqlOperator};
 use crate::batch_size::array_bytes;
 use crate::expr::budget::{Slicer, charge_growth};
@@ -30,6 +29,7 @@ use crate::expr::projection::FilteredProjection;
 use crate::expr::subset::select_rows;
 use crate::expr::watermark::{bind_watermark, reads_watermark};
 use crate::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, fold};
+pub(crate) use crate::row_kinds::changelog_schema;
 #[doc(hidden)]
 pub use crate::row_kinds::missing_row_kind;
 use crate::spec::CalcSpec;
@@ -254,18 +254,6 @@ pub(crate) fn select(condition: &ExprRef, batch: &RecordBatch) -> OperatorResult
         ColumnarValue::Array(_) if selected == batch.num_rows() => Selection::All,
         ColumnarValue::Array(_) => Selection::Some(mask.clone()),
     })
-}
-
-/// The Arrow schema of `fields`, followed by the row kind column if `changelog` is set.
-pub(crate) fn changelog_schema(fields: &[Field], changelog: bool) -> SchemaRef {
-    let schema = to_arrow_schema(fields);
-    if !changelog {
-        return schema;
-    }
-
-    let mut fields = schema.fields().to_vec();
-    fields.push(Arc::new(ArrowField::new(ROW_KIND, ArrowType::Int8, true)));
-    Arc::new(Schema::new(fields))
 }
 
 pub(crate) fn to_operator_error(error: EvalError) -> OperatorError {

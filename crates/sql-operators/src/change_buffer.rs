@@ -2,29 +2,13 @@
 
 use std::sync::Arc;
 
-use arrow::array::{AsArray, Int8Array, RecordBatch};
-use arrow::datatypes::{Int8Type, SchemaRef};
+use arrow::array::{Int8Array, RecordBatch};
+use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
-use super::calc::missing_row_kind;
 use super::join::row_store::RowStore;
 use crate::gather::{gather_from, take_rows};
-
-pub(super) fn is_retraction(kind: i8) -> bool {
-    kind == UPDATE_BEFORE || kind == DELETE
-}
-
-/// Splits a changelog batch into its rows and their kinds. `operator` names the caller in the error.
-pub(super) fn split_kinds<'a>(
-    batch: &'a RecordBatch,
-    operator: &str,
-) -> OperatorResult<(RecordBatch, &'a [i8])> {
-    let kinds = batch.columns().last().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
-    let kinds = kinds.ok_or_else(|| missing_row_kind(operator))?;
-    let rows = batch.project(&Vec::from_iter(0..batch.num_columns() - 1))?;
-    Ok((rows, kinds.values()))
-}
+pub(super) use crate::row_kinds::{is_retraction, split_kinds};
 
 /// The location of a change's row.
 #[derive(Debug, Clone, Copy)]

@@ -19,10 +19,8 @@ use streamkeeper_types::schema::Field;
 
 use crate::aggregate::ResultFailure;
 use crate::bad_rows::row_ids;
-use crate::calc::changelog_schema;
-use crate::change_buffer::is_retraction;
 use crate::expr::error_rows::describe_failed_row;
-use crate::keys::key_columns;
+use crate::row_kinds::{changelog_schema, is_retraction};
 
 /// Describes the output of an operator whose aggregate functions can fail.
 #[derive(Debug, Clone, Default)]
@@ -97,7 +95,7 @@ impl ResultScreen {
     }
 
     fn report_changes(&self, batch: &RecordBatch, kinds: &[i8], errors: &RowErrors) -> OperatorResult<()> {
-        let ids = row_ids(&key_columns(batch, &self.spec.identity)?, kinds.len())?;
+        let ids = row_ids(batch.project(&self.spec.identity)?.columns(), kinds.len())?;
         for (row, id) in ids.into_iter().enumerate() {
             if self.spec.is_keyed {
                 self.bad_rows.clear_keys([id]);
