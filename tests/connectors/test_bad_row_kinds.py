@@ -32,11 +32,16 @@ seen = set()
 
 @udf(result_type="INT", deterministic=False)
 def once(key, text):
-    is_retraction = (key, text) in seen
+    # It fails on the retraction of a valid row, and succeeds on those of bad rows after the first correction.
+    is_repeated = (key, text) in seen
     seen.add((key, text))
-    if is_retraction != (text == "x"):
+    if text == "x" and "may succeed" in seen:
+        return 99
+    if is_repeated and text == "4":
         raise ValueError(text)
-    return 99 if is_retraction else int(text)
+    if text == "13":
+        seen.add("may succeed")
+    return int(text)
 
 class Total(AggregateFunction):
     def create_accumulator(self):
@@ -85,11 +90,11 @@ KINDS = {
     "python-nondeterministic": Kind("SELECT id, CAST(parse(v) AS STRING) FROM s", "x", [3, 4, 5], "updating"),
     "python-filter": Kind("SELECT id, v FROM s WHERE parse(v) > 0", "x", [3, 4, 5], "updating"),
     "python-other-outcome": Kind("SELECT 0, CAST(SUM(once(id, v)) AS STRING) FROM s", "x", [3, 4, 5], "updating"),
-    "python-join": Kind("SELECT a.id, CAST(n AS STRING) FROM (SELECT id, once(id, v) AS n FROM s) a JOIN s b ON a.id = b.id", "x", [3, 4, 5], "updating"),
+    "python-join": Kind("SELECT a.id, CAST(n AS STRING) FROM (SELECT id, once(id, v) AS n FROM s) a JOIN (VALUES 0, 3, 4) b (id) ON a.id = b.id", "x", [3, 4, 5], "updating"),
     "python-udtf": Kind("SELECT id, CAST(n AS STRING) FROM s, LATERAL TABLE(twice(v)) AS u (n)", "x", [3, 4, 5], "updating"),
     "lookup-expression": Kind("SELECT a.id, CAST(b.n AS STRING) FROM s a JOIN d FOR SYSTEM_TIME AS OF a.pt b ON a.id = b.id", "x", [3, 4, 5], "append"),
 }
-QUICK_CASES = {("sum", "updating"), ("json", "batch"), ("python-other-outcome", "updating"), ("lookup-expression", "append")}
+QUICK_CASES = {("sum", "updating"), ("json", "batch"), ("lookup-expression", "append")}
 MODE_SETTINGS = {
     "batch": "SET 'execution.runtime-mode' = 'batch';",
     "mini-batch": "SET 'table.exec.mini-batch.enabled' = 'true'; SET 'table.exec.mini-batch.allow-latency' = '1 s'; SET 'table.exec.mini-batch.size' = '99';",
@@ -120,7 +125,12 @@ def test_error_follows_the_policy(binary: str, directory: str, name: str, mode: 
 
     def script(writes: list[tuple[int, str]]) -> str:
         if is_updating:
-            tables = files(directory, "s", f"id INT, v STRING, g AS id / 3, {KEY}", "debezium-json", events(writes))
+            # With a file for each event, a failure does not repeat the UDF calls of other events.
+            shutil.rmtree(Path(directory, "s"), ignore_errors=True)
+            Path(directory, "s").mkdir()
+            for number, event in enumerate(events(writes)):
+                Path(directory, f"s/{number:02}").write_text(event + "\n")
+            tables = files(directory, "s", f"id INT, v STRING, g AS id / 3, {KEY}", "debezium-json")
         else:
             lines = [f"{key},{value},2024-01-01 00:00:00" for key, value in dict(writes).items()]
             tables = files(directory, "s", "id INT, v STRING, ts TIMESTAMP(3), g AS id / 3, pt AS PROCTIME(), WATERMARK FOR ts AS ts - INTERVAL '1' SECOND", "csv", lines)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::copied_columns::copied_column;
+use crate::expr::ScalarExpr;
 use crate::plan::{Node, Plan, Table};
 
 /// Bounds the search in a plan whose shared subplans have exponentially many paths.
@@ -25,6 +26,16 @@ pub(crate) type Copies = BTreeMap<usize, usize>;
 /// rows, it chooses the one that supplies the most `arguments` of the expressions that can fail.
 pub(crate) fn source_rows(inputs: &[(&Plan, Copies)], arguments: &[usize]) -> Vec<SourceRow> {
     Search { arguments, visited_nodes: 0 }.best_of(inputs)
+}
+
+/// The columns that are most likely to hold a bad value: those of the innermost expressions that can fail.
+pub(crate) fn suspect_columns<'a>(expressions: impl IntoIterator<Item = &'a ScalarExpr>) -> Vec<usize> {
+    let mut columns = Vec::new();
+    for expr in expressions.into_iter().filter(|expr| expr.can_fail()) {
+        let inner = suspect_columns(expr.children());
+        columns.extend(if inner.is_empty() { expr.columns() } else { inner });
+    }
+    columns
 }
 
 struct Search<'a> {

@@ -16,8 +16,7 @@ use streamkeeper_dataflow::graph::OperatorNode;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::Lowering;
-use super::deferred_errors::fallible_arguments;
-use crate::analysis::source_rows::{Copies, source_rows};
+use crate::analysis::source_rows::{Copies, source_rows, suspect_columns};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, cast};
 use crate::operators::calc::Calc;
@@ -174,7 +173,7 @@ impl Lowering<'_> {
 
         // The computed keys of the left input precede the right input.
         let left_width = inputs[0].0.schema.len();
-        let mut arguments = fallible_arguments(condition.iter());
+        let mut arguments = suspect_columns(condition);
         for argument in arguments.iter_mut().filter(|argument| **argument >= left_width) {
             *argument += spec.left.len() - left_width;
         }

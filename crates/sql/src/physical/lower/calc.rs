@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use streamkeeper_types::schema::Field;
 
-use super::deferred_errors::fallible_arguments;
 use super::key_deletes::input_key;
 use super::stream::Stream;
 use super::{Lowering, Request};
 use crate::analysis::rank_limit::RankLimit;
+use crate::analysis::source_rows::suspect_columns;
 use crate::analysis::{pushdown, watermark_column};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::ScalarExpr;
@@ -118,7 +118,10 @@ impl Lowering<'_> {
             Node::Join { .. } => projection.iter().chain(&filter).flat_map(ScalarExpr::columns).collect(),
             _ => (0..input.schema.len()).collect(),
         };
-        let arguments = fallible_arguments(projection.iter().chain(&filter));
+        let arguments = match self.config.dead_letter_table {
+            Some(_) => suspect_columns(projection.iter().chain(&filter)),
+            None => Vec::new(),
+        };
         let projection = (!is_identity).then_some(projection);
         let mut spec =
             CalcSpec { live: None, filter: None, projection: None, output, changelog: is_changelog };

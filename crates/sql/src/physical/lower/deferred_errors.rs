@@ -28,7 +28,7 @@ pub(super) fn match_by_retraction<'a>(expressions: impl Iterator<Item = &'a Scal
     FailedRowMatch::Retraction { columns: fallible_arguments(expressions) }
 }
 
-pub(super) fn fallible_arguments<'a>(expressions: impl Iterator<Item = &'a ScalarExpr>) -> Vec<usize> {
+fn fallible_arguments<'a>(expressions: impl Iterator<Item = &'a ScalarExpr>) -> Vec<usize> {
     let columns: BTreeSet<usize> =
         expressions.filter(|expr| expr.can_fail()).flat_map(ScalarExpr::columns).collect();
     columns.into_iter().collect()

@@ -8,9 +8,10 @@ use streamkeeper_dataflow::bad_rows::ErrorTimeout;
 use streamkeeper_types::schema::Field;
 
 use super::Lowering;
-use super::deferred_errors::{fallible_arguments, match_by_retraction};
+use super::deferred_errors::match_by_retraction;
 use super::stream::Stream;
 use crate::analysis::rank_limit::integer_column;
+use crate::analysis::source_rows::suspect_columns;
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, and_all};
 use crate::operators::calc::{Calc, FailedRowMatch};
@@ -153,12 +154,7 @@ impl Lowering<'_> {
         node.columns = input.schema.iter().map(|column| column.name.clone()).chain(keys).collect();
         node.pacing = Pacing::of_join_keys(input, &join.computed[side]);
         node.error_timeout = if need_before && is_changelog(input) { join.error_timeout } else { None };
-        self.trace_rows(
-            &node.uid,
-            input,
-            0..input.schema.len(),
-            &fallible_arguments(join.computed[side].iter()),
-        );
+        self.trace_rows(&node.uid, input, 0..input.schema.len(), &suspect_columns(&join.computed[side]));
         Ok(self.chain(stream, node))
     }
 

@@ -3,6 +3,7 @@
 use super::Lowering;
 use super::stream::Stream;
 use crate::analysis::demand::is_repeatable;
+use crate::analysis::source_rows::suspect_columns;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::operators::unnest::Unnest;
@@ -51,7 +52,7 @@ impl Lowering<'_> {
                     .with_unrepeatable_rows(is_unrepeatable),
             )
         });
-        self.trace_rows(&node.uid, input, 0..input.schema.len(), &collection.columns());
+        self.trace_rows(&node.uid, input, 0..input.schema.len(), &suspect_columns([collection]));
         Ok(self.chain(stream, node))
     }
 }
