@@ -115,6 +115,11 @@ impl Dialect for Postgres {
             && let Some(cast) = legacy_cast(&field.data_type.kind)
         {
             sql = format!("{sql}::{cast}");
+        } else if matches!(field.data_type.kind, TypeKind::Array(_))
+            && table.column(&field.name).is_some_and(|column| column.data_type == "box[]")
+        {
+            // This array separates its elements with semicolons.
+            sql = format!("{sql}::text[]");
         }
         SelectedColumn { field: field.clone(), sql, conversion: Conversion::Postgres }
     }
@@ -126,21 +131,28 @@ impl Dialect for Postgres {
 
     fn describe(&self, session: &mut dyn Session, table: &str) -> Result<StoredTable, DatabaseError> {
         let rows = session.query(&format!(
-            "WITH RECURSIVE typed AS (SELECT attrelid, attnum, attname, atttypid AS type, atttypmod AS modifier \
-             FROM pg_catalog.pg_attribute WHERE attrelid = {}::regclass AND attnum > 0 AND NOT attisdropped \
-             UNION ALL SELECT attrelid, attnum, attname, typbasetype, typtypmod \
-             FROM typed JOIN pg_catalog.pg_type AS y ON y.oid = type AND typtype = 'd') \
-             SELECT attname, format_type(type, modifier), NULL::text, NULL::text, \
+            "WITH RECURSIVE typed AS (SELECT attrelid, attnum, attname, atttypid AS type, atttypmod AS modifier, \
+             ''::text AS brackets FROM pg_catalog.pg_attribute WHERE attrelid = {}::regclass AND attnum > 0 AND NOT attisdropped \
+             UNION ALL SELECT attrelid, attnum, attname, d.typbasetype, d.typtypmod, \
+             brackets || CASE WHEN d.oid = type THEN '' ELSE '[]' END \
+             FROM typed JOIN pg_catalog.pg_type AS y ON y.oid = type JOIN pg_catalog.pg_type AS d \
+             ON d.oid = CASE y.typtype WHEN 'd' THEN y.oid ELSE y.typelem END AND d.typtype = 'd') \
+             SELECT attname, format_type(type, modifier) || brackets, NULL::text, NULL::text, \
              (SELECT 'PRI' FROM pg_catalog.pg_constraint JOIN pg_catalog.pg_class AS t ON t.oid = conrelid \
              WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey) \
              AND (t.relkind = 'p' OR NOT t.relhassubclass)) \
-             FROM typed JOIN pg_catalog.pg_type AS y ON y.oid = type AND typtype <> 'd' ORDER BY attnum",
+             FROM typed JOIN pg_catalog.pg_type AS y ON y.oid = type AND typtype <> 'd' WHERE NOT EXISTS \
+             (SELECT 1 FROM pg_catalog.pg_type AS e WHERE e.oid = y.typelem AND e.typtype = 'd') ORDER BY attnum",
             literal(table)
         ))?;
 
         let mut stored = StoredTable::parse(table, &rows, stored_type);
-        for column in stored.columns.iter_mut().filter(|column| column.data_type == "money") {
-            column.stored_type = money_type(session)?;
+        for column in &mut stored.columns {
+            match column.data_type.as_str() {
+                "money" => column.stored_type = money_type(session)?,
+                "money[]" => column.stored_type = StoredType::Array(Box::new(money_type(session)?)),
+                _ => {}
+            }
         }
         Ok(stored)
     }

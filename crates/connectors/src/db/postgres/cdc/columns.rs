@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::fmt::Display;
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::schema::TypeKind;
 
 use super::Settings;
 use super::catalog::{ColumnDefinition, TableDefinition};
@@ -66,6 +67,34 @@ impl Settings {
         fields.map(|field| table.column(&field.name).ok_or_else(|| missing(&field.name))).collect()
     }
 
+    /// Rejects an ARRAY whose elements are not separated by commas, as in `box[]`.
+    pub(super) fn check_arrays(
+        &self,
+        connection: &mut Connection,
+        progress: &Progress,
+    ) -> OperatorResult<()> {
+        let projection = &self.spec.projection;
+        let arrays =
+            projection.columns.iter().filter(|field| matches!(field.data_type.kind, TypeKind::Array(_)));
+        let names = Vec::from_iter(arrays.map(|field| literal(&field.name)));
+        if names.is_empty() || projection.rules.is_legacy {
+            return Ok(());
+        }
+
+        let oids = Vec::from_iter(progress.tables.iter().map(|table| table.oid.to_string()));
+        let query = format!(
+            "SELECT attname FROM pg_attribute JOIN pg_type AS y ON y.oid = atttypid \
+             WHERE attrelid = ANY ('{{{}}}'::oid[]) AND attname IN ({}) AND typdelim <> ','",
+            oids.join(","),
+            names.join(", ")
+        );
+        let rows = connection.query(&query).map_err(self.operation_error("cannot query the column types"))?;
+        let Some(name) = first_value(&rows) else { return Ok(()) };
+        Err(self.fatal_error(format!(
+            "cannot read column `{name}` as an ARRAY, because commas do not separate its elements. Declare it as STRING"
+        )))
+    }
+
     /// Checks that the projected columns exist and are replicated in each captured table that is not gone.
     pub(super) fn check_columns(
         &self,
@@ -74,6 +103,8 @@ impl Settings {
         published: &PublishedColumns,
         progress: &Progress,
     ) -> OperatorResult<()> {
+        self.check_arrays(connection, progress)?;
+
         let captured = progress.tables.iter().filter(|table| !table.is_gone);
         for table in captured.filter_map(|table| progress.catalog.table(table.oid)) {
             for ColumnDefinition { name, number, is_generated, .. } in self.projected_columns(table)? {

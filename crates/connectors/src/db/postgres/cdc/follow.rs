@@ -44,7 +44,11 @@ impl Attempt<'_> {
             let mut connection = database.connect(&self.sender.signals)?;
             if database.start == PostgresStartupMode::Snapshot {
                 if emitted.first_started().is_none() {
-                    *emitted = self.start_bounded(&mut connection)?;
+                    let started = self.start_bounded(&mut connection)?;
+                    self.for_each_member(self.all_members(), |member, settings| {
+                        settings.check_arrays(&mut connection, started.member(member))
+                    })?;
+                    *emitted = started;
                     self.send(Vec::new(), emitted)?;
                 }
                 if self.read_snapshots(connection, emitted)? {

@@ -39,7 +39,9 @@ fn push_dimension<'a>(
             }
             rest = &rest[end..];
         }
-        rest = rest.strip_prefix(b",").unwrap_or(rest);
+        if !rest.starts_with(b"}") {
+            rest = rest.strip_prefix(b",")?;
+        }
     }
 
     column.close_row();
