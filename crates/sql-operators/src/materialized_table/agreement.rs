@@ -52,14 +52,18 @@ fn constraints<'a>(
         })
     };
 
-    // Treat every input of a restored version as shared: such a version does not list its indirect inputs, so
-    // any other table may be among them.
-    let is_restored = provenance.version.checkpoint == 0 && tables.len() > 1;
+    // An input of unknown version hides its own inputs. The table's other versions may show that one of those is
+    // shared. After a restore they do not, so any other table may be among them.
     let (name, details) = &tables[at];
+    let may_share_input = |version: &Provenance| {
+        let is_restored = version.version.checkpoint == 0 && tables.len() > 1;
+        is_restored || version.inputs.iter().any(|(input, _)| is_shared(input))
+    };
+
     let mut fixed = Constraints::from([(name, (details.lineage.as_str(), provenance.version))]);
     for (input, version) in &provenance.inputs {
         match version {
-            None if is_restored || is_shared(input) => return None,
+            None if details.versions.iter().any(may_share_input) => return None,
             None => {}
             // Add no constraint if the table reads this input along two paths and mixes two of its versions.
             Some(_)
@@ -114,6 +118,16 @@ mod tests {
     fn chosen_checkpoints(tables: &[(TableName, ShardDetails)]) -> Option<Vec<u64>> {
         choose_consistent_versions(tables)
             .map(|chosen| chosen.iter().map(|table| table.version.checkpoint).collect())
+    }
+
+    #[test]
+    fn unknown_input_version_does_not_hide_a_shared_indirect_input() {
+        let sibling = table("s", &[(5, &[("t", Some(9))]), (4, &[("t", Some(7))])]);
+        let derived = table("g", &[(2, &[("a", None)]), (1, &[("t", Some(7)), ("a", Some(1))])]);
+        assert_eq!(chosen_checkpoints(&[derived, sibling.clone()]), Some(vec![1, 4]));
+
+        let restarted = table("g", &[(2, &[("a", None)]), (0, &[("a", None)])]);
+        assert_eq!(chosen_checkpoints(&[restarted, sibling]), None);
     }
 
     #[test]
