@@ -185,7 +185,7 @@ impl WriteSession for RemoteWrite {
         let mut exchange = || {
             let mut connection =
                 self.connection.take().ok_or_else(|| protocol_error("the write has ended"))?;
-            connection.write_message(&Message::Write(request))?;
+            connection.write_message(&Message::Write(request.clone()))?;
             rows.map_or(Ok(()), |rows| connection.write_rows(rows))?;
             connection.flush()?;
             match connection.read_message()? {

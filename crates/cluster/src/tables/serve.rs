@@ -116,7 +116,7 @@ fn serve_write(
         let response = session
             .as_mut()
             .map_err(|error| error.clone())
-            .and_then(|session| session.call(request, rows.as_ref()));
+            .and_then(|session| session.call(request.clone(), rows.as_ref()));
         connection.write_message(&Message::Written(response))?;
         connection.flush()?;
         if request == WriteRequest::Close {

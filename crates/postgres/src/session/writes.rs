@@ -4,7 +4,7 @@
 //! `ReadyForQuery` or the next statement of another kind. A driver's batch is therefore atomic, and needs
 //! only one checkpoint. Likewise, a DROP TABLE commits together with the statements that reload the table.
 //!
-//! Invariant: the writes to a table are never committed partially, nor in violation of the transaction's modes
+//! Invariant: writes are never committed partially, and never in violation of the transaction's modes
 //! (read-only, isolation level). A write that cannot meet these guarantees is rejected.
 
 use arrow::array::RecordBatch;

@@ -27,7 +27,7 @@ use super::Shape;
 use super::change_counter::ChangeCounter;
 use super::history::{Barrier, History};
 use super::increments::INCREMENTS_KEY;
-use super::plain::{Sequences, WriteQueue};
+use super::plain::{PreparedWrite, Sequences, WriteQueue};
 use super::rows::{Epoch, TableRows, counts_and_epochs};
 use crate::keyed::KeyedOperator;
 
@@ -46,6 +46,7 @@ pub(super) struct ShardState {
     /// The write lock and the recent writes. Empty unless this is a plain table.
     pub(super) writes: WriteQueue,
     pub(super) sequences: Sequences,
+    pub(super) prepared: Option<Arc<PreparedWrite>>,
 }
 
 impl ShardState {
@@ -55,7 +56,13 @@ impl ShardState {
             KeyedOperator::open_and_restore(&shape.columns, shape.kept_by(), shape.key.is_empty(), context)?;
         let (min, max) = RETENTION_BYTES_BOUNDS;
         let history = History::new((context.memory.limit() / RETENTION_MEMORY_DIVISOR).clamp(min, max));
-        Ok(Self { rows, history, writes: WriteQueue::default(), sequences: Sequences::default() })
+        Ok(Self {
+            rows,
+            history,
+            writes: WriteQueue::default(),
+            sequences: Sequences::default(),
+            prepared: None,
+        })
     }
 
     /// Applies rows with their counts in the current epoch.

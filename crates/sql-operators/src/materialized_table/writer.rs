@@ -18,7 +18,7 @@ use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Shape;
 use super::inputs::FollowedTables;
-use super::plain::{Sequences, WriteQueue};
+use super::plain::{PreparedWrite, Sequences, WriteQueue};
 use super::rows::with_count_column;
 use super::shard::{Committer, Shard, ShardHandle, ShardState};
 use crate::account::{Footprint, SqlOperator, TtlOptions};
@@ -32,6 +32,10 @@ const WRITES_FINGERPRINT: &str = "write ids v1";
 /// The name of the state with the sequences of a plain table. A table without identity columns has none.
 const SEQUENCES_STATE: &str = "table-sequences";
 const SEQUENCES_FINGERPRINT: &str = "sequence limits v1";
+
+/// The name of the state with a plain table's prepared write, if it has one.
+const PREPARED_STATE: &str = "table-prepared-write";
+const PREPARED_FINGERPRINT: &str = "prepared write v1";
 
 /// While clients look up keys, the writer releases the shard's lock after this many rows. Applying them takes
 /// about half a millisecond.
@@ -122,13 +126,20 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
             for frame in latest.keyed(SEQUENCES_STATE, SEQUENCES_FINGERPRINT)? {
                 state.sequences = Sequences::restored(&frame?.1);
             }
+            for frame in latest.keyed(PREPARED_STATE, PREPARED_FINGERPRINT)? {
+                state.prepared = Some(Arc::new(PreparedWrite::decode(&frame?.1, &self.schema)?));
+            }
         }
         if !context.restored.is_empty() {
             state.end_epoch(0, false, self.followed_tables.versions_at(0))?;
             state.history.publish_checkpoint(0);
         }
 
+        let prepared = state.prepared.clone();
         let shard = Arc::new(Shard::new(&self.shape, state, self.committer.clone(), context));
+        if let Some((prepared, committer)) = prepared.zip(self.committer.clone()) {
+            prepared.watch(shard.clone(), committer)?;
+        }
         let served = serve(&context.lineage, context.subtask, Arc::new(ShardHandle(shard.clone())));
         self.open_shard = Some(OpenShard {
             shard,
@@ -187,23 +198,28 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         let builds_on = self.builds_on.take();
         let has_ended = self.has_ended;
         let inputs = self.followed_tables.versions_at(checkpoint);
-        let (rows, writes, sequences) = self.with_state(|state| {
+        let (rows, writes, sequences, prepared) = self.with_state(|state| {
             builds_on.into_iter().for_each(|latest| state.rows.builds_on(latest));
             state.end_epoch(checkpoint, has_ended, inputs)?;
             Ok((
                 state.rows.snapshot_with_summary(checkpoint)?,
                 state.writes.snapshot(),
                 state.sequences.snapshot(),
+                state.prepared.clone(),
             ))
         })?;
         if self.committer.is_none() {
             return Ok(rows);
         }
 
+        let schema = self.schema.clone();
         Ok(Some(Box::new(move |state| {
             state.keyed_rows(WRITES_STATE, WRITES_FINGERPRINT, 0, 0, writes);
             if !sequences.is_empty() {
                 state.keyed_rows(SEQUENCES_STATE, SEQUENCES_FINGERPRINT, 0, 0, sequences);
+            }
+            if let Some(prepared) = prepared {
+                state.keyed_rows(PREPARED_STATE, PREPARED_FINGERPRINT, 0, 0, prepared.encode(schema)?);
             }
             rows.map_or(Ok(()), |write_rows| write_rows(state))
         })))

@@ -19,7 +19,7 @@
 use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
 
-use super::{ShardError, TableName};
+use super::{ExpectedSchema, ShardError, TableName};
 
 /// Identifies a write across its sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -44,8 +44,16 @@ pub enum StagedRows {
     Changed,
 }
 
+/// The write whose outcome is that of a transaction with several tables.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DecidingWrite {
+    pub table: TableName,
+    pub schema: ExpectedSchema,
+    pub id: WriteId,
+}
+
 /// A step of a write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteRequest {
     /// Waits for the table's lock.
     Lock {
@@ -70,6 +78,11 @@ pub enum WriteRequest {
     /// Reserves `count` positions in the sequence of an identity column, in a session that writes no rows. The
     /// client may use them once `Await` has finished.
     Reserve { column: u32, count: u64 },
+    /// Stores the validated rows without applying them, and blocks all other writes. A `Commit` applies them. If none
+    /// arrives, the shard sends `Resolve` for the deciding write.
+    Prepare { truncates: bool, decided_by: DecidingWrite },
+    /// Waits for the final outcome of the session's write, without attempting it.
+    Resolve,
 }
 
 /// The state of a write after a request.

@@ -8,12 +8,14 @@
 //!
 //! - the shard's side: [`queue`] orders the writes (no I/O), [`session`] applies one, and [`source`] requests
 //!   its checkpoint; [`sequences`] numbers the rows of identity columns; [`local`]: a table without a job
+//! - [`prepared`]: a write of a transaction with several tables, until its outcome is known
 //! - the client's side: [`changes`] holds the uncommitted rows, and [`transaction`] commits them, retrying on
 //!   failures; [`key_set`] finds and counts repeated keys
 
 mod changes;
 mod key_set;
 mod local;
+mod prepared;
 mod queue;
 mod sequences;
 mod session;
@@ -23,6 +25,7 @@ mod transaction;
 pub use self::changes::{Uncommitted, key_text};
 pub use self::key_set::{KeySet, complete_keys};
 pub use self::local::LocalTable;
+pub(super) use self::prepared::PreparedWrite;
 pub(super) use self::queue::WriteQueue;
 pub use self::sequences::SequencePositions;
 pub(super) use self::sequences::Sequences;

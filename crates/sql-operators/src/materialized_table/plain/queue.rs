@@ -17,6 +17,10 @@ pub(super) const LOCK_LEASE: Duration = Duration::from_secs(10);
 /// How long an applied write is remembered if its client does not close it. It must outlast the client's retries.
 const APPLIED_WRITE_RETENTION: Duration = Duration::from_secs(600);
 
+/// No write expires until there are more than this. An unclosed write may decide a prepared one, whose table can be
+/// unavailable for any time.
+const MAX_OVERDUE_WRITES: usize = 1000;
+
 /// Maximum number of writes that wait for the lock or are remembered.
 const MAX_WRITES: usize = 10_000;
 
@@ -61,7 +65,9 @@ impl WriteQueue {
     /// queue is full.
     pub(super) fn join(&mut self, write: WriteId, now: Instant) -> Option<SessionId> {
         self.waiters.retain(|waiter| waiter.write != write);
-        self.applied_writes.retain(|_, applied| now - applied.applied_at < APPLIED_WRITE_RETENTION);
+        if self.applied_writes.len() > MAX_OVERDUE_WRITES {
+            self.applied_writes.retain(|_, applied| now - applied.applied_at < APPLIED_WRITE_RETENTION);
+        }
         if self.waiters.len() + self.applied_writes.len() >= MAX_WRITES {
             return None;
         }

@@ -11,15 +11,17 @@ use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
 use streamkeeper_dataflow::queryable::ShardError;
 use streamkeeper_dataflow::queryable::writes::{
-    StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
+    DecidingWrite, StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
 };
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::to_arrow_schema;
 
+use super::PreparedWrite;
 use super::changes::{duplicate_key_message, size_limit_message};
 use super::queue::SessionId;
 use crate::keys::key_columns;
+use crate::materialized_table::Shape;
 use crate::materialized_table::rows::{Epoch, counts_and_epochs, with_count_column};
 use crate::materialized_table::shard::{Committer, Shard, ShardState};
 
@@ -50,6 +52,49 @@ fn is_visible(state: &ShardState, epoch: Epoch) -> bool {
 
 fn count_column(rows: &RecordBatch) -> &[i64] {
     rows.column(rows.num_columns() - 1).as_primitive::<Int64Type>().values()
+}
+
+/// Applies a validated write, and returns its epoch.
+pub(super) fn apply_write(
+    shape: &Shape,
+    state: &mut ShardState,
+    write: WriteId,
+    truncates: bool,
+    rows: Vec<RecordBatch>,
+) -> OperatorResult<Epoch> {
+    if truncates {
+        delete_all(shape, state)?;
+    }
+    rows.into_iter().try_for_each(|rows| state.apply(rows))?;
+
+    let epoch = state.rows.tiers.state.epoch;
+    state.writes.record(write, epoch, Instant::now());
+    Ok(epoch)
+}
+
+fn delete_all(shape: &Shape, state: &mut ShardState) -> OperatorResult<()> {
+    let schema = to_arrow_schema(&with_count_column(&shape.columns));
+    let width = shape.columns.len();
+    let has_key = !shape.key.is_empty();
+    let all = state.rows.snapshot_rows()?;
+    all.read(&Vec::from_iter(0..=width), &mut |rows| {
+        let deltas = count_column(&rows).iter().map(|count| if has_key { 0 } else { -count });
+        let deltas: ArrayRef = Arc::new(Int64Array::from_iter_values(deltas));
+        let columns = [&rows.columns()[..width], &[deltas]].concat();
+        state.apply(RecordBatch::try_new(schema.clone(), columns)?)
+    })
+}
+
+/// Wakes the readers of a published change, or requests the checkpoint that publishes it.
+pub(super) fn announce_change(shard: &Shard, committer: &Committer) {
+    match committer {
+        Committer::Immediate => shard.notify_published(),
+        Committer::Checkpoint(is_requested) => {
+            is_requested.store(true, Ordering::Release);
+            shard.wake_task();
+            shard.writer_wakeups.notify();
+        }
+    }
 }
 
 impl ShardWriteSession {
@@ -99,6 +144,7 @@ impl ShardWriteSession {
 
         match state.writes.renew(self.session, Instant::now()) {
             None => WriteResponse::LockLost,
+            Some(_) if state.prepared.is_some() => WriteResponse::Pending,
             Some(true) if !reads || is_visible(state, state.writes.last_epoch) => WriteResponse::Locked,
             Some(_) => WriteResponse::Pending,
         }
@@ -118,6 +164,10 @@ impl ShardWriteSession {
         let staged = std::mem::take(&mut self.staged);
         let shard = self.shard.clone();
         self.outcome = shard.with_state(|state| {
+            if let Some(prepared) = state.prepared.take_if(|prepared| prepared.id == self.write) {
+                let epoch = apply_write(&shard.shape, state, self.write, truncates, prepared.rows.clone())?;
+                return Ok(Some((Ok(()), epoch)));
+            }
             if state.writes.renew(self.session, Instant::now()) != Some(true) {
                 return Ok(None);
             }
@@ -126,34 +176,55 @@ impl ShardWriteSession {
             if let Some(reason) = self.rejection_message(state, &staged, truncates, max_table_bytes)? {
                 return Ok(Some((Err(reason), state.writes.last_epoch)));
             }
-            if truncates {
-                self.delete_all(state)?;
-            }
-            staged.into_iter().try_for_each(|(_, rows)| state.apply(rows))?;
-
-            let epoch = state.rows.tiers.state.epoch;
-            state.writes.record(self.write, epoch, Instant::now());
+            let rows = staged.into_iter().map(|(_, rows)| rows).collect();
+            let epoch = apply_write(&shard.shape, state, self.write, truncates, rows)?;
             if matches!(self.committer, Committer::Immediate) {
                 state.publish(epoch as u64)?;
             }
             Ok(Some((Ok(()), epoch)))
         })?;
 
-        self.announce_change();
+        announce_change(&shard, &self.committer);
         Ok(())
     }
 
-    /// Wakes the readers of a published change, or requests the checkpoint that publishes it.
-    fn announce_change(&self) {
-        let shard = &self.shard;
-        match &self.committer {
-            Committer::Immediate => shard.notify_published(),
-            Committer::Checkpoint(is_requested) => {
-                is_requested.store(true, Ordering::Release);
-                shard.wake_task();
-                shard.writer_wakeups.notify();
+    fn prepare(&mut self, truncates: bool, decided_by: DecidingWrite) -> OperatorResult<()> {
+        let rows = self.staged.drain(..).map(|(_, rows)| rows).collect();
+        let prepared = Arc::new(PreparedWrite {
+            id: self.write,
+            decided_by,
+            truncates,
+            rows,
+            is_abandoned: false.into(),
+        });
+        self.outcome = self.shard.with_state(|state| {
+            if state.writes.renew(self.session, Instant::now()) != Some(true) {
+                return Ok(None);
             }
-        }
+            state.writes.leave(self.session);
+
+            debug_assert!(state.prepared.is_none(), "a prepared write blocks the lock");
+            state.prepared = Some(prepared.clone());
+            prepared.watch(self.shard.clone(), self.committer.clone())?;
+            Ok(Some((Ok(()), state.rows.tiers.state.epoch)))
+        })?;
+
+        announce_change(&self.shard, &self.committer);
+        Ok(())
+    }
+
+    /// Sets the outcome of a write whose earlier session this one has displaced. It awaits a new checkpoint, which a
+    /// shard that was replaced cannot complete.
+    fn resolve(&mut self) -> OperatorResult<()> {
+        self.outcome = self.shard.with_state(|state| {
+            state.writes.leave(self.session);
+            let result =
+                state.writes.epoch_of(self.write).map(drop).ok_or_else(|| "it was not applied".to_owned());
+            Ok(Some((result, state.rows.tiers.state.epoch)))
+        })?;
+
+        announce_change(&self.shard, &self.committer);
+        Ok(())
     }
 
     fn validate(&self, truncates: bool, max_table_bytes: u64) -> OperatorResult<WriteResponse> {
@@ -180,7 +251,7 @@ impl ShardWriteSession {
 
         self.outcome = Some((Ok(()), epoch));
         if !was_visible {
-            self.announce_change();
+            announce_change(&self.shard, &self.committer);
         }
         Ok(WriteResponse::Reserved(first))
     }
@@ -226,18 +297,6 @@ impl ShardWriteSession {
         Ok(Some(SqlState::ProgramLimitExceeded.tag(size_limit_message("the table", max_table_bytes))))
     }
 
-    fn delete_all(&self, state: &mut ShardState) -> OperatorResult<()> {
-        let width = self.shard.shape.columns.len();
-        let has_key = !self.shard.shape.key.is_empty();
-        let all = state.rows.snapshot_rows()?;
-        all.read(&Vec::from_iter(0..=width), &mut |rows| {
-            let deltas = count_column(&rows).iter().map(|count| if has_key { 0 } else { -count });
-            let deltas: ArrayRef = Arc::new(Int64Array::from_iter_values(deltas));
-            let columns = [&rows.columns()[..width], &[deltas]].concat();
-            state.apply(RecordBatch::try_new(self.schema.clone(), columns)?)
-        })
-    }
-
     fn execute(&mut self, request: WriteRequest) -> OperatorResult<WriteResponse> {
         match request {
             WriteRequest::Lock { reads } => {
@@ -254,6 +313,14 @@ impl ShardWriteSession {
                 self.validate(truncates, max_table_bytes)
             }
             WriteRequest::Reserve { column, count } => self.reserve(column, count),
+            WriteRequest::Prepare { truncates, decided_by } => {
+                self.prepare(truncates, decided_by)?;
+                self.wait_for_response(Self::poll_outcome)
+            }
+            WriteRequest::Resolve => {
+                self.resolve()?;
+                self.wait_for_response(Self::poll_outcome)
+            }
             WriteRequest::Await => self.wait_for_response(Self::poll_outcome),
             WriteRequest::Close => self.shard.with_state(|state| {
                 state.writes.remove_applied_write(self.write);
@@ -269,10 +336,10 @@ impl WriteSession for ShardWriteSession {
         request: WriteRequest,
         rows: Option<&RecordBatch>,
     ) -> Result<WriteResponse, ShardError> {
-        if let (WriteRequest::Stage(kind), Some(rows)) = (request, rows) {
+        if let (WriteRequest::Stage(kind), Some(rows)) = (&request, rows) {
             // Invalid rows must be rejected here, because an error while they are applied fails the job.
             let rows = RecordBatch::try_new(self.schema.clone(), rows.columns().to_vec());
-            self.staged.push((kind, rows.map_err(|error| ShardError::Unfit(error.to_string()))?));
+            self.staged.push((*kind, rows.map_err(|error| ShardError::Unfit(error.to_string()))?));
         }
         self.execute(request).map_err(transient_error)
     }
@@ -283,6 +350,9 @@ impl Drop for ShardWriteSession {
         // Ignore a failure: a closed shard has no queue to leave.
         let _ = self.shard.with_state(|state| {
             state.writes.leave(self.session);
+            if let Some(prepared) = state.prepared.as_ref().filter(|prepared| prepared.id == self.write) {
+                prepared.is_abandoned.store(true, Ordering::Release);
+            }
             Ok(())
         });
         self.shard.writer_wakeups.notify();

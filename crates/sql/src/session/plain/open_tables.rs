@@ -1,15 +1,7 @@
 //! The tables that a transaction has written or locked, and their commit.
-//!
-//! Each table commits with a checkpoint of its own job. A commit of several tables first locks and validates all of
-//! them, and then commits one after the other.
-//!
-//! Invariant: a conflict, a violated constraint or a cancellation changes no table. Only the failure of a process or
-//! of a table's job can interrupt a commit between two tables.
 
-use std::cell::RefCell;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -90,55 +82,13 @@ impl OpenTables {
         }
 
         // A common order keeps concurrent commits from deadlocking.
-        let mut by_name: Vec<&mut OpenTable> = self.0.iter_mut().collect();
-        by_name.sort_by(|a, b| a.target.key.cmp(&b.target.key));
-        by_name.into_iter().try_for_each(|open| open.changes.prepare(host))?;
-        self.heartbeat()?;
+        self.0.sort_by(|a, b| a.target.key.cmp(&b.target.key));
+        self.0.iter_mut().try_for_each(|open| open.changes.validate(host))?;
 
-        // The tables without changes stay locked until the end.
-        let mut committed = Vec::new();
-        while let Some(position) = self.0.iter().position(|open| open.changes.revision() > 0) {
-            let table = self.0.remove(position);
-            let name = format!("`{}`", table_name(&table.target.key));
-            let host = CommitHost { host, remaining: RefCell::new(&mut self) };
-            table.commit(&host).map_err(|error| partial_commit_error(&committed, error))?;
-            committed.push(name);
-        }
-        Ok(())
-    }
-}
-
-fn partial_commit_error(committed: &[String], cause: OperatorError) -> OperatorError {
-    if committed.is_empty() {
-        return cause;
-    }
-    OperatorError::fatal(SqlState::StatementCompletionUnknown.tag(format!(
-        "the transaction is committed only in {}, so check its other tables. The next one failed: {}",
-        committed.join(", "),
-        SqlState::untagged(&cause.to_string())
-    )))
-}
-
-/// The host of a commit that has been decided. It ignores cancellation, and renews the remaining locks instead.
-struct CommitHost<'a> {
-    host: &'a dyn TableHost,
-    remaining: RefCell<&'a mut OpenTables>,
-}
-
-impl TableHost for CommitHost<'_> {
-    fn start_table(&self, table: &TableName) -> Result<(), String> {
-        self.host.start_table(table)
-    }
-
-    fn flush(&self) -> Result<(), String> {
-        self.host.flush()
-    }
-
-    fn check_cancelled(&self) -> Result<(), String> {
-        for open in &mut self.remaining.borrow_mut().0 {
-            // The table's own commit handles a lost lock.
-            let _ = open.changes.heartbeat();
-        }
-        Ok(())
+        // The session's own tables come last, because they commit at once.
+        let (local, remote): (Vec<_>, Vec<_>) =
+            self.0.into_iter().partition(|open| open.target.local.is_some());
+        TableTransaction::commit_together(remote.into_iter().map(|open| open.changes).collect(), host)?;
+        local.into_iter().filter(|open| open.changes.revision() > 0).try_for_each(|open| open.commit(host))
     }
 }
