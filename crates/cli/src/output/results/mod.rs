@@ -23,6 +23,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::encode::{RowEncoder, TextForm};
 use streamkeeper_sql::config::{self, Config, MAX_RESULT_ROWS, RESULT_MODE};
 use streamkeeper_sql::operators::materialized::MaterializedChangelog;
+use streamkeeper_sql::parser::Dialect;
 use streamkeeper_sql::session::QueryRows;
 use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::{DataType, Field, to_arrow_schema};
@@ -125,6 +126,7 @@ pub(crate) struct Settings {
     pub(crate) max_shown_rows: Option<u64>,
     /// The time zone for TIMESTAMP_LTZ values.
     pub(crate) zone: Zone,
+    pub(crate) dialect: Dialect,
     /// Whether the rows go to a file, which may be opened in a spreadsheet.
     pub(crate) is_file: bool,
 }
@@ -145,6 +147,7 @@ impl Settings {
             max_rows: usize::try_from(config.integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX),
             max_shown_rows: None,
             zone: config::time_zone(config),
+            dialect: config::dialect(config),
             is_file: false,
         }
     }
@@ -347,7 +350,8 @@ impl QueryOutput {
                 Writer::Text(encoder)
             }
             (None, None) => {
-                let table = TableWriter::new(&query.columns, settings.zone, settings.width, streams_changes);
+                let table = TableWriter::new(&query.columns, settings.zone, settings.width, streams_changes)
+                    .in_dialect(settings.dialect);
                 let table = table.with_max_rows(if streams_changes { None } else { settings.max_shown_rows });
                 Writer::Table(if settings.format == Format::Vertical { table.vertical() } else { table })
             }

@@ -3,7 +3,9 @@
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{Float64Type, Int8Type};
 use streamkeeper_formats::encode::plain_number;
+use streamkeeper_sql::expr::postgres::shown_in_postgres;
 use streamkeeper_sql::expr::shown;
+use streamkeeper_sql::parser::Dialect;
 use streamkeeper_sql::zone::Zone;
 use streamkeeper_text::one_line;
 use streamkeeper_types::schema::{Field, TypeKind};
@@ -22,6 +24,7 @@ const NULL: &str = "<NULL>";
 pub(super) struct TableWriter {
     columns: Vec<Field>,
     zone: Zone,
+    dialect: Dialect,
     /// The terminal's width. With `None`, nothing is truncated.
     terminal_width: Option<usize>,
     /// Whether rows are a changelog, which is shown immediately with its row kinds.
@@ -60,6 +63,7 @@ impl TableWriter {
         Self {
             columns,
             zone,
+            dialect: Dialect::Flink,
             terminal_width,
             is_changelog,
             pending_cells: Vec::new(),
@@ -73,6 +77,10 @@ impl TableWriter {
     /// Draws at most `max_rows` rows, and only counts the rest.
     pub(super) fn with_max_rows(self, max_rows: Option<u64>) -> Self {
         Self { max_rows: max_rows.unwrap_or(u64::MAX), ..self }
+    }
+
+    pub(super) fn in_dialect(self, dialect: Dialect) -> Self {
+        Self { dialect, ..self }
     }
 
     /// Selects the vertical layout, with one line per cell.
@@ -103,6 +111,9 @@ impl TableWriter {
                 let number = if is_double { array.as_primitive_opt::<Float64Type>() } else { None };
                 let text = match number {
                     Some(numbers) => numbers.is_valid(row).then(|| plain_number(numbers.value(row))),
+                    None if self.dialect == Dialect::Postgres => {
+                        shown_in_postgres(array, &column.data_type, row, self.zone)
+                    }
                     None => shown(array, &column.data_type, row, self.zone),
                 };
                 self.pending_cells

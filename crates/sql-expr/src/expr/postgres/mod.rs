@@ -45,6 +45,7 @@ pub(crate) use self::capabilities::{is_strict, is_total};
 pub use self::casts::{assign, cast_to, evaluate, unify};
 pub use self::clock_series::ClockSeries;
 pub use self::interval::{Interval, interval_length, intervals, is_interval};
+pub use self::output::shown_in_postgres;
 pub(crate) use self::table::kernel;
 pub use self::text_types::{normalized, parse_uuid};
 pub use self::types::{PgType, Target, UNCONSTRAINED_NUMERIC, without_trailing_zeros};

@@ -8,8 +8,8 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 use super::datetime::offset_at;
 use super::interval::{Interval, is_interval};
 use super::kernel::{DAY, Input, Numeric, Result, SECOND};
-use super::types::PgType;
-use crate::expr::cast_text::{decimal_text, value_text};
+use super::types::{PgType, UNCONSTRAINED_NUMERIC};
+use crate::expr::cast_text::{decimal_text, shown, value_text};
 use crate::expr::temporal::civil_from_days;
 use crate::zone::Zone;
 
@@ -65,6 +65,15 @@ pub(super) fn format_values(
             Ok((0..array.len()).map(format_row).collect())
         }
     }
+}
+
+/// Formats a value for a result table in the PostgreSQL dialect, which does not pad a `numeric`.
+pub fn shown_in_postgres(array: &ArrayRef, data_type: &DataType, row: usize, zone: Zone) -> Option<String> {
+    let mut text = shown(array, data_type, row, zone)?;
+    if data_type.kind == UNCONSTRAINED_NUMERIC {
+        text.truncate(text.trim_end_matches('0').trim_end_matches('.').len());
+    }
+    Some(text)
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {

@@ -8,7 +8,7 @@ use streamkeeper_types::schema::Field;
 use super::change::{Change, WriteOutcome};
 use super::input::Rows;
 use super::{CreatedTable, TableHost, Transaction, table_name};
-use crate::expr::shown;
+use crate::expr::postgres::shown_in_postgres;
 use crate::local_tables::TableKey;
 use crate::session::StatementResult;
 use crate::zone::Zone;
@@ -106,8 +106,8 @@ impl PlannedWrite {
                     .columns()
                     .iter()
                     .zip(&fields)
-                    .map(|(column, field)| shown(column, &field.data_type, row, zone));
-                rows.push(values.map(|value| value.unwrap_or_else(|| "NULL".to_owned())).collect());
+                    .map(|(column, field)| shown_in_postgres(column, &field.data_type, row, zone));
+                rows.push(values.map(|value| value.unwrap_or_else(|| "<NULL>".to_owned())).collect());
             }
         }
         Ok(StatementResult::Table { columns: fields.into_iter().map(|field| field.name).collect(), rows })
