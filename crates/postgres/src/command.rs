@@ -123,9 +123,6 @@ pub(crate) fn parse(text: &str, mut cursor: Cursor<'_, '_>) -> Result<Option<Com
         }
         "savepoint" => Command::Savepoint(parse_name(tokens)?),
         "release" => Command::Release(parse_savepoint_name(tokens)?),
-        // Accept and ignore a non-unique index. It changes no result, and loaders such as pandas create one.
-        "create" if tokens.take(&["index"]) => return Ok(Some(Command::NoOp("CREATE INDEX"))),
-        "drop" if tokens.take(&["index"]) => return Ok(Some(Command::NoOp("DROP INDEX"))),
         "unlisten" => return Ok(Some(Command::NoOp("UNLISTEN"))),
         "discard" if tokens.take(&["all"]) => Command::Discard,
         "discard" => return Ok(Some(Command::NoOp("DISCARD"))),

@@ -646,7 +646,10 @@ fn is_postgres_only_write(text: &str) -> bool {
 /// Whether a statement may be DDL with PostgreSQL's own grammar.
 fn is_ddl(tokens: &[Token<'_>]) -> bool {
     let mut cursor = Cursor(tokens);
-    cursor.take(&["create", "schema"]) || cursor.take_any(&["alter", "drop", "comment"]).is_some()
+    if cursor.take(&["create"]) {
+        return cursor.take_any(&["schema", "index", "unique"]).is_some();
+    }
+    cursor.take_any(&["alter", "drop", "comment"]).is_some()
 }
 
 fn is_query(mut cursor: Cursor<'_, '_>) -> bool {

@@ -35,7 +35,8 @@ use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::catalog::{Database, ObjectPath};
 use streamkeeper_sql::config::PLAN_VERSION as PLAN_VERSION_KEY;
 use streamkeeper_sql::error::ErrorKind;
-use streamkeeper_sql::parser::{parse_script, parse_statement};
+use streamkeeper_sql::parser::rules::is_rule_option;
+use streamkeeper_sql::parser::{Statement, parse_script, parse_statement};
 use streamkeeper_sql::planning::{bounded, reserve_stack};
 use streamkeeper_sql::session::{
     ExternalChanges, MaterializedTableMode, PlannedJob, Session, StatementResult, write_summary,
@@ -161,6 +162,10 @@ impl SqlPlanner {
         for text in &spec.statements {
             for mut statement in parse_script(text).map_err(|error| error.render(text, None))? {
                 copies.replace_jars(spec, &mut statement.node);
+                if let (Some(_), Statement::CreateTable(create)) = (&plain_table, &mut statement.node) {
+                    // The writers enforce a table's rules, which may refer to objects that its job lacks.
+                    create.options.retain(|(key, _)| !is_rule_option(key));
+                }
                 match session.execute(&statement.node).map_err(|error| error.render(text, None))? {
                     StatementResult::Job(planned) if job.is_none() => job = Some(*planned),
                     StatementResult::Job(_) => return Err("its statements define more than one job".into()),

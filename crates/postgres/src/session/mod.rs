@@ -552,7 +552,7 @@ fn command_tag(text: &str) -> String {
         "INSERT" => "INSERT 0 0".to_owned(),
         "CREATE" | "ALTER" | "DROP" | "REFRESH" => {
             let mut words = words.skip_while(|word| {
-                ["OR", "ALTER", "REPLACE", "TEMPORARY", "TEMP", "SYSTEM"].contains(&&**word)
+                ["OR", "ALTER", "REPLACE", "TEMPORARY", "TEMP", "SYSTEM", "UNIQUE"].contains(&&**word)
             });
             let object_type = words.next().unwrap_or_default();
             let kind = if object_type == "MATERIALIZED" { words.next() } else { None };

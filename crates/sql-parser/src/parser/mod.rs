@@ -81,11 +81,11 @@ pub use postgres::{
 };
 #[doc(hidden)]
 pub use postgres::{
-    DIALECT_KEY, Dialect, canonical_query, canonical_statement, canonical_statement_in, postgres_source,
+    CreateIndex, TextType, TokenKind, clause_marker, column_name, folded, rules, scan_tokens, using_alias,
 };
 #[doc(hidden)]
 pub use postgres::{
-    TextType, TokenKind, clause_marker, column_name, folded, rules, scan_tokens, using_alias,
+    DIALECT_KEY, Dialect, canonical_query, canonical_statement, canonical_statement_in, postgres_source,
 };
 pub use quoting::quote;
 pub use script::parse_script;

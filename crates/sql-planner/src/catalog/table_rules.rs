@@ -10,7 +10,9 @@ use sqlparser::ast::{Expr, Ident};
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::{Catalog, CatalogObject, CatalogTable, ColumnSource, DEFAULT_DATABASE, ObjectPath, Result};
+use super::{
+    Catalog, CatalogObject, CatalogTable, ColumnSource, DEFAULT_DATABASE, DatabasePath, ObjectPath, Result,
+};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::postgres::PgType;
 use crate::parser::rules::{Constraint, ForeignKey, TableRules, is_rule_option, parse_rule_expression};
@@ -113,6 +115,11 @@ impl CatalogTable {
         }
         self.set_rules(&rules);
         Ok(())
+    }
+
+    /// Whether this table has the key that a foreign key of `child` references, with fitting types.
+    pub fn is_parent_for(&self, key: &ForeignKey, child: &Self) -> bool {
+        resolve_parent_columns(&mut key.clone(), child, self).is_ok()
     }
 
     /// The declared spelling and the type of a stored column.
@@ -223,31 +230,50 @@ impl Catalog {
 
     /// The tables that have a foreign key to the table at `parent`, which may be one of them.
     pub fn referencing_tables(&self, parent: &ObjectPath) -> Vec<ObjectPath> {
-        let references_parent = |path: &ObjectPath| {
-            // Parse only the stored definitions that may have a foreign key.
-            let stored = self.permanent_entry(path).and_then(|entry| entry.definition());
-            let is_temporary = self.is_temporary(parent);
-            if !is_temporary && stored.is_some_and(|stored| !stored.statement.contains("FOREIGN KEY")) {
-                return false;
-            }
-            let object = if is_temporary {
-                self.temporary.get(path)
-            } else {
-                self.read(path).and_then(|parsed| Some(&parsed.as_ref().ok()?.object))
-            };
-            let Some(CatalogObject::Table(table)) = object else { return false };
-            table.rules().is_ok_and(|rules| rules.foreign_keys().any(|(_, key)| key.parent == parent.object))
-        };
+        let mut tables = self.tables_with_rules(&parent.parent(), self.is_temporary(parent), "FOREIGN KEY");
+        tables.retain(|(_, rules)| rules.foreign_keys().any(|(_, key)| key.parent == parent.object));
+        tables.into_iter().map(|(path, _)| path).collect()
+    }
 
-        let database = parent.parent();
-        self.names(&database)
+    /// The table of a database that has an index of this name.
+    pub fn indexed_table(&self, database: &DatabasePath, index: &str) -> Option<ObjectPath> {
+        let mut tables = self.tables_with_rules(database, true, "");
+        tables.extend(self.tables_with_rules(database, false, &index.replace('\'', "''")));
+        tables.into_iter().find(|(_, rules)| rules.indexes.contains_key(index)).map(|(path, _)| path)
+    }
+
+    /// The rules of a database's temporary or permanent tables. A stored definition that lacks `text` is skipped,
+    /// which saves parsing it.
+    fn tables_with_rules(
+        &self,
+        database: &DatabasePath,
+        is_temporary: bool,
+        text: &str,
+    ) -> Vec<(ObjectPath, TableRules)> {
+        let with_rules = |path: ObjectPath| {
+            let object = if is_temporary {
+                self.temporary.get(&path)?
+            } else if self
+                .permanent_entry(&path)?
+                .definition()
+                .is_none_or(|stored| stored.statement.contains(text))
+            {
+                &self.read(&path)?.as_ref().ok()?.object
+            } else {
+                return None;
+            };
+            let CatalogObject::Table(table) = object else { return None };
+            Some((path, table.rules().ok()?))
+        };
+        self.names(database)
             .into_iter()
             .map(|(name, _)| database.object(name))
-            .filter(references_parent)
+            .filter_map(with_rules)
             .collect()
     }
 }
 
+/// Validates the columns of a foreign key, and completes the referenced ones.
 fn resolve_parent_columns(key: &mut ForeignKey, child: &CatalogTable, parent: &CatalogTable) -> Result<()> {
     if key.parent_columns.is_empty() {
         key.parent_columns = parent.primary_key.iter().flat_map(|key| key.columns.clone()).collect();

@@ -103,6 +103,9 @@ impl Session {
             self.check_broken_dependents(&drop.name, &path, &dependents, &rejection)?;
         }
 
+        if drop.kind == DropKind::Table && drop.temporary == self.catalog.is_temporary(&path) {
+            self.release_references(&[path].into(), drop.cascade)?;
+        }
         self.catalog.drop(drop)?;
         if drop.cascade && !dependents.is_empty() {
             dependents.iter().for_each(|dependent| self.catalog.forget_object(&dependent.path));

@@ -10,6 +10,7 @@ use sqlparser::tokenizer::Span;
 use super::DIALECT_KEYWORD;
 use super::ddl_actions::{TableAction, parse_actions};
 use super::ddl_cursor::{DdlCursor, unsupported};
+use super::ddl_index::{CreateIndex, parse_create_index};
 use super::lexer::{Kind, Lexeme, lexemes};
 use super::statement::as_flink_statement;
 use crate::parser::{DropKind, Result, Statement};
@@ -21,6 +22,11 @@ pub enum Ddl {
     CreateSchema {
         if_not_exists: bool,
         name: Ident,
+    },
+    CreateIndex(CreateIndex),
+    DropIndexes {
+        if_exists: bool,
+        names: Vec<ObjectName>,
     },
     Drop(DropObjects),
     Alter(AlterRelation),
@@ -120,6 +126,16 @@ fn parse_ddl(text: &str, statement: &[Lexeme<'_>]) -> Result<Option<Ddl>> {
         parse_create_schema(cursor)?
     } else if cursor.take("COMMENT ON") {
         parse_comment(cursor)?
+    } else if cursor.take("CREATE INDEX") {
+        Ddl::CreateIndex(parse_create_index(cursor, false)?)
+    } else if cursor.take("CREATE UNIQUE INDEX") {
+        Ddl::CreateIndex(parse_create_index(cursor, true)?)
+    } else if cursor.take("DROP INDEX") {
+        cursor.take("CONCURRENTLY");
+        let drop =
+            Ddl::DropIndexes { if_exists: cursor.take("IF EXISTS"), names: cursor.list(DdlCursor::name)? };
+        cursor.drop_behavior();
+        drop
     } else if cursor.take("DROP") {
         let Some(kind) = parse_kind(cursor) else { return Ok(None) };
         let if_exists = cursor.take("IF EXISTS");

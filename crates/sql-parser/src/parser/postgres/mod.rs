@@ -21,6 +21,7 @@ mod columns;
 mod ddl;
 mod ddl_actions;
 mod ddl_cursor;
+mod ddl_index;
 mod lexer;
 mod names;
 mod rewrite;
@@ -41,6 +42,7 @@ use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer};
 
 pub use self::ddl::{AlterRelation, Ddl, DropBehavior, DropObjects, RelationChange};
 pub use self::ddl_actions::{ColumnChange, TableAction};
+pub use self::ddl_index::CreateIndex;
 pub use self::names::{column_name, folded};
 pub use self::rewrite::{clause_marker, using_alias};
 pub use self::scanner::{TokenKind, scan_tokens};

@@ -112,6 +112,7 @@ impl Session {
         let rows = self.plain_key(path);
         let readers = self.readers(path)?;
 
+        self.rename_references(path, new_path)?;
         self.catalog.move_object(path, new_path)?;
         self.follow_rename(&readers, path, new_path)?;
         match (object, rows) {
@@ -124,23 +125,31 @@ impl Session {
 
     /// Applies the actions of an `ALTER TABLE` to a table's definition, its readers and its rows.
     fn apply_actions(&mut self, path: &ObjectPath, actions: &[TableAction]) -> Result<()> {
-        let CatalogObject::Table(old) = self.catalog.find(path, Span::empty())?.into_owned() else {
-            return self.check_kind(path, DropKind::Table, "ALTER");
-        };
+        let old = self.table_at(path)?;
+        self.redefine(path, &old, AlteredTable::new(&path.object, &old, actions)?)
+    }
+
+    pub(super) fn redefine(
+        &mut self,
+        path: &ObjectPath,
+        old: &CatalogTable,
+        mut altered: AlteredTable,
+    ) -> Result<()> {
         let rows = self.plain_key(path);
-        let mut altered = AlteredTable::new(&path.object, &old, actions)?;
+        self.alter_references(path, &mut altered)?;
         self.complete_definition(path, &mut altered.table)?;
+        self.check_own_foreign_keys(path, old, &altered)?;
         altered.notes.drain(..).for_each(|note| self.note(note));
 
         let affects_readers = altered.column_changes().is_some() || old.shape() != altered.table.shape();
         let readers = if affects_readers { self.readers(path)? } else { Vec::new() };
-        self.check_used_columns(&readers, path, &old, &altered)?;
+        self.check_used_columns(&readers, path, old, &altered)?;
         if let Some(object) = self.catalog.object_mut(path) {
             *object = CatalogObject::Table(altered.table.clone());
         }
-        self.follow_columns(&readers, path, &old, &altered)?;
+        self.follow_columns(&readers, path, old, &altered)?;
 
-        rows.map_or(Ok(()), |rows| self.plan_row_move(&rows, path, &old, &altered))
+        rows.map_or(Ok(()), |rows| self.plan_row_move(&rows, path, old, &altered))
     }
 
     /// Validates an altered definition, and derives the types of its computed columns.

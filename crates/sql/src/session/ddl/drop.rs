@@ -59,6 +59,7 @@ impl Session {
         } else {
             named.iter().try_for_each(|path| self.check_has_no_dependents(path, &named, drop))?;
         }
+        self.release_references(&named, cascade)?;
         named.iter().for_each(|path| self.remove_relation(path));
         // These come last, because they cannot be undone.
         external.iter().try_for_each(|drop| self.catalog.drop(drop))

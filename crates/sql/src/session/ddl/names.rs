@@ -6,7 +6,7 @@ use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::rejection;
 use crate::catalog::altered_table::declared_spelling;
-use crate::catalog::{CatalogObject, DatabasePath, ObjectPath};
+use crate::catalog::{CatalogObject, CatalogTable, DatabasePath, ObjectPath};
 use crate::parser::{DropKind, folded};
 use crate::session::{Result, Session};
 
@@ -28,7 +28,7 @@ pub(super) fn kind_name(kind: DropKind) -> &'static str {
     }
 }
 
-fn last_part(name: &ObjectName) -> Ident {
+pub(super) fn last_part(name: &ObjectName) -> Ident {
     name.0.last().and_then(ObjectNamePart::as_ident).cloned().unwrap_or_else(|| Ident::new(""))
 }
 
@@ -53,6 +53,23 @@ impl Session {
         Ok(path)
     }
 
+    /// The schema in a relation's name, or else the current one.
+    pub(super) fn schema_of(&self, name: &ObjectName) -> Result<DatabasePath> {
+        match &name.0[..] {
+            [qualifier @ .., _] if !qualifier.is_empty() => self.find_schema(&ObjectName(qualifier.to_vec())),
+            _ => Ok(self.catalog.current().clone()),
+        }
+    }
+
+    pub(super) fn table_at(&self, path: &ObjectPath) -> Result<CatalogTable> {
+        match self.catalog.find(path, Span::empty())?.into_owned() {
+            CatalogObject::Table(table) => Ok(table),
+            CatalogObject::View(_) => {
+                Err(rejection(SqlState::WrongObjectType, format!("\"{}\" is not a table", path.object)))
+            }
+        }
+    }
+
     /// Whether an external catalog manages this object.
     pub(super) fn is_external(&self, path: &ObjectPath) -> bool {
         self.catalog.is_external(&path.catalog) && !self.catalog.is_temporary(path)
@@ -65,12 +82,7 @@ impl Session {
             return Ok(as_written);
         }
 
-        let database = match &name.0[..] {
-            [qualifier @ .., _] if !qualifier.is_empty() => {
-                self.find_schema(&ObjectName(qualifier.to_vec()))?
-            }
-            _ => as_written.parent(),
-        };
+        let database = self.schema_of(name)?;
         let relation = last_part(name);
         let path = database.object(folded(&relation));
         if self.catalog.is_temporary(&path) || self.catalog.has_permanent(&path) {

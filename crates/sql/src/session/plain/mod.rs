@@ -248,7 +248,7 @@ impl Session {
         table.is_plain().then(|| key_of(path, storage))
     }
 
-    fn may_have_rows(&self, key: &TableKey) -> bool {
+    pub(super) fn may_have_rows(&self, key: &TableKey) -> bool {
         let name = table_name(key);
         let is_in_cluster = self.started_tables().contains(&name) || self.plain.written.contains(&name);
         key.1 == Storage::Cluster && is_in_cluster

@@ -9,7 +9,7 @@ use super::{CreatedTable, DdlMode, object_path, to_validation_error};
 use crate::catalog::plain::Storage;
 use crate::catalog::{CatalogObject, CatalogTable};
 use crate::error::SqlError;
-use crate::parser::{CreateTable, Drop, Insert, Statement};
+use crate::parser::{CreateTable, Drop, Insert, Statement, TextType};
 use crate::plan::Plan;
 use crate::session::table_as::{drop_table_if_exists, insert_by_column_name, with_query_columns};
 use crate::session::{Result, Session, StatementResult, lock_lookups, tables};
@@ -19,6 +19,7 @@ use crate::session::{Result, Session, StatementResult, lock_lookups, tables};
 fn widen_column_types(plan: &mut Plan) {
     for column in &mut plan.schema {
         column.data_type = match &column.data_type.kind {
+            kind if TextType::of(kind).is_some() => kind.clone().into(),
             TypeKind::Char(_) | TypeKind::Varchar(_) | TypeKind::Null => DataType::string(),
             kind => kind.clone().into(),
         };
