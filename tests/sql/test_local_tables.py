@@ -1,6 +1,7 @@
 """Tables without a connector in a session without a cluster."""
 
 import concurrent.futures
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -65,6 +66,24 @@ def test_rows_that_exceed_the_memory_are_updated_on_disk(binary, parameters, key
     script = (f"{NUMBERS.format(count)} CREATE TABLE t (n BIGINT {key}, v STRING); INSERT INTO t SELECT n, REPEAT('x', 100) FROM numbers;"
               "UPDATE t SET v = 'y' WHERE MOD(n, 10) = 0; DELETE FROM t WHERE MOD(n, 10) = 1; SELECT CHAR_LENGTH(v), COUNT(*) FROM t GROUP BY CHAR_LENGTH(v)")
     assert sql_rows(binary, script, "--set", "taskmanager.memory.managed.size=4mb") == [f"1,{count // 10}", f"100,{count * 8 // 10}"]
+
+
+def test_a_table_with_a_watermark_has_all_its_windows(binary):
+    script = ("CREATE TABLE rides (ts TIMESTAMP(3), WATERMARK FOR ts AS ts); INSERT INTO rides VALUES ('2025-01-09'), ('2025-01-01'), ('2025-01-01');"
+              "SELECT COUNT(*) FROM TABLE(TUMBLE(TABLE rides, DESCRIPTOR(ts), INTERVAL '1' DAY)) GROUP BY window_start, window_end")
+    assert sql_rows(binary, script) == ["1", "2"]
+
+
+def test_a_session_file_continues_the_sequence_of_an_emptied_table(binary, tmp_path: Path):
+    session = ["--session", str(tmp_path / "session.sql"), "--dialect", "postgres"]
+    assert sql_rows(binary, "CREATE TABLE t (id serial, n numeric DEFAULT 1.5); INSERT INTO t DEFAULT VALUES; DELETE FROM t", *session) == []
+    assert sql_rows(binary, "INSERT INTO t DEFAULT VALUES RETURNING *", *session) == ["2,1.5"]
+    assert " 1.5 " in subprocess.check_output([binary, "sql", *session, "--format", "table", "-e", "SELECT n, id FROM t"], text=True)
+
+
+def test_identity_values_follow_the_order_of_a_parallel_query(binary):
+    script = f"{NUMBERS.format(20_000)} CREATE TABLE t (id serial, n int); INSERT INTO t (n) SELECT n FROM numbers ORDER BY n DESC;"
+    assert sql_rows(binary, f"{script} SELECT DISTINCT id + n FROM t", "--dialect", "postgres", "-p", "4") == ["20001"]
 
 
 def test_a_session_file_keeps_the_rows_and_loses_no_concurrent_write(binary, tmp_path: Path):
