@@ -128,12 +128,12 @@ def test_ctrl_c_ends_the_query():
     signal.signal(signal.SIGALRM, signal.default_int_handler)
     signal.alarm(2)
     with pytest.raises(KeyboardInterrupt):
-        sk.sql("SELECT n FROM endless").df()
+        sk.sql("SELECT n FROM endless LIMIT 1000000000").df()
     assert not children()
 
 
 def test_a_query_does_not_outlive_its_interpreter():
-    program = f"import streamkeeper as sk; sk.sql({ENDLESS!r}); r = sk.sql('SELECT n FROM endless WHERE n IS NULL'); print(r._process._process.pid, flush=True); r.df()"
+    program = f"import streamkeeper as sk; sk.sql({ENDLESS!r}); r = sk.sql('SELECT n FROM endless WHERE n IS NULL LIMIT 1'); print(r._process._process.pid, flush=True); r.df()"
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, env={**os.environ, "PYTHONPATH": str(Path(sk.__file__).parents[1])}) as notebook:
         query = int(notebook.stdout.readline())
         notebook.kill()
