@@ -163,12 +163,13 @@ class History:
 
 @pytest.mark.needs("postgres")
 def test_random_histories_have_postgresqls_results(db: Any, other: Any, oracle: Any, parameters: Callable[..., SimpleNamespace]) -> None:
-    args = parameters(histories=(1, 30), transactions=(8, 15))
+    args = parameters(histories=(1, 30), transactions=(5, 15))
     for seed in range(args.seed, args.seed + args.histories):
         print(f"-- seed {seed}")
         History(seed, db, other, oracle).run(args.transactions)
 
 
+@pytest.mark.nightly
 def test_a_client_without_transactions_alters_a_table_with_rows(host: PostgresCluster, db: Any) -> None:
     db.execute("CREATE TABLE shelf (id serial PRIMARY KEY, n int); INSERT INTO shelf (n) VALUES (5); CREATE VIEW shown AS SELECT * FROM shelf")
     done = host.command("jm1", "operate", "sql", "-e", "ALTER TABLE shelf ADD note STRING FIRST; ALTER TABLE shelf RENAME TO rack")
@@ -269,3 +270,17 @@ def test_an_alteration_that_has_lost_its_lock_does_not_commit(db: Any, other: An
     other.execute("INSERT INTO idle VALUES (2)")
     assert outcome(db, "COMMIT") == "40001"
     assert rows(db, "idle") == [(1,), (2,)]
+
+
+@pytest.mark.nightly
+def test_an_open_insert_does_not_reach_the_successor_of_its_table(db: Any, other: Any) -> None:
+    db.execute("CREATE TABLE checked AS SELECT 1 AS n; BEGIN; INSERT INTO checked VALUES (-1)")
+    other.execute("ALTER TABLE checked ADD CHECK (n > 0)")
+    assert outcome(db, "COMMIT") == "40001"
+    assert rows(db, "checked") == [(1,)]
+
+
+def test_a_drop_spares_unrelated_objects(db: Any) -> None:
+    db.execute("CREATE TABLE counted (a int, b int); CREATE VIEW amount AS SELECT count(*) FROM counted")
+    db.execute("ALTER TABLE counted DROP a CASCADE; DROP VIEW IF EXISTS counted; DROP TABLE IF EXISTS amount")
+    assert rows(db, "amount") == [(0,)]

@@ -126,9 +126,11 @@ class DdlGenerator:
 
     def drop(self) -> list[str]:
         kind = self.random.choice(self.relations).kind
-        names = [relation.name for relation in self.relations if relation.kind == kind or self.random.random() < 0.1]
+        if_exists = self.maybe("IF EXISTS")
+        # Unlike PostgreSQL's, our IF EXISTS skips a relation of another kind, as release 0.2.0 did.
+        names = [relation.name for relation in self.relations if relation.kind == kind or not if_exists and self.random.random() < 0.1]
         listed = ", ".join(self.random.choices(names * 3 + ["one.missing"], k=self.random.randint(1, 3)))
-        return [f"DROP {kind} {self.maybe('IF EXISTS')} {listed} {self.random.choice(['', 'RESTRICT', 'CASCADE'])}"]
+        return [f"DROP {kind} {if_exists} {listed} {self.random.choice(['', 'RESTRICT', 'CASCADE'])}"]
 
     def change_schema(self) -> list[str]:
         schema = self.random.choice(SCHEMAS)

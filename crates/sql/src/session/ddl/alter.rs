@@ -141,7 +141,9 @@ impl Session {
         self.check_own_foreign_keys(path, old, &altered)?;
         altered.notes.drain(..).for_each(|note| self.note(note));
 
-        let affects_readers = altered.column_changes().is_some() || old.shape() != altered.table.shape();
+        let affects_readers = altered.column_changes().is_some()
+            || old.shape() != altered.table.shape()
+            || altered.previous.iter().any(|column| column.is_converted);
         let readers = if affects_readers { self.readers(path)? } else { Vec::new() };
         self.check_used_columns(&readers, path, old, &altered)?;
         if let Some(object) = self.catalog.object_mut(path) {

@@ -46,10 +46,14 @@ impl Session {
                         ..drop_table_if_exists(name)
                     });
                 }
-                Ok(path) => {
-                    self.check_kind(&path, drop.kind, "DROP")?;
-                    named.insert(path);
-                }
+                Ok(path) => match self.check_kind(&path, drop.kind, "DROP") {
+                    Ok(()) => _ = named.insert(path),
+                    // PostgreSQL fails here, but scripts for earlier releases drop a name as each kind in turn.
+                    Err(error) if drop.if_exists => self
+                        .warnings
+                        .push(format!("skipping, because {}", SqlState::untagged(&error.message))),
+                    Err(error) => return Err(error),
+                },
                 Err(error) => self.skip_if(drop.if_exists, error)?,
             }
         }

@@ -15,6 +15,7 @@ use crate::catalog::altered_table::AlteredTable;
 use crate::catalog::materialized::Shape;
 use crate::catalog::{CatalogObject, CatalogTable, DatabasePath, ObjectPath};
 use crate::error::SqlError;
+use crate::expr::ScalarExpr;
 use crate::parser::{QueryText, Statement, parse_statement, postgres_source, to_sql};
 use crate::plan::{Node, Plan};
 use crate::session::dependents::{format_paths, is_materialized_view};
@@ -32,11 +33,29 @@ pub(super) struct Reader {
     width: Option<usize>,
     /// The stored columns of the relation that the result depends on.
     used_columns: BTreeSet<String>,
+    /// The columns that a job reads. It reads one even if it only counts the rows.
+    scanned_columns: BTreeSet<String>,
 }
 
-fn scanned_columns(plan: &Plan, relation: &ObjectPath) -> BTreeSet<String> {
+/// Whether a node depends only on the number of its input rows.
+fn reads_no_column(node: &Node) -> bool {
+    match node {
+        Node::Aggregate { keys, calls, .. } => {
+            keys.is_empty() && calls.iter().all(|call| call.args.is_empty() && call.filter.is_none())
+        }
+        Node::Calc { filter, projection, .. } => projection.iter().chain(filter).all(ScalarExpr::is_constant),
+        _ => false,
+    }
+}
+
+fn used_columns(plan: &Plan, relation: &ObjectPath) -> BTreeSet<String> {
+    let consumers = plan.nodes_with_lookups().into_iter().filter(|consumer| !reads_no_column(&consumer.node));
+    scanned_columns(consumers.flat_map(|consumer| consumer.node.operands()).chain([plan]), relation)
+}
+
+fn scanned_columns<'a>(nodes: impl IntoIterator<Item = &'a Plan>, relation: &ObjectPath) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for plan in plan.nodes_with_lookups() {
+    for plan in nodes {
         if let Node::Scan { table, columns } = &plan.node
             && table.path.iter().eq([&relation.catalog, &relation.database, &relation.object])
         {
@@ -51,8 +70,9 @@ fn scanned_columns(plan: &Plan, relation: &ObjectPath) -> BTreeSet<String> {
 impl Reader {
     /// Whether a job that was planned for the `old` shape of the relation can read the `new` one.
     fn can_read(&self, old: &Shape, new: &Shape) -> bool {
-        let used: Vec<usize> =
-            (0..old.columns.len()).filter(|at| self.used_columns.contains(&old.columns[*at].name)).collect();
+        let used: Vec<usize> = (0..old.columns.len())
+            .filter(|at| self.scanned_columns.contains(&old.columns[*at].name))
+            .collect();
         let becomes_nullable =
             |at: &usize| !old.columns[*at].data_type.nullable && !new.columns.contains(&old.columns[*at]);
         new.serves(old, &used) && !used.iter().any(becomes_nullable)
@@ -82,17 +102,26 @@ impl Session {
                 continue;
             }
 
+            let plan = plan.ok().map(|plan| (plan.schema.len(), self.optimized(plan)));
+            let (used_columns, scanned_columns) = match &plan {
+                Some((_, plan)) => {
+                    (used_columns(plan, relation), scanned_columns(plan.nodes_with_lookups(), relation))
+                }
+                None => {
+                    let mentioned = self.mentioned_columns(&to_sql(query), relation);
+                    (mentioned.clone(), mentioned)
+                }
+            };
+
             let references = lookups.references.iter().filter(|(path, _)| path == relation);
             readers.push(Reader {
                 path: dependent.path,
                 database: database.clone(),
                 text,
                 references: references.map(|(_, span)| span.end).collect(),
-                width: plan.as_ref().ok().map(|plan| plan.schema.len()),
-                used_columns: match plan {
-                    Ok(plan) => scanned_columns(&self.optimized(plan), relation),
-                    Err(_) => self.mentioned_columns(&to_sql(query), relation),
-                },
+                width: plan.map(|(width, _)| width),
+                used_columns,
+                scanned_columns,
             });
         }
         Ok(readers)

@@ -1,13 +1,14 @@
-//! Copies a table under its lock, for a statement that replaces the table with the copy.
+//! Copies a table under its lock, for a statement that replaces the table with the copy, and fences the
+//! writes that were meant for the previous table.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardQuery, TableLocation, TableName};
 
-use super::TableTransaction;
+use super::{Interruption, TableTransaction};
 use crate::materialized_table::plain::{LocalTable, SequencePositions};
 
 /// A host that renews locks whenever a long operation checks for cancellation.
@@ -32,7 +33,54 @@ impl TableHost for RenewingHost<'_> {
     }
 }
 
+/// Identifies the job of a table. A restart can change its location, but not its lineage.
+pub(super) struct TableJob {
+    location: Arc<TableLocation>,
+    lineage: String,
+}
+
+impl TableJob {
+    /// A local table never moves, so its location identifies it.
+    pub(super) fn of_local(table: &LocalTable) -> Self {
+        Self { location: table.location(), lineage: String::new() }
+    }
+
+    /// Returns `None` if the table has no job, or the job does not respond.
+    pub(super) fn at(location: &Arc<TableLocation>) -> Option<Self> {
+        let responses = location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status).ok()?;
+        let (_, response) = responses.into_iter().next()?;
+        let lineage = response.details()?.lineage.clone();
+        response.read(&mut |_| true).ok()?;
+        Some(Self { location: location.clone(), lineage })
+    }
+}
+
 impl TableTransaction {
+    /// Checks that the locked job holds the table now, and held it when the transaction began. The previous lock
+    /// holder may have replaced the table, and failed before it ended this job. And a successor must not get rows
+    /// that were checked against other constraints.
+    pub(super) fn check_is_current(&mut self, locked: &Arc<TableLocation>) -> Result<(), Interruption> {
+        if self.directory.is_some() {
+            return Ok(());
+        }
+        let is_current = self.reader.locate(true).is_ok_and(|current| Arc::ptr_eq(&current, locked));
+        let is_original = match &self.original_job {
+            Some(original) if !Arc::ptr_eq(&original.location, locked) => {
+                TableJob::at(locked).map(|job| job.lineage == original.lineage)
+            }
+            _ => Some(true),
+        };
+
+        match is_original {
+            Some(true) if is_current => Ok(()),
+            Some(false) => Err(self.serialization_failure("it was altered or replaced meanwhile").into()),
+            _ => {
+                self.session = None;
+                Err(Interruption::Transient("it has moved to another job".into()))
+            }
+        }
+    }
+
     /// Locks the table, and copies its rows with the transaction's changes, and the sequences of `identity_columns`.
     /// A table without a job is not locked: its first write changes the catalog, which fails the caller's commit.
     ///
