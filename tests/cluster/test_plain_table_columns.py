@@ -65,7 +65,7 @@ SCRIPTS = {
         SELECT n FROM v WHERE u = '{UUID}'
         SELECT n FROM v WHERE u = 'nope'
         SELECT u::text, u IN ('{UUID}'), u = ANY ('{{{UUID}}}'), coalesce(u, '{UUID}'), u || '!', ARRAY[u], b::text, j::text, j::jsonb::text FROM v
-        SELECT sum(n), max(n * 3), min(n + 100), min(-n)::text, min(round(n, 3)), min(n || '') FROM v
+        SELECT sum(n), max(n * 3), min(n + 100), min(-n)::text, min(round(n, 3)), min(n || ''), avg(3) FROM v
         SELECT b -> 'c', b -> 'c' ->> 'k', b -> 'bb' -> -1, b -> 'bb' ->> 3, b -> 'x', b -> 0, b #>> '{{bb,1}}', b['bb'][0], j ->> 'a', j -> 'a' -> 1 FROM v
         SELECT (b -> 'bb' ->> 0)::int + 1 FROM v WHERE b ->> 'a' = 'true' AND b -> 'c' = '{{ "k":"ä\n" }}' AND (b -> 'a')::bool
         SELECT '{UUID}'::uuid, '{{"b":1,"a":2}}'::jsonb::text, '[1, "x"]'::json ->> 1, NULL::jsonb -> 'a'

@@ -12,6 +12,7 @@ use sqlparser::ast::{
     helpers::attached_token::AttachedToken,
 };
 use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_types::schema::TypeKind;
 
 use super::aggregate_names::{
     BITWISE_AGGREGATES, BUILT_IN_PREFIX, HYPOTHETICAL_AGGREGATES, RANKING_FUNCTIONS, REGRESSION_AGGREGATES,
@@ -26,7 +27,22 @@ use crate::binder::scope::Scope;
 use crate::binder::select::{SelectListExpr, SelectListItem, has_aggregate};
 use crate::error::SqlError;
 use crate::expr::postgres::{PgType, arguments};
+use crate::expr::types::exact_digits;
 use crate::parser::field_access;
+use crate::plan::features::Feature;
+
+/// A type with the scale of a `numeric` without a precision, whose trailing zeros are printed.
+const PADDED_NUMERIC: &str = "numeric(37, 16)";
+
+/// Whether an aggregate is a mean or a spread, which PostgreSQL pads, and always fits [`PADDED_NUMERIC`].
+fn fits_padded_numeric(name: &str, argument: &TypeKind) -> bool {
+    let Some((precision, scale @ ..=16)) = exact_digits(argument) else { return false };
+    let integer_digits = precision - scale;
+    if name.starts_with("var") {
+        return integer_digits <= 10;
+    }
+    (name == "avg" || name.starts_with("stddev")) && integer_digits <= 20
+}
 
 /// Adds the input's `order` to the order-sensitive calls in `expr` that have no ORDER BY of their own.
 pub(super) fn inherit_order(expr: &mut Expr, order: &[OrderByExpr], is_aggregated: bool) {
@@ -302,6 +318,8 @@ impl Binder<'_> {
         }
 
         let value = value.map(|value| self.scalar(value, scope)).transpose()?;
+        let keeps_padding = self.names.settings().features.has(Feature::PostgresColumns)
+            && value.as_ref().is_some_and(|value| fits_padded_numeric(name, &value.data_type().kind));
         let pg_type = value.map_or(PgType::Unknown, |value| PgType::of(&value.data_type().kind));
         let missing = || {
             SqlError::validation(
@@ -310,7 +328,8 @@ impl Binder<'_> {
                 span,
             )
         };
-        *expr = self.rewritten_call(&call, name, pg_type, scope)?.ok_or_else(missing)?;
+        let rewritten = self.rewritten_call(&call, name, pg_type, scope)?.ok_or_else(missing)?;
+        *expr = if keeps_padding { cast(rewritten, PADDED_NUMERIC) } else { rewritten };
         Ok(())
     }
 
