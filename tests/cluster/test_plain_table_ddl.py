@@ -279,8 +279,15 @@ def test_an_open_insert_does_not_reach_the_successor_of_its_table(db: Any, other
     assert outcome(db, "COMMIT") == "40001"
     assert rows(db, "checked") == [(1,)]
 
+    db.execute("CREATE TABLE unwritten (n int); BEGIN; INSERT INTO unwritten VALUES (-1)")
+    other.execute("ALTER TABLE unwritten ADD CHECK (n > 0)")
+    assert outcome(db, "COMMIT") == "40001"
+
 
 def test_a_drop_spares_unrelated_objects(db: Any) -> None:
     db.execute("CREATE TABLE counted (a int, b int); CREATE VIEW amount AS SELECT count(*) FROM counted")
     db.execute("ALTER TABLE counted DROP a CASCADE; DROP VIEW IF EXISTS counted; DROP TABLE IF EXISTS amount")
     assert rows(db, "amount") == [(0,)]
+
+    db.execute("CREATE TEMPORARY VIEW counted AS SELECT 7 AS n; DROP TABLE counted")
+    assert rows(db, "counted") == [(7,)]

@@ -38,7 +38,7 @@ impl Session {
         let mut external = Vec::new();
         for name in &drop.names {
             match self.find_relation(name) {
-                Ok(path) if self.is_external(&path) => {
+                Ok(path) if self.is_external(&path) || self.is_hidden_by_other_kind(&path, drop.kind) => {
                     external.push(Drop {
                         kind: drop.kind,
                         if_exists: drop.if_exists,
@@ -67,6 +67,14 @@ impl Session {
         named.iter().for_each(|path| self.remove_relation(path));
         // These come last, because they cannot be undone.
         external.iter().try_for_each(|drop| self.catalog.drop(drop))
+    }
+
+    /// Whether a permanent relation has the name of a temporary one that is not of this kind. Flink's DROP then means
+    /// the permanent one.
+    fn is_hidden_by_other_kind(&self, path: &ObjectPath, kind: DropKind) -> bool {
+        self.catalog.is_temporary(path)
+            && self.catalog.has_permanent(path)
+            && self.relation_kind(path) != kind
     }
 
     fn check_has_no_dependents(

@@ -87,6 +87,7 @@ impl Change {
     ) -> OperatorResult<&'t mut TableTransaction> {
         tables.heartbeat()?;
         self.constraints.lock_parents(tables, host)?;
+        tables.open(self.target())?.identify_job(host)?;
         if self.needs_lock { tables.locked(self.target(), host) } else { tables.open(self.target()) }
     }
 

@@ -2,10 +2,10 @@
 //! writes that were meant for the previous table.
 
 use std::cell::RefCell;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::queryable::writes::{TableHost, WriteId};
 use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardQuery, TableLocation, TableName};
 
 use super::{Interruption, TableTransaction};
@@ -33,6 +33,9 @@ impl TableHost for RenewingHost<'_> {
     }
 }
 
+/// The lineage at each location in use. Requesting it for each write would make the shards retain old versions.
+static LINEAGES: Mutex<Vec<(Weak<TableLocation>, String)>> = Mutex::new(Vec::new());
+
 /// Identifies the job of a table. A restart can change its location, but not its lineage.
 pub(super) struct TableJob {
     location: Arc<TableLocation>,
@@ -47,15 +50,44 @@ impl TableJob {
 
     /// Returns `None` if the table has no job, or the job does not respond.
     pub(super) fn at(location: &Arc<TableLocation>) -> Option<Self> {
+        let lineages = || LINEAGES.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = Arc::downgrade(location);
+        if let Some((_, lineage)) = lineages().iter().find(|(known, _)| known.ptr_eq(&key)) {
+            return Some(Self { location: location.clone(), lineage: lineage.clone() });
+        }
+
         let responses = location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status).ok()?;
         let (_, response) = responses.into_iter().next()?;
         let lineage = response.details()?.lineage.clone();
         response.read(&mut |_| true).ok()?;
+
+        let mut cached = lineages();
+        cached.retain(|(known, _)| known.strong_count() > 0);
+        cached.push((key, lineage.clone()));
         Some(Self { location: location.clone(), lineage })
     }
 }
 
 impl TableTransaction {
+    /// Binds the transaction to the table's job, so that its commit notices a successor. Starts the job of a table
+    /// that was never written.
+    ///
+    /// # Errors
+    /// When the table is unavailable, or the statement is cancelled.
+    pub fn identify_job(&mut self, host: &dyn TableHost) -> OperatorResult<()> {
+        if self.original_job.is_some() || self.session.is_some() {
+            return Ok(());
+        }
+        self.with_retries(host, |transaction| {
+            transaction.open_session(WriteId::random(), host)?;
+            transaction.session = None;
+            match transaction.original_job {
+                Some(_) => Ok(()),
+                None => Err(Interruption::Transient("its job is starting".into())),
+            }
+        })
+    }
+
     /// Checks that the locked job holds the table now, and held it when the transaction began. The previous lock
     /// holder may have replaced the table, and failed before it ended this job. And a successor must not get rows
     /// that were checked against other constraints.
