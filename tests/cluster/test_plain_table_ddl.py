@@ -200,6 +200,7 @@ def test_concurrent_writes_survive_alterations(host: PostgresCluster, db: Any) -
 
     def write(first: int, job_manager: str) -> None:
         with connect(host.url(job_manager)) as connection:
+            until("the JobManager has the table", lambda: ("busy",) in outcome(connection, "SHOW TABLES"))
             for value in range(first, 10**9, 2):
                 state, message = error_of(connection, f"INSERT INTO busy (id) VALUES ({value})")
                 assert state in (None, "40001"), message

@@ -157,6 +157,11 @@ ROWS = [
 TYPES = ["int4", "bool", "int8", "float8", "numeric", "text", "bytea", "date", "time", "timestamp", "timestamptz", "interval", "int4[]"]
 
 
+def await_definition(connection, table):
+    """A catalog change reaches the other JobManagers asynchronously."""
+    until(f"the JobManager knows {table}", lambda: (table,) in outcome(connection, "SHOW TABLES"))
+
+
 @pytest.mark.parametrize("way", ["text", "binary", "copy", "copy binary"])
 def test_psycopg_loads_every_type(host, db, way):
     name = "kinds_" + way.replace(" ", "_")
@@ -170,6 +175,7 @@ def test_psycopg_loads_every_type(host, db, way):
         else:
             cursor.executemany(f"INSERT INTO {name} VALUES ({', '.join(['%' + way[0]] * len(TYPES))})", ROWS)
         assert cursor.rowcount == len(ROWS)
+    await_definition(db, name)
     assert outcome(db, f"SELECT * FROM {name} ORDER BY c0") == ROWS
 
 
@@ -201,6 +207,7 @@ def test_jdbc_loads_a_table(host, db):
     java = ["java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{FOREIGN}/postgres/postgresql-{PGJDBC_VERSION}.jar"]
     done = subprocess.run([*java, f"{PROGRAMS}/LoadByJdbc.java", url], capture_output=True, text=True, timeout=300, check=False)
     assert done.stdout.split() == ["300", "1", "2"], done.stderr
+    await_definition(db, "by_jdbc")
     assert outcome(db, "SELECT count(*), sum(price), max(at) FROM by_jdbc") == [(302, Decimal("457.50"), datetime.datetime.fromisoformat("2024-01-02 03:04:05"))]
 
 
