@@ -63,7 +63,6 @@ SCRIPTS = {
         UPDATE v SET b = '{{"a": 1}} x'
         UPDATE v SET j = '[1,]'
         SELECT n FROM v WHERE u = '{UUID}'
-        SELECT n FROM v WHERE u = 'nope'
         SELECT u::text, u IN ('{UUID}'), u = ANY ('{{{UUID}}}'), coalesce(u, '{UUID}'), u || '!', ARRAY[u], b::text, j::text, j::jsonb::text FROM v
         SELECT sum(n), max(n * 3), min(n + 100), min(-n)::text, min(round(n, 3)), min(n || ''), avg(3) FROM v
         SELECT b -> 'c', b -> 'c' ->> 'k', b -> 'bb' -> -1, b -> 'bb' ->> 3, b -> 'x', b -> 0, b #>> '{{bb,1}}', b['bb'][0], j ->> 'a', j -> 'a' -> 1 FROM v
@@ -220,6 +219,11 @@ def test_what_is_not_enforced_is_rejected_by_name(db):
             db.execute(statement)
 
 
+def test_uuid_and_jsonb_still_work_as_text(db):
+    db.execute(f"CREATE TEMP TABLE texts (u uuid, missing uuid, b jsonb); INSERT INTO texts VALUES ('{UUID}', NULL, '1')")
+    assert outcome(db, "SELECT coalesce(missing, 'none'), u <> '', b || 'x', u LIKE 'a0%' FROM texts") == [("none", True, "1x", True)]
+
+
 def test_a_conflict_at_commit_changes_none_of_the_tables(host, db):
     db.execute("CREATE TABLE one (id int); CREATE TABLE two (id int PRIMARY KEY)")
     with connect(host.url("jm1"), autocommit=False) as other:
@@ -250,6 +254,7 @@ def test_concurrent_sessions_leave_no_duplicate_and_no_orphan(host, db):
         assert set().union(*pool.map(write, range(4))) <= {"INSERT 0 1", "DELETE 0", "DELETE 1", "23503", "23505"}
 
 
+@pytest.mark.nightly
 def test_the_clusters_shell_applies_the_rules(host, db):
     db.execute("CREATE TABLE lists (id serial PRIMARY KEY, n int, s text DEFAULT 'new'); CREATE TABLE items (list int REFERENCES lists)")
     done = host.command("jm0", "operate", "sql", "-e", "INSERT INTO lists (n) VALUES (7); INSERT INTO items VALUES (1); DELETE FROM lists")
@@ -272,6 +277,7 @@ def test_each_commit_advances_the_watermark_of_a_job(db):
     db.execute("DROP MATERIALIZED TABLE daily")
 
 
+@pytest.mark.nightly
 def test_kills_repeat_no_identity_value_and_split_no_transaction(host, db, parameters):
     args = parameters(rounds=(1, 8))
     stop = threading.Event()

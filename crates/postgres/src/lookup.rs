@@ -227,7 +227,7 @@ fn parse_key(
 /// Converts a key value to its column's type. Returns `None` if it is out of range, so that no row can match.
 fn key_array(kind: &TypeKind, text: &str) -> Result<Option<ArrayRef>> {
     if let Some(text_type) = TextType::of(kind) {
-        let text = normalized(text_type, text).map_err(|cause| of_message("22P02", &cause.0))?;
+        let Ok(text) = normalized(text_type, text) else { return Ok(None) };
         return Ok(Some(Arc::new(StringArray::from(vec![text]))));
     }
     if matches!(kind, TypeKind::Varchar(_)) {

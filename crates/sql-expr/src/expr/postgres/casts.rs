@@ -16,7 +16,7 @@ use super::kernel::{
     Bytes, DAY, Input, Numeric, Output, Result, element_type, fail, list_array, out_of_range,
 };
 use super::table::{FIRST_ARGUMENT_TYPE, Overload, TEXT, overload};
-use super::text_types::{normalized, text_type_of};
+use super::text_types::{is_constant_of, normalized, text_type_of};
 use super::types::{
     PARAMETER, PgType, Target, UNCONSTRAINED_NUMERIC, array_of, decimal, kind_of, literal_integer,
     literal_text, max_digits, without_trailing_zeros,
@@ -299,8 +299,9 @@ pub fn unify(
 /// client's parameters arrive as `text`.
 fn common_text_type(exprs: &[ScalarExpr]) -> Option<TypeKind> {
     let text_type = exprs.iter().find_map(text_type_of)?;
-    let converts =
-        |expr: &ScalarExpr| text_type_of(expr).map_or(expr.is_constant(), |other| other == text_type);
+    let converts = |expr: &ScalarExpr| {
+        text_type_of(expr).map_or(is_constant_of(text_type, expr), |other| other == text_type)
+    };
     Some(if exprs.iter().all(converts) { text_type.kind() } else { PgType::Text.kind() })
 }
 

@@ -7,7 +7,7 @@ use streamkeeper_types::schema::TypeKind;
 use super::casts::{cast_to, constant_interval, fold_constant, narrowed_interval, unify};
 use super::interval::LENGTH_FIELD;
 use super::table::{call, resolve};
-use super::text_types::{comparable, text_type_of};
+use super::text_types::{comparable, is_constant_of, text_type_of};
 use super::types::{PgType, Target, kind_of, literal_text, max_digits, no_overload_error};
 use super::{Bound, flink_call, invalid};
 use crate::error::SqlError;
@@ -315,7 +315,7 @@ fn is_fixed_shift(timestamp: &ScalarExpr, interval: &ScalarExpr, ctx: &EvalConte
 /// Binds `||`, which concatenates texts or arrays.
 pub(super) fn concatenate(left: ScalarExpr, right: ScalarExpr, ctx: &EvalContext) -> Bound {
     let is_jsonb = |side: &ScalarExpr| text_type_of(side) == Some(TextType::Jsonb);
-    let may_be_jsonb = |side: &ScalarExpr| is_jsonb(side) || side.is_constant();
+    let may_be_jsonb = |side: &ScalarExpr| is_jsonb(side) || is_constant_of(TextType::Jsonb, side);
     if (is_jsonb(&left) || is_jsonb(&right)) && may_be_jsonb(&left) && may_be_jsonb(&right) {
         let message = "the operator || is not supported for jsonb: to concatenate texts, cast it to text";
         return Err(invalid(SqlState::FeatureNotSupported.tag(message)));

@@ -10,7 +10,7 @@ use super::casts::{cast_to, fold_constant};
 use super::json::{invalid_json, write_canonical};
 use super::kernel::Result;
 use super::table::{Overload, ResultTypeRule, call, overload};
-use super::types::{PgType, Target, kind_of};
+use super::types::{PgType, Target, kind_of, literal_text};
 use crate::expr::functions::json_text::Json;
 use crate::expr::{EvalContext, EvalError, ScalarExpr};
 use crate::parser::TextType;
@@ -77,10 +77,19 @@ fn normalized_if_valid(text_type: TextType, text: &str) -> String {
     normalized(text_type, text).unwrap_or_else(|_| text.to_owned())
 }
 
+/// Whether an expression is a parameter or a constant, other than a literal that is invalid for `text_type`.
+pub(super) fn is_constant_of(text_type: TextType, expr: &ScalarExpr) -> bool {
+    let is_constant = expr.is_constant() || PgType::of_expr(expr) == PgType::Unknown;
+    is_constant && literal_text(expr).is_none_or(|text| normalized(text_type, text).is_ok())
+}
+
 /// Converts an operand for a comparison with values of `text_type`. An invalid `text` equals none of them.
 pub(super) fn comparable(operand: ScalarExpr, text_type: Option<TextType>, ctx: &EvalContext) -> Bound {
     let Some(text_type @ (TextType::Uuid | TextType::Jsonb)) = text_type else { return Ok(operand) };
     match PgType::of_expr(&operand) {
+        PgType::Unknown if !is_constant_of(text_type, &operand) => {
+            cast_to(operand, &Target::Plain(PgType::Text), ctx)
+        }
         PgType::Unknown => cast_to(operand, &Target::Exact(text_type.kind()), ctx),
         PgType::Text if text_type_of(&operand).is_none() => {
             Ok(fold_constant(call(&format!("$as_{}", text_type.name()), vec![operand], ctx)?, ctx))

@@ -8,8 +8,8 @@ use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::names::last_part;
 use super::rejection;
-use crate::catalog::{CatalogTable, ObjectPath};
 use crate::catalog::altered_table::AlteredTable;
+use crate::catalog::{CatalogTable, ObjectPath};
 use crate::parser::rules::{Index, TableRules, unused_name};
 use crate::parser::{CreateIndex, folded};
 use crate::plan::features::Feature;
@@ -25,7 +25,11 @@ impl Session {
         let path = self.find_relation(&create.table)?;
         let can_store = self.plain_key(&path).is_some() && self.features().has(Feature::PostgresColumns);
         match &create.index {
-            Some(index) if can_store && (index.is_unique || !has_computed_column(&self.table_at(&path)?, index)) => self.add_index(&path, create, index),
+            Some(index)
+                if can_store && (index.is_unique || !has_computed_column(&self.table_at(&path)?, index)) =>
+            {
+                self.add_index(&path, create, index)
+            }
             Some(Index { is_unique: true, .. }) => Err(rejection(
                 SqlState::FeatureNotSupported,
                 "CREATE UNIQUE INDEX is supported only on a table without a connector, from plan version 4",
