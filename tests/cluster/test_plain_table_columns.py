@@ -17,6 +17,8 @@ from harness.checks import until
 from harness.postgres_cluster import PostgresCluster
 from harness.postgres_drivers import connect, outcome
 
+pytestmark = pytest.mark.nightly
+
 UUID = "A0EEBC99-9C0B-4EF8-BB6D-6BB9BD380A11"
 
 # One statement per line.
@@ -234,7 +236,6 @@ def test_a_conflict_at_commit_changes_none_of_the_tables(host, db):
     assert outcome(db, "SELECT * FROM one") == []
 
 
-@pytest.mark.nightly
 def test_concurrent_sessions_leave_no_duplicate_and_no_orphan(host, db):
     def write(number: int) -> set[str]:
         rng = random.Random(number)
@@ -254,7 +255,6 @@ def test_concurrent_sessions_leave_no_duplicate_and_no_orphan(host, db):
         assert set().union(*pool.map(write, range(4))) <= {"INSERT 0 1", "DELETE 0", "DELETE 1", "23503", "23505"}
 
 
-@pytest.mark.nightly
 def test_the_clusters_shell_applies_the_rules(host, db):
     db.execute("CREATE TABLE lists (id serial PRIMARY KEY, n int, s text DEFAULT 'new'); CREATE TABLE items (list int REFERENCES lists)")
     done = host.command("jm0", "operate", "sql", "-e", "INSERT INTO lists (n) VALUES (7); INSERT INTO items VALUES (1); DELETE FROM lists")
@@ -277,7 +277,6 @@ def test_each_commit_advances_the_watermark_of_a_job(db):
     db.execute("DROP MATERIALIZED TABLE daily")
 
 
-@pytest.mark.nightly
 def test_kills_repeat_no_identity_value_and_split_no_transaction(host, db, parameters):
     args = parameters(rounds=(1, 8))
     stop = threading.Event()

@@ -175,7 +175,7 @@ def host(binary: str, module_directory: str) -> Iterator[PostgresCluster]:
 @pytest.mark.needs("postgres")
 @pytest.mark.parametrize(("scenario", "driver"), [
     (models, "psycopg"),
-    (frames, "psycopg2"),
+    pytest.param(frames, "psycopg2", marks=pytest.mark.nightly),
     pytest.param(models, "psycopg2", marks=pytest.mark.nightly),
     pytest.param(frames, "psycopg", marks=pytest.mark.nightly),
 ])

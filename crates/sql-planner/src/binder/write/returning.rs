@@ -7,7 +7,7 @@ use streamkeeper_types::schema::Field;
 use super::{BoundWrite, Result};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
-use crate::error::SqlError;
+use crate::error::{ErrorKind, SqlError};
 use crate::expr::ScalarExpr;
 use crate::expr::postgres::{PgType, Target, cast_to};
 use crate::parser::{column_name, folded};
@@ -93,6 +93,8 @@ impl Binder<'_> {
         }
         self.with_returning(write, name, alias, items).map_err(|error| match error.state() {
             Some(SqlState::UndefinedColumn | SqlState::UndefinedTable) => unsupported(),
+            // The error for an unknown qualifier has no SQLSTATE.
+            None if error.kind == ErrorKind::Validation => unsupported(),
             _ => error,
         })
     }
