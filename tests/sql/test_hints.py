@@ -1,5 +1,7 @@
 """The advice in an error or a warning works when it is followed."""
 
+import contextlib
+import os
 import subprocess
 from pathlib import Path
 
@@ -101,14 +103,28 @@ def test_init_script_and_waiting_query(cluster, cleanup, directory):
     assert "+I[7]" in log.read_text()
 
 
-def test_list_names_plain_tables_and_hides_their_jobs(cluster):
+def list_on_terminal(cluster, *options):
+    reader, terminal = os.openpty()
+    output = b""
+    with subprocess.Popen([cluster.binary, "list", *options, "-m", f"127.0.0.1:{cluster.port}"], stdout=terminal) as process:
+        os.close(terminal)
+        # Linux reports the end of a terminal's output as an error.
+        with open(reader, "rb", buffering=0) as screen, contextlib.suppress(OSError):
+            while chunk := screen.read(4096):
+                output += chunk
+    assert process.returncode == 0
+    return output.decode()
+
+
+def test_list_names_plain_tables_and_hides_their_jobs_on_a_terminal(cluster):
     cluster.cli("run", "-e", "CREATE TABLE rates (n INT); INSERT INTO rates VALUES (1)")
     [table] = cluster.get("/v1/streamkeeper/tables")["tables"]
-    jobs, plain_tables = cluster.cli("list").split("PLAIN TABLE")
+    jobs, plain_tables = list_on_terminal(cluster).split("PLAIN TABLE")
     assert "rates" not in jobs
     assert table["jobid"] in plain_tables
 
     cluster.cli("run", "-e", "DROP TABLE rates")
     until("the table's job ends", lambda: cluster.get(f"/jobs/{table['jobid']}/status")["status"] == "CANCELED")
-    assert table["jobid"] not in cluster.cli("list")
-    assert table["jobid"] in cluster.cli("list", "--all")
+    assert table["jobid"] not in list_on_terminal(cluster)
+    assert table["jobid"] in list_on_terminal(cluster, "--all")
+    assert table["jobid"] in cluster.cli("list")

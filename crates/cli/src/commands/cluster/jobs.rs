@@ -1,6 +1,7 @@
 //! The commands `streamkeeper list`, `info` and `cancel`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
@@ -24,7 +25,7 @@ pub(crate) struct ListArgs {
     /// Show only jobs that have not ended.
     #[arg(short, long)]
     running: bool,
-    /// Also show the jobs that hold the rows of plain tables, as --json does.
+    /// Show the jobs of plain tables on a terminal too. Other output always has them.
     #[arg(short, long)]
     all: bool,
 }
@@ -72,7 +73,8 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
     };
     let problems: BTreeMap<String, Vec<String>> = array_field(&details, "jobs").map(problems_of).collect();
 
-    if !args.all {
+    // Scripts may look up these jobs in the output.
+    if !args.all && std::io::stdout().is_terminal() {
         let hidden = array_field(&details, "jobs").filter(|job| job["is_plain_table"] == true);
         let hidden: BTreeSet<&str> = hidden.map(|job| str_field(job, "jobid")).collect();
         jobs.retain(|job| !hidden.contains(str_field(job, "jid")));
