@@ -9,6 +9,7 @@ import collections
 import itertools
 import json
 import re
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -16,16 +17,23 @@ import pytest
 from harness.binlog_server import APPEND, MYSQL, BinlogServer
 from harness.job import KEYS, Job, wait_for
 from harness.runner import SqlRunner, with_clause
-from harness.values.databases import HOST_ZONE, MySqlValues, PostgresValues, Zones
+from harness.values.databases import HOST_ZONE, MySqlValues, PostgresArrays, PostgresValues, Zones
 from harness.values.oracle import EQUAL, ROUNDED, WRONG, compare
-from harness.values.types import DECLARED, TEMPORAL, never_fits
+from harness.values.types import ARRAYS, DECLARED, TEMPORAL, Type, never_fits
 
 NAMES = (f"t{n}" for n in itertools.count())
 EAST = Zones("+08:00", "America/New_York")
 ZONES = [EAST, Zones(HOST_ZONE, "Asia/Kathmandu", HOST_ZONE), Zones("-03:30", "UTC", "America/New_York")]
 SAMPLE = [kind for kind in DECLARED if kind.name in ("DECIMAL(10, 2)", "STRING", "TIMESTAMP_LTZ(6)")]
 MATRIX = [pytest.param(ZONES[1], SAMPLE, id="sample"), *(pytest.param(zones, DECLARED, id=zones.server, marks=pytest.mark.nightly) for zones in ZONES)]
+ARRAY_MATRIX = [pytest.param(EAST, [kind for kind in ARRAYS if kind.family == "text"], id="sample"),
+                *(pytest.param(zones, ARRAYS, id=zones.server, marks=pytest.mark.nightly) for zones in ZONES)]
 REJECTED = ("rejected",)
+
+
+@pytest.fixture(scope="module")
+def postgres_values(postgres):
+    return PostgresValues(postgres)
 
 
 @pytest.fixture(scope="module", params=[
@@ -33,7 +41,7 @@ REJECTED = ("rejected",)
     pytest.param("mysql", marks=MYSQL)])
 def database(request, module_directory):
     if request.param == "postgres":
-        yield PostgresValues(request.getfixturevalue("postgres"))
+        yield request.getfixturevalue("postgres_values")
         return
     server = BinlogServer(request.param, f"{module_directory}/{request.param}")
     try:
@@ -58,7 +66,7 @@ class Table:
         self.database, self.types, self.name = database, types, next(NAMES)
         self.cells = [(at, value) for at, stored in enumerate(types) for value in values(stored)]
         self.columns = [f"c{at}" for at in range(len(types))]
-        database.run(f"CREATE TABLE {self.name} (id int PRIMARY KEY, {', '.join(f'c{at} {stored.name} NULL' for at, stored in enumerate(types))})")
+        database.run(f"CREATE TABLE {self.name} (id int PRIMARY KEY, {', '.join(f'c{at} {database.column_type(stored)} NULL' for at, stored in enumerate(types))})")
 
     def fill(self):
         inserts = (f"INSERT INTO {self.name} (id, c{at}) VALUES ({row}, {self.database.literal(value, self.types[at])});"
@@ -113,6 +121,8 @@ class Files:
 
 
 def from_json(value, kind):
+    if kind in ARRAYS:
+        value = value[0] if value and value[1:] == [None] else None
     if isinstance(value, bool):
         return str(value).lower()
     return base64.b64decode(value) if kind.family == "bytes" and value is not None else value
@@ -120,8 +130,10 @@ def from_json(value, kind):
 
 def to_json(value, kind):
     if kind.family == "bytes":
-        return base64.b64encode(value).decode()
-    return f"{value}Z" if kind.family == "instant" else value
+        value = base64.b64encode(value).decode()
+    if kind.family == "instant":
+        value = f"{value}Z"
+    return [value, None] if kind in ARRAYS else value
 
 
 def read_script(files, table, kinds, options, is_lookup=False):
@@ -156,8 +168,20 @@ class Report:
             pytest.fail("\n".join(self.problems), pytrace=False)
 
 
-@pytest.mark.parametrize(("zones", "kinds"), MATRIX)
-def test_scan_lookup_snapshot_and_log_read_equal_values(binary, directory, cleanup, database, zones, kinds):
+def read_with_cdc(runner, directory, cleanup, table, kinds, log_start):
+    paths = {path: Files(directory) for path in ("snapshot", "log")}
+    options = table.database.cdc(table.name) | APPEND
+    runner.succeeds(read_script(paths["snapshot"], table, kinds, options | {"scan.startup.mode": "snapshot"}))
+    script = read_script(paths["log"], table, kinds, options | log_start)
+    job = Job(runner.binary, runner.preamble + KEYS.format(directory=directory) + script, directory)
+    cleanup.callback(job.kill)
+    job.start()
+    wait_for(lambda: len(paths["log"].rows("*")) >= len(kinds) * len(table.cells), "the log has every value", job)
+    job.kill()
+    return paths
+
+
+def check_reads(binary, directory, cleanup, database, zones, kinds):
     runner = runner_in(zones, binary, database)
     table = Table(database, [stored for stored in database.types if kinds is DECLARED or "gbk" not in stored.name])
     log_start = database.start_log(table.name)
@@ -174,16 +198,8 @@ def test_scan_lookup_snapshot_and_log_read_equal_values(binary, directory, clean
             outcome = "rejected" if found is REJECTED else compare(value, stored, found, kind, database.zone_of(stored))
             report.add(f"{stored.name} {value!r} as {kind.name} is {found!r}", outcome, f"`c{at}` of type" in warnings, stored.fitting == kind.name)
 
-    paths = {path: Files(directory) for path in ("lookup", "snapshot", "log")}
+    paths = {"lookup": Files(directory)} | read_with_cdc(runner, directory, cleanup, table, kinds, log_start)
     runner.succeeds(read_script(paths["lookup"], table, kinds, database.jdbc(table.name), is_lookup=True))
-    runner.succeeds(read_script(paths["snapshot"], table, kinds, database.cdc(table.name) | APPEND | {"scan.startup.mode": "snapshot"}))
-    script = read_script(paths["log"], table, kinds, database.cdc(table.name) | APPEND | log_start)
-    job = Job(binary, runner.preamble + KEYS.format(directory=directory) + script, directory)
-    cleanup.callback(job.kill)
-    job.start()
-    wait_for(lambda: len(paths["log"].rows("*")) >= len(kinds) * len(table.cells), "the log has every value", job)
-    job.kill()
-
     for path, files in paths.items():
         for kind, scanned, results in zip(kinds, scans, read_results(files, table, kinds), strict=True):
             report.problems += [f"{table.types[at].name} {value!r} as {kind.name}: the {path} has {results.get(row)!r}, the scan {scanned.get(row)!r}"
@@ -191,14 +207,13 @@ def test_scan_lookup_snapshot_and_log_read_equal_values(binary, directory, clean
     report.check()
 
 
-@pytest.mark.parametrize(("zones", "kinds"), MATRIX)
-def test_sink_writes_equal_values(binary, directory, database, zones, kinds):
+def check_writes(binary, directory, database, zones, kinds):
     runner = runner_in(zones, binary, database)
     report = Report()
     for kind in kinds:
         types = [stored for stored in database.types if not never_fits(kind, stored)]
         if zones != EAST:
-            types = [stored for stored in types if stored.family in TEMPORAL or kind.family in TEMPORAL or stored.fitting == kind.name != "STRING"]
+            types = [stored for stored in types if stored.family in TEMPORAL or kind.family in TEMPORAL or (stored.fitting == kind.name and kind.family != "text")]
         table = Table(database, types, lambda _, kind=kind: kind.values)
         files = Files(directory)
         rows = [{"id": row, f"c{at}": to_json(value, kind)} for row, (at, value) in enumerate(table.cells)]
@@ -211,6 +226,81 @@ def test_sink_writes_equal_values(binary, directory, database, zones, kinds):
             outcome = "rejected" if found is REJECTED else compare(value, kind, found, stored, database.zone_of(stored))
             report.add(f"{kind.name} {value!r} in {stored.name} is {found!r}", outcome, f"`c{at}` of type" in warnings)
     report.check()
+
+
+@pytest.mark.parametrize(("zones", "kinds"), MATRIX)
+def test_scan_lookup_snapshot_and_log_read_equal_values(binary, directory, cleanup, database, zones, kinds):
+    check_reads(binary, directory, cleanup, database, zones, kinds)
+
+
+@pytest.mark.parametrize(("zones", "kinds"), MATRIX)
+def test_sink_writes_equal_values(binary, directory, database, zones, kinds):
+    check_writes(binary, directory, database, zones, kinds)
+
+
+@pytest.mark.parametrize(("zones", "kinds"), ARRAY_MATRIX)
+def test_array_elements_are_read_as_equal_values(binary, directory, cleanup, postgres_values, zones, kinds):
+    check_reads(binary, directory, cleanup, PostgresArrays(postgres_values), zones, kinds)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("zones", ZONES, ids=lambda zones: zones.server)
+def test_array_elements_are_written_as_equal_values(binary, directory, postgres_values, zones):
+    check_writes(binary, directory, PostgresArrays(postgres_values), zones, ARRAYS)
+
+
+@pytest.mark.nightly
+def test_array_rejects_values_of_another_shape(binary, directory, cleanup, database):
+    runner = runner_in(EAST, binary, database)
+    kinds = [Type("ARRAY<STRING>", "list", [])]
+    if isinstance(database, PostgresValues):
+        cases = {"int[]": {"{}": [], "{1,2}": ["1", "2"], "{{1},{2}}": REJECTED}, "int": {"1": REJECTED}, "text": {"a,b": REJECTED},
+                 "jsonb": {"[1]": REJECTED, '{"a": 1}': REJECTED}}
+    else:
+        cases = {"set('a', 'b')": {"": [], "a,b": ["a", "b"]}, "int": {"1": REJECTED}, "text": {"a,b": REJECTED}, "json": {"[1]": REJECTED}}
+    table = Table(database, [Type(name, "notation", list(values)) for name, values in cases.items()])
+    log_start = database.start_log(table.name)
+    table.fill()
+
+    paths = read_with_cdc(runner, directory, cleanup, table, kinds, log_start)
+    scan = Files(directory)
+    script = read_script(scan, table, kinds, database.jdbc(table.name))
+    if isinstance(database, PostgresValues):
+        runner.succeeds(script)
+        paths["scan"] = scan
+    else:
+        runner.fails(script, "does not support column `c0`")
+
+    expected = dict(enumerate(result for values in cases.values() for result in values.values()))
+    for path, files in paths.items():
+        assert read_results(files, table, kinds) == [expected], path
+
+
+def test_array_of_boxes_is_not_split_at_commas(binary, postgres_values):
+    runner = runner_in(EAST, binary, postgres_values)
+    table = Table(postgres_values, [Type("box[]", "notation", ["{(1,1),(0,0);(2,2),(0,0)}"])])
+    table.fill()
+
+    query = "SELECT c0[2] FROM t"
+    assert "(2,2),(0,0)" in runner.succeeds(declare("t", "c0 ARRAY<STRING>", postgres_values.jdbc(table.name)) + query).stdout
+    for start in {"scan.startup.mode": "snapshot"}, postgres_values.start_log(table.name):
+        runner.fails(declare("t", "c0 ARRAY<STRING>", postgres_values.cdc(table.name) | APPEND | start) + query, "column `c0`")
+
+
+def test_number_in_json_is_unchanged_or_has_a_warning(binary, database):
+    runner = runner_in(EAST, binary, database)
+    numbers = [2**64 - 1, 2**64, -2**63, -2**63 - 1, 10**30 + 1, "0.10", "-1.5E+3", "0.30000000000000004", "0.30000000000000001",
+               "9007199254740993.0", "1e-400", f'"\\"{10**30 + 1}"']
+    documents = [f'{{"a\\\\": [true, {{"b": {number}}}]}}' for number in numbers]
+    table = Table(database, [Type("json", "notation", [document]) for document in documents])
+    inserts = (f"INSERT INTO t (id, c{at}) VALUES ({at}, '{document}');" for at, document in table.cells)
+    columns = table.declared_as(Type("STRING", "text", []))
+    warnings = runner.succeeds(declare("t", columns, database.jdbc(table.name)) + statement_set(inserts)).stderr
+
+    stored = table.fetch()
+    for at, document in table.cells:
+        is_changed = json.loads(stored[at], parse_float=Decimal) != json.loads(document, parse_float=Decimal)
+        assert (f"`c{at}` of type" in warnings) == is_changed, (document, stored[at])
 
 
 @pytest.mark.parametrize("zones", [Zones(HOST_ZONE, "UTC"), *(pytest.param(zones, marks=pytest.mark.nightly) for zones in ZONES)])

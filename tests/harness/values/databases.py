@@ -2,7 +2,7 @@
 
 import json
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, tzinfo
 from fractions import Fraction
 from zoneinfo import ZoneInfo
@@ -47,6 +47,9 @@ class PostgresValues:
     def zone_of(self, stored: Type) -> tzinfo:
         return UTC
 
+    def column_type(self, stored: Type) -> str:
+        return stored.name
+
     def literal(self, value: str | bytes, stored: Type) -> str:
         return f"'\\x{value.hex()}'" if isinstance(value, bytes) else "'" + value.replace("'", "''") + "'"
 
@@ -69,6 +72,24 @@ class PostgresValues:
         return {"scan.startup.mode": "committed-offset", "debezium.publication.name": table}
 
 
+class PostgresArrays(PostgresValues):
+    """Stores each value as the first element of an array, whose second element is NULL. CDC rejects `box[]`, which has its own test."""
+
+    def __init__(self, scalars: PostgresValues) -> None:
+        self.server = scalars.server
+        self.types = [replace(stored, fitting=f"ARRAY<{stored.fitting}>") for stored in scalars.types if not stored.name.endswith(("[]", "box"))]
+
+    def column_type(self, stored: Type) -> str:
+        return f"{stored.name}[]"
+
+    def literal(self, value: str | bytes, stored: Type) -> str:
+        return f"ARRAY[{super().literal(value, stored)}, NULL]::{stored.name}[]"
+
+    def text_sql(self, column: str, stored: Type) -> str:
+        element = super().text_sql(f"{column}[1]", stored)
+        return f"CASE WHEN array_dims({column}) = '[1:2]' AND num_nulls({column}[2]) = 1 THEN {element} END"
+
+
 class MySqlValues:
     def __init__(self, server: BinlogServer) -> None:
         self.server = server
@@ -89,6 +110,9 @@ class MySqlValues:
             return UTC
         name = self.zones.configured or self.zones.server
         return ZoneInfo(name) if "/" in name else datetime.strptime(name, "%z").tzinfo
+
+    def column_type(self, stored: Type) -> str:
+        return stored.name
 
     def literal(self, value: str | bytes, stored: Type) -> str:
         if isinstance(value, bytes):

@@ -3,7 +3,7 @@
 A value is the text that the server prints in UTC with its default settings, or bytes.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True)
@@ -53,6 +53,8 @@ DECLARED = [
     Type("TIMESTAMP(9)", "timestamp", ["2024-02-29 10:00:00.123456789"], digits=9),
     Type("TIMESTAMP_LTZ(6)", "instant", [*INSTANTS, "1969-12-31 23:00:00", "2038-01-19 05:00:00"], digits=6),
 ]
+# An array has the family and the values of its element type.
+ARRAYS = [replace(kind, name=f"ARRAY<{kind.name}>") for kind in DECLARED]
 
 COMMON = [
     integer("smallint", 16, "SMALLINT"), integer("int", 32, "INT"), integer("bigint", 64, "BIGINT"),
