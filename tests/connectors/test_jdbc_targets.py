@@ -45,6 +45,14 @@ def server(request, module_directory, postgres):
         yield server
 
 
+def start_cluster(binary, directory, cleanup, slots=1):
+    cluster = Cluster(binary, f"keeper:{binary}", f"{directory}/cluster", job_managers=1, task_managers=3, slots=slots, session_ms=10000)
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+    return cluster
+
+
 def table(server, name, columns=""):
     return f"CREATE TABLE {name} {columns} {with_clause(jdbc_options(server, name))};"
 
@@ -57,11 +65,11 @@ def changes(directory, name, events):
     return f"CREATE TABLE {name}_log {with_clause(options)} LIKE {name} (EXCLUDING OPTIONS);"
 
 
-def cdc(server, name):
+def cdc(server, name, mode="snapshot"):
     options = {"connector": "postgres-cdc", "username": "postgres", "database-name": "postgres", "schema-name": "public", "slot.name": name}
     if isinstance(server, BinlogServer):
         options = {"connector": "mysql-cdc", "username": "cdc", "database-name": "shop"}
-    options |= {"hostname": "127.0.0.1", "port": server.port, "password": "secret", "table-name": name, "scan.startup.mode": "snapshot"}
+    options |= {"hostname": "127.0.0.1", "port": server.port, "password": "secret", "table-name": name, "scan.startup.mode": mode}
     return f"CREATE TABLE {name} {with_clause(options)};"
 
 
@@ -151,6 +159,87 @@ def test_random_pipelines(parameters, directory, postgres, server):
     Round(args.binary, directory, postgres, ConstrainedSink, server).check(args.seeds)
 
 
+class Hierarchy:
+    """Mirrors three tables, in which row n refers to row n + 1 of the table before. Only the copies have foreign keys."""
+
+    def __init__(self, source, target, cleanup, action="CASCADE", is_cyclic=False):
+        self.target = target
+        self.sources = list(itertools.islice(NAMES, 3))
+        self.copies = [f"{name}_copy" for name in self.sources]
+        self.script = ""
+        for name, copy in zip(self.sources, self.copies, strict=True):
+            source.ask(f"""CREATE TABLE {name} (id int PRIMARY KEY, p int); ALTER TABLE {name} REPLICA IDENTITY FULL;
+                INSERT INTO {name} SELECT n, (n + 1) % 20 FROM generate_series(0, 19) AS n""")
+            target.ask(f"CREATE TABLE {copy} (id int PRIMARY KEY, p int)")
+            self.script += cdc(source, name, "initial") + table(target, copy)
+        for at in range(0 if is_cyclic else 1, 3):
+            target.ask(f"ALTER TABLE {self.copies[at]} ADD FOREIGN KEY (p) REFERENCES {self.copies[at - 1]} (id) ON DELETE {action}")
+        self.script += f"EXECUTE STATEMENT SET BEGIN {' '.join(f'INSERT INTO {name}_copy TABLE {name};' for name in self.sources)} END;"
+        cleanup.callback(source.ask_anyway, "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active")
+
+    def counts(self):
+        counts = ", ".join(f"(SELECT COUNT(p) FROM {copy})" for copy in self.copies)
+        return [int(count) for count in self.target.ask(f"SELECT CONCAT_WS(' ', {counts})")[0].split()]
+
+    def wait_for_counts(self, *counts):
+        until(f"the copies have {counts} rows", lambda: self.counts() == list(counts), 90)
+
+
+def test_late_changes_lose_no_row_to_a_cascade(binary, directory, cleanup, postgres):
+    tables = Hierarchy(postgres, postgres, cleanup)
+    parent, child, _ = tables.sources
+    job = Job(binary, f"SET 'parallelism.default' = '2'; {tables.script}", directory)
+    job.command.remove("--quiet")
+    cleanup.callback(job.kill)
+    job.start()
+    tables.wait_for_counts(20, 20, 20)
+
+    postgres.ask(f"DELETE FROM {parent} WHERE id < 2; INSERT INTO {child} VALUES (20, 0)")
+    wait_for(lambda: "cascading delete waits" in Path(job.log).read_text() or tables.counts()[0] < 20, "the deletes have waited", job)
+    assert tables.counts()[2] == 20
+
+    # One parent's key is reused, and the other's child moves.
+    postgres.ask(f"INSERT INTO {parent} VALUES (0, 0); UPDATE {child} SET p = 2 WHERE p = 1")
+    tables.wait_for_counts(19, 21, 20)
+
+
+@pytest.mark.nightly
+def test_delete_cascades_at_a_checkpoint_also_after_a_restore(binary, directory, cleanup, postgres, server):
+    tables = Hierarchy(postgres, server, cleanup)
+    settings = f"{CHECKPOINTS} SET 'parallelism.default' = '2'; SET 'execution.checkpointing.dir' = '{directory}/checkpoints';"
+    job = Job(binary, settings + tables.script, directory)
+    cleanup.callback(job.kill)
+    for count in 20, 15:
+        job.start()
+        wait_for(job.has_checkpoint, "a checkpoint completes", job)
+        tables.wait_for_counts(count, count, count)
+        postgres.ask(f"DELETE FROM {tables.sources[0]} WHERE id >= {count - 5}")
+        tables.wait_for_counts(count - 5, count - 5, count - 5)
+        job.kill()
+
+
+@pytest.mark.nightly
+def test_cascade_across_processes_spares_the_rows_that_move(binary, directory, cleanup, postgres, server):
+    tables = Hierarchy(postgres, server, cleanup)
+    parent, child, _ = tables.sources
+    start_cluster(binary, directory, cleanup).submit(CHECKPOINTS + tables.script, "-p", "3")
+    tables.wait_for_counts(20, 20, 20)
+
+    postgres.ask(f"UPDATE {child} SET p = 0 WHERE id < 15; DELETE FROM {parent} WHERE id > 0")
+    until("the parents are deleted", lambda: tables.counts()[:2] == [1, 16], 90)
+    assert tables.counts() == [1, 16, 16]
+
+
+@pytest.mark.nightly
+def test_rows_refer_to_each_other_across_processes(binary, directory, cleanup, postgres, server):
+    tables = Hierarchy(postgres, server, cleanup, "RESTRICT", is_cyclic=True)
+    start_cluster(binary, directory, cleanup).submit(CHECKPOINTS + tables.script, "-p", "3")
+    tables.wait_for_counts(20, 20, 20)
+
+    postgres.ask(";".join(f"DELETE FROM {name}" for name in tables.sources))
+    until("the copies are empty", lambda: not any(server.ask(f"SELECT id FROM {copy}") for copy in tables.copies), 90)
+
+
 def converge(mirror, check_job):
     try:
         until("the copy equals its source", lambda: check_job() or not mirror.difference(), 90)
@@ -199,12 +288,9 @@ def test_random_mirrors_survive_crashes_and_resnapshots(parameters, directory, p
 @pytest.mark.nightly
 def test_random_mirrors_span_processes_and_backfill(parameters, directory, cleanup, postgres, server):
     args = parameters(seeds=("0..2", "0..10"))
-    cluster = Cluster(args.binary, f"keeper:{args.binary}", f"{directory}/cluster", job_managers=1, task_managers=3, slots=2, session_ms=10000)
-    cleanup.callback(cluster.stop_all)
-    cluster.start_all()
-    cluster.leading()
+    cluster = start_cluster(args.binary, directory, cleanup, slots=2)
     for seed in range(*map(int, args.seeds.split(".."))):
-        mirror = ConstrainedMirror(seed, postgres, server, has_cycles=False)
+        mirror = ConstrainedMirror(seed, postgres, server)
         print(f"--param seeds={seed}..{seed + 1}\n{mirror.ddl}")
         mirror.change(200)
         script = CHECKPOINTS + mirror.script()
@@ -213,7 +299,9 @@ def test_random_mirrors_span_processes_and_backfill(parameters, directory, clean
             mirror.change(100)
             converge(mirror, lambda job=job: not cluster.wait_running(job))
 
-        # The new query gives each row the unique value of another.
+        # The new query gives each row the unique value of another. Its keys differ, so no row may refer to them.
+        postgres.ask(f"UPDATE {mirror.name}_users SET parent = NULL")
+        converge(mirror, lambda job=job: not cluster.wait_running(job))
         Path(directory, "new.sql").write_text(script.replace("SELECT * FROM items", "SELECT id + 1, u, parent FROM items"))
         command = [args.binary, "upgrade", job, "--savepoint-dir", f"{directory}/savepoints",
                    "-f", f"{directory}/new.sql", "-m", f"127.0.0.1:{cluster.rest['jm0']}"]

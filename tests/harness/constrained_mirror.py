@@ -19,9 +19,9 @@ def jdbc_options(server: Any, table: str) -> dict[str, object]:
 
 
 class ConstrainedMirror:
-    """Each table refers to the one before it. With `has_cycles`, the first may refer to any."""
+    """Each table refers to the one before it. The first may refer to any."""
 
-    def __init__(self, seed: int, source: Postgres, target: Any, has_cycles: bool = True) -> None:
+    def __init__(self, seed: int, source: Postgres, target: Any) -> None:
         self.rng = rng = random.Random(seed)
         self.source = source
         self.target = target
@@ -31,7 +31,7 @@ class ConstrainedMirror:
         statements = []
         for table, data_type in self.types.items():
             statements.append(f"CREATE TABLE @{table} (id int PRIMARY KEY, u {data_type} {rng.choice(['', 'NOT NULL'])} UNIQUE, parent int)")
-        for table, parent in zip(TABLES, [rng.choice([None, *TABLES]) if has_cycles else None, *TABLES], strict=False):
+        for table, parent in zip(TABLES, [rng.choice([None, *TABLES]), *TABLES], strict=False):
             action = rng.choice(["NO ACTION", "RESTRICT", "CASCADE", "SET NULL"])
             if parent:
                 statements.append(f"ALTER TABLE @{table} ADD FOREIGN KEY (parent) REFERENCES @{parent} (id) ON DELETE {action}")
