@@ -23,6 +23,16 @@ impl bind::Scope for CaseInsensitive<'_> {
                 let whole_row = self.0.resolve(&[relation.clone(), Ident::new(WHOLE_ROW)]);
                 whole_row.map(|(row, _)| (row, 1)).map_err(|_| error)
             }
+            // In `database.schema.table.column`, the client's database and `public` are not names in the catalog.
+            (Err(error), [_, schema, _, _]) => {
+                let skipped = if schema.value == "public" { 2 } else { 1 };
+                let resolved = self
+                    .0
+                    .resolve(&parts[skipped..])
+                    .ok()
+                    .filter(|(_, consumed)| skipped + consumed == parts.len());
+                resolved.map(|(column, _)| (column, parts.len())).ok_or(error)
+            }
             // This column is not a ROW, so it has no fields. The first part must therefore name a relation of
             // an enclosing query.
             (Ok((column, 1)), [_, _, ..]) if !matches!(column.data_type().kind, TypeKind::Row(_)) => {
