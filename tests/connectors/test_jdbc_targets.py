@@ -204,6 +204,18 @@ def test_late_changes_lose_no_row_to_a_cascade(binary, directory, cleanup, postg
 
 
 @pytest.mark.nightly
+def test_delete_cascades_in_a_job_without_checkpoints(binary, directory, cleanup, postgres):
+    tables = Hierarchy(postgres, postgres, cleanup)
+    job = Job(binary, tables.script, directory)
+    cleanup.callback(job.kill)
+    job.start()
+    tables.wait_for_counts(20, 20, 20)
+
+    postgres.ask(f"DELETE FROM {tables.sources[0]} WHERE id >= 15")
+    tables.wait_for_counts(15, 15, 15)
+
+
+@pytest.mark.nightly
 def test_delete_cascades_at_a_checkpoint_also_after_a_restore(binary, directory, cleanup, postgres, server):
     tables = Hierarchy(postgres, server, cleanup)
     settings = f"{CHECKPOINTS} SET 'parallelism.default' = '2'; SET 'execution.checkpointing.dir' = '{directory}/checkpoints';"

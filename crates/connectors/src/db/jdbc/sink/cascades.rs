@@ -4,7 +4,8 @@
 //! later parent with the same key, or the input omits cascading actions. No timeout distinguishes these.
 //!
 //! Invariant: a delete cascades only at a *consistent cut*, where every subtask of the related tables has
-//! received all input before one boundary, and none after it.
+//! received all input before one boundary, and none after it. An unbounded job without checkpoints has no
+//! boundaries, so it cascades when its input pauses, or after a long wait.
 
 use std::time::Duration;
 
@@ -17,6 +18,11 @@ use super::rejection::MAX_QUERY_ROWS;
 
 /// The minimum wait of the first cascade after a restore. It is below the default timeout for deferred errors.
 const REPLAY_DELAY: Duration = Duration::from_secs(3);
+
+/// Without checkpoints, a pause of the whole group that is this long counts as a cut.
+const QUIET_PERIOD: Duration = Duration::from_secs(30);
+/// The longest wait of a cascade in a job without checkpoints.
+const MAX_WAIT: Duration = Duration::from_secs(600);
 
 impl LockedMember<'_> {
     /// Whether the subtask has changes to cascade at a consistent cut.
@@ -38,6 +44,17 @@ impl Group<'_> {
     /// Whether the subtasks in this process are at a consistent cut.
     pub(super) fn is_at_cut(&self, boundary: Boundary) -> bool {
         self.states().all(|state| !state.lags_behind(boundary) && !state.is_ahead_of(boundary))
+    }
+
+    /// Whether a cascade must proceed, because no checkpoint has arrived and none is to be expected.
+    pub(super) fn is_cascade_overdue(&self) -> bool {
+        if self.states().any(|state| state.barrier.is_some()) {
+            return false;
+        }
+
+        let is_quiet = !self.spans_processes() && self.idle_time() >= QUIET_PERIOD;
+        let mut cascading = self.waiting().filter(|waiting| waiting.awaits_cascade());
+        cascading.any(|waiting| is_quiet || waiting.since.elapsed() >= MAX_WAIT)
     }
 
     /// Whether a cascade could hit a row that waits to move to another parent, and destroy more than its change
@@ -79,7 +96,7 @@ impl Group<'_> {
         self.locked.iter().any(LockedMember::is_cascade_due)
     }
 
-    /// Writes the changes that await a cascade. All processes must be at a consistent cut.
+    /// Writes the changes that await a cascade. They must be at a consistent cut, or overdue.
     pub(super) fn cascade(&mut self) -> OperatorResult<()> {
         loop {
             self.mark_orphans();

@@ -118,6 +118,9 @@ impl SubtaskWriter {
         group.flush()?;
         if group.is_retry_due() {
             group.retry()?;
+            if group.is_cascade_overdue() {
+                group.cascade()?;
+            }
         }
         drop(group);
 
@@ -139,8 +142,9 @@ impl SubtaskWriter {
         {
             self.has_warned_of_cascade = true;
             notice::warn(format_args!(
-                "table {}: a cascading delete waits for the first checkpoint, because the child rows may still \
-                 change. If the job takes no checkpoints, set 'execution.checkpointing.interval'",
+                "table {}: a cascading delete waits for the first checkpoint or a pause of the input, because the \
+                 child rows may still change. If the job takes no checkpoints, set \
+                 'execution.checkpointing.interval'",
                 self.member.table
             ));
         }
