@@ -152,7 +152,8 @@ fn ending_a_job_evicts_the_oldest_results() {
             jobs.submit(&id, &spec(&id)).await.unwrap();
             leader.end_job_keeping(&id, &result(JobState::Finished, n), 3).await.unwrap();
         }
-        let retained = view.clone().wait_for(|view| view.jobs().count() == 3).await.unwrap();
+        let retained =
+            view.clone().wait_for(|view| view.job("j4").is_some() && view.jobs().count() == 3).await.unwrap();
         assert_eq!(retained.jobs().map(|(id, _)| id).collect::<Vec<_>>(), ["j3", "j4", "j5"]);
 
         // The next leader reloads the results. A result with an unexpected child znode cannot be evicted, but
@@ -169,7 +170,8 @@ fn ending_a_job_evicts_the_oldest_results() {
         zookeeper.delete(&extra_child, None).await.unwrap();
         jobs.submit("j7", &spec("j7")).await.unwrap();
         next.end_job_keeping("j7", &result(JobState::Failed, 7), 3).await.unwrap();
-        let retained = view.clone().wait_for(|view| view.jobs().count() == 3).await.unwrap();
+        let retained =
+            view.clone().wait_for(|view| view.job("j7").is_some() && view.jobs().count() == 3).await.unwrap();
         assert_eq!(retained.jobs().map(|(id, _)| id).collect::<Vec<_>>(), ["j5", "j6", "j7"]);
     });
 }
