@@ -13,6 +13,7 @@ mod names;
 mod parse;
 mod plan;
 mod referenced_tables;
+mod relation;
 mod run;
 mod store;
 mod tables;
@@ -22,14 +23,15 @@ mod value;
 
 #[doc(hidden)]
 pub use activity::Activity;
+pub use catalog::Catalog;
 #[doc(hidden)]
 pub use catalog::QueryInputs;
-pub use catalog::{Catalog, Column, Relation};
 pub use names::column_name;
 pub use parse::parse;
 #[doc(hidden)]
 pub use referenced_tables::user_tables;
 pub use referenced_tables::{ReferencedTables, reads};
+pub use relation::{Column, Relation};
 pub use types::Type;
 pub use value::{Value, parse_array};
 

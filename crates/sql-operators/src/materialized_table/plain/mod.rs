@@ -9,6 +9,7 @@
 //! - the shard's side: [`queue`] orders the writes (no I/O), [`session`] applies one, and [`source`] requests
 //!   its checkpoint; [`sequences`] numbers the rows of identity columns; [`local`]: a table without a job
 //! - [`prepared`]: a write of a transaction with several tables, until its outcome is known
+//! - [`recovery`]: completes such a write without its client
 //! - the client's side: [`changes`] holds the uncommitted rows, and [`transaction`] commits them, retrying on
 //!   failures; [`key_set`] finds and counts repeated keys
 
@@ -17,6 +18,7 @@ mod key_set;
 mod local;
 mod prepared;
 mod queue;
+mod recovery;
 mod sequences;
 mod session;
 mod source;
