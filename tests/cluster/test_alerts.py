@@ -42,6 +42,8 @@ AILING = {
         "zookeeper-refuses": SECOND,
         # So often the servers are asked.
         "zookeeper-quorum": SECOND,
+        # These depend on the machine that runs the test.
+        **{name: {"enabled": False} for name in ("memory", "checkpoint-disk")},
     },
     "settle": "2 s",
 }
