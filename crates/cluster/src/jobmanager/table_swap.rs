@@ -128,9 +128,11 @@ impl JobManagerHandle {
             let Change::Object { database, object, content: Some(content), version } = change else {
                 continue;
             };
-            let Some(request) = RefreshRequest::of(content).filter(|_| is_materialized(content)) else {
+            if !is_materialized(content) {
                 continue;
-            };
+            }
+            let Some(request) = RefreshRequest::of(content) else { continue };
+
             let starts_job = matches!(request.wish, RefreshAction::Create | RefreshAction::Refresh);
             let reads_changed_table =
                 self.input_tables(&request.spec).iter().any(|input| changed.contains(input));

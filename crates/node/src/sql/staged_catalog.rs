@@ -181,7 +181,11 @@ impl StagedCatalog {
     /// Passes an object's pending request for a job on to its next definition, unless that has its own.
     fn carry_pending_job(&self, name: &ObjectName, content: &mut CatalogObject) -> Result<(), String> {
         let Some(pending) = self.objects.get(name).and_then(StagedObject::pending_job) else { return Ok(()) };
-        match RefreshRequest::of(content).filter(|_| is_materialized(content)).map(|request| request.wish) {
+        if !is_materialized(content) {
+            return self.check_available(name);
+        }
+
+        match RefreshRequest::of(content).map(|request| request.wish) {
             Some(RefreshAction::Keep) => pending.attach(content),
             Some(RefreshAction::Create | RefreshAction::Refresh) => {}
             _ => return self.check_available(name),

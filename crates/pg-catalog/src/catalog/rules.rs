@@ -251,7 +251,7 @@ impl Catalog {
     pub(super) fn key_column_rows(&self, store: Store) -> Vec<Row> {
         let mut rows = Vec::new();
         for (_, constraint) in self.sorted_constraints() {
-            let parent = self.parent_of(constraint).filter(|_| store == Store::ReferencedColumns);
+            let parent = if store == Store::ReferencedColumns { self.parent_of(constraint) } else { None };
             let (table, columns) = parent.unwrap_or((constraint.table, constraint.columns()));
             let relation = &self.classes[&table].relation;
             for (number, column) in (1_i64..).zip(columns) {

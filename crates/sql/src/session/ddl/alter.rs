@@ -44,9 +44,10 @@ impl Session {
         operation: &AlterTable,
     ) -> Result<bool> {
         let path = self.catalog.path(name)?;
-        let is_partition =
-            matches!(operation, AlterTable::AddPartition { .. } | AlterTable::DropPartition { .. });
-        let Some(key) = self.plain_key(&path).filter(|_| !is_partition) else { return Ok(false) };
+        if matches!(operation, AlterTable::AddPartition { .. } | AlterTable::DropPartition { .. }) {
+            return Ok(false);
+        }
+        let Some(key) = self.plain_key(&path) else { return Ok(false) };
 
         let altered = self.atomically(|session| match operation {
             _ if session.request_restore(&key, operation)? => Ok(()),
@@ -207,7 +208,7 @@ impl Session {
     fn set_schema_comment(&mut self, name: &ObjectName, comment: Option<String>) -> Result<()> {
         let schema = self.find_schema(name)?;
         let database =
-            self.databases().remove(&schema.database).filter(|_| schema.catalog == DEFAULT_CATALOG);
+            if schema.catalog == DEFAULT_CATALOG { self.databases().remove(&schema.database) } else { None };
         let mut database = database.ok_or_else(|| unsupported("COMMENT ON SCHEMA in another catalog"))?;
         database.comment = comment;
         self.catalog.put_database(&schema.database, database);

@@ -217,8 +217,10 @@ impl Session {
         }
 
         // The copy has the transaction's writes, so only their lock remains.
-        let changes = transaction.take(&source.key).filter(|_| source.local.is_none());
-        self.plain.locks.extend(changes.map(TableLock::new));
+        let changes = transaction.take(&source.key);
+        if source.local.is_none() {
+            self.plain.locks.extend(changes.map(TableLock::new));
+        }
         if has_writes {
             self.plain.dropped_written_tables.push(source.key.clone());
         }
