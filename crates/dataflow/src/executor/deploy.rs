@@ -163,6 +163,7 @@ impl ExecutorLoop {
         let mailboxes: HashMap<Subtask, Arc<Mailbox>> =
             local_tasks.iter().map(|task| ((task.vertex, task.subtask), Arc::default())).collect();
         let mut ends = self.connect(deployment, &mailboxes)?;
+        let peers = self.connect_histories(deployment);
 
         // A restored queue replays a watermark that its sources have not reached again. An ordered gate would
         // backpressure these sources for being ahead, and could wait for them at the same time.
@@ -183,7 +184,7 @@ impl ExecutorLoop {
                 }
                 _ => Vec::new(),
             };
-            let mut errors = vertex.error_monitor(&self.setup.lineage, manifest.as_ref());
+            let mut errors = vertex.error_monitor(&self.setup.lineage, manifest.as_ref(), peers.clone());
             if !fence_stops.is_empty() && vertex.dead_letter_port.is_none() {
                 // The correction of a displaced row can arrive in another subtask.
                 errors.is_shared = true;

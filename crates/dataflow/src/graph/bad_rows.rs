@@ -6,6 +6,7 @@ use arrow::array::RecordBatch;
 
 use super::{JobGraph, Port, Vertex, VertexId, VertexPort};
 use crate::api::bad_rows::monitor::ErrorMonitor;
+use crate::api::bad_rows::peers::PeerHistories;
 use crate::api::bad_rows::{BadRowPolicy, Disposal};
 use crate::processing::output::dead_letter_port;
 use crate::snapshot::manifest::{Manifest, SKIPPED_ROWS_KEY};
@@ -37,10 +38,22 @@ impl JobGraph {
 }
 
 impl Vertex {
+    /// The uids of the vertex's sources that retain their latest rows for the positions of dead letters.
+    pub(crate) fn sources_with_history(&self) -> impl Iterator<Item = &String> {
+        let copied = self.bad_row_policies.iter().flat_map(|(_, policy)| &policy.copied_sources);
+        copied.filter(|source| source.columns.is_empty()).map(|source| &source.uid)
+    }
+
     /// Creates the monitor of a subtask that restores `manifest`.
-    pub(crate) fn error_monitor(&self, lineage: &str, manifest: Option<&Manifest>) -> ErrorMonitor {
+    pub(crate) fn error_monitor(
+        &self,
+        lineage: &str,
+        manifest: Option<&Manifest>,
+        peers: Option<Arc<PeerHistories>>,
+    ) -> ErrorMonitor {
         let had_dead_letters = manifest.is_some_and(|manifest| manifest.names.contains_key(SKIPPED_ROWS_KEY));
         let mut monitor = ErrorMonitor::new(had_dead_letters || self.dead_letter_port.is_some());
+        monitor.peers = peers;
         for (uid, policy) in &self.bad_row_policies {
             let operator = self.chain.iter().find(|operator| operator.uid == *uid);
             let name = operator.map_or(&self.name, |operator| &operator.name);

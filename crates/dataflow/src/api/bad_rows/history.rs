@@ -1,13 +1,14 @@
 //! Finds the source position of a copied row by its values, after an exchange or in a sink's buffer.
 //!
-//! The source retains its latest batches. A row has no match if it is older, or if another
-//! process has read it.
+//! The source retains its latest batches. A row has no match if it is older.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
 
 use arrow::array::{ArrayRef, RecordBatch, make_comparator};
 use arrow::compute::SortOptions;
+use serde::{Deserialize, Serialize};
 
 use super::position::{Position, PositionedBatch};
 use crate::base::sync::lock;
@@ -35,15 +36,40 @@ pub struct CopiedSource {
     pub is_identifying: bool,
 }
 
-/// The latest batches of a source's subtasks.
+impl CopiedSource {
+    /// The `values` of a row that are copies, under the source's column names. `None` if there are none.
+    fn copy_in(&self, values: &[ArrayRef]) -> Option<RecordBatch> {
+        let mut columns = Vec::new();
+        for (name, index) in &self.columns {
+            columns.push((name, Arc::clone(values.get(*index)?), true));
+        }
+        RecordBatch::try_from_iter_with_nullable(columns).ok()
+    }
+}
+
+/// A source row of which a bad row may be a copy.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Candidate {
+    position: Position,
+    /// The time since the source read it. Unlike a timestamp, it is comparable between processes.
+    age: Duration,
+}
+
+/// The latest batches of a source's subtasks in this process.
 #[derive(Default)]
 pub(super) struct SourceHistory(Mutex<RetainedBatches>);
 
 #[derive(Default)]
 struct RetainedBatches {
-    /// Each batch with its size, oldest first.
-    batches: VecDeque<(Arc<PositionedBatch>, usize)>,
+    /// Oldest first.
+    batches: VecDeque<RetainedBatch>,
     num_bytes: usize,
+}
+
+struct RetainedBatch {
+    batch: Arc<PositionedBatch>,
+    num_bytes: usize,
+    read_at: Instant,
 }
 
 impl SourceHistory {
@@ -63,52 +89,59 @@ impl SourceHistory {
 
         let mut retained = lock(&self.0);
         while retained.num_bytes > MAX_BYTES
-            && let Some((_, evicted_bytes)) = retained.batches.pop_front()
+            && let Some(evicted) = retained.batches.pop_front()
         {
-            retained.num_bytes -= evicted_bytes;
+            retained.num_bytes -= evicted.num_bytes;
         }
         retained.num_bytes += bytes;
-        retained.batches.push_back((batch, bytes));
+        retained.batches.push_back(RetainedBatch { batch, num_bytes: bytes, read_at: Instant::now() });
     }
 
-    /// The source rows of which `values` may be a copy. It stops at two, which make the position ambiguous.
-    fn candidates(&self, source: &CopiedSource, values: &[ArrayRef]) -> Vec<(Arc<PositionedBatch>, usize)> {
-        if source.columns.is_empty() {
-            return Vec::new();
-        }
-
+    /// The latest source rows that have the values of `copy`. It stops at two, which make the position ambiguous.
+    pub(super) fn candidates(&self, copy: &RecordBatch, is_identifying: bool) -> Vec<Candidate> {
+        let now = Instant::now();
         let retained = lock(&self.0);
-        let matches = retained.batches.iter().rev().flat_map(|(batch, _)| {
-            let rows = equal_rows(&batch.rows, source, values).into_iter().flatten();
-            rows.map(move |row| (Arc::clone(batch), row))
+        let matches = retained.batches.iter().rev().flat_map(|RetainedBatch { batch, read_at, .. }| {
+            equal_rows(&batch.rows, copy).into_iter().flatten().map(move |row| Candidate {
+                position: batch.position_of(row).map_or_else(|| batch.end(), Position::OfEqualRow),
+                age: now.saturating_duration_since(*read_at),
+            })
         });
-        matches.take(if source.is_identifying { 1 } else { 2 }).collect()
+        matches.take(if is_identifying { 1 } else { 2 }).collect()
     }
 }
 
-/// The position of the source row of which `values` are a copy, unless it is ambiguous.
+/// The position of the source row of which `values` are a copy, unless it is ambiguous. `of_peers` returns the
+/// candidates of the other processes, if they are known.
 pub(super) fn locate<'a>(
     sources: impl Iterator<Item = (&'a Arc<SourceHistory>, &'a CopiedSource)>,
     values: &[ArrayRef],
+    of_peers: impl Fn(&CopiedSource, &RecordBatch) -> Option<Vec<Candidate>>,
 ) -> Option<Position> {
-    let candidates = sources.flat_map(|(history, source)| history.candidates(source, values));
-    let mut positions = candidates
-        .map(|(batch, row)| batch.position_of(row).map_or_else(|| batch.end(), Position::OfEqualRow));
+    let mut positions = Vec::new();
+    for (history, source) in sources {
+        let Some(copy) = source.copy_in(values) else { continue };
+        let mut candidates = history.candidates(&copy, source.is_identifying);
+        candidates.extend(of_peers(source, &copy)?);
+        if source.is_identifying {
+            candidates.sort_by_key(|candidate| candidate.age);
+            candidates.truncate(1);
+        }
+        positions.extend(candidates.into_iter().map(|candidate| candidate.position));
+    }
 
-    let first = positions.next()?;
-    positions.all(|other| other == first).then_some(first)
+    let last = positions.pop()?;
+    positions.iter().all(|other| *other == last).then_some(last)
 }
 
-/// The indices of the rows that have these `values`, last first. `None` if they cannot be compared.
-fn equal_rows(
-    rows: &RecordBatch,
-    source: &CopiedSource,
-    values: &[ArrayRef],
-) -> Option<impl Iterator<Item = usize> + use<>> {
+/// The indices of the rows that have the values of `copy`, last first. `None` if they cannot be compared.
+fn equal_rows(rows: &RecordBatch, copy: &RecordBatch) -> Option<impl Iterator<Item = usize> + use<>> {
     let mut comparators = Vec::new();
-    for (name, index) in &source.columns {
-        let column = rows.column_by_name(name)?;
-        let value = values.get(*index).filter(|value| value.data_type() == column.data_type())?;
+    for (field, value) in copy.schema_ref().fields().iter().zip(copy.columns()) {
+        let column = rows.column_by_name(field.name())?;
+        if column.data_type() != value.data_type() || value.is_empty() {
+            return None;
+        }
         comparators.push(make_comparator(column, value, SortOptions::default()).ok()?);
     }
     Some(

@@ -10,7 +10,8 @@
 //! - [`monitor`]: the task's side, which supplies time and barriers, and collects the dead letters
 //! - [`collector`]: the bad rows of a reader outside a task
 //! - [`queue`]: the dead-letter queue of a single source table
-//! - [`letter`]: the columns of a dead letter; [`position`], [`history`]: the source position of a row
+//! - [`letter`]: the columns of a dead letter
+//! - [`position`], [`history`], [`peers`]: the source position of a row
 //!
 //! Invariants: a task with a pending error declines checkpoints, so pending errors are never stored. A dead
 //! letter precedes the barrier of the first completed checkpoint that covers its row.
@@ -20,6 +21,7 @@ mod history;
 mod ledger;
 mod letter;
 pub(crate) mod monitor;
+pub(crate) mod peers;
 mod position;
 mod queue;
 

@@ -9,6 +9,7 @@ use arrow::array::{ArrayRef, RecordBatch};
 use super::history::{self, SourceHistory};
 use super::ledger::Ledger;
 use super::letter::{Origin, to_batch};
+use super::peers::PeerHistories;
 use super::position::{Position, SourceBatch};
 use super::{BadRowPolicy, BadRows, CopiedSource, DEAD_LETTER_TABLE, Disposal};
 use crate::base::error::{OperatorError, OperatorResult};
@@ -36,6 +37,7 @@ pub(super) struct OperatorErrors {
     pub(super) source_batch: SourceBatch,
     /// The history of each of the policy's copied sources.
     pub(super) histories: Vec<Arc<SourceHistory>>,
+    peers: Option<Arc<PeerHistories>>,
     /// False only if the ledger is at rest, so that valid rows take no lock.
     is_active: AtomicBool,
     pub(super) state: Mutex<MonitorState>,
@@ -65,7 +67,12 @@ impl OperatorErrors {
     }
 
     pub(super) fn locate(&self, values: &[ArrayRef]) -> Position {
-        let in_history = || history::locate(self.histories.iter().zip(&self.policy.copied_sources), values);
+        let sources = self.histories.iter().zip(&self.policy.copied_sources);
+        let of_peers = |source: &CopiedSource, copy: &RecordBatch| match &self.peers {
+            Some(peers) => peers.candidates(source, copy),
+            None => Some(Vec::new()),
+        };
+        let in_history = || history::locate(sources, values, of_peers);
         self.source_batch.locate(values).or_else(in_history).unwrap_or_else(|| self.source_batch.end())
     }
 
@@ -147,6 +154,8 @@ pub(crate) struct ErrorMonitor {
     pub(crate) may_have_skipped_rows: bool,
     /// Whether other subtasks use this monitor too, and can cancel its errors.
     pub(crate) is_shared: bool,
+    /// The job's other processes, for the operators that are added later.
+    pub(crate) peers: Option<Arc<PeerHistories>>,
 }
 
 impl ErrorMonitor {
@@ -169,6 +178,7 @@ impl ErrorMonitor {
             name: name.to_owned(),
             may_have_skipped_rows: self.may_have_skipped_rows && policy.disposal != Disposal::Fail,
             histories: policy.copied_sources.iter().map(history_of).collect(),
+            peers: self.peers.clone(),
             policy,
             source_batch: self.source_batch.clone(),
             is_active: AtomicBool::new(false),

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::datatypes::DataType;
+use serde::{Deserialize, Serialize};
 
 use crate::base::sync::lock;
 
@@ -77,7 +78,7 @@ impl RowNumbers {
     }
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Position {
     Exact(String),
     /// The position of a source row with the same values. A replay may find another, or none.
