@@ -9,6 +9,9 @@ use streamkeeper_dataflow::table_status::TableStatus;
 /// The key of a pipeline's definition in its spec's details. The secrets in it are encrypted.
 pub const PIPELINE: &str = "pipeline";
 
+/// A version has failed if it restarts this often before its first checkpoint.
+pub const MAX_FAILED_STARTS: u32 = 3;
+
 /// Why a pipeline is compared with its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RevisionCause {
@@ -28,6 +31,10 @@ pub struct PipelineJob<'a> {
     pub definition: Value,
     /// The status of the source tables, unless the job has ended.
     pub tables: Option<Vec<TableStatus>>,
+    /// Whether this version has completed a checkpoint.
+    pub has_checkpoint: bool,
+    /// The latest version and its error, if it has failed before its first checkpoint.
+    pub failed_version: Option<(JobSpec, String)>,
 }
 
 /// What the leader must do with a pipeline job.

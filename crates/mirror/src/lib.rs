@@ -17,7 +17,9 @@ mod schema;
 mod systems;
 mod types;
 
-pub use controller::{Controller, JobObservation, Rereads, Revision, printable_script, short_name};
+pub use controller::{
+    Controller, FailedVersion, JobObservation, Rereads, Revision, printable_script, short_name,
+};
 pub use definition::{Definition, SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE, UrlPipeline};
 pub use error::{Error, ErrorKind};
 pub use expansion::state::State;

@@ -14,7 +14,7 @@ use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
 use streamkeeper_dataflow::table_status::TableStatus;
 
 use super::backfill::BackfillScope;
-use super::documents::desired::{UpgradeRequest, UpgradeState, last_upgrade};
+use super::documents::desired::{UpgradeRequest, UpgradeState, last_upgrade, upgrade_request};
 use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
 use super::view::JobView;
@@ -22,7 +22,9 @@ use crate::error::{Error, Result};
 use crate::job_id::JobId;
 use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
-use crate::pipeline::{PIPELINE, PipelineAction, PipelineController, PipelineJob, RevisionCause};
+use crate::pipeline::{
+    MAX_FAILED_STARTS, PIPELINE, PipelineAction, PipelineController, PipelineJob, RevisionCause,
+};
 use crate::plan_version::{PLAN_DECISIONS, generations};
 use crate::sealed::open_pipeline;
 use crate::spec_details::set_detail;
@@ -60,6 +62,11 @@ fn needs_controller(job: &Job) -> bool {
 pub(crate) fn source_tables(job: &JobView) -> Vec<TableStatus> {
     let metrics = job.vertices.iter().flat_map(|vertex| &vertex.subtasks).flat_map(|subtask| &subtask.own);
     TableStatus::from_metrics(metrics.map(|(name, value)| (name.as_str(), *value)))
+}
+
+fn has_checkpoint(job: &JobView) -> bool {
+    job.history.completed > 0
+        || job.upgrade.as_ref().is_some_and(|last| last.state == UpgradeState::Completed)
 }
 
 impl PipelineSupervisor {
@@ -222,9 +229,32 @@ impl JobManagerHandle {
         spec: &JobSpec,
         cause: RevisionCause,
     ) -> Result<PipelineAction> {
-        let tables = self.job(job)?.filter(|view| !view.state.is_terminal()).map(|view| source_tables(&view));
-        let current = PipelineJob { spec, definition: open_pipeline(spec), tables };
+        let view = self.job(job)?;
+        let view = view.as_ref();
+        let current = PipelineJob {
+            spec,
+            definition: open_pipeline(spec),
+            tables: view.filter(|view| !view.state.is_terminal()).map(source_tables),
+            has_checkpoint: view.is_some_and(has_checkpoint),
+            failed_version: view.map_or(Ok(None), |view| self.failed_version(view, spec))?,
+        };
         controller.revise(&current, cause).map_err(|reason| invalid(spec, reason))
+    }
+
+    /// The version that was rolled back, or the first version of a resumed job, which has none to roll back to.
+    fn failed_version(&self, view: &JobView, spec: &JobSpec) -> Result<Option<(JobSpec, String)>> {
+        if let Some(last) = view.upgrade.as_ref().filter(|last| last.state == UpgradeState::RolledBack) {
+            let jobs = self.job_documents()?;
+            let desired = jobs.as_ref().and_then(|jobs| jobs.job(&view.id)?.desired.as_ref());
+            let request = desired.and_then(|desired| upgrade_request(&desired.value));
+            return Ok(request.map(|request| request.spec).zip(last.reason.clone()));
+        }
+
+        if has_checkpoint(view) || (view.state != JobState::Failed && view.restarts < MAX_FAILED_STARTS) {
+            return Ok(None);
+        }
+        let last_failure = view.failures.entries.back().map(|failure| &failure.message);
+        Ok(last_failure.or(view.error.as_ref()).map(|cause| (spec.clone(), cause.clone())))
     }
 
     fn is_upgrading(&self, job: JobId) -> Result<bool> {

@@ -51,6 +51,15 @@ pub enum Rereads {
     All,
 }
 
+/// A version of the job that has failed for good, or repeatedly, before its first checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedVersion {
+    /// The version's state. After a rollback, it is not that of the job.
+    pub state: State,
+    /// The last error.
+    pub cause: String,
+}
+
 /// What the caller knows about the pipeline's job.
 #[derive(Debug, Clone, Default)]
 pub struct JobObservation {
@@ -60,6 +69,10 @@ pub struct JobObservation {
     pub suspended_tables: BTreeSet<String>,
     /// The names of the CDC tables whose snapshot is incomplete.
     pub snapshot_tables: BTreeSet<String>,
+    /// Whether the job's current version has completed a checkpoint.
+    pub has_checkpoint: bool,
+    /// The latest version, if it has failed.
+    pub failed_version: Option<FailedVersion>,
     /// The user's request.
     pub rereads: Rereads,
 }
@@ -75,7 +88,7 @@ impl JobObservation {
             is_running: true,
             suspended_tables: names_in(TablePhase::Suspended),
             snapshot_tables: names_in(TablePhase::Snapshot),
-            rereads: Rereads::None,
+            ..Self::default()
         }
     }
 }
@@ -99,6 +112,7 @@ pub struct Revision {
 struct SettledStep {
     tables: Vec<SourceTable>,
     state: State,
+    failed_version: Option<FailedVersion>,
     at: Instant,
 }
 
@@ -169,6 +183,7 @@ impl Controller {
         let is_settled = self.settled.as_ref().is_some_and(|last| {
             last.tables == tables
                 && last.state == *state
+                && last.failed_version == job.failed_version
                 && (self.problems.is_empty() || last.at.elapsed() < RETRY_INTERVAL)
         });
         if is_quiet && is_settled {
@@ -181,7 +196,12 @@ impl Controller {
         let revision =
             self.reconcile(&tables, Some(state), job, may_wait)?.filter(|next| next.state != *state);
         if revision.is_none() && self.waiting_since.is_none() {
-            self.settled = Some(SettledStep { tables, state: state.clone(), at: Instant::now() });
+            self.settled = Some(SettledStep {
+                tables,
+                state: state.clone(),
+                failed_version: job.failed_version.clone(),
+                at: Instant::now(),
+            });
         }
         Ok(revision)
     }

@@ -9,8 +9,9 @@ use super::{JobObservation, Rereads, Revision, describe, no_tables_error};
 use crate::definition::{Definition, SchemaChangeBehavior};
 use crate::error::{Error, ErrorKind, Result};
 use crate::expansion::alteration::{StoredColumn, alterations};
+use crate::expansion::rereads::{PendingRereads, Queries};
 use crate::expansion::script::Script;
-use crate::expansion::state::{State, TargetState};
+use crate::expansion::state::{State, TargetState, query_digest};
 use crate::expansion::target::{Target, targets};
 use crate::schema::{Column, SourceTable, find_column};
 use crate::systems::TargetSystem;
@@ -65,6 +66,17 @@ impl<'a> Reconciliation<'a> {
             problems.push(no_tables_error(self.definition));
         }
         self.check_requested_tables(&planned)?;
+
+        let queries = self.tracked_queries(&planned);
+        let after_failure = self.rereads_after_failure(&state, &queries);
+        let has_failure = after_failure.is_some();
+        let mut rereads =
+            after_failure.unwrap_or_else(|| self.continued_rereads(&state, &queries, is_edited));
+        planned.retain(|target| {
+            let Some(cause) = rereads.pause_cause(&target.id.to_string()) else { return true };
+            problems.push(paused_error(target, cause));
+            false
+        });
         if self.may_wait && planned.iter().any(|target| self.would_fail_writes(target)) {
             return Ok(Outcome::Waiting);
         }
@@ -76,6 +88,12 @@ impl<'a> Reconciliation<'a> {
             let stored = self.system.describe(&target).map_err(context)?;
             match self.prepare(&mut target, stored, &mut problems).map_err(context) {
                 Ok(next) => {
+                    let last_reread_ms = self.previous_state(&target).and_then(|previous| previous.reread_ms);
+                    if next.reread_ms != last_reread_ms
+                        && let Some(query) = queries.get(&name)
+                    {
+                        rereads.start(&name, query, self.now_ms);
+                    }
                     script.add(&target, next.reread_ms.map(|id| id.to_string()).as_deref());
                     state.targets.insert(name, next);
                 }
@@ -84,9 +102,48 @@ impl<'a> Reconciliation<'a> {
             }
         }
 
+        // Completed rereads alone are no reason to restart the job.
+        if has_failure || self.previous != Some(&state) {
+            state.rereads = rereads;
+        }
+
         let statements = script.into_statements();
         let changes = self.previous.map(|previous| changes(previous, &state)).unwrap_or_default();
         Ok(Outcome::Expanded { revision: Revision { state, statements, changes }, problems })
+    }
+
+    /// The queries whose rereads are tracked. A start that reads all tables fails as a whole.
+    fn tracked_queries(&self, planned: &[Target<'_>]) -> Queries {
+        if self.previous.is_none()
+            || self.job.rereads == Rereads::All
+            || !self.definition.source.takes_snapshot()
+        {
+            return Queries::new();
+        }
+        planned.iter().map(|target| (target.id.to_string(), query_digest(target, self.definition))).collect()
+    }
+
+    fn rereads_after_failure(&self, state: &State, queries: &Queries) -> Option<PendingRereads> {
+        let failed = self.job.failed_version.as_ref()?;
+        if failed.state.rules != state.rules || self.job.rereads != Rereads::None {
+            return None;
+        }
+        failed.state.rereads.after_failure(&failed.cause, queries, self.now_ms)
+    }
+
+    fn continued_rereads(&self, state: &State, queries: &Queries, is_edited: bool) -> PendingRereads {
+        let mut rereads = state.rereads.clone();
+        rereads.follow(queries);
+        if self.job.has_checkpoint {
+            rereads.complete();
+        }
+
+        if is_edited || (!self.job.is_running && rereads.pauses_all(queries)) {
+            rereads.resume_all();
+        } else if self.job.has_checkpoint && self.job.is_running && self.job.rereads == Rereads::None {
+            rereads.resume_group(self.now_ms);
+        }
+        rereads
     }
 
     fn previous_state(&self, target: &Target<'_>) -> Option<&'a TargetState> {
@@ -257,12 +314,20 @@ impl<'a> Reconciliation<'a> {
     }
 }
 
+fn paused_error(target: &Target<'_>, cause: &str) -> Error {
+    Error::invalid(format!(
+        "{} is paused with its old rows, and will be retried. While it was read again: {cause}",
+        target.id
+    ))
+}
+
 fn changes(previous: &State, next: &State) -> Vec<String> {
     let mut changes = Vec::new();
     for (name, target) in &next.targets {
         let change = match previous.targets.get(name) {
             None => "is added",
             Some(before) if before == target => continue,
+            Some(_) if next.rereads.pause_cause(name).is_some() => "is paused",
             Some(_) if target.query.is_none() => "is no longer mirrored, and keeps its rows",
             Some(before) if before.reread_ms != target.reread_ms => "is read again",
             Some(_) => "has new columns",

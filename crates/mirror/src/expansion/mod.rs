@@ -5,9 +5,11 @@
 //! - `alteration`: the DDL that makes an existing table fit
 //! - `script`: the job's statements
 //! - `state`: what one expansion passes on to the next, and which targets are read again
+//! - `rereads`: pauses and retries the targets that cannot be read again
 //! - `validation`: checks connector options with the SQL planner
 
 pub(crate) mod alteration;
+pub(crate) mod rereads;
 pub(crate) mod script;
 pub(crate) mod state;
 pub(crate) mod target;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::digest;
+use super::rereads::PendingRereads;
 use super::target::Target;
 use crate::definition::{Definition, Engine};
 use crate::schema::{Column, SourceTable};
@@ -30,6 +31,8 @@ pub struct State {
     /// A digest of each captured table's columns. It is recorded only under `exception`.
     pub(crate) schemas: BTreeMap<String, String>,
     pub(crate) targets: BTreeMap<String, TargetState>,
+    #[serde(default)]
+    pub(crate) rereads: PendingRereads,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +54,18 @@ impl State {
             target.query = None;
         }
         let id = previous.map_or_else(|| pipeline_id(definition), |previous| previous.id.clone());
-        Self { id, rules: digest(&definition.rules), schemas: BTreeMap::new(), targets }
+        let rereads = previous.map(|previous| previous.rereads.clone()).unwrap_or_default();
+        Self { id, rules: digest(&definition.rules), schemas: BTreeMap::new(), targets, rereads }
+    }
+
+    /// Whether the first checkpoint of this version waits for tables that are read again.
+    pub fn is_rereading(&self) -> bool {
+        self.rereads.is_any_running()
+    }
+
+    /// Records that this version has completed a checkpoint.
+    pub fn complete_rereads(&mut self) {
+        self.rereads.complete();
     }
 
     /// The name of the pipeline's replication slot, if it has one.
@@ -81,7 +95,7 @@ fn pipeline_id(definition: &Definition) -> String {
     format!("mirror_{name}_{}", &digest(&identity)[..8])
 }
 
-fn query_digest(target: &Target<'_>, definition: &Definition) -> String {
+pub(crate) fn query_digest(target: &Target<'_>, definition: &Definition) -> String {
     let formats = ["key.format", "value.format"].map(|option| definition.sink.options.get(option));
     digest(&(target.meaning(), &target.columns, definition.sink.address(), formats))
 }

@@ -8,7 +8,7 @@ use streamkeeper_cluster::pipeline::{
 };
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_mirror::{
-    Controller, Definition, ErrorKind, JobObservation, Rereads, Revision, State, short_name,
+    Controller, Definition, ErrorKind, FailedVersion, JobObservation, Rereads, Revision, State, short_name,
 };
 use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_sql::session::Session;
@@ -43,6 +43,10 @@ fn unreadable(error: serde_json::Error) -> String {
     format!("cannot read the stored pipeline: {error}")
 }
 
+fn stored_state(spec: &JobSpec) -> Result<State, String> {
+    serde_json::from_value(spec.details[STATE_KEY].clone()).map_err(unreadable)
+}
+
 fn session_with_jars(spec: &JobSpec, files: &LocalCopies) -> Result<Session, String> {
     let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
     for (key, value) in &spec.configuration {
@@ -72,8 +76,16 @@ impl MirrorController {
 impl PipelineController for MirrorController {
     fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, String> {
         let controller = self.controller_for(job)?;
-        let state: State = serde_json::from_value(job.spec.details[STATE_KEY].clone()).map_err(unreadable)?;
+        let state = stored_state(job.spec)?;
         let mut observation = job.tables.as_deref().map(JobObservation::of_running).unwrap_or_default();
+        observation.has_checkpoint = job.has_checkpoint;
+        // The failed version may be the user's upgrade to a SQL script.
+        if let Some((spec, error)) = &job.failed_version
+            && spec.details.get(STATE_KEY).is_some()
+        {
+            observation.failed_version =
+                Some(FailedVersion { state: stored_state(spec)?, cause: error.clone() });
+        }
         if let RevisionCause::Reread(tables) = &cause {
             observation.rereads =
                 Rereads::Tables(tables.iter().map(|name| short_name(name).to_owned()).collect());
