@@ -476,6 +476,61 @@ def test_verify_takes_passwords_from_its_environment(create, mirror, cluster, mo
     assert "STREAMKEEPER_SOURCE_PASSWORD" in mirror.run("verify", job, *address, code=1)
 
 
+def test_local_mirror_is_verified_and_repaired_without_passwords(create, mirror, monkeypatch):
+    source, target = create("mysql"), create("postgres")
+    source.run(table("t") + table("other"))
+    mirror.define(source, target)
+    # This path is too long for a socket's address.
+    state = "state" * 25
+    mirror.start("pipeline.yaml", "--state", state)
+    mirror.await_copy(source, target, "t", "other")
+    monkeypatch.delitem(ENVIRONMENT, "MYSQL_PWD")
+    assert (mirror.directory / state / "pipeline-control").stat().st_mode & 0o077 == 0
+
+    target.run("UPDATE t SET id = -id")
+    report = json.loads(mirror.run("verify", state, "--repair", "--json"))
+    assert report["equal"] and len(report["repaired"]) == 1
+    assert sorted(row["id"] for row in target.rows("t")) == ["1", "2"]
+
+    mirror.kill()
+    assert "Only a running mirror" in mirror.run("verify", state, code=1)
+
+
+@nightly
+@pytest.mark.parametrize("place", ["local", "cluster"])
+@pytest.mark.parametrize("side", ["source", "target"])
+def test_failing_reread_pauses_only_its_table(request, create, mirror, place, side):
+    source, target = create("postgres"), create("postgres")
+    owner = f"{source.name}_owner"
+    source.run(f"CREATE ROLE {owner} LOGIN REPLICATION; ALTER DATABASE {source.name} OWNER TO {owner}")
+    source.run(f"SET ROLE {owner}; {table('bad')} {table('good')} {table('other')}")
+    source.options["username"] = owner
+    mirror.define(source, target)
+    if place == "local":
+        mirror.start()
+        job = ["pipeline.mirror"]
+    else:
+        address = ["-m", f"127.0.0.1:{request.getfixturevalue('cluster').rest['jm0']}"]
+        job = [json.loads(mirror.run("run", "pipeline.yaml", "-d", "--json", *address))["jobid"], *address]
+    mirror.await_copy(source, target, "bad", "good", "other")
+    mirror.run("verify", *job)
+
+    database, fault, remedy = {
+        "source": (source, "ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "DISABLE ROW LEVEL SECURITY"),
+        "target": (target, "ADD CONSTRAINT never CHECK (false) NOT VALID", "DROP CONSTRAINT never"),
+    }[side]
+    database.run(f"ALTER TABLE bad {fault}")
+    source.run("ALTER TABLE bad DROP v, ADD w int DEFAULT 7; ALTER TABLE good ADD w int DEFAULT 7")
+    mirror.await_copy(source, target, "good")
+    source.run(f"SET ROLE {owner}; DELETE FROM other WHERE id = 1; {table('added')}")
+    mirror.await_copy(source, target, "other", "added")
+    assert len(target.rows("bad")) == 2
+    mirror.run("verify", *job, "--timeout", "10 s", code=1)
+
+    database.run(f"ALTER TABLE bad {remedy}")
+    mirror.await_copy(source, target, "bad")
+
+
 @nightly
 def test_job_with_a_large_spec_is_upgraded_and_rerun(create, mirror, cluster):
     source, target = create("postgres"), create("postgres")

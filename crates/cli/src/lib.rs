@@ -3,6 +3,7 @@
 //! - `app`: arguments and dispatch; `help`: command groups in `--help`; `commands`: the subcommands
 //! - `shell`: the interactive SQL shell; `doctor`: cluster diagnostics; `flink`: scripts on a Flink cluster
 //! - `script`: reads SQL scripts; `local_job`: starts their jobs in this process
+//! - `pipeline`: reads pipeline files; `mirror_control`: connects `verify` to a local mirror
 //! - [`output`]: tables, charts and progress
 //! - [`configuration`], [`rest_client`], [`zookeeper_probe`], [`resource_usage`]: shared with the benchmarks
 
@@ -18,6 +19,7 @@ mod krb5_conf;
 mod local_job;
 #[cfg(all(test, target_os = "linux"))]
 mod memcmp;
+mod mirror_control;
 pub mod output;
 mod pipeline;
 mod program_arguments;

@@ -3,11 +3,15 @@
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use streamkeeper_cluster::JobId;
+use streamkeeper_cluster::pipeline::MAX_FAILED_STARTS;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, RECOVERY_PATH};
 use streamkeeper_dataflow::job::trigger::Reply;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_dataflow::table_status::TableStatus;
-use streamkeeper_mirror::{Controller, ErrorKind, JobObservation, Rereads, Revision, State};
+use streamkeeper_mirror::{
+    Controller, ErrorKind, FailedVersion, JobObservation, Rereads, Revision, State, short_name,
+};
 use streamkeeper_sql::config::{Config, RESNAPSHOT};
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
@@ -17,6 +21,7 @@ use super::status::StatusPrinter;
 use crate::Failure;
 use crate::configuration::set;
 use crate::local_job::start_job;
+use crate::mirror_control::{ControlSocket, JobProgress, JobScript, Request, Responder};
 use crate::pipeline::Pipeline;
 
 const DEFAULT_CHECKPOINT_INTERVAL: &str = "3 s";
@@ -30,6 +35,54 @@ struct LocalMirror<'a> {
     config: Config,
     controller: Controller,
     printer: StatusPrinter,
+    control: Option<ControlSocket>,
+}
+
+/// The version of the job that runs.
+struct RunningVersion {
+    id: JobId,
+    job: JobHandle,
+    state: State,
+    script: JobScript,
+}
+
+impl RunningVersion {
+    fn has_checkpoint(&self) -> bool {
+        self.job.metrics().number_of_completed_checkpoints.get() > 0
+    }
+
+    fn restart_count(&self) -> u64 {
+        self.job.metrics().num_restarts.get()
+    }
+
+    fn observe(&self, tables: &[TableStatus]) -> JobObservation {
+        let mut observation = JobObservation::of_running(tables);
+        observation.has_checkpoint = self.has_checkpoint();
+        if !observation.has_checkpoint && self.restart_count() >= u64::from(MAX_FAILED_STARTS) {
+            let cause = "the job kept restarting, with the error above".to_owned();
+            observation.failed_version = Some(FailedVersion { state: self.state.clone(), cause });
+        }
+        observation
+    }
+
+    fn progress(&self, problems: &[String]) -> JobProgress {
+        let obstacle = if self.job.status() != JobStatus::Running {
+            Some("the job is restarting".to_owned())
+        } else if self.state.is_rereading() && !self.has_checkpoint() {
+            Some("the job is reading tables again".to_owned())
+        } else {
+            None
+        };
+        JobProgress {
+            obstacle,
+            attempt: format!("{} {}", self.id, self.restart_count()),
+            positions: source_tables(&self.job)
+                .into_iter()
+                .map(|status| (status.table, status.position))
+                .collect(),
+            problems: problems.to_vec(),
+        }
+    }
 }
 
 pub(super) fn run(
@@ -43,20 +96,25 @@ pub(super) fn run(
     if !config.entries().contains_key(CHECKPOINT_INTERVAL) {
         set(&mut config, CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL)?;
     }
+    let control = ControlSocket::bind(directory.path()).inspect_err(|error| {
+        let path = directory.path().display();
+        tracing::warn!("`verify` is unavailable: cannot create a socket in {path}: {error}");
+    });
     let mut mirror = LocalMirror {
         pipeline,
         directory,
         controller: pipeline.controller(&Session::new(config.clone())),
         config,
         printer: StatusPrinter::new(is_quiet),
+        control: control.ok(),
     };
 
     let mut revision = mirror.first_revision()?;
     loop {
-        let job = mirror.start(&revision)?;
-        let followed = mirror.follow(&job, &revision.state);
-        job.cancel();
-        let outcome = job.wait();
+        let mut version = mirror.start(revision)?;
+        let followed = mirror.follow(&mut version);
+        version.job.cancel();
+        let outcome = version.job.wait();
 
         let name = &pipeline.definition.name;
         revision = match (followed?, outcome) {
@@ -68,16 +126,7 @@ pub(super) fn run(
                     1,
                 ));
             }
-            // A schema change can fail the job before the controller has seen it.
-            (None, Err(error)) => match mirror.step(&revision.state, &JobObservation::default())? {
-                Some(next) => {
-                    tracing::warn!(
-                        "the job restarts with the source's new schema, after it failed in {error}"
-                    );
-                    next
-                }
-                None => return Err(Failure::job(format!("mirror {name} failed in {error}"))),
-            },
+            (None, Err(error)) => mirror.revision_after_failure(&version.state, &error.to_string())?,
         };
         if directory.resumable_run()?.is_none() {
             revision = mirror.first_revision()?;
@@ -117,7 +166,18 @@ impl LocalMirror<'_> {
         Ok(revision)
     }
 
-    fn start(&mut self, revision: &Revision) -> Result<JobHandle, Failure> {
+    /// A schema change can fail the job before the controller has seen it, and so can a table's reread.
+    fn revision_after_failure(&mut self, state: &State, cause: &str) -> Result<Revision, Failure> {
+        let failed_version = Some(FailedVersion { state: state.clone(), cause: cause.to_owned() });
+        let Some(next) = self.step(state, &JobObservation { failed_version, ..JobObservation::default() })?
+        else {
+            return Err(Failure::job(format!("mirror {} failed in {cause}", self.pipeline.definition.name)));
+        };
+        tracing::warn!("the job restarts with new SQL, after it failed in {cause}");
+        Ok(next)
+    }
+
+    fn start(&mut self, revision: Revision) -> Result<RunningVersion, Failure> {
         revision.changes.iter().for_each(|change| self.printer.message(change));
         let restore_path = self.directory.resumable_run()?;
         if let Some(path) = &restore_path {
@@ -141,32 +201,89 @@ impl LocalMirror<'_> {
             self.printer.problems(session.take_warnings());
         }
 
+        let script = JobScript {
+            text: revision.statements.join(";\n"),
+            settings: self.config.entries().clone().into_iter().collect(),
+            plan_version: planned.graph.plan_info().map(|info| info.record.version),
+            directory: std::env::current_dir().ok(),
+        };
         self.directory.store(&revision.state)?;
-        Ok(start_job(*planned, session.config(), restore_path.as_deref(), true)?.1)
+        let (_name, job) = start_job(*planned, session.config(), restore_path.as_deref(), true)?;
+        Ok(RunningVersion { id: JobId::random(), job, state: revision.state, script })
     }
 
     /// Waits until the job has ended, or has a next version.
-    fn follow(&mut self, job: &JobHandle, state: &State) -> Result<Option<Revision>, Failure> {
+    fn follow(&mut self, version: &mut RunningVersion) -> Result<Option<Revision>, Failure> {
         let mut checked_at = Instant::now();
-        while !job.is_done() {
-            if checked_at.elapsed() < self.pipeline.definition.check_interval {
-                std::thread::sleep(POLL_INTERVAL);
-                continue;
+        loop {
+            let is_done = version.job.is_done();
+            if version.has_checkpoint() && version.state.is_rereading() {
+                version.state.complete_rereads();
+                self.directory.store(&version.state)?;
+            }
+            if is_done {
+                return Ok(None);
             }
 
-            let tables = source_tables(job);
-            self.printer.tables(&tables);
-            // The first checkpoint waits for the tables that are read again, which frequent DDL must not starve.
-            let metrics = job.metrics();
-            let is_starting =
-                metrics.number_of_completed_checkpoints.get() == 0 && metrics.num_restarts.get() == 0;
-            if !is_starting && let Some(next) = self.step(state, &JobObservation::of_running(&tables))? {
-                await_checkpoint(job);
-                return Ok(Some(next));
+            let mut next = None;
+            if checked_at.elapsed() >= self.pipeline.definition.check_interval {
+                next = self.check(version)?;
+                checked_at = Instant::now();
             }
-            checked_at = Instant::now();
+            if next.is_none()
+                && let Some((request, responder)) = self.control.as_ref().and_then(ControlSocket::poll)
+            {
+                next = self.serve(version, request, responder);
+            }
+
+            if next.is_some() {
+                if !version.state.is_rereading() {
+                    await_checkpoint(&version.job);
+                }
+                return Ok(next);
+            }
+            std::thread::sleep(POLL_INTERVAL);
         }
-        Ok(None)
+    }
+
+    fn check(&mut self, version: &RunningVersion) -> Result<Option<Revision>, Failure> {
+        let tables = source_tables(&version.job);
+        self.printer.tables(&tables);
+
+        // The first checkpoint waits for the tables that are read again, which frequent DDL must not starve.
+        if !version.has_checkpoint() && version.restart_count() == 0 {
+            return Ok(None);
+        }
+        self.step(&version.state, &version.observe(&tables))
+    }
+
+    /// Serves a request of `verify`. Returns the job's next version, if the request needs one.
+    fn serve(
+        &mut self,
+        version: &RunningVersion,
+        request: Request,
+        responder: Responder,
+    ) -> Option<Revision> {
+        match request {
+            Request::Script => responder.respond(&Ok(&version.script)),
+            Request::Progress => responder.respond(&Ok(version.progress(self.controller.problems()))),
+            Request::Checkpoint => version.job.trigger_aligned_checkpoint(Reply::new(move |outcome| {
+                let failed = |reason| format!("the mirror's checkpoint failed: {reason}");
+                responder.respond(&outcome.map(drop).map_err(failed));
+            })),
+            Request::Reread(tables) => {
+                let mut observation = version.observe(&source_tables(&version.job));
+                observation.rereads =
+                    Rereads::Tables(tables.iter().map(|name| short_name(name).to_owned()).collect());
+
+                let revised = self.controller.start(Some(&version.state), &observation);
+                responder.respond(
+                    &revised.as_ref().map(|_| ()).map_err(|error| format!("the repair failed: {error}")),
+                );
+                return revised.ok();
+            }
+        }
+        None
     }
 
     /// Runs the controller. The job outlasts a failure to reach the source or the target.

@@ -76,7 +76,7 @@ pub(super) struct Comparison {
 impl Comparison {
     /// Binds the job's current script, without running any of its INSERTs.
     pub(super) fn open(
-        job: &MirrorJob<'_>,
+        job: &dyn MirrorJob,
         mut config: Config,
         passwords: &Passwords,
     ) -> Result<(Self, JobCopies), Failure> {
@@ -91,20 +91,23 @@ impl Comparison {
         {
             config.set(key, value).map_err(Failure::usage)?;
         }
-        for (key, value) in job.cluster_settings()?.iter().filter(|(key, _)| is_inherited(key)) {
+        let script = job.script()?;
+        for (key, value) in script.settings.iter().filter(|(key, _)| is_inherited(key)) {
             config.set(key, value).map_err(Failure::usage)?;
         }
         let mut session = Session::new(config);
-        if let Some(version) = job.plan_version()? {
+        if let Some(base) = script.directory {
+            session.set_base_directory(base);
+        }
+        if let Some(version) = script.plan_version {
             session.convert_values_as(version);
         }
         session.set_external_changes(ExternalChanges::Refused);
 
         // Errors omit the script's text, which has passwords.
         let invalid = |error: SqlError| Failure::job(format!("cannot plan the job's SQL: {}", error.message));
-        let script = job.script()?;
         let mut inserts = Vec::new();
-        for statement in &passwords.parse_script(&script)?.statements {
+        for statement in &passwords.parse_script(&script.text)?.statements {
             match &statement.node {
                 Statement::Set(Some((key, _))) if !is_inherited(key) => {}
                 Statement::BeginStatementSet | Statement::EndStatementSet => {}
@@ -115,12 +118,12 @@ impl Comparison {
         }
 
         let copies = session.bind_copies(&inserts).map_err(invalid)?;
-        Ok((Self { session, script, directory }, copies))
+        Ok((Self { session, script: script.text, directory }, copies))
     }
 
     pub(super) fn run(
         &mut self,
-        job: &MirrorJob<'_>,
+        job: &dyn MirrorJob,
         copies: &[TableCopy],
         limits: Limits,
         indicator: &WaitIndicator,
@@ -155,7 +158,7 @@ impl Comparison {
         source.deliver_up_to(&Positions::now(copies)?, &deadline())?;
         drop(source);
 
-        if job.script()? != self.script {
+        if job.script()?.text != self.script {
             return Err(Failure::job("the job's SQL has changed during the verification; retry it"));
         }
         recorder

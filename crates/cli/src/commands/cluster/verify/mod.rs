@@ -2,10 +2,13 @@
 //!
 //! - `comparison`: the protocol between the `mirror_job` and a local `source_reader`, by log `positions`
 //! - `recorder`: enters both sides into the `ledger`, which finds the differing keys; `report`: prints them
+//! - `cluster_job`, `local_mirror`: the two kinds of `mirror_job`
 //! - `passwords`: completes the job's script
 
+mod cluster_job;
 mod comparison;
 mod ledger;
+mod local_mirror;
 mod mirror_job;
 mod passwords;
 mod positions;
@@ -13,6 +16,7 @@ mod recorder;
 mod report;
 mod source_reader;
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -21,11 +25,14 @@ use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_sql::config::Config;
 use streamkeeper_sql::session::{JobCopies, TableCopy};
 
+use self::cluster_job::ClusterJob;
 use self::comparison::{Comparison, Limits};
+use self::local_mirror::LocalMirror;
 use self::mirror_job::MirrorJob;
 use self::passwords::Passwords;
 use self::report::{Report, SkippedTable, short_name};
 use super::client::Client;
+use super::job_ids::parse_prefix;
 use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::print;
@@ -40,10 +47,11 @@ const DIFFERENCE_EXIT_CODE: u8 = 3;
 Reads each CDC table and its target once, from this host, while the job and the database's writers continue. Keys \
 that change meanwhile are not compared.
 
-Exit codes: 0 the tables are equal, 3 they differ, 1 the comparison failed, 2 there is nothing to compare.")]
+Exit codes: 0 the tables are equal, 3 they differ, 1 the comparison failed or a table is not mirrored, \
+2 there is nothing to compare.")]
 pub(crate) struct VerifyArgs {
-    /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
+    /// The job ID or a unique prefix, or the state directory of a local mirror, such as shop.mirror.
+    #[arg(value_name = "JOB")]
     job: String,
     /// Compare only this sink table. May be repeated.
     #[arg(long = "table", value_name = "SINK")]
@@ -67,10 +75,25 @@ pub(crate) struct VerifyArgs {
 /// Compares a job's targets with their sources.
 pub(crate) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let config = configuration(&args.target.set)?;
-    let client = Client::new(&args.target, &config)?;
-    client.check_operate_role()?;
-    let job = MirrorJob::new(&client, &args.target, client.resolve_job_id(&args.job)?);
-    let (mut report, differing) = compare(args, &job, &config, &args.tables)?;
+    let state_directory = Path::new(&args.job);
+    match parse_prefix(&args.job) {
+        Ok(prefix) => {
+            let client = Client::new(&args.target, &config)?;
+            client.check_operate_role()?;
+            let job = ClusterJob::new(&client, &args.target, client.resolve_job_id(&prefix)?);
+            verify_job(args, &job, &config)
+        }
+        Err(_) if state_directory.is_dir() && args.target.jobmanager.is_none() => {
+            verify_job(args, &LocalMirror { state_directory, timeout: args.timeout }, &config)
+        }
+        Err(reason) => Err(Failure::usage(format!(
+            "{reason}. For a local mirror, name its state directory, such as NAME.mirror, without -m"
+        ))),
+    }
+}
+
+fn verify_job(args: &VerifyArgs, job: &dyn MirrorJob, config: &Config) -> Result<(), Failure> {
+    let (mut report, differing) = compare(args, job, config, &args.tables)?;
 
     if args.repair && !report.equal {
         if !args.target.json {
@@ -79,16 +102,28 @@ pub(crate) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         job.reread(&differing)?;
         report.repaired = differing.into_iter().map(|copy| copy.name).collect();
 
-        let (second, _) = compare(args, &job, &config, &report.repaired)?;
+        let (second, _) = compare(args, job, config, &report.repaired)?;
         report.equal = second.equal;
         report.tables.retain(|table| table.differences == 0);
         report.tables.extend(second.tables);
+    }
+
+    let has_differences = !report.equal;
+    if args.tables.is_empty() {
+        report.problems = job.progress()?.problems;
+        report.equal &= report.problems.is_empty();
     }
 
     print(&if args.target.json { format!("{}\n", json!(report)) } else { report.to_string() })?;
     if report.equal {
         return Ok(());
     }
+    if !has_differences {
+        return Err(Failure::job(
+            "the mirror is incomplete. Correct or exclude the tables above, or select others with --table",
+        ));
+    }
+
     let message = if args.repair {
         "The tables still differ. Check the target for narrower column types, triggers and other writers."
             .to_owned()
@@ -101,7 +136,7 @@ pub(crate) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
 /// Compares the named sinks, or all. Also returns the copies that differ.
 fn compare(
     args: &VerifyArgs,
-    job: &MirrorJob<'_>,
+    job: &dyn MirrorJob,
     config: &Config,
     names: &[String],
 ) -> Result<(Report, Vec<TableCopy>), Failure> {
@@ -113,7 +148,8 @@ fn compare(
     select(&mut sinks, names)?;
 
     let skipped = sinks.skipped.into_iter().map(|(table, reason)| SkippedTable { table, reason }).collect();
-    let mut report = Report { equal: true, tables: Vec::new(), skipped, repaired: Vec::new() };
+    let mut report =
+        Report { equal: true, tables: Vec::new(), skipped, problems: Vec::new(), repaired: Vec::new() };
     if sinks.copies.is_empty() {
         return Err(Failure::usage(
             format!("there is no copy of a CDC table to compare\n{report}").trim_end(),

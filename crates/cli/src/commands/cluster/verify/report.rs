@@ -13,6 +13,8 @@ pub(super) struct Report {
     pub(super) equal: bool,
     pub(super) tables: Vec<TableReport>,
     pub(super) skipped: Vec<SkippedTable>,
+    /// Why some tables of a pipeline are not mirrored. The job has no sinks for them.
+    pub(super) problems: Vec<String>,
     /// The sinks that were written again before their final comparison.
     pub(super) repaired: Vec<String>,
 }
@@ -55,6 +57,9 @@ impl fmt::Display for Report {
         }
         for SkippedTable { table, reason } in &self.skipped {
             writeln!(f, "{}: not compared, because {reason}", one_line(short_name(table)))?;
+        }
+        for problem in &self.problems {
+            writeln!(f, "{}", one_line(problem))?;
         }
         Ok(())
     }
