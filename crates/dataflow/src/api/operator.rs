@@ -312,7 +312,7 @@ pub trait Operator<I, O> {
     }
 
     /// Whether the output so far is incomplete, so that the current checkpoint must not complete. Called at
-    /// each barrier after `flush`. A declined checkpoint is aborted without a restart, so the operator must
+    /// each barrier after `snapshot`. A declined checkpoint is aborted without a restart, so the operator must
     /// bound how long it declines.
     #[doc(hidden)]
     fn declines_checkpoint(&self) -> bool {

@@ -451,7 +451,6 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let deadline = may_overtake.then(|| monotonic::now() + SLICE_TARGET);
         self.chain.flush(first_served, deadline, &mut self.out)?;
 
-        let mut is_declined = self.declines_checkpoint();
         if matches!(barrier.kind, BarrierKind::Stop { .. }) {
             self.head.operator.before_stop(&mut self.chain.tail(&mut self.out))?;
             self.chain.before_stop(&mut self.out)?;
@@ -465,7 +464,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.head.enter(CallPurpose::Checkpoint);
         self.head.operator.snapshot_parts(&self.head.uid, barrier.checkpoint, &mut state)?;
         self.chain.snapshot(barrier.checkpoint, &mut state)?;
-        is_declined |= self.settle_bad_rows(barrier.kind, &mut state)?;
+        let is_declined = self.settle_bad_rows(barrier.kind, &mut state)?;
         debug_assert!(may_overtake || self.last_operator_with_queued_input().is_none());
         if may_overtake {
             self.snapshot_queues(&mut state);

@@ -33,13 +33,13 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         if self.errors.may_have_skipped_rows && self.id.subtask == 0 {
             state.push(Marker::SkippedRows.snapshot(String::new()));
         }
-        let has_pending = self.errors.has_pending();
-        if has_pending && self.is_fenced() {
+        let is_declined = self.errors.has_pending() || self.declines_checkpoint();
+        if is_declined && self.is_fenced() {
             // The correction can arrive only after the fence has moved, for which the master needs all snapshots.
             state.push(Marker::Declined.snapshot(String::new()));
             return Ok(false);
         }
-        Ok(has_pending)
+        Ok(is_declined)
     }
 
     pub(super) fn finish_bad_rows(&mut self) -> OperatorResult<()> {
