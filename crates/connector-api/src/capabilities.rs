@@ -131,6 +131,9 @@ pub struct Capabilities {
     /// The flag with which the connector converts values as 0.2.0 did. Older plan versions set it by default.
     #[doc(hidden)]
     pub legacy_conversions_option: Option<&'static str>,
+    /// The option that defaults to a `;`-separated list of the job's keyed tables, and the option that names each.
+    #[doc(hidden)]
+    pub related_tables_option: Option<(&'static str, &'static str)>,
     /// The remedy in the error that rejects a resnapshot into a sink without [`Self::contents`].
     #[doc(hidden)]
     pub resnapshot_remedy: &'static str,
@@ -171,6 +174,7 @@ impl Capabilities {
             name_option: None,
             serializable_option: None,
             legacy_conversions_option: None,
+            related_tables_option: None,
             resnapshot_remedy: "Empty the target, or choose a new one",
         }
     }

@@ -78,6 +78,7 @@ features! {
     PositionDeletes since 4: "Iceberg upserts without equality deletes, which all engines can read",
     JvmTimeZone since 4: "-Duser.timezone as the default of the session time zone",
     DatabaseConversions since 4: "equal values through CDC and JDBC, serverTimezone, and errors for values that do not fit",
+    RelatedTables since 4: "JDBC sinks that wait for related tables, and lose no rows to cascading deletes",
     AscendingSessions since 4: "whole batches for session windows over ascending timestamps",
     ManyToManyEstimates since 4: "join orders that use composite keys and sampled distinct counts",
     SharedReaders since 4: "one reader for the CDC tables of a database, with checkpoints between its transactions",

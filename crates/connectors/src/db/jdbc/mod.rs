@@ -48,7 +48,7 @@ use streamkeeper_types::pushdown::Pushdown;
 pub(crate) use self::catalog::open_catalog;
 use self::database::JdbcTable;
 use self::scan_partitions::ScanPartitioning;
-use self::sink::JdbcSink;
+use self::sink::{JdbcSink, LAG_TIMEOUT, RELATED_TABLES};
 use self::source::JdbcSource;
 use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
@@ -58,7 +58,6 @@ use crate::api::contents::ContentsSupport;
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::db::definition::{Vendor, common_definition};
 use crate::db::values::LEGACY_CONVERSIONS;
-use crate::flush_size::FlushInterval;
 use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -78,8 +77,13 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
-    capabilities.operational_options =
-        &[LEGACY_CONVERSIONS.name, "sink.buffer-flush.*", "sink.max-retries", "scan.partition.num"];
+    capabilities.operational_options = &[
+        LEGACY_CONVERSIONS.name,
+        "sink.buffer-flush.*",
+        "sink.max-retries",
+        "sink.related-tables*",
+        "scan.partition.num",
+    ];
     capabilities.rereading = Some(Rereading::ALWAYS);
     capabilities.infer_schema = Some(infer_schema);
     capabilities.url_option = Some("url");
@@ -90,6 +94,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.ignores_insert_order = true;
     capabilities.contents = Some(CONTENTS);
     capabilities.target_options = &["url", "table-name"];
+    capabilities.related_tables_option = Some((RELATED_TABLES, "table-name"));
     capabilities
 };
 
@@ -129,6 +134,12 @@ const OPTIONS: &[OptionSpec] = &[
         "flush interval, by default 20 ms to 1 s with the server's speed; 0 flushes only on the row limit and at checkpoints",
     ),
     text("sink.max-retries", "3", "retries after transient database errors, with increasing backoff"),
+    text(
+        RELATED_TABLES,
+        "the job's keyed tables; none in jobs from before 0.3.0",
+        "`;`-separated tables whose changes the sink [waits for](#unique-and-foreign-keys), and to which no delete cascades",
+    ),
+    text(LAG_TIMEOUT, "1 min", "how long a change waits for them; 12 times as long while input arrives"),
     needless("connection.max-retry-timeout"),
     needless("driver"),
     needless("scan.auto-commit"),
@@ -189,10 +200,7 @@ fn table_sink(
     is_resnapshot: bool,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
     let database = JdbcTable::from_options(table, options)?;
-    let max_rows = options.number::<usize>("sink.buffer-flush.max-rows")?.unwrap_or(5000);
-    let interval = FlushInterval::from_option(options, "sink.buffer-flush.interval")?;
-    let retries = options.number::<u32>("sink.max-retries")?.unwrap_or(3);
     let description = format!("jdbc {} ({})", database.redacted_url, database.table);
-    let sink = JdbcSink::new(database, table, request, (max_rows, interval, retries), is_resnapshot);
+    let sink = JdbcSink::new(database, table, request, options, is_resnapshot)?;
     Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
 }

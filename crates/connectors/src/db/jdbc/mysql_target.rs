@@ -3,9 +3,7 @@
 use super::dialect::{JdbcWriteTarget, Session};
 use super::mysql::quoted;
 use super::mysql_writer::{on_duplicate_clause, split_tuple};
-use super::target::{
-    ForeignKey, LockOperation, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows,
-};
+use super::target::{ForeignKey, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows};
 use crate::db::DatabaseError;
 
 pub(super) struct MySqlTarget;
@@ -23,8 +21,8 @@ fn qualified_sql(schema: &str, table: &str) -> String {
 fn names_table_sql(schema_column: &str, table_column: &str, table: &str) -> String {
     let literal =
         |name: &str| format!("_utf8mb4 x'{}'", hex::encode(name[1..name.len() - 1].replace("``", "`")));
-    let (schema, table) = match table.split_once('.') {
-        Some((schema, table)) => (literal(schema), literal(table)),
+    let (schema, table) = match table.find("`.`") {
+        Some(quote) => (literal(&table[..=quote]), literal(&table[quote + 2..])),
         None => ("DATABASE()".to_owned(), literal(table)),
     };
     format!("{schema_column} = {schema} AND {table_column} = {table}")
@@ -69,16 +67,20 @@ fn query_unique_keys(session: &mut dyn Session, table: &str) -> Result<Vec<Uniqu
 }
 
 fn foreign_keys_query(table: &str) -> String {
+    let is_constraint = names_table_sql("CONSTRAINT_SCHEMA", "TABLE_NAME", table);
+    let [on_delete, on_update] = ["DELETE_RULE", "UPDATE_RULE"].map(|rule| {
+        format!(
+            "SELECT MAX({rule}) FROM information_schema.REFERENTIAL_CONSTRAINTS AS r \
+             WHERE {is_constraint} AND HEX(r.CONSTRAINT_NAME) = HEX(k.CONSTRAINT_NAME)"
+        )
+    });
     format!(
-        "SELECT CONSTRAINT_NAME, {column}, {parent}, {parent_column}, ( \
-           SELECT MAX(DELETE_RULE) FROM information_schema.REFERENTIAL_CONSTRAINTS AS r \
-           WHERE {is_constraint} AND HEX(r.CONSTRAINT_NAME) = HEX(k.CONSTRAINT_NAME)) \
+        "SELECT CONSTRAINT_NAME, {column}, {parent}, {parent_column}, ({on_delete}), ({on_update}) \
          FROM information_schema.KEY_COLUMN_USAGE AS k \
          WHERE {is_table} AND REFERENCED_TABLE_NAME IS NOT NULL AND @@foreign_key_checks ORDER BY 1",
         column = quoted_sql("COLUMN_NAME"),
         parent = qualified_sql("REFERENCED_TABLE_SCHEMA", "REFERENCED_TABLE_NAME"),
         parent_column = quoted_sql("REFERENCED_COLUMN_NAME"),
-        is_constraint = names_table_sql("CONSTRAINT_SCHEMA", "TABLE_NAME", table),
         is_table = names_table_sql("TABLE_SCHEMA", "TABLE_NAME", table),
     )
 }
@@ -107,6 +109,23 @@ impl TargetDialect for MySqlTarget {
             is_transactional,
             name,
         }))
+    }
+
+    fn linked_tables_query(&self) -> String {
+        let sides = [("TABLE_SCHEMA", "TABLE_NAME"), ("REFERENCED_TABLE_SCHEMA", "REFERENCED_TABLE_NAME")];
+        // As binary strings, names that differ in case stay distinct.
+        let selects = sides.map(|(schema, table)| {
+            format!(
+                "SELECT CAST({} AS BINARY), CAST({schema} AS BINARY), CAST({table} AS BINARY) \
+                 FROM information_schema.KEY_COLUMN_USAGE WHERE REFERENCED_TABLE_NAME IS NOT NULL",
+                qualified_sql(schema, table)
+            )
+        });
+        selects.join(" UNION ")
+    }
+
+    fn foreign_keys_query(&self, table: &str) -> String {
+        foreign_keys_query(table)
     }
 
     fn referenced_columns_query(&self, table: &str) -> String {
@@ -153,14 +172,6 @@ impl TargetDialect for MySqlTarget {
             _ => format!("'_utf8mb4 x''', HEX(CONVERT({name} USING utf8mb4)), ''''"),
         };
         format!("COALESCE(CONCAT({literal}), 'NULL')")
-    }
-
-    fn advisory_lock_sql(&self, operation: LockOperation, id: u64) -> String {
-        match operation {
-            LockOperation::Acquire => format!("GET_LOCK('streamkeeper_{id}', 0)"),
-            LockOperation::Release => format!("RELEASE_LOCK('streamkeeper_{id}')"),
-            LockOperation::Test => format!("IS_USED_LOCK('streamkeeper_{id}') IS NOT NULL"),
-        }
     }
 
     fn immediate_constraints_sql(&self) -> Option<&'static str> {

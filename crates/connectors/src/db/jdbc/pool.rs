@@ -32,8 +32,6 @@ pub(super) enum Purpose {
     /// The connection holds temporary tables, so another cannot replace it. The server drops the tables when
     /// the last session of the connection ends.
     Staging,
-    /// The connection holds advisory locks, while other connections write.
-    Locking,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +62,7 @@ impl ConnectionPool {
     }
 
     /// Returns a connection that opens on its first use.
-    pub(super) fn choose_connection(&self, purpose: Purpose) -> Arc<SharedConnection> {
+    fn choose_connection(&self, purpose: Purpose) -> Arc<SharedConnection> {
         let mut pools = POOLS.lock().unwrap_or_else(PoisonError::into_inner);
         pools.retain(|_, pool| {
             pool.retain(|connection| connection.strong_count() > 0);

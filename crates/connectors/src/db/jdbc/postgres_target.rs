@@ -2,9 +2,7 @@
 
 use super::dialect::{JdbcWriteTarget, Session};
 use super::postgres_writer::{on_conflict_clause, to_sql_literals};
-use super::target::{
-    ForeignKey, LockOperation, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows,
-};
+use super::target::{ForeignKey, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::literal;
 
@@ -68,7 +66,8 @@ fn foreign_keys_query(oid: &str) -> String {
     // the session does not enforce, or whose parent rows it cannot see.
     format!(
         "SELECT conname, {column}, confrelid::regclass, {parent_column}, CASE WHEN confdeltype IN ('a', 'r') THEN 'RESTRICT' \
-           WHEN confdeltype = 'c' THEN 'CASCADE' WHEN confdeltype = 'n' AND to_jsonb(k) ->> 'confdelsetcols' IS NULL THEN 'SET NULL' END \
+           WHEN confdeltype = 'c' THEN 'CASCADE' WHEN confdeltype = 'n' AND to_jsonb(k) ->> 'confdelsetcols' IS NULL THEN 'SET NULL' END, \
+           CASE confupdtype WHEN 'c' THEN 'CASCADE' WHEN 'n' THEN 'SET NULL' WHEN 'd' THEN 'SET DEFAULT' END \
          FROM pg_constraint AS k, unnest(conkey, confkey) AS pair (child, parent), pg_attribute AS c, pg_attribute AS p \
          WHERE conrelid = {oid} AND contype = 'f' AND (c.attrelid, c.attnum) = (conrelid, pair.child) \
            AND (p.attrelid, p.attnum) = (confrelid, pair.parent) AND NOT EXISTS ( \
@@ -99,6 +98,17 @@ impl TargetDialect for PostgresTarget {
             is_transactional: true,
             name,
         }))
+    }
+
+    fn linked_tables_query(&self) -> String {
+        "SELECT c.oid::regclass, nspname, relname FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace \
+         WHERE has_schema_privilege(n.oid, 'USAGE') \
+           AND c.oid IN (SELECT unnest(ARRAY[conrelid, confrelid]) FROM pg_constraint WHERE contype = 'f')"
+            .to_owned()
+    }
+
+    fn foreign_keys_query(&self, table: &str) -> String {
+        foreign_keys_query(&format!("{}::regclass", literal(table)))
     }
 
     fn referenced_columns_query(&self, table: &str) -> String {
@@ -140,18 +150,6 @@ impl TargetDialect for PostgresTarget {
 
     fn as_literal_sql(&self, column: &TargetColumn) -> String {
         format!("quote_nullable({})", column.name)
-    }
-
-    fn advisory_lock_sql(&self, operation: LockOperation, id: u64) -> String {
-        match operation {
-            LockOperation::Acquire => format!("pg_try_advisory_lock({id})"),
-            LockOperation::Release => format!("pg_advisory_unlock({id})"),
-            LockOperation::Test => format!(
-                "EXISTS (SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND classid = '{}' AND objid = '{}')",
-                id >> 32,
-                id as u32
-            ),
-        }
     }
 
     fn immediate_constraints_sql(&self) -> Option<&'static str> {

@@ -6,23 +6,26 @@
 //! Buffers, subtasks and replays reorder the changes of different keys. A change that a unique or foreign key
 //! rejects therefore *waits* until the other rows have changed too.
 //!
+//! Invariant: while any related table has input, only a change of its own key deletes a row or clears its reference.
+//! A delete that would cascade waits like one that `RESTRICT` rejects, and no checkpoint completes while a change
+//! waits. So each key ends with its latest change, however the tables lag, replay or are spread over processes.
+//!
 //! - `subtask`: when to flush, retry and give up; `boundary`: the same at barriers
 //! - `registry`, `group`: the subtasks whose changes can conflict
 //! - `table_writer`: buffered changes; `waiting`: waiting changes; `replacement`: resnapshots
 //! - `rejection`: finds the rejected changes; `cycles`, `parking`: changes that wait for each other
-//! - `cascades`: when a delete may cascade; `rendezvous`: the same across processes
-//! - `orphans`: rows whose parent is already deleted; `statements`: SQL for single rows; `connection`: retries
+//! - `relations`: the foreign keys between the job's tables; `cascades`: their actions at the end of the input
+//! - `statements`: SQL for single rows; `connection`: retries
 
 mod boundary;
 mod cascades;
 mod connection;
 mod cycles;
 mod group;
-mod orphans;
 mod parking;
 mod registry;
 mod rejection;
-mod rendezvous;
+mod relations;
 mod replacement;
 mod statements;
 mod subtask;
@@ -31,16 +34,20 @@ mod waiting;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Sink, SinkWriter};
 use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
 use self::connection::SinkConnection;
-use self::orphans::DeletedKeys;
+use self::registry::Registry;
+pub(super) use self::relations::{LAG_TIMEOUT, RELATED_TABLES};
+use self::relations::{Relations, TableGraph, TableList};
 use self::replacement::Staging;
 use self::subtask::SubtaskWriter;
 use self::table_writer::{Buffer, TableWriter};
@@ -67,6 +74,10 @@ pub(super) struct JdbcSink {
     max_rows: usize,
     interval: FlushInterval,
     retries: u32,
+    /// The value of `table-name`.
+    declared_name: String,
+    related_tables: TableList,
+    lag_timeout: Duration,
     target: JdbcWriteTarget,
     screen: RowScreen,
     is_resnapshot: bool,
@@ -77,9 +88,9 @@ impl JdbcSink {
         database: JdbcTable,
         table: &TableDescriptor,
         request: &SinkRequest,
-        (max_rows, interval, retries): (usize, FlushInterval, u32),
+        options: &Options<'_>,
         is_resnapshot: bool,
-    ) -> Self {
+    ) -> Result<Self, ConnectorError> {
         let changelog = request.changelog.then_some(table.columns.len());
         let written: Vec<usize> =
             (0..table.columns.len()).filter(|at| !request.unnamed.contains(at)).collect();
@@ -96,19 +107,22 @@ impl JdbcSink {
 
         let columns = table.columns.clone();
         let keys = table.primary_key.clone();
-        Self {
+        Ok(Self {
             database,
             columns,
             keys,
             written,
             changelog,
-            max_rows,
-            interval,
-            retries,
+            max_rows: options.number("sink.buffer-flush.max-rows")?.unwrap_or(5000),
+            interval: FlushInterval::from_option(options, "sink.buffer-flush.interval")?,
+            retries: options.number("sink.max-retries")?.unwrap_or(3),
+            declared_name: options.required("table-name")?.to_owned(),
+            related_tables: TableList::new(options.get(RELATED_TABLES).unwrap_or_default()),
+            lag_timeout: options.duration(LAG_TIMEOUT, Duration::from_secs(60))?,
             target,
             screen: RowScreen::of_table(table, request),
             is_resnapshot,
-        }
+        })
     }
 
     fn fields(&self, columns: &[usize]) -> Vec<Field> {
@@ -139,12 +153,25 @@ impl JdbcSink {
         };
         let Some(table) = table else { return Ok(None) };
 
-        let checked = CheckedTarget::new(dialect, table, &self.target, self.changelog.is_some())
-            .map_err(DatabaseError::settings)?;
-        for warning in &checked.warnings {
-            notice::warn(format_args!("table {name}: {warning}"));
+        let checked = CheckedTarget::new(dialect, table, &self.target, self.changelog.is_some());
+        checked.map(Some).map_err(DatabaseError::settings)
+    }
+
+    fn find_relations(
+        &self,
+        connection: &SinkConnection,
+        registry: &Registry,
+        checked: &CheckedTarget,
+    ) -> OperatorResult<Relations> {
+        let table = &checked.table;
+        let list = &self.related_tables;
+        let is_unrelated = |name: &str| table.foreign_keys.is_empty() && name == self.declared_name;
+        if self.keys.is_empty() || list.names().all(is_unrelated) {
+            return Ok(Relations::default());
         }
-        Ok(Some(checked))
+
+        let query = || connection.write(|session| TableGraph::query(session, checked.dialect, list));
+        Ok(registry.table_graph(list, query)?.relations_of(&table.name, &table.foreign_keys))
     }
 
     fn create_staging(&self, context: &OperatorContext) -> OperatorResult<Staging> {
@@ -167,23 +194,35 @@ impl Sink<RecordBatch> for JdbcSink {
         let connection = self.connect(context, Purpose::Writing)?;
         let stored =
             connection.read(|session| self.database.describe_target(session, &self.fields(&self.written)))?;
-        let checked = self
+        let mut checked = self
             .inspect(&connection.shared)
             .map_err(|failure| self.database.operation_error("cannot write", failure))?;
+
+        // Appended rows never wait, and no other thread may repeat their write.
+        let registry = if self.keys.is_empty() {
+            Arc::default()
+        } else {
+            Registry::of_job(&context.lineage, &self.database.connection_settings)
+        };
+        let mut relations = Relations::default();
+        if let Some(checked) = &mut checked {
+            relations = self.find_relations(&connection, &registry, checked)?;
+            checked.check_referrers(&relations.referrers);
+            for warning in &checked.warnings {
+                notice::warn(format_args!("table {}: {warning}", self.target.name));
+            }
+        }
+
         let mut sink = self.clone();
         sink.target.has_other_unique_keys =
             checked.as_ref().is_some_and(|checked| !checked.other_keys.is_empty());
 
-        let lock_connection = SinkConnection {
-            shared: ConnectionPool::new(&self.database, context).choose_connection(Purpose::Locking),
-            ..connection.clone()
-        };
         let is_staged = self.is_resnapshot && context.is_fresh_start();
         let writer = TableWriter {
             sink,
             checked: checked.map(Arc::new),
             connection,
-            lock_connection,
+            relations,
             staging: if is_staged { Some(self.create_staging(context)?) } else { None },
             row_encoder: self.database.dialect.encoder(&stored, &self.fields(&self.written)),
             key_encoder: self.database.dialect.encoder(&stored, &self.fields(&self.keys)),
@@ -191,12 +230,10 @@ impl Sink<RecordBatch> for JdbcSink {
             buffer: Buffer::default(),
             flush_size: FlushSize::new(),
             waiting: BTreeMap::new(),
-            deleted_keys: DeletedKeys::default(),
             resolved_at: Instant::now(),
             is_contended: false,
-            relies_on_cascades: false,
             is_replacing: false,
         };
-        Ok(Box::new(SubtaskWriter::new(writer, context)))
+        Ok(Box::new(SubtaskWriter::new(writer, registry, context)))
     }
 }

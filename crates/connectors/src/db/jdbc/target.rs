@@ -8,6 +8,13 @@ pub(super) trait TargetDialect: Sync {
     /// Describes a table. Returns `None` for a view or a remote table, whose constraints are not visible.
     fn inspect(&self, session: &mut dyn Session, table: &str) -> Result<Option<TargetTable>, DatabaseError>;
 
+    /// The query for the tables on either side of any foreign key. A row has the name as [`ForeignKey`] spells it,
+    /// and the unquoted schema and name.
+    fn linked_tables_query(&self) -> String;
+
+    /// The query for the rows of [`ForeignKey::from_rows`].
+    fn foreign_keys_query(&self, table: &str) -> String;
+
     /// The query for the quoted names of the columns that foreign keys refer to.
     fn referenced_columns_query(&self, table: &str) -> String;
 
@@ -33,17 +40,6 @@ pub(super) trait TargetDialect: Sync {
 
     /// The statement that makes a transaction check deferred constraints at once, if there are such constraints.
     fn immediate_constraints_sql(&self) -> Option<&'static str>;
-
-    /// The boolean expression for an operation on a session's advisory lock. It does not block. `id` has 63 bits.
-    fn advisory_lock_sql(&self, operation: LockOperation, id: u64) -> String;
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum LockOperation {
-    Acquire,
-    Release,
-    /// Tests whether any session holds the lock.
-    Test,
 }
 
 /// A table on the server. The names of tables and columns are quoted.
@@ -96,6 +92,8 @@ pub(super) struct ForeignKey {
     pub(super) parent: String,
     pub(super) parent_columns: Vec<String>,
     pub(super) on_delete: DeleteAction,
+    /// Whether updating the parent's columns is known to update the child rows.
+    pub(super) has_update_action: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -153,9 +151,9 @@ impl ForeignKey {
         self.on_delete != DeleteAction::Restrict
     }
 
-    /// Groups rows of a key's name, a column, the parent table, its column, and the `ON DELETE` action.
-    pub(super) fn from_rows(child: &str, rows: &[[String; 5]]) -> Vec<Self> {
-        let to_key = |rows: &[[String; 5]]| Self {
+    /// Groups rows of a key's name, a column, the parent table, its column, and the `ON DELETE` and `ON UPDATE` actions.
+    pub(super) fn from_rows(child: &str, rows: &[[String; 6]]) -> Vec<Self> {
+        let to_key = |rows: &[[String; 6]]| Self {
             name: rows[0][0].clone(),
             child: child.to_owned(),
             columns: rows.iter().map(|row| row[1].clone()).collect(),
@@ -167,6 +165,7 @@ impl ForeignKey {
                 "SET NULL" => DeleteAction::SetNull,
                 _ => DeleteAction::Other,
             },
+            has_update_action: matches!(rows[0][5].as_str(), "CASCADE" | "SET NULL" | "SET DEFAULT"),
         };
         rows.chunk_by(|first, second| first[0] == second[0]).map(to_key).collect()
     }
@@ -228,6 +227,20 @@ impl CheckedTarget {
     /// The columns that the sink does not write.
     pub(super) fn omitted_columns(&self) -> impl Iterator<Item = &TargetColumn> {
         self.table.columns.iter().filter(|column| !contains(&self.written, &column.name))
+    }
+
+    /// Warns of the foreign keys through which an upsert changes rows that the job writes too. Such an upsert cannot
+    /// wait for the child rows, because their changes need the new value.
+    pub(super) fn check_referrers(&mut self, referrers: &[ForeignKey]) {
+        for key in referrers.iter().filter(|key| key.has_update_action) {
+            let is_updated = |name: &&String| contains(&self.written, name) && !self.is_key_column(name);
+            let Some(column) = key.parent_columns.iter().find(is_updated) else { continue };
+            self.warnings.push(format!(
+                "if a value of column {column} moves to another row, foreign key {} can overwrite newer references in \
+                 table {}. Drop its ON UPDATE action to get an error instead, or drop the foreign key",
+                key.name, key.child
+            ));
+        }
     }
 
     fn check_columns(&mut self) -> Result<(), String> {

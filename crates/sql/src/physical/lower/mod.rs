@@ -25,6 +25,7 @@ mod over;
 mod predict;
 mod rank;
 mod readers;
+mod related_tables;
 mod resnapshot;
 mod runtime_filters;
 mod sink;
@@ -49,6 +50,7 @@ use streamkeeper_types::filter::Filter;
 pub(crate) use self::bad_rows::dead_letter_table_error;
 use self::materialized::TableReads;
 use self::readers::PlannedReader;
+use self::related_tables::RelatedTables;
 use self::runtime_filters::PlannedFilter;
 use self::stream::Stream;
 use super::added_columns::narrower_joins;
@@ -97,6 +99,10 @@ pub(crate) fn lower(
     let serial_configs =
         Vec::from_iter(jobs.iter().map(|job| PlannerConfig { parallelism: 1, ..job.config.clone() }));
     let mut lowering = Lowering::new(graph, config, readers, ctx);
+    if config.features.has(Feature::RelatedTables) {
+        lowering.related_tables = RelatedTables::new(sinks().map(|(sink, _)| &*sink.table));
+    }
+
     let mut depends_on_late_rows = false;
     for (job, serial_config) in jobs.iter().zip(&serial_configs) {
         let first_node = lowering.plan.nodes.len();
@@ -216,6 +222,7 @@ struct Lowering<'a> {
     /// The filters for the outputs of nodes that have not been lowered yet, by digest.
     runtime_filters: HashMap<String, Vec<PlannedFilter>>,
     table_reads: TableReads,
+    related_tables: RelatedTables,
     /// The names of the sinks that need an undo log, but lack one at this plan version.
     unlogged_sinks: Vec<String>,
     /// The scans that a keyed sink copies, by digest. Empty in a job without a state TTL.
@@ -256,6 +263,7 @@ impl<'a> Lowering<'a> {
             current_sink_name: String::new(),
             runtime_filters: HashMap::new(),
             table_reads: TableReads::default(),
+            related_tables: RelatedTables::default(),
             unlogged_sinks: Vec::new(),
             copied_scans: HashMap::new(),
         }

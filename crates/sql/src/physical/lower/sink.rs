@@ -342,6 +342,7 @@ impl Lowering<'_> {
         let mut descriptor = self.descriptor(&sink.table);
         descriptor.options.extend(sink.isolation_option());
         descriptor.options.extend(self.equality_delete_option(sink));
+        descriptor.options.extend(self.related_tables.option_for(&sink.table));
 
         let uid = self.uid(OperatorKind::Sink, &table_text(&sink.table), &[&stream.uid]);
         let mut writers = None;

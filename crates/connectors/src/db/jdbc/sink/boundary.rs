@@ -2,6 +2,7 @@
 //!
 //! A barrier cuts the input between two source transactions, where the source's constraints held. So the members
 //! of a group with conflicts wait there for each other: once all have arrived, all valid changes can be written.
+//! Independent sources have no common cut, so a task also waits for the rows that others receive after the barrier.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,24 +10,21 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
 use super::group::{Group, LockedMember, references_of};
-use super::registry::{Boundary, Member, Registry};
-use super::rendezvous;
-use super::waiting::WaitingChange;
+use super::registry::{Boundary, Member, MemberState, Registry};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a barrier waits for subtasks that show no progress. A changelog then declines the checkpoint.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Like [`BARRIER_TIMEOUT`], at the end of the input, where the errors of waiting changes become final. It also
-/// applies while a cascade waits for other subtasks.
+/// Like [`BARRIER_TIMEOUT`], at the end of the input, where the errors of waiting changes become final.
 const END_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a boundary waits for subtasks that process input, but resolve no conflict.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the job's other sinks may take to open after this one.
-pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The factor by which the timeout of a waiting change grows while the group has a backlog.
+pub(super) const BACKLOG_FACTOR: u32 = 12;
 
 /// Handles the arrival of `own` at a boundary. The last member of a task to arrive acts for all of them.
 pub(super) fn settle(own: &Member, registry: &Registry, boundary: Boundary) -> OperatorResult<()> {
@@ -37,23 +35,15 @@ pub(super) fn settle(own: &Member, registry: &Registry, boundary: Boundary) -> O
     }
     publish_in_order(&task, &members, boundary)?;
 
-    // A delete from before the barrier must not cascade to a row from after it.
-    let has_cascades = has_cascades(&members);
-    if !has_cascades && !task.iter().any(|member| member.lock().writer.is_contended) {
+    if !task.iter().any(|member| member.lock().writer.is_contended) {
         return Ok(());
     }
 
-    let wait = Wait { own, boundary, has_cascades, started_at: Instant::now() };
+    let wait = Wait { own, boundary, started_at: Instant::now() };
     while !wait.poll(&mut Group::lock(&registry.related(&own.table)))? {
         interrupt::sleep(POLL_INTERVAL)?;
     }
     Ok(())
-}
-
-/// Whether a delete from one of the members' tables can cascade to another.
-fn has_cascades(members: &[Arc<Member>]) -> bool {
-    let mut keys = members.iter().flat_map(|member| &member.foreign_keys);
-    keys.any(|key| key.cascades() && members.iter().any(|member| member.table == key.parent))
 }
 
 /// Publishes the task's staged rows after those of the referenced tables.
@@ -74,7 +64,7 @@ fn publish_in_order(task: &[Arc<Member>], members: &[Arc<Member>], boundary: Bou
         let rank = references.rank(&member.table.as_str());
         let earlier = members.iter().filter(|other| references.rank(&other.table.as_str()) < rank);
         for other in earlier.filter(|other| !other.shares_task_with(member)) {
-            if !wait_until_published(other)? && has_cascades(members) {
+            if !wait_until_published(other)? && can_cascade(other, members) {
                 return Err(OperatorError::recoverable(format_args!(
                     "cannot replace the rows of table {}: the resnapshot of table {} makes no progress, and its \
                      deletes could cascade to them. Check that table's source and bad rows",
@@ -91,6 +81,13 @@ fn publish_in_order(task: &[Arc<Member>], members: &[Arc<Member>], boundary: Bou
         state.active_at = Instant::now();
     }
     Ok(())
+}
+
+/// Whether the deletes of `parent` can cascade to a member's table, because it does not list that as related.
+fn can_cascade(parent: &Member, members: &[Arc<Member>]) -> bool {
+    let neighbors = &parent.lock().writer.relations.neighbors;
+    let mut keys = members.iter().flat_map(|member| &member.foreign_keys);
+    keys.any(|key| key.cascades() && key.parent == parent.table && !neighbors.contains_key(&key.child))
 }
 
 /// Returns false if the subtask stalls with staged rows.
@@ -116,7 +113,6 @@ fn wait_until_published(member: &Member) -> OperatorResult<bool> {
 struct Wait<'a> {
     own: &'a Member,
     boundary: Boundary,
-    has_cascades: bool,
     started_at: Instant,
 }
 
@@ -129,8 +125,36 @@ impl Wait<'_> {
         !self.is_own(locked) && locked.state.lags_behind(self.boundary)
     }
 
+    /// The task's members that have waiting changes.
+    fn blocked<'g>(&'g self, group: &'g Group<'_>) -> impl Iterator<Item = &'g MemberState> {
+        let own = group.locked.iter().filter(|locked| self.is_own(locked));
+        own.map(|locked| &*locked.state).filter(|state| !state.writer.waiting.is_empty())
+    }
+
     fn has_waiting_changes(&self, group: &Group<'_>) -> bool {
-        group.locked.iter().any(|locked| self.is_own(locked) && !locked.state.writer.waiting.is_empty())
+        self.blocked(group).next().is_some()
+    }
+
+    /// How long the task's changes may wait for related tables. `None` if they have none.
+    fn lag_timeout(&self, group: &Group<'_>) -> Option<Duration> {
+        let related = self.blocked(group).filter(|state| state.writer.has_related_tables());
+        related.map(|state| state.writer.sink.lag_timeout).max()
+    }
+
+    /// Whether another task can still receive the changes that this one waits for.
+    fn expects_later_changes(&self, group: &Group<'_>) -> bool {
+        self.lag_timeout(group).is_some()
+            && group.locked.iter().any(|locked| !self.is_own(locked) && !locked.state.has_input_ended)
+    }
+
+    /// Whether a member has resolved nothing since it declined a checkpoint with the same changes. Its own later
+    /// input may have to supersede them, as in a replay, and another wait would only delay that.
+    fn is_stuck(&self, group: &Group<'_>) -> bool {
+        self.blocked(group).any(|MemberState { writer, declined_at, .. }| {
+            let mut changes = writer.waiting.values();
+            writer.has_related_tables()
+                && changes.any(|waiting| Some(waiting.since.max(writer.resolved_at)) < *declined_at)
+        })
     }
 
     fn has_timed_out(&self, group: &Group<'_>, is_last: bool) -> bool {
@@ -140,35 +164,25 @@ impl Wait<'_> {
         let lagging = group.locked.iter().filter(|locked| self.lags(locked));
         let active_at = lagging.map(|locked| locked.state.active_at).fold(resolved_at, Instant::max);
 
-        let has_lagging_member = group.locked.iter().any(|locked| self.lags(locked));
-        if has_lagging_member && group.waiting().any(WaitingChange::awaits_cascade) {
-            // After the end of the input, no checkpoint can be declined instead.
-            return active_at.elapsed() > END_TIMEOUT
-                || (!is_last && resolved_at.elapsed() > BACKLOG_TIMEOUT);
-        }
-
-        let timeout = if is_last { END_TIMEOUT } else { BARRIER_TIMEOUT };
-        active_at.elapsed() > timeout || resolved_at.elapsed() > BACKLOG_TIMEOUT
+        let (idle_timeout, backlog_timeout) = match self.lag_timeout(group) {
+            _ if !is_last => (BARRIER_TIMEOUT, BACKLOG_TIMEOUT),
+            Some(timeout) => (timeout, timeout.saturating_mul(BACKLOG_FACTOR)),
+            None => (END_TIMEOUT, BACKLOG_TIMEOUT),
+        };
+        active_at.elapsed() > idle_timeout || resolved_at.elapsed() > backlog_timeout
     }
 
     /// Writes what can be written. Returns whether the wait is over.
     fn poll(&self, group: &mut Group<'_>) -> OperatorResult<bool> {
         let is_last = group.locked.iter().any(|locked| self.is_own(locked) && locked.state.has_input_ended);
-        let is_starting =
-            self.boundary == Boundary::EndOfInput && self.own.opened_at.elapsed() < STARTUP_TIMEOUT;
         let have_all_arrived = !group.locked.iter().any(|locked| self.lags(locked));
-        let is_complete = have_all_arrived && !is_starting && !group.spans_processes();
 
         group.flush()?;
-        if group.is_at_cut(self.boundary) {
-            if !is_starting {
-                self.on_cut(group)?;
-            } else if self.needs_rendezvous(group) {
-                return Ok(false);
+        if have_all_arrived && group.is_whole() {
+            group.cascade_if_ended()?;
+            if !self.expects_later_changes(group) {
+                return self.give_up(group).map(|()| true);
             }
-        }
-        if is_complete {
-            return self.give_up(group).map(|()| true);
         }
 
         if self.has_waiting_changes(group) && group.is_retry_due() {
@@ -177,40 +191,32 @@ impl Wait<'_> {
         if !self.has_waiting_changes(group) && (have_all_arrived || is_last) {
             return Ok(true);
         }
-        if !self.has_timed_out(group, is_last) {
-            return Ok(false);
+        if self.has_timed_out(group, is_last) || (!is_last && have_all_arrived && self.is_stuck(group)) {
+            return self.give_up(group).map(|()| true);
         }
-        self.give_up(group).map(|()| true)
+        Ok(false)
     }
 
-    fn needs_rendezvous(&self, group: &Group<'_>) -> bool {
-        let is_after_end =
-            self.boundary != Boundary::EndOfInput && group.states().all(|state| state.has_input_ended);
-        let has_deletes = group.states().any(|state| state.writer.sink.changelog.is_some());
-        self.has_cascades && has_deletes && !is_after_end && group.spans_processes()
-    }
-
-    /// Settles the changes of the whole group, unless another task has done so at this boundary.
-    fn on_cut(&self, group: &mut Group<'_>) -> OperatorResult<()> {
-        if group.states().all(|state| state.cut == Some(self.boundary)) {
-            return Ok(());
-        }
-
-        if self.needs_rendezvous(group) {
-            rendezvous::attend(group, self.boundary)?;
-        } else if !group.spans_processes() {
-            while group.retry()? {}
-            group.cascade()?;
-        }
-        group.locked.iter_mut().for_each(|locked| locked.state.cut = Some(self.boundary));
-        Ok(())
-    }
-
-    /// Reports the task's changes that still cannot be written.
+    /// Reports the task's changes that still cannot be written, unless they may wait for related tables.
     fn give_up(&self, group: &mut Group<'_>) -> OperatorResult<()> {
-        while self.has_waiting_changes(group) && group.retry()? {}
+        // The last task to arrive also writes for the others, before its later input can obstruct them.
+        while group.retry()? {}
 
-        let mut own = group.locked.iter_mut().filter(|locked| self.is_own(locked));
-        own.try_for_each(|locked| locked.state.writer.report(|_| true))
+        let now = Instant::now();
+        for LockedMember { state, .. } in group.locked.iter_mut().filter(|locked| self.is_own(locked)) {
+            if state.writer.waiting.is_empty() {
+                continue;
+            }
+            state.declined_at = Some(now);
+
+            // With a steady share of dead letters, each barrier finds a change that has not yet timed out.
+            let declining_for = state.declining_since.get_or_insert(now).elapsed();
+            let is_overdue = state.writer.screen.bad_rows().has_dead_letters()
+                && declining_for >= state.writer.sink.lag_timeout;
+            if state.has_input_ended || is_overdue || !state.writer.has_related_tables() {
+                state.writer.report(|_| true)?;
+            }
+        }
+        Ok(())
     }
 }

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::super::dialect::{Change, Session};
+use super::super::target::is_true;
 use super::parking::Parking;
 use super::rejection::{ChangeBatch, Steps, is_rejection, is_statement_error};
-use super::statements::RowSql;
+use super::statements::{RowSql, children_condition};
 use crate::db::DatabaseError;
 
 /// After this time, no further subset of the changes is tried, except for the first [`MIN_TRANSACTIONS`].
@@ -91,6 +92,48 @@ fn park<'a>(
     Ok(BTreeMap::new())
 }
 
+/// Writes and removes the deletes of cyclic tables, if they cascade only to each other's rows. Returns whether it has.
+/// An earlier attempt in the same transaction must have locked these rows.
+fn delete_cycles(steps: &mut Steps<'_>, tables: &mut [TableChanges<'_>]) -> Result<bool, DatabaseError> {
+    let mut key_conditions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let mut deletes = Vec::new();
+    for TableChanges { sql, changes, .. } in tables.iter().filter(|table| table.is_cyclic) {
+        for change in changes.iter().filter(|change| change.row.is_none()) {
+            key_conditions.entry(&sql.checked.table.name).or_default().push(sql.key_condition(change.key));
+            deletes.push(sql.delete(change.key));
+        }
+    }
+
+    let is_deleted = |table: &str| key_conditions.get(table).map(|conditions| conditions.join(" OR "));
+    let mut obstacles = Vec::new();
+    for key in tables.iter().flat_map(|table| table.sql.referrers).filter(|key| key.cascades()) {
+        if let Some(is_parent) = is_deleted(&key.parent) {
+            obstacles.push(children_condition(key, &is_parent, is_deleted(&key.child).as_deref()));
+        }
+    }
+    if obstacles.is_empty() {
+        return Ok(false);
+    }
+
+    let deleted = steps.attempt(|session| {
+        let rows = session.query(&format!("SELECT {}", obstacles.join(" OR ")))?;
+        if rows.iter().flatten().flatten().any(|result| is_true(result)) {
+            return Ok(false);
+        }
+        deletes.iter().try_for_each(|delete| session.execute(delete)).map(|()| true)
+    });
+    match deleted {
+        Ok(true) => {}
+        Err(failure) if !is_statement_error(&failure) => return Err(failure),
+        _ => return Ok(false),
+    }
+
+    for table in tables.iter_mut().filter(|table| table.is_cyclic) {
+        table.changes.retain(|change| change.row.is_some());
+    }
+    Ok(true)
+}
+
 /// Removes all obstacles between the changes and writes them, in the open transaction. Returns the rejected ones.
 fn write_together<'a>(
     session: &mut dyn Session,
@@ -109,7 +152,7 @@ fn write_together<'a>(
                 table.changes.iter().filter_map(|change| table.sql.detach(change)),
             ))?;
         }
-        if !write_accepted(&mut steps, &mut remaining)? {
+        if !write_accepted(&mut steps, &mut remaining)? && !delete_cycles(&mut steps, &mut remaining)? {
             return Ok(remaining);
         }
     }

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::super::target::ForeignKey;
 use super::cycles::{Resolver, TableChanges, release_values, write_atomically};
 use super::registry::{Member, MemberState};
 use super::waiting::WaitingChange;
@@ -29,25 +28,18 @@ pub(super) fn references_of(members: &[Arc<Member>]) -> References<&str> {
     keys.map(|key| (key.child.as_str(), key.parent.as_str())).collect()
 }
 
-/// The foreign keys by which the members' tables refer to `table`.
-pub(super) fn referrers_of(members: &[Arc<Member>], table: &str) -> Vec<ForeignKey> {
-    let tables = members.chunk_by(|first, second| first.table == second.table);
-    tables.flat_map(|members| &members[0].foreign_keys).filter(|key| key.parent == table).cloned().collect()
-}
-
 pub(super) struct LockedMember<'a> {
     pub(super) member: &'a Member,
     pub(super) state: MutexGuard<'a, MemberState>,
 }
 
 pub(super) struct Group<'a> {
-    pub(super) members: &'a [Arc<Member>],
     references: References<&'a str>,
     /// Referenced tables come first, and the subtasks of a sink are adjacent.
     pub(super) locked: Vec<LockedMember<'a>>,
 }
 
-pub(super) fn is_same_sink(first: &LockedMember<'_>, second: &LockedMember<'_>) -> bool {
+fn is_same_sink(first: &LockedMember<'_>, second: &LockedMember<'_>) -> bool {
     first.member.uid == second.member.uid
 }
 
@@ -60,7 +52,7 @@ impl<'a> Group<'a> {
             let member = locked.member;
             (references.rank(&member.table.as_str()), &member.uid, member.subtask)
         });
-        Self { members, references, locked }
+        Self { references, locked }
     }
 
     pub(super) fn states(&self) -> impl Iterator<Item = &MemberState> {
@@ -75,9 +67,19 @@ impl<'a> Group<'a> {
         self.states().map(|state| state.writer.waiting.len()).sum()
     }
 
-    /// Whether a sink has subtasks in other processes.
-    pub(super) fn spans_processes(&self) -> bool {
-        self.locked.chunk_by(is_same_sink).any(|subtasks| subtasks.len() < subtasks[0].member.parallelism)
+    /// Whether the group has all subtasks of its related tables. Others run in another process, or have not opened.
+    pub(super) fn is_whole(&self) -> bool {
+        let mut sink_counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for subtasks in self.locked.chunk_by(is_same_sink) {
+            let member = subtasks[0].member;
+            if subtasks.len() < member.parallelism {
+                return false;
+            }
+            *sink_counts.entry(&member.table).or_default() += 1;
+        }
+
+        let mut neighbors = self.states().flat_map(|state| &state.writer.relations.neighbors);
+        neighbors.all(|(table, count)| sink_counts.get(table.as_str()) >= Some(count))
     }
 
     /// The time since any member has processed input.
@@ -95,10 +97,10 @@ impl<'a> Group<'a> {
     /// Writes the buffered rows of all members.
     pub(super) fn flush(&mut self) -> OperatorResult<()> {
         let is_contended = self.states().any(|state| state.writer.is_contended);
-        for LockedMember { member, state } in &mut self.locked {
+        for LockedMember { state, .. } in &mut self.locked {
             state.writer.is_contended = is_contended;
             if state.writer.buffer.row_count() > 0 && state.writer.staging.is_none() {
-                state.writer.flush(&referrers_of(self.members, &member.table))?;
+                state.writer.flush()?;
                 state.active_at = Instant::now();
             }
         }
@@ -117,11 +119,11 @@ impl<'a> Group<'a> {
         }
 
         // Upserts wait for parent rows, and deletes for child rows.
-        for index in 0..self.locked.len() {
-            self.retry_member(index, |waiting| waiting.change().row.is_some())?;
+        for locked in &mut self.locked {
+            locked.state.writer.retry(|waiting| waiting.change().row.is_some())?;
         }
-        for index in (0..self.locked.len()).rev() {
-            self.retry_member(index, |waiting| waiting.change().row.is_none())?;
+        for locked in self.locked.iter_mut().rev() {
+            locked.state.writer.retry(|waiting| waiting.change().row.is_none())?;
         }
         if self.locked.iter().any(|locked| self.may_be_in_cycle(locked)) {
             self.resolve(write_atomically, Cancellation::Aborts)?;
@@ -134,23 +136,14 @@ impl<'a> Group<'a> {
         Ok(self.waiting_count() < count_before)
     }
 
-    fn retry_member(&mut self, index: usize, is_selected: fn(&WaitingChange) -> bool) -> OperatorResult<()> {
-        let LockedMember { member, state } = &mut self.locked[index];
-        if state.writer.waiting.is_empty() {
-            return Ok(());
-        }
-        state.writer.retry(&referrers_of(self.members, &member.table), is_selected)
-    }
-
-    fn is_cyclic(&self, member: &'a Member) -> bool {
-        let table = member.table.as_str();
-        self.references.ancestors(&table).contains(&table)
+    fn is_cyclic(&self, locked: &LockedMember<'a>) -> bool {
+        let table = locked.member.table.as_str();
+        locked.state.writer.relations.is_cyclic || self.references.ancestors(&table).contains(&table)
     }
 
     fn may_be_in_cycle(&self, locked: &LockedMember<'a>) -> bool {
         let writer = &locked.state.writer;
-        !writer.waiting.is_empty()
-            && (writer.sink.target.has_other_unique_keys || self.is_cyclic(locked.member))
+        !writer.waiting.is_empty() && (writer.sink.target.has_other_unique_keys || self.is_cyclic(locked))
     }
 
     fn release_if_due(&mut self) -> OperatorResult<()> {
@@ -160,7 +153,7 @@ impl<'a> Group<'a> {
                 && state.next_release_at <= Instant::now()
                 && state.writer.waiting.values().any(|waiting| waiting.since.elapsed() >= RELEASE_DELAY)
         };
-        if !self.spans_processes() || !self.locked.iter().any(is_due) {
+        if self.is_whole() || !self.locked.iter().any(is_due) {
             return Ok(());
         }
 
@@ -190,22 +183,19 @@ impl<'a> Group<'a> {
     ) -> OperatorResult<BTreeMap<&'a str, Vec<Vec<u8>>>> {
         let mut sinks = Vec::from_iter(self.locked.chunk_by(is_same_sink));
         sinks.retain(|subtasks| subtasks.iter().any(|locked| !locked.state.writer.waiting.is_empty()));
-        let referrers = Vec::from_iter(
-            sinks.iter().map(|subtasks| referrers_of(self.members, &subtasks[0].member.table)),
-        );
 
         let mut uids = Vec::new();
         let mut tables = Vec::new();
-        for (subtasks, referrers) in sinks.iter().zip(&referrers) {
+        for subtasks in &sinks {
             let member = subtasks[0].member;
-            let sql = subtasks[0].state.writer.row_sql(referrers);
+            let sql = subtasks[0].state.writer.row_sql();
             let Some(sql) = sql.filter(|sql| sql.checked.table.is_transactional) else { continue };
 
             let waiting = subtasks.iter().flat_map(|locked| locked.state.writer.waiting.values());
             tables.push(TableChanges {
                 sql,
                 changes: waiting.map(WaitingChange::change).collect(),
-                is_cyclic: self.is_cyclic(member),
+                is_cyclic: self.is_cyclic(&subtasks[0]),
             });
             uids.push(member.uid.as_str());
         }

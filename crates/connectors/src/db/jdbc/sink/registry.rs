@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 
 use super::super::target::ForeignKey;
+use super::relations::{TableGraph, TableList};
 use super::table_writer::TableWriter;
 
 /// The registries by lineage and connection settings.
@@ -17,7 +19,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A position in the input at which no change may wait.
+/// A position in the input at which the subtasks settle their waiting changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Boundary {
     Barrier(CheckpointId),
@@ -26,16 +28,12 @@ pub(super) enum Boundary {
 
 /// A subtask of a sink.
 pub(super) struct Member {
-    pub(super) lineage: String,
     pub(super) uid: String,
     pub(super) subtask: usize,
     pub(super) parallelism: usize,
     /// The name of the table, as foreign keys spell it.
     pub(super) table: String,
     pub(super) foreign_keys: Vec<ForeignKey>,
-    pub(super) opened_at: Instant,
-    /// Whether the input may be a replay, so that the table can have rows from later in the input.
-    pub(super) may_replay: bool,
     /// Identifies the task by the address of its waker.
     task: Arc<dyn Send + Sync>,
     state: Mutex<MemberState>,
@@ -45,12 +43,11 @@ pub(super) struct MemberState {
     pub(super) writer: TableWriter,
     /// The latest barrier that the subtask has received.
     pub(super) barrier: Option<CheckpointId>,
-    pub(super) barrier_count: u64,
     pub(super) has_input_ended: bool,
-    /// The barrier that precedes the latest row.
-    pub(super) barrier_before_input: Option<CheckpointId>,
-    /// The latest boundary at which the group was at a consistent cut.
-    pub(super) cut: Option<Boundary>,
+    /// When the subtask last passed a barrier with waiting changes.
+    pub(super) declined_at: Option<Instant>,
+    /// When it first did so after the latest completed checkpoint.
+    pub(super) declining_since: Option<Instant>,
     /// When the subtask last processed input.
     pub(super) active_at: Instant,
     /// When the latest retry has ended.
@@ -68,11 +65,6 @@ impl MemberState {
         }
     }
 
-    /// Whether the subtask has received rows that follow the boundary.
-    pub(super) fn is_ahead_of(&self, boundary: Boundary) -> bool {
-        matches!(boundary, Boundary::Barrier(checkpoint) if self.barrier_before_input >= Some(checkpoint))
-    }
-
     /// Whether the subtask may still write changes that precede the boundary.
     pub(super) fn lags_behind(&self, boundary: Boundary) -> bool {
         self.writer.staging.is_some() || !(self.has_input_ended || self.has_received(boundary))
@@ -84,22 +76,18 @@ impl Member {
         let table = writer.checked.as_ref().map(|checked| &checked.table);
         let now = Instant::now();
         Self {
-            lineage: context.lineage.clone(),
             uid: context.uid.clone(),
             subtask: context.subtask,
             parallelism: context.parallelism,
             table: table.map_or(&writer.sink.target.name, |table| &table.name).clone(),
             foreign_keys: table.map(|table| table.foreign_keys.clone()).unwrap_or_default(),
-            opened_at: now,
-            may_replay: context.attempt > 0 || !context.is_fresh_start(),
             task: context.waker.clone(),
             state: Mutex::new(MemberState {
                 writer,
                 barrier: None,
-                barrier_count: 0,
                 has_input_ended: false,
-                barrier_before_input: None,
-                cut: None,
+                declined_at: None,
+                declining_since: None,
                 active_at: now,
                 retried_at: now,
                 next_retry_at: now,
@@ -119,7 +107,10 @@ impl Member {
 }
 
 #[derive(Default)]
-pub(super) struct Registry(Mutex<Tables>);
+pub(super) struct Registry {
+    tables: Mutex<Tables>,
+    graphs: Mutex<BTreeMap<TableList, Arc<TableGraph>>>,
+}
 
 /// Tables and links are never removed, so related members stay related.
 #[derive(Default)]
@@ -140,8 +131,21 @@ impl Registry {
         registry
     }
 
+    /// Returns the graph of a list. Only the first of the job's sinks calls `query`.
+    pub(super) fn table_graph(
+        &self,
+        list: &TableList,
+        query: impl FnOnce() -> OperatorResult<TableGraph>,
+    ) -> OperatorResult<Arc<TableGraph>> {
+        let mut graphs = lock(&self.graphs);
+        if !graphs.contains_key(list) {
+            graphs.insert(list.clone(), Arc::new(query()?));
+        }
+        Ok(Arc::clone(&graphs[list]))
+    }
+
     pub(super) fn add(&self, member: &Arc<Member>) {
-        let mut tables = lock(&self.0);
+        let mut tables = lock(&self.tables);
         tables.members.entry(member.table.clone()).or_default().push(Arc::clone(member));
         for ForeignKey { child, parent, .. } in &member.foreign_keys {
             tables.links.entry(child.clone()).or_default().insert(parent.clone());
@@ -150,14 +154,14 @@ impl Registry {
     }
 
     pub(super) fn remove(&self, member: &Arc<Member>) {
-        if let Some(members) = lock(&self.0).members.get_mut(&member.table) {
+        if let Some(members) = lock(&self.tables).members.get_mut(&member.table) {
             members.retain(|other| !Arc::ptr_eq(other, member));
         }
     }
 
     /// The members that write `table`, or a table that the foreign keys between the job's tables link with it.
     pub(super) fn related(&self, table: &str) -> Vec<Arc<Member>> {
-        let tables = lock(&self.0);
+        let tables = lock(&self.tables);
         let mut related = BTreeMap::new();
         let mut unvisited = vec![table];
         while let Some(table) = unvisited.pop() {

@@ -10,6 +10,7 @@ use streamkeeper_dataflow::interrupt;
 use super::super::copy_text::describe_row;
 use super::super::dialect::{Change, JdbcWriteTarget, Rows, Session, UNIQUE_VIOLATION};
 use super::super::target::is_true;
+use super::relations::RELATED_TABLES;
 use super::statements::{Obstacle, Probe, RowSql};
 use crate::db::DatabaseError;
 
@@ -127,26 +128,35 @@ impl<'a> Steps<'a> {
         bisect(statements, &mut |statements| self.execute(statements), &mut |_, _| ())
     }
 
-    /// Returns the conditions that are true. One that cannot be evaluated, as without the SELECT privilege, is not.
+    /// Returns the conditions that are true. One with a value that its column cannot hold is not.
     fn evaluate<'c>(&mut self, conditions: BTreeSet<&'c str>) -> Result<BTreeSet<&'c str>, DatabaseError> {
         let mut satisfied = BTreeSet::new();
-        for conditions in Vec::from_iter(conditions).chunks(MAX_QUERY_ROWS) {
-            let rows =
-                match self.attempt(|session| session.query(&format!("SELECT {}", conditions.join(", ")))) {
-                    Err(failure) if is_statement_error(&failure) => {
-                        tracing::debug!("cannot query for conflicting rows: {}", failure.message);
-                        continue;
-                    }
-                    rows => rows?,
-                };
+        let mut query = |conditions: &[&'c str]| {
+            let rows = self.attempt(|session| session.query(&format!("SELECT {}", conditions.join(", "))))?;
             for (condition, result) in conditions.iter().zip(rows.into_iter().flatten()) {
                 if result.is_some_and(|result| is_true(&result)) {
                     satisfied.insert(*condition);
                 }
             }
+            Ok(())
+        };
+        for conditions in Vec::from_iter(conditions).chunks(MAX_QUERY_ROWS) {
+            bisect(conditions, &mut query, &mut |_, _| ())?;
         }
         Ok(satisfied)
     }
+}
+
+/// Adds the remedy to the failure of a query for child rows. The delete must not proceed without that query.
+fn with_privilege_remedy(mut failure: DatabaseError) -> DatabaseError {
+    if is_statement_error(&failure) {
+        failure.message = format!(
+            "cannot check whether a delete would cascade: {}. Grant SELECT and UPDATE on the table and its child \
+             tables, or set '{RELATED_TABLES}' = '' to skip the check",
+            failure.message
+        );
+    }
+    failure
 }
 
 /// Writes the valid items in order, and passes each other one to `reject`.
@@ -229,8 +239,8 @@ impl<'a> ChangeBatch<'a> {
         }
 
         let locks = Vec::from_iter(self.changes.iter().map(|change| sql.lock_condition(change.key)));
-        steps.evaluate(locks.iter().map(String::as_str).collect())?;
-        self.probe(steps, RowSql::cascade_probes, &mut rejections)?;
+        steps.evaluate(locks.iter().map(String::as_str).collect()).map_err(with_privilege_remedy)?;
+        self.probe(steps, RowSql::cascade_probes, &mut rejections).map_err(with_privilege_remedy)?;
         self.apply_except(steps, rejections)
     }
 
@@ -245,7 +255,13 @@ impl<'a> ChangeBatch<'a> {
             // A trigger may change the values that the probes would ask for.
             let has_triggers = self.sql.is_some_and(|sql| sql.checked.table.has_triggers);
             if !has_triggers {
-                self.probe(steps, RowSql::conflict_probes, &mut rejections)?;
+                match self.probe(steps, RowSql::conflict_probes, &mut rejections) {
+                    // Bisection finds the conflicts too, as without the SELECT privilege.
+                    Err(failure) if is_statement_error(&failure) => {
+                        tracing::debug!("cannot query for conflicting rows: {}", failure.message);
+                    }
+                    probed => probed?,
+                }
             }
         } else if !is_rejection(&failure) || !self.isolates_bad_rows {
             return Err(failure);
@@ -327,8 +343,8 @@ fn rejection_by(obstacle: Obstacle<'_>, sql: &RowSql<'_>, change: &Change<'_>) -
         Obstacle::Children(key) if key.cascades() => (
             FOREIGN_KEY_VIOLATION,
             format!(
-                "a delete would cascade through foreign key constraint {} to rows of table {} that may still \
-                 change (raise 'table.exec.deferred-errors.timeout', or run the job at parallelism 1)",
+                "a delete would cascade through foreign key constraint {} to rows of table {} that the input has \
+                 not changed (if it omits cascading actions, set '{RELATED_TABLES}' = '' on the parent table)",
                 key.name, key.child
             ),
         ),

@@ -1,7 +1,8 @@
 //! Replaces the rows of a table with the staged rows of a resnapshot.
 //!
-//! One transaction does this, unless the table's constraints reject it. The rows then become ordinary changes,
-//! which can wait for other rows and tables. That is not atomic, but a crash repeats the whole replacement.
+//! One transaction does this, unless the table's constraints reject it, or it could cascade to a related table.
+//! The rows then become ordinary changes, which can wait for other rows and tables. That is not atomic, but a
+//! crash repeats the whole replacement.
 
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use streamkeeper_types::row_kind::{DELETE, INSERT};
 
 use super::super::contents::{merge_statements, unstaged_rows_sql};
 use super::super::dialect::JdbcWriteTarget;
+use super::super::target::ForeignKey;
 use super::connection::SinkConnection;
 use super::parking::Parking;
 use super::rejection::{is_conflict, is_rejection};
@@ -31,7 +33,9 @@ impl TableWriter {
         let unstaged = unstaged_rows_sql(target, &staging.table.name);
         let delete = vec![format!("DELETE FROM {unstaged}")];
         let merge = merge_statements(&*self.sink.database.dialect, target, &staging.table.name);
-        if self.try_execute(&staging, &[delete.as_slice(), &merge].concat())? {
+        // Only ordinary deletes wait for the rows to which they would cascade.
+        let can_cascade = self.relations.referrers.iter().any(ForeignKey::cascades);
+        if !can_cascade && self.try_execute(&staging, &[delete.as_slice(), &merge].concat())? {
             return Ok(());
         }
 
@@ -46,7 +50,7 @@ impl TableWriter {
         if target.keys.is_empty() {
             let deleted = staging.connection.shared.run(|session| session.execute_atomically(&delete));
             deleted.map_err(|failure| self.replacement_error(failure))?;
-        } else if !self.try_execute(&staging, &delete)? {
+        } else if can_cascade || !self.try_execute(&staging, &delete)? {
             self.write_rows_of(&staging, &unstaged, DELETE)?;
             if self.try_execute(&staging, &merge)? {
                 return Ok(());
@@ -76,7 +80,7 @@ impl TableWriter {
     }
 
     fn can_reinsert_rows(&self) -> OperatorResult<bool> {
-        let Some(sql) = self.row_sql(&[]) else { return Ok(false) };
+        let Some(sql) = self.row_sql() else { return Ok(false) };
         Ok(self.connection.write(|session| Parking::methods(session, &sql))?.first()
             == Some(&Parking::Delete))
     }
@@ -116,7 +120,7 @@ impl TableWriter {
         } else {
             self.write(&input)?;
         }
-        self.flush(&[])?;
+        self.flush()?;
         self.report_overflow()
     }
 }

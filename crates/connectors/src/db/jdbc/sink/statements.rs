@@ -179,22 +179,28 @@ impl<'a> RowSql<'a> {
     }
 
     fn children_probe(&self, referrer: &'a ForeignKey, key: &[u8]) -> Probe<'a> {
-        let ForeignKey { child, parent, .. } = referrer;
         let has_key = self.key_condition(key);
-        let mut is_child = format!(
-            "({}) IN (SELECT {} FROM {parent} WHERE {has_key})",
-            referrer.columns.join(", "),
-            referrer.parent_columns.join(", ")
-        );
-        if child == parent {
-            is_child = format!("{is_child} AND NOT ({has_key})");
-        }
-
-        // In a MySQL transaction, only a locking read sees the rows that others have committed since its start.
-        let lock = if referrer.cascades() { " FOR UPDATE" } else { "" };
+        let is_exempt = (referrer.child == referrer.parent).then_some(has_key.as_str());
         Probe {
             obstacle: Obstacle::Children(referrer),
-            condition: format!("EXISTS (SELECT 1 FROM {child} WHERE {is_child}{lock})"),
+            condition: children_condition(referrer, &has_key, is_exempt),
         }
     }
+}
+
+/// The condition that a row refers to one that satisfies `is_parent`, and does not itself satisfy `is_exempt`.
+pub(super) fn children_condition(referrer: &ForeignKey, is_parent: &str, is_exempt: Option<&str>) -> String {
+    let ForeignKey { child, parent, .. } = referrer;
+    let mut is_child = format!(
+        "({}) IN (SELECT {} FROM {parent} WHERE {is_parent})",
+        referrer.columns.join(", "),
+        referrer.parent_columns.join(", ")
+    );
+    if let Some(is_exempt) = is_exempt {
+        is_child = format!("{is_child} AND NOT ({is_exempt})");
+    }
+
+    // In a MySQL transaction, only a locking read sees the rows that others have committed since its start.
+    let lock = if referrer.cascades() { " FOR UPDATE" } else { "" };
+    format!("EXISTS (SELECT 1 FROM {child} WHERE {is_child}{lock})")
 }

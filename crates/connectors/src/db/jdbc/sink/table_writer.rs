@@ -14,11 +14,11 @@ use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
 use super::super::dialect::{Change, JdbcWriteTarget, Rows};
-use super::super::target::{CheckedTarget, ForeignKey};
+use super::super::target::CheckedTarget;
 use super::JdbcSink;
 use super::connection::{SinkConnection, is_deadlock};
-use super::orphans::DeletedKeys;
 use super::rejection::{ChangeBatch, Rejections, Steps, is_conflict, is_rejection};
+use super::relations::Relations;
 use super::replacement::Staging;
 use super::statements::RowSql;
 use super::waiting::WaitingChange;
@@ -52,8 +52,7 @@ pub(super) struct TableWriter {
     /// `None` if the table's constraints are unknown.
     pub(super) checked: Option<Arc<CheckedTarget>>,
     pub(super) connection: SinkConnection,
-    /// The connection for a [rendezvous](super::rendezvous). Most jobs never open it.
-    pub(super) lock_connection: SinkConnection,
+    pub(super) relations: Relations,
     /// Receives the rows of a resnapshot until the first barrier.
     pub(super) staging: Option<Staging>,
     pub(super) row_encoder: Box<dyn Encoder>,
@@ -63,13 +62,10 @@ pub(super) struct TableWriter {
     pub(super) flush_size: FlushSize,
     /// The latest change of each key that has a conflict, by its [folded](Self::folded) key.
     pub(super) waiting: BTreeMap<Vec<u8>, WaitingChange>,
-    pub(super) deleted_keys: DeletedKeys,
     /// When a waiting change was last written.
     pub(super) resolved_at: Instant,
     /// Whether the group has had a conflict or a deadlock, so that its subtasks now flush together.
     pub(super) is_contended: bool,
-    /// Whether a delete has waited in vain for its child rows to change, as the input omits cascading deletes.
-    pub(super) relies_on_cascades: bool,
     /// Whether the table's rows are being replaced, so that a rejected key must not retain its earlier row.
     pub(super) is_replacing: bool,
 }
@@ -137,7 +133,7 @@ impl TableWriter {
     }
 
     /// Writes the buffered rows, in one transaction unless some are rejected.
-    pub(super) fn flush(&mut self, referrers: &[ForeignKey]) -> OperatorResult<()> {
+    pub(super) fn flush(&mut self) -> OperatorResult<()> {
         if self.buffer.row_count() == 0 {
             return Ok(());
         }
@@ -145,11 +141,8 @@ impl TableWriter {
         // Free the buffer, because a job may have many sinks that are mostly idle.
         let buffer = std::mem::take(&mut self.buffer);
         let started_at = Instant::now();
-        let written = if self.sink.keys.is_empty() {
-            self.write_appends(&buffer)
-        } else {
-            self.write_changes(&buffer, referrers)
-        };
+        let written =
+            if self.sink.keys.is_empty() { self.write_appends(&buffer) } else { self.write_changes(&buffer) };
         if let Err(error) = written {
             self.buffer = buffer;
             return Err(self.screen.bad_rows().with_remedy(error));
@@ -188,15 +181,12 @@ impl TableWriter {
         Ok(())
     }
 
-    fn write_changes(&mut self, buffer: &Buffer, referrers: &[ForeignKey]) -> OperatorResult<()> {
+    fn write_changes(&mut self, buffer: &Buffer) -> OperatorResult<()> {
         let mut entries = Vec::from_iter(&buffer.latest_changes);
         entries.sort_unstable_by_key(|(_, (number, _))| *number);
         let changes =
             Vec::from_iter(entries.iter().map(|(key, (_, row))| Change { key, row: row.as_deref() }));
-        if referrers.iter().any(ForeignKey::cascades) || !self.deleted_keys.is_empty() {
-            self.track_deletes(&changes);
-        }
-        let mut rejections = self.apply(&changes, referrers)?;
+        let mut rejections = self.apply(&changes)?;
 
         let mut invalid_keys = Vec::new();
         for (index, (key, (number, row))) in entries.into_iter().enumerate() {
@@ -219,24 +209,20 @@ impl TableWriter {
         if self.is_replacing { self.delete_keys(&invalid_keys) } else { Ok(()) }
     }
 
-    pub(super) fn row_sql<'a>(&'a self, referrers: &'a [ForeignKey]) -> Option<RowSql<'a>> {
+    pub(super) fn row_sql(&self) -> Option<RowSql<'_>> {
         let checked = self.checked.as_deref().filter(|_| self.staging.is_none())?;
-        Some(RowSql { target: &self.sink.target, checked, referrers })
+        Some(RowSql { target: &self.sink.target, checked, referrers: &self.relations.referrers })
     }
 
-    /// Writes the changes that the table accepts. No delete cascades through any of `referrers`.
-    pub(super) fn apply(
-        &mut self,
-        changes: &[Change<'_>],
-        referrers: &[ForeignKey],
-    ) -> OperatorResult<Rejections> {
+    /// Writes the changes that the table accepts. No delete cascades to a related table.
+    pub(super) fn apply(&mut self, changes: &[Change<'_>]) -> OperatorResult<Rejections> {
         if changes.is_empty() {
             return Ok(Rejections::new());
         }
 
         let (connection, target) = self.destination();
         let isolates_bad_rows = self.screen.bad_rows().is_tolerant();
-        let batch = ChangeBatch { target, sql: self.row_sql(referrers), changes, isolates_bad_rows };
+        let batch = ChangeBatch { target, sql: self.row_sql(), changes, isolates_bad_rows };
         let mut has_deadlocked = false;
         let rejections = connection.write(|session| {
             batch
@@ -249,6 +235,6 @@ impl TableWriter {
 
     /// Deletes the earlier rows of rejected keys. A row remains if the table rejects its delete too.
     pub(super) fn delete_keys(&mut self, keys: &[Vec<u8>]) -> OperatorResult<()> {
-        self.apply(&Vec::from_iter(keys.iter().map(|key| Change { key, row: None })), &[]).map(drop)
+        self.apply(&Vec::from_iter(keys.iter().map(|key| Change { key, row: None }))).map(drop)
     }
 }

@@ -1,7 +1,7 @@
 //! The changes that wait for other rows to change, and their way to becoming bad rows.
 //!
-//! Invariant: when a task acknowledges a checkpoint, none of its changes waits. Each was written, or was
-//! reported, so that it declines the checkpoint, fails the job or is a dead letter.
+//! Invariant: no checkpoint completes while a change waits. The sink declines checkpoints until it has written or
+//! reported the change. A reported change declines them too, until it fails the job or is a dead letter.
 
 use std::time::Instant;
 
@@ -9,8 +9,8 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 
 use super::super::dialect::Change;
-use super::super::target::ForeignKey;
-use super::rejection::Rejection;
+use super::rejection::{Rejection, is_conflict};
+use super::relations::LAG_TIMEOUT;
 use super::table_writer::TableWriter;
 
 /// Maximum number of changes that wait without the limits of the policy for bad rows.
@@ -18,11 +18,9 @@ const MAX_UNREPORTED_CHANGES: usize = 400_000;
 
 pub(super) struct WaitingChange {
     key: Vec<u8>,
-    pub(super) row: Option<Vec<u8>>,
-    pub(super) input: RecordBatch,
+    row: Option<Vec<u8>>,
+    input: RecordBatch,
     pub(super) rejection: Rejection,
-    /// The index of a foreign key whose parent row the job has deleted.
-    pub(super) orphaned_by: Option<usize>,
     pub(super) since: Instant,
     /// Whether the policy for bad rows has received the error.
     pub(super) is_reported: bool,
@@ -31,11 +29,6 @@ pub(super) struct WaitingChange {
 }
 
 impl WaitingChange {
-    /// Whether an `ON DELETE` action would resolve the conflict.
-    pub(super) fn awaits_cascade(&self) -> bool {
-        self.rejection.would_cascade || self.orphaned_by.is_some()
-    }
-
     pub(super) fn change(&self) -> Change<'_> {
         Change { key: &self.key, row: self.row.as_deref() }
     }
@@ -62,7 +55,6 @@ impl TableWriter {
             row: change.row.map(<[u8]>::to_vec),
             input,
             rejection,
-            orphaned_by: None,
             since: Instant::now(),
             is_reported: false,
             is_replacement: self.is_replacing,
@@ -92,18 +84,13 @@ impl TableWriter {
     }
 
     /// Writes the selected changes again.
-    pub(super) fn retry(
-        &mut self,
-        referrers: &[ForeignKey],
-        is_selected: impl Fn(&WaitingChange) -> bool,
-    ) -> OperatorResult<()> {
+    pub(super) fn retry(&mut self, is_selected: impl Fn(&WaitingChange) -> bool) -> OperatorResult<()> {
         let mut all = std::mem::take(&mut self.waiting);
         let mut selected = Vec::from_iter(all.values_mut().filter(|waiting| is_selected(waiting)));
         selected.sort_by_key(|waiting| waiting.since);
 
         let mut written_keys = Vec::new();
-        let mut applied =
-            self.apply(&Vec::from_iter(selected.iter().map(|waiting| waiting.change())), referrers);
+        let mut applied = self.apply(&Vec::from_iter(selected.iter().map(|waiting| waiting.change())));
         if let Ok(rejections) = &mut applied {
             for (index, waiting) in selected.into_iter().enumerate() {
                 match rejections.remove(&index) {
@@ -118,20 +105,9 @@ impl TableWriter {
         written_keys.iter().try_for_each(|key| self.on_resolved(key))
     }
 
-    /// Writes the changes that await a cascade. Returns whether there were any.
-    pub(super) fn cascade(&mut self) -> OperatorResult<bool> {
-        let count_before = self.waiting.len();
-        let mut all = std::mem::take(&mut self.waiting);
-        let mut orphans = all.values_mut().filter(|waiting| waiting.orphaned_by.is_some());
-        let applied = orphans.try_for_each(|waiting| self.apply_delete_action(waiting));
-        self.waiting = all;
-        applied?;
-
-        self.retry(&[], |waiting| waiting.rejection.would_cascade)?;
-
-        let has_cascaded = self.waiting.len() < count_before;
-        self.relies_on_cascades |= has_cascaded;
-        Ok(has_cascaded)
+    /// Whether the input of related tables, which may lag, can resolve the conflicts.
+    pub(super) fn has_related_tables(&self) -> bool {
+        !self.relations.neighbors.is_empty()
     }
 
     /// Whether a reported change can still be written. Otherwise its error is final at once.
@@ -140,8 +116,11 @@ impl TableWriter {
     }
 
     pub(super) fn reject(&self, input: &RecordBatch, rejection: &Rejection) -> OperatorResult<()> {
-        self.screen
-            .reject(input, self.sink.database.operation_error("cannot write", rejection.failure.clone()))
+        let mut failure = rejection.failure.clone();
+        if self.has_related_tables() && is_conflict(&failure) {
+            failure.message += &format!(". If the input of a related table lags, raise '{LAG_TIMEOUT}'");
+        }
+        self.screen.reject(input, self.sink.database.operation_error("cannot write", failure))
     }
 
     /// Passes the errors of the selected changes to the policy for bad rows.
@@ -159,17 +138,6 @@ impl TableWriter {
 
         reported?;
         if self.defers_errors() { Ok(()) } else { self.drop_dead_letters() }
-    }
-
-    /// Cancels the errors with which changes that await a cascade have declined a checkpoint. They are no bad rows.
-    pub(super) fn withdraw_cascade_errors(&mut self) -> OperatorResult<()> {
-        for waiting in self.waiting.values_mut() {
-            if waiting.is_reported && waiting.awaits_cascade() && self.screen.is_pending(&waiting.input)? {
-                self.screen.clear(&waiting.input)?;
-                waiting.is_reported = false;
-            }
-        }
-        Ok(())
     }
 
     /// Gives up all changes if there are too many.
