@@ -128,6 +128,15 @@ impl<'a> Reconciliation<'a> {
         if failed.state.rules != state.rules || self.job.rereads != Rereads::None {
             return None;
         }
+
+        // After the rollback of a repair, the job still follows all its tables.
+        let previous = self.previous?;
+        if failed.state != *previous
+            && failed.state.has_queries_of(previous)
+            && self.job.suspended_tables.is_empty()
+        {
+            return None;
+        }
         failed.state.rereads.after_failure(&failed.cause, queries, self.now_ms)
     }
 

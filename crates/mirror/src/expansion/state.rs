@@ -74,6 +74,11 @@ impl State {
         has_slot.then(|| definition.source.options.get("slot.name").unwrap_or(&self.id).as_str())
     }
 
+    pub(crate) fn has_queries_of(&self, other: &Self) -> bool {
+        let queries = self.targets.iter().map(|(name, target)| (name, &target.query));
+        queries.eq(other.targets.iter().map(|(name, target)| (name, &target.query)))
+    }
+
     pub(crate) fn record_schemas(&mut self, tables: &[SourceTable]) {
         self.schemas = tables
             .iter()
