@@ -4,7 +4,9 @@ A failure prints its history. CONTRIBUTING.md lists the parameters.
 """
 
 import contextlib
+import functools
 import tempfile
+import threading
 
 import pytest
 
@@ -14,7 +16,7 @@ from harness.mirrors.rounds import PARAMETERS, Round
 from harness.paths import FOREIGN
 from harness.postgres import Postgres
 
-pytestmark = pytest.mark.needs("postgres", "mariadb")
+pytestmark = pytest.mark.needs("postgres", "mariadb", "kafka")
 
 
 @pytest.fixture(scope="module")
@@ -42,6 +44,29 @@ def server(module_directory):
         yield get
 
 
+@pytest.fixture(scope="module")
+def broker(module_directory):
+    """Returns the Kafka broker, which the first seed that needs it starts."""
+    lock = threading.Lock()
+
+    @functools.cache
+    def start():
+        from harness.kafka import Broker
+
+        started = Broker(module_directory)
+        cleanup.callback(started.stop)
+        started.start()
+        started.wait()
+        return started
+
+    def get():
+        with lock:
+            return start()
+
+    with contextlib.ExitStack() as cleanup:
+        yield get
+
+
 @pytest.mark.parametrize(("source", "other", "seeds"), [
     pytest.param("postgres15", "mariadb", "0..90", id="from_postgres15", marks=pytest.mark.nightly),
     pytest.param("mariadb", "postgres15", ("104", "90..180"), id="from_mariadb"),
@@ -49,8 +74,8 @@ def server(module_directory):
     pytest.param("mysql", "postgres15", "240..270", id="from_mysql_offsets", marks=[pytest.mark.nightly, pytest.mark.needs("mysql")]),
     pytest.param("mysql-gtid", "postgres15", "270..300", id="from_mysql_gtids", marks=[pytest.mark.nightly, pytest.mark.needs("mysql")]),
 ])
-def test_targets_equal_their_source(parameters, directory, monkeypatch, server, source, other, seeds):
+def test_targets_equal_their_source(parameters, directory, monkeypatch, server, broker, source, other, seeds):
     # For `verify`: the cluster does not reveal a job's passwords.
     monkeypatch.setenv("STREAMKEEPER_SOURCE_PASSWORD", "secret")
     monkeypatch.setenv("STREAMKEEPER_TARGET_PASSWORD", "secret")
-    Round(parameters(seeds=seeds, **PARAMETERS), directory, server(source), server(other)).check()
+    Round(parameters(seeds=seeds, **PARAMETERS), directory, server(source), server(other), broker).check()

@@ -2,23 +2,58 @@
 
 import contextlib
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
+from typing import Protocol
 
 import pytest
 
 from harness.binlog_server import BinlogServer
+from harness.local_sql import run_sql
 from harness.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
 
 END_MARKER = "end_of_result"
 
+Key = dict[str, int | str]
+
 
 class DatabaseError(Exception):
     """A statement has failed, or a table does not exist yet."""
 
 
-class PostgresDatabase:
+class Target(Protocol):
+    kind: str
+    name: str
+    sink_options: dict
+    injectable_differences: tuple[str, ...]
+
+    def rows(self, table: str) -> list[dict]: ...
+
+    def inject(self, kind: str, table: str, key: Key) -> None:
+        """Makes the row with this key differ from the source, as another writer would."""
+
+
+class SqlTarget:
+    execute: Callable[[str], list[dict]]
+    injectable_differences = ("missing", "different", "extra")
+
+    def rows(self, table: str) -> list[dict]:
+        return self.execute(f"SELECT * FROM {table}")
+
+    def inject(self, kind: str, table: str, key: Key) -> None:
+        condition = " AND ".join(f"{column} = {value!r}" for column, value in key.items())
+        self.execute({"missing": f"DELETE FROM {table} WHERE {condition}",
+                      "different": f"UPDATE {table} SET amount = amount + 1 WHERE {condition}",
+                      "extra": insert_key(table, key)}[kind])
+
+
+def insert_key(table: str, key: Key) -> str:
+    return f"INSERT INTO {table} ({', '.join(key)}) VALUES ({', '.join(map(repr, key.values()))})"
+
+
+class PostgresDatabase(SqlTarget):
     kind = "postgres"
     timestamp_type = "timestamp(3)"
 
@@ -48,14 +83,11 @@ class PostgresDatabase:
             raise DatabaseError(f"{statements[:300]}: {error}") from error
         return cursor.fetchall() if cursor.description else []
 
-    def rows(self, table: str) -> list[dict]:
-        return self.execute(f"SELECT * FROM {table}")
-
     def retype_clause(self, column: str, sql_type: str) -> str:
         return f"ALTER {column} TYPE {sql_type}"
 
 
-class MySqlDatabase:
+class MySqlDatabase(SqlTarget):
     """Keeps one command-line client open, which costs much less than a process per statement."""
 
     kind = "mysql"
@@ -87,28 +119,40 @@ class MySqlDatabase:
         rows = [[None if value == "NULL" else value for value in line.split("\t")] for line in lines[:-1]]
         return [dict(zip(rows[0], row, strict=True)) for row in rows[1:]]
 
-    def rows(self, table: str) -> list[dict]:
-        return self.execute(f"SELECT * FROM {table}")
-
     def retype_clause(self, column: str, sql_type: str) -> str:
         return f"MODIFY {column} {sql_type}"
 
 
 class IcebergDatabase:
     kind = "iceberg"
+    injectable_differences = ("different", "extra")
 
-    def __init__(self, warehouse: Path, name: str) -> None:
+    def __init__(self, binary: str, warehouse: Path, name: str) -> None:
+        self.binary = binary
+        # The metadata file and the rows of each table at its last read.
+        self.cache: dict[str, tuple[Path, list[dict]]] = {}
         self.name = name
         self.directory = warehouse / name
         self.sink_options = {"type": self.kind, "catalog.properties.type": "hadoop", "catalog.properties.warehouse": str(warehouse)}
 
     def rows(self, table: str) -> list[dict]:
         # Imported here, because the other targets do not need PyArrow.
-        from harness.iceberg_reader import read_table
+        from harness.iceberg_reader import metadata_file, read_table
 
         if not any((self.directory / table).glob("metadata/v*.metadata.json")):
             raise DatabaseError(f"table {table} does not exist")
-        return read_table(self.directory / table)
+        version = metadata_file(self.directory / table)
+        if table not in self.cache or self.cache[table][0] != version:
+            self.cache[table] = (version, read_table(self.directory / table))
+        return self.cache[table][1]
+
+    def inject(self, kind: str, table: str, key: Key) -> None:
+        """Upserts a row whose other columns are NULL."""
+        catalog = f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{self.directory.parent}')"
+        insert = insert_key(f"lake.`{self.name}`.{table} /*+ OPTIONS('upsert-enabled' = 'true') */", key)
+        result = run_sql(self.binary, f"{catalog}; {insert}")
+        if result.returncode:
+            raise DatabaseError(f"{insert}: {result.stderr}")
 
 
 SqlDatabase = PostgresDatabase | MySqlDatabase

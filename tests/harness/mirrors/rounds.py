@@ -6,10 +6,12 @@ import shutil
 import traceback
 import uuid
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -18,11 +20,11 @@ from harness.checks import check
 from harness.job_histories.cluster import Cluster
 from harness.job_histories.history import HistoryError
 from harness.job_histories.rounds import Outcome, parse_seeds
-from harness.mirrors.databases import IcebergDatabase, create_database
+from harness.mirrors.databases import IcebergDatabase, Target, create_database
 from harness.mirrors.scenario import EVENT_WEIGHTS, Scenario
 from harness.postgres import Postgres
 
-PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "kills": 0.3, "concurrency": 4, "timeout": 180}
+PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "targets": "kafka,iceberg,other,same,same", "kills": 0.3, "concurrency": 4, "timeout": 180}
 
 
 @dataclass(frozen=True)
@@ -31,8 +33,10 @@ class Round:
     args: SimpleNamespace
     directory: str
     source: Postgres | BinlogServer
-    # A target is on the source's server, on this server of the other dialect, or in Iceberg.
+    # A target is on the source's server, on this server of the other dialect, in Iceberg, or on the broker.
     other: Postgres | BinlogServer
+    # Starts the broker on first use.
+    broker: Callable[[], Any]
 
     def check(self) -> None:
         seeds = parse_seeds(self.args.seeds)
@@ -44,9 +48,19 @@ class Round:
         failures = {seed: outcome.failure for seed, outcome in outcomes.items() if outcome.failure}
         check(not failures, f"{len(failures)} of {len(seeds)} mirrors failed; repeat one with --param seeds=N: {failures}")
 
+    def create_target(self, kind: str, name: str, rng: random.Random, cleanup: contextlib.ExitStack) -> Target:
+        if kind == "iceberg":
+            return IcebergDatabase(self.args.binary, Path(self.directory, name, "lake"), "copy")
+        if kind == "kafka":
+            # Imported here, because the other targets do not need librdkafka.
+            from harness.mirrors.topics import KafkaTopics
+
+            return KafkaTopics(self.broker(), name, rng, cleanup)
+        return create_database(self.source if kind == "same" else self.other, f"{name}_copy", cleanup)
+
     def run(self, seed: int) -> Outcome:
         rng = random.Random(f"deployment {seed}")
-        target_server = rng.choice([self.source, self.source, self.other, None])
+        target_kind = rng.choice(self.args.targets.split(","))
         roles = ["keeper", "jobmanager", "taskmanager"] if rng.random() < 0.2 else ["standalone"]
         name = f"seed{seed}_{uuid.uuid4().hex[:6]}"
         directory = Path(self.directory, name)
@@ -56,7 +70,7 @@ class Round:
         try:
             with contextlib.ExitStack() as cleanup:
                 source = create_database(self.source, name, cleanup)
-                target = create_database(target_server, f"{name}_copy", cleanup) if target_server else IcebergDatabase(directory / "lake", "copy")
+                target = self.create_target(target_kind, name, rng, cleanup)
                 context = SimpleNamespace(binary=self.args.binary, directory=directory, cleanup=cleanup)
                 with contextlib.closing(Cluster(context, roles, self.args.timeout, lambda: None)) as cluster:
                     journal = cluster.journal
@@ -70,4 +84,5 @@ class Round:
             return Outcome(Counter(), error.category if is_violation else type(error).__name__)
 
         shutil.rmtree(directory)
+        print(f"seed {seed} passed, into {target.kind}", flush=True)
         return Outcome(scenario.counts)

@@ -1,6 +1,7 @@
 """Runs one seed: a pipeline and a materialized total on a cluster of their own, operated by documented commands."""
 
 import contextlib
+import itertools
 import json
 import random
 import subprocess
@@ -14,7 +15,7 @@ import pytest
 from harness.job_histories.cluster import Cluster
 from harness.job_histories.commands import ENDED_STATES, error_of, output_of
 from harness.job_histories.history import HistoryError, Kill
-from harness.mirrors.databases import DatabaseError, IcebergDatabase, SqlDatabase
+from harness.mirrors.databases import DatabaseError, SqlDatabase, Target
 from harness.mirrors.workload import MERGED, TOTAL, TYPES, Table, Workload
 
 psycopg = pytest.importorskip("psycopg")
@@ -31,13 +32,12 @@ DIFFERENCES_EXIT_CODE = 3
 
 
 def comparable(rows: list[dict], table: Table) -> Counter:
-    types = table.types()
-    return Counter(tuple((name, None if value is None else TYPES[types.get(name, "text")].parse(str(value))) for name, value in sorted(row.items()))
-                   for row in rows)
+    parsers = {name: TYPES[type_name].parse for name, type_name in table.types().items()}
+    return Counter(tuple([(name, None if value is None else parsers.get(name, str)(str(value))) for name, value in sorted(row.items())]) for row in rows)
 
 
 class Scenario:
-    def __init__(self, seed: int, cluster: Cluster, source: SqlDatabase, target: SqlDatabase | IcebergDatabase) -> None:
+    def __init__(self, seed: int, cluster: Cluster, source: SqlDatabase, target: Target) -> None:
         self.rng = random.Random(f"events {seed}")
         self.cluster = cluster
         self.source = source
@@ -176,34 +176,39 @@ class Scenario:
     def job_script(self) -> str:
         return self.cluster.get(f"/v1/streamkeeper/jobs/{self.running_job()}/sql")["script"]
 
-    def difference(self, table: Table) -> str | None:
-        rows = [row for shard in self.workload.tables if shard.target == table.target for row in self.source.rows(shard.name)]
-        expected = comparable(rows, table)
+    def expected_rows(self, table: Table) -> Counter:
+        return comparable([row for shard in self.workload.tables if shard.target == table.target for row in self.source.rows(shard.name)], table)
+
+    def difference(self, table: Table, expected: Counter | None = None) -> str | None:
+        expected = expected or self.expected_rows(table)
         try:
-            found = comparable(self.target.rows(table.target), table)
+            rows = self.target.rows(table.target)
         except DatabaseError as error:
             return str(error)
 
+        if self.target.kind == "kafka":
+            # An event from before an empty column was added lacks that field.
+            rows = [dict.fromkeys(table.types()) | row for row in rows]
+        found = comparable(rows, table)
         if found == expected:
             return None
         missing = list(expected - found)
         extra = list(found - expected)
-        return f"{table.target} lacks {len(missing)} of {len(rows)} rows, {str(missing[:2])[:500]}, and has {len(extra)} others, {str(extra[:2])[:500]}"
+        return f"{table.target} lacks {len(missing)} of {expected.total()} rows, {str(missing[:2])[:500]}, and has {len(extra)} others, {str(extra[:2])[:500]}"
 
     def await_equality(self) -> None:
         """Pauses the writes until each target has been equal to its source."""
-        pending = list(self.workload.tables)
-
         def are_equal() -> bool:
-            while pending and not self.difference(pending[-1]):
+            while pending and not self.difference(*pending[-1]):
                 pending.pop()
             return not pending
 
         with self.source_lock:
+            pending = [(table, self.expected_rows(table)) for table in self.workload.tables]
             try:
                 self.cluster.wait("equal targets", are_equal)
             except HistoryError:
-                for difference in filter(None, map(self.difference, pending)):
+                for difference in filter(None, itertools.starmap(self.difference, pending)):
                     self.cluster.note(difference)
                 raise
         self.cluster.note("the targets are equal")
@@ -228,22 +233,14 @@ class Scenario:
             raise HistoryError("`verify` skipped tables", report)
 
     def check_injected_differences(self) -> None:
-        if isinstance(self.target, IcebergDatabase):
-            return
-
         rows = [(table, number) for table in self.workload.tables for number in table.amounts]
         expected = set()
         for table, number in self.rng.sample(rows, min(3, len(rows))):
-            kind = self.rng.choice(["missing", "different", "extra"])
-            if kind == "missing":
-                statement = f"DELETE FROM {table.target} WHERE {table.key_sql(number)}"
-            elif kind == "different":
-                statement = f"UPDATE {table.target} SET amount = amount + 1 WHERE {table.key_sql(number)}"
-            else:
+            kind = self.rng.choice(self.target.injectable_differences)
+            if kind == "extra":
                 number = next(self.workload.row_numbers)
-                statement = f"INSERT INTO {table.target} ({', '.join(table.key)}) VALUES ({', '.join(map(repr, table.key_values(number)))})"
-            self.cluster.note(f"in the target: {statement}")
-            self.target.execute(statement)
+            self.cluster.note(f"in the target {table.target}: {kind} {table.key_of(number)}")
+            self.target.inject(kind, table.target, table.key_of(number))
             expected.add((kind, *table.key_values(number)))
 
         self.expect_differences(expected)
@@ -251,5 +248,8 @@ class Scenario:
         if self.rng.random() < 0.3:
             self.counts["repairs"] += 1
             result = self.cluster.run("verify", self.running_job(), "--repair")
-            if result.returncode or any(map(self.difference, self.workload.tables)):
+            if not result.returncode and self.target.kind == "kafka":
+                # The consumer lags behind the topics.
+                self.await_equality()
+            elif result.returncode or any(map(self.difference, self.workload.tables)):
                 raise HistoryError("`verify --repair` failed", error_of(result))

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from decimal import Decimal
 
-from harness.mirrors.databases import SqlDatabase
+from harness.mirrors.databases import Key, SqlDatabase
 
 MAX_TABLES = 20
 TOTAL = 1_000_000
@@ -64,9 +64,12 @@ class Table:
     def types(self) -> dict[str, str]:
         return self.key | {"amount": "bigint"} | self.columns
 
+    def key_of(self, number: int) -> Key:
+        values = {"id": number, "code": f"{'aBc'[number % 3]}{number}", "region": number % 3}
+        return {column: values[column] for column in self.key}
+
     def key_values(self, number: int) -> list[str]:
-        values = {"id": str(number), "code": f"{'aBc'[number % 3]}{number}", "region": str(number % 3)}
-        return [values[column] for column in self.key]
+        return list(map(str, self.key_of(number).values()))
 
     def key_sql(self, number: int, separator: str = " AND ") -> str:
         return separator.join(f"{column} = '{value}'" for column, value in zip(self.key, self.key_values(number), strict=True))
