@@ -28,6 +28,7 @@ use crate::pipeline::PipelineController;
 use crate::planner::{JobPlan, PlanError, Planner, ReplicationSlot};
 use crate::sealed;
 use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
+use crate::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};
 
 const STACK_BYTES: usize = 16 << 20;
 
@@ -159,6 +160,20 @@ impl Planner for IsolatedPlanner {
     ) -> Result<BTreeMap<String, String>, PlanError> {
         let spec = sealed::open_job(spec)?;
         self.run(move |planner| planner.input_gaps(&spec, progress))?
+    }
+
+    fn subscriptions(&self, spec: &JobSpec) -> Result<Vec<SubscriptionRequest>, PlanError> {
+        let spec = sealed::open_job(spec)?;
+        let mut requests = self.run(move |planner| planner.subscriptions(&spec))??;
+        for request in &mut requests {
+            sealed::seal_options(&mut request.connection.credentials);
+            request.copies.iter_mut().for_each(|copy| sealed::seal_options(&mut copy.options));
+        }
+        Ok(requests)
+    }
+
+    fn declare_copy(&self, name: &str, copy: &CopyDefinition, connection: &Connection) -> String {
+        self.planner.declare_copy(name, copy, connection)
     }
 
     fn input_tables(&self, spec: &JobSpec) -> Vec<TableName> {

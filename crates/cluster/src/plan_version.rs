@@ -59,6 +59,13 @@ pub(crate) fn store_planned(spec: &mut JobSpec, graph: &JobGraph) {
     }
 }
 
+/// Lets a job that starts without state make its own decisions.
+pub(crate) fn clear_decisions(spec: &mut JobSpec) {
+    if let Some(details) = spec.details.as_object_mut() {
+        details.remove(PLAN_DECISIONS);
+    }
+}
+
 pub(crate) fn generations(spec: &JobSpec) -> Generations {
     Generations::of(&plan_record(spec))
 }

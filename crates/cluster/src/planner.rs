@@ -21,6 +21,7 @@ use crate::job_files::content::PackedFile;
 use crate::journal::JobJournal;
 use crate::pipeline::PipelineController;
 use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
+use crate::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};
 
 /// The key, in the details of a spec and of its result, that marks a SELECT whose rows a client fetches.
 /// Without it, the rows are printed.
@@ -57,7 +58,7 @@ pub const SHADOW_SUFFIX: &str = " (backfill)";
 
 /// A replication slot that a job reads.
 #[doc(hidden)]
-#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct ReplicationSlot {
     /// The slot's name.
     pub name: String,
@@ -191,6 +192,21 @@ pub trait Planner: Send + Sync {
         _progress: Vec<SourceProgress>,
     ) -> Result<BTreeMap<String, String>, PlanError> {
         Ok(BTreeMap::new())
+    }
+
+    /// What a refresh job needs of shared readers.
+    ///
+    /// # Errors
+    /// When the job cannot be planned.
+    #[doc(hidden)]
+    fn subscriptions(&self, _spec: &JobSpec) -> Result<Vec<SubscriptionRequest>, PlanError> {
+        Ok(Vec::new())
+    }
+
+    /// The statement that declares the source of a copy in the spec of a shared reader.
+    #[doc(hidden)]
+    fn declare_copy(&self, _name: &str, _copy: &CopyDefinition, _connection: &Connection) -> String {
+        String::new()
     }
 
     /// The materialized tables that a job reads.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::shared_source::SharedSource;
 use streamkeeper_types::ConnectorError;
 
@@ -42,6 +43,17 @@ pub struct ReaderRequest {
     /// The options of the slot from which the [joining](ReaderTable::is_joining) tables come. The reader drops it
     /// once no checkpoint needs it.
     pub former_slot: Option<OptionMap>,
+    /// If set, a bad row suspends its table instead of failing the job.
+    pub observer: Option<Arc<dyn ReaderObserver>>,
+}
+
+/// Learns which of a reader's rows other jobs may rely on.
+pub trait ReaderObserver: Send + Sync {
+    /// Reports that the table with this index is no longer read, before the next barrier.
+    fn on_suspension(&self, table: usize, cause: &str);
+
+    /// Reports a barrier, and whether the rows before it are a committed state of the database.
+    fn on_barrier(&self, checkpoint: CheckpointId, is_consistent: bool);
 }
 
 /// One table of a reader.

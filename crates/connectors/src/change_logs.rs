@@ -75,3 +75,35 @@ pub fn drop_slot(name: &str, options: &OptionMap) -> Result<(), String> {
     #[cfg(not(feature = "db"))]
     Ok(())
 }
+
+/// Whether materialized tables may read a CDC table with these options from a shared reader's copy.
+#[doc(hidden)]
+#[cfg_attr(not(feature = "db"), expect(unused_variables))]
+pub fn is_copyable(options: &OptionMap, has_key: bool) -> bool {
+    #[cfg(feature = "db")]
+    return db::copies::is_copyable(options, has_key);
+    #[cfg(not(feature = "db"))]
+    false
+}
+
+/// Removes the options that identify a CDC table's reader, and returns those that a shared reader gives all its tables.
+#[doc(hidden)]
+#[cfg_attr(not(feature = "db"), expect(unused_variables))]
+pub fn take_reader_options(options: &mut OptionMap) -> OptionMap {
+    #[cfg(feature = "db")]
+    return db::copies::take_reader_options(options);
+    #[cfg(not(feature = "db"))]
+    OptionMap::new()
+}
+
+/// Names the user and the server of a CDC table, and its database if a reader is limited to one.
+#[doc(hidden)]
+pub fn describe_login(options: &OptionMap) -> String {
+    let option = |name: &str| options.get(name).map_or("", String::as_str);
+    let place = match (source_slot(options), options.get("port")) {
+        (Some(slot), _) => slot.place,
+        (None, Some(port)) => format!("{}:{port}", option("hostname")),
+        (None, None) => option("hostname").to_owned(),
+    };
+    format!("{}@{place}", option("username"))
+}

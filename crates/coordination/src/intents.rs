@@ -19,6 +19,8 @@ pub enum IntentKind {
     Backfill,
     /// A replication slot to drop.
     SlotRelease,
+    /// The readers that materialized tables share.
+    SharedReaders,
 }
 
 impl Cluster {

@@ -95,6 +95,7 @@ impl Layout {
         match kind {
             IntentKind::Backfill => format!("{}/backfills", self.base),
             IntentKind::SlotRelease => format!("{}/slot-releases", self.base),
+            IntentKind::SharedReaders => format!("{}/shared-readers", self.base),
         }
     }
 

@@ -9,6 +9,7 @@ use streamkeeper_dataflow::backfill::Generations;
 use streamkeeper_dataflow::backfill::{Backfill, ScannedColumns};
 use streamkeeper_dataflow::pacing::PacingSettings;
 use streamkeeper_dataflow::plan::PlanRecord;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_formats::warnings::Warnings;
 
 use crate::operators::account::TtlOptions;
@@ -73,6 +74,8 @@ pub(crate) struct PlannerConfig {
     pub(crate) undo_targets: BTreeMap<String, String>,
     /// The job's sources, if this is the refresh job of a materialized table.
     pub(crate) refresh_job: Option<RefreshJobSources>,
+    /// Whether a new materialized table may follow a shared reader.
+    pub(crate) shares_reader: bool,
     pub(crate) session_rows: SessionRows,
 }
 
@@ -80,8 +83,18 @@ pub(crate) struct PlannerConfig {
 #[derive(Debug, Clone)]
 pub(crate) struct RefreshJobSources {
     pub(crate) slot_suffix: Option<String>,
+    pub(crate) reader_role: Option<ReaderRole>,
     /// Collects the options of each planned source.
     pub(crate) planned: Arc<std::sync::Mutex<BTreeSet<BTreeMap<String, String>>>>,
+}
+
+/// A job's relation to the readers that the materialized tables of a cluster share.
+#[derive(Debug, Clone)]
+pub(crate) enum ReaderRole {
+    /// It may subscribe to them, under names with this prefix.
+    Subscriber(TableName),
+    /// It is one. Holds the shard number of each copy, by table name.
+    Reader(Arc<BTreeMap<String, usize>>),
 }
 
 impl RefreshJobSources {
@@ -100,6 +113,10 @@ impl RefreshJobSources {
 }
 
 impl PlannerConfig {
+    pub(crate) fn reader_role(&self) -> Option<&ReaderRole> {
+        self.refresh_job.as_ref()?.reader_role.as_ref()
+    }
+
     /// Whether the job has a dead-letter table, or had one before a restore.
     pub(crate) fn may_have_skipped_rows(&self) -> bool {
         self.dead_letter_table.is_some() || Generations::of(&self.plan_record).has_skipped_rows

@@ -354,6 +354,7 @@ impl JobManagerHandle {
         default_interval::apply(&*self.planner, &mut spec);
         if let Some(current) = &stored.spec {
             crate::tables::generation::inherit(&mut spec, &current.value);
+            crate::tables::subscriptions::inherit(&mut spec, &current.value);
         }
 
         let mut wanted = UpgradeRequest { spec, ..wanted };

@@ -24,6 +24,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct IntentCache {
     backfills: Mutex<CachedIntents>,
     slot_releases: Mutex<CachedIntents>,
+    shared_readers: Mutex<CachedIntents>,
 }
 
 #[derive(Default)]
@@ -41,6 +42,7 @@ impl JobManagerHandle {
         match kind {
             IntentKind::Backfill => lock(&self.intent_cache.backfills),
             IntentKind::SlotRelease => lock(&self.intent_cache.slot_releases),
+            IntentKind::SharedReaders => lock(&self.intent_cache.shared_readers),
         }
     }
 

@@ -9,6 +9,7 @@
 //! Decision logic performs no I/O, and is layered below the code that does. The modules of each list item
 //! use only those listed after them:
 //!
+//! - `shared_readers`: the jobs that read a database once for all its materialized tables
 //! - `backfill`: upgrades that read their input again
 //! - `table_supervisor`: swaps and restores the jobs of materialized tables; `table_status`, `table_notices`: reports
 //!   on them
@@ -57,6 +58,7 @@ pub(crate) mod pipelines;
 mod plain_tables;
 mod rerun;
 mod services;
+mod shared_readers;
 #[cfg(test)]
 mod simulation;
 mod slot_manager;
@@ -316,6 +318,13 @@ impl JobManager {
             "cannot supervise a pipeline",
             INTENT_CHECK_INTERVAL,
             move |handle| crate::lock::lock(&pipelines).check(handle),
+        )?);
+        let readers = Mutex::new(shared_readers::ReaderSupervisor::default());
+        periodic_tasks.push(PeriodicTask::start(
+            &handle,
+            "cannot maintain a shared reader",
+            INTENT_CHECK_INTERVAL,
+            move |handle| crate::lock::lock(&readers).check(handle),
         )?);
         let supervisor = Mutex::new(TableSupervisor::default());
         periodic_tasks.push(PeriodicTask::start(

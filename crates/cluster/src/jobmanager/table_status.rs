@@ -133,7 +133,7 @@ fn build_table_report(
         Some(_) => "RUNNING".to_owned(),
     };
 
-    let age_ms = match details.stale.and_then(|stale| stale.frozen_ms) {
+    let age_ms = match details.staleness().and_then(|stale| stale.frozen_ms) {
         Some(since) => u64::try_from(now_ms()).ok().map(|now| now.saturating_sub(since)),
         None if state == "RUNNING" => headers.iter().flatten().map(|header| header.age_ms).max(),
         None => None,

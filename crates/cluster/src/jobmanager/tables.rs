@@ -31,7 +31,7 @@ use crate::planner::Planner;
 use crate::sealed;
 use crate::tables::{
     RefreshAction, RefreshRequest, Replacement, TableDetails, TableMarker, generation, is_materialized,
-    job_of, plain, take_refresh_request,
+    job_of, plain, subscriptions, take_refresh_request,
 };
 use crate::time::now_ms;
 
@@ -519,6 +519,7 @@ fn next_spec(
 
     if matches!(request.wish, RefreshAction::Create | RefreshAction::Refresh) {
         generation::renew(&mut spec);
+        crate::plan_version::clear_decisions(&mut spec);
         // The new job starts without state, so it uses the requested plan version instead of its
         // predecessor's.
         let key = crate::plan_version::CONFIG_KEY;
@@ -526,6 +527,15 @@ fn next_spec(
             Some(version) => spec.configuration.insert(key.to_owned(), version.clone()),
             None => spec.configuration.remove(key),
         };
+    }
+
+    let is_active = documents.is_some_and(is_running)
+        && TableMarker::of(&spec).is_some_and(|marker| !marker.is_suspended);
+    if request.wish == RefreshAction::Refresh {
+        subscriptions::renew(&mut spec);
+        subscriptions::request_reread(&mut spec);
+    } else if request.wish == RefreshAction::Resume && !is_active {
+        subscriptions::renew(&mut spec);
     }
 
     spec.configuration.extend(request.settings.clone());

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::catalog::CatalogStore;
+use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{Job, JobState, JobStore};
 use streamkeeper_dataflow::executor::order::Worker;
 use streamkeeper_dataflow::queryable::versions::TableVersion;
@@ -19,9 +20,11 @@ use streamkeeper_dataflow::queryable::{
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_zookeeper::{State, block_on};
 
+use super::reader_registry::{REGISTRY_NAME, ReaderRegistry};
 pub(crate) use super::remote::Credentials;
 use super::remote::{Peer, RemoteShard};
-use super::{is_materialized, job_of, plain};
+use super::{is_materialized, job_of, plain, subscriptions};
+use crate::job_id::JobId;
 use crate::jobmanager::documents::AssignmentDetails;
 use crate::lock::lock;
 use crate::time::now_ms;
@@ -55,6 +58,8 @@ pub(crate) fn register_local_task_manager(worker: &str) {
 struct ShardAssignment {
     lineage: String,
     workers: Vec<Worker>,
+    /// The number under which each of `workers` serves its shard: that of a subtask, or of a shared reader's copy.
+    numbers: Vec<usize>,
 }
 
 struct CachedLocation {
@@ -84,6 +89,9 @@ impl TableDirectory {
     async fn look_up(&self, table: &TableName) -> Result<Result<ShardAssignment, ShardError>, String> {
         use streamkeeper_coordination::Error;
         let lookup = async {
+            if table.database == subscriptions::DATABASE {
+                return self.look_up_subscription(&table.name).await;
+            }
             self.cluster.sync().await?;
             let object = CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
             let is_plain = object.as_ref().is_some_and(|object| plain::is_plain(&object.value));
@@ -122,6 +130,30 @@ impl TableDirectory {
         result.map_err(|error| error.to_string())
     }
 
+    async fn look_up_subscription(
+        &self,
+        name: &str,
+    ) -> Result<Result<ShardAssignment, ShardError>, streamkeeper_coordination::Error> {
+        let mut intents = self.cluster.intents::<ReaderRegistry>(IntentKind::SharedReaders).await?;
+        let registry = intents.remove(REGISTRY_NAME).map(|stored| stored.value).unwrap_or_default();
+        let (job, copies) = match registry.locate(name) {
+            Ok(found) => found,
+            Err(error) => return Ok(Err(error)),
+        };
+        let documents = JobStore::new(self.cluster.clone()).get(&job.to_string()).await?;
+        Ok(copy_assignment(job, &documents, copies))
+    }
+
+    /// Locates copies in the job of a shared reader. The result is not cached.
+    pub(crate) fn locate_copies(
+        &self,
+        id: JobId,
+        job: &Job,
+        copies: Vec<usize>,
+    ) -> Result<TableLocation, ShardError> {
+        Ok(self.locate(&copy_assignment(id, job, copies)?))
+    }
+
     /// Locates a job's shards, even if no table references the job yet. The result is not cached.
     pub(crate) fn locate_job(&self, id: &str, job: &Job) -> Result<TableLocation, ShardError> {
         Ok(self.locate(&shard_assignment(id, job)?))
@@ -141,7 +173,7 @@ impl TableDirectory {
             peers.insert(address.clone(), Arc::downgrade(&peer));
             Arc::new(RemoteShard { peer, lineage, subtask })
         };
-        TableLocation::new(assignment.workers.iter().enumerate().map(shard).collect())
+        TableLocation::new(assignment.numbers.iter().copied().zip(&assignment.workers).map(shard).collect())
     }
 }
 
@@ -220,7 +252,14 @@ fn shard_assignment(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> 
     if workers.is_empty() {
         return Err(not_started());
     }
-    Ok(ShardAssignment { lineage: details.lineage, workers })
+    Ok(ShardAssignment { lineage: details.lineage, numbers: Vec::from_iter(0..workers.len()), workers })
+}
+
+/// Where a shared reader serves these copies. Any error is transient, because the leader replaces an ended reader.
+fn copy_assignment(id: JobId, job: &Job, copies: Vec<usize>) -> Result<ShardAssignment, ShardError> {
+    let ShardAssignment { lineage, workers, .. } =
+        shard_assignment(&id.to_string(), job).map_err(|error| ShardError::Passing(error.to_string()))?;
+    Ok(ShardAssignment { lineage, workers: vec![workers[0].clone(); copies.len()], numbers: copies })
 }
 
 /// A shard in this process. Each request goes to the shard's current attempt.

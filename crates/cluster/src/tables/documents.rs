@@ -121,6 +121,9 @@ pub(crate) struct TableDetails {
     pub(crate) inputs: Option<Vec<TableName>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stale: Option<Staleness>,
+    /// Set while the table waits for a new snapshot of its shared reader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) repair: Option<Staleness>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) next: Option<Replacement>,
     /// The object's version before the leader's latest writes, if these have left its definition unchanged. A
@@ -158,6 +161,11 @@ impl TableDetails {
     pub(crate) fn attach(&self, mut object: CatalogObject) -> CatalogObject {
         object.details[MATERIALIZED_KEY] = json!(self);
         object
+    }
+
+    /// Why the table itself is stale. A reason for which its rows are frozen takes precedence.
+    pub(crate) fn staleness(&self) -> Option<&Staleness> {
+        self.stale.iter().chain(&self.repair).min_by_key(|staleness| staleness.frozen_ms.is_none())
     }
 
     /// The ids of the job that serves the rows and of its replacement job, if any.

@@ -20,6 +20,11 @@ pub(crate) fn renew(spec: &mut JobSpec) {
     spec.details[GENERATION_KEY] = Value::String(random_id());
 }
 
+/// Stores the start of a job's id as its generation, so that the name of its slot leads to the job.
+pub(crate) fn derive_from(spec: &mut JobSpec, job: JobId) {
+    spec.details[GENERATION_KEY] = job.to_string()[..GENERATION_CHARS].into();
+}
+
 /// An id for a new generation of a table, or of a backfilled sink.
 pub(crate) fn random_id() -> String {
     JobId::random().to_string().chars().take(GENERATION_CHARS).collect()

@@ -5,6 +5,7 @@
 //! - `generation`: identifies a table's job across restores
 //! - `plain`: the job specs of plain tables, whose rows are written by DML statements
 //! - `staleness`: which tables are stale
+//! - `subscriptions`: what tables ask of shared readers; `reader_registry`: which reader serves them
 //! - `directory`: resolves a table's name to its shards
 //! - `remote`: the client for a shard in another process; `serve`: the server side; `wire`: their protocol,
 //!   on the data exchange port
@@ -17,9 +18,12 @@ mod documents;
 pub mod generation;
 #[doc(hidden)]
 pub mod plain;
+pub(crate) mod reader_registry;
 mod remote;
 pub(crate) mod serve;
 mod staleness;
+#[doc(hidden)]
+pub mod subscriptions;
 mod wire;
 
 #[doc(hidden)]

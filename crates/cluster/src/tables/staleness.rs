@@ -24,8 +24,7 @@ pub fn stale_tables<'a>(
     let tables: BTreeMap<TableName, TableDetails> = objects.filter_map(table_entry).collect();
     let mut stale = BTreeMap::new();
     let mut frozen = BTreeSet::new();
-    for (name, staleness) in tables.iter().filter_map(|(name, details)| Some((name, details.stale.as_ref()?)))
-    {
+    for (name, staleness) in tables.iter().filter_map(|(name, details)| Some((name, details.staleness()?))) {
         stale.insert(name.clone(), staleness.reason.clone());
         frozen.extend(staleness.frozen_ms.map(|_| name));
     }

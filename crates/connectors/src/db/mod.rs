@@ -16,5 +16,5 @@ pub(crate) mod postgres;
 mod references;
 mod values;
 
-pub(crate) use cdc::align_checkpoints;
+pub(crate) use cdc::{align_checkpoints, copies};
 use streamkeeper_db_client::{DatabaseError, TargetServerType};

@@ -26,6 +26,7 @@ pub mod postgres;
 pub mod scan;
 mod scripts;
 mod session;
+mod shared_readers;
 mod staged_catalog;
 mod staged_rows;
 mod statement_summary;

@@ -13,6 +13,9 @@ use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile, SCRIPT_DIRECTORY
 use streamkeeper_cluster::journal::JobJournal;
 use streamkeeper_cluster::pipeline::PipelineController;
 use streamkeeper_cluster::tables::plain::{self, InheritedRows, NewRows, WriteSummary};
+use streamkeeper_cluster::tables::subscriptions::{
+    self, Connection, CopyDefinition, ReaderMarker, SubscriptionRequest,
+};
 use streamkeeper_cluster::tables::{TableMarker, generation};
 use streamkeeper_cluster::{
     JobPlan, PLAN_VERSION, PlanError, Planner, QUERY, ReplicationSlot, SHADOW_SUFFIX, plan_record,
@@ -39,7 +42,8 @@ use streamkeeper_sql::parser::rules::is_rule_option;
 use streamkeeper_sql::parser::{Statement, parse_script, parse_statement};
 use streamkeeper_sql::planning::{bounded, reserve_stack};
 use streamkeeper_sql::session::{
-    ExternalChanges, MaterializedTableMode, PlannedJob, Session, StatementResult, write_summary,
+    ExternalChanges, MaterializedTableMode, PlannedJob, Session, StatementResult, has_subscriptions,
+    write_summary,
 };
 
 use super::Doctor;
@@ -48,6 +52,7 @@ use super::job_files::{LocalCopies, collect};
 use super::job_spec::DIRECTORY_KEY;
 use super::pipelines::MirrorController;
 use super::scripts::ScriptPlanner;
+use super::shared_readers;
 use crate::config_subscriber;
 use crate::live_config::LiveConfig;
 
@@ -145,6 +150,7 @@ impl SqlPlanner {
         let table = TableMarker::of(spec);
         if let Some(marker) = &table {
             session.set_refresh_job(&marker.table.name, generation::of(spec));
+            session.allow_subscriptions(subscriptions::name_prefix(spec));
             session.set_materializing(MaterializedTableMode::Planned);
         }
 
@@ -176,6 +182,10 @@ impl SqlPlanner {
 
         if let Some(table) = &plain_table {
             job = Some(session.plain_table_job(table).map_err(|error| error.message)?);
+        }
+        if let Some(reader) = ReaderMarker::of(spec) {
+            let planned = session.shared_reader_job(&reader.copies, generation::of(spec));
+            job = Some(planned.map_err(|error| error.message)?);
         }
         let mut job = job.ok_or("its statements define no job: there is no INSERT")?;
         job.graph.is_suspended = table.is_some_and(|table| table.is_suspended);
@@ -307,6 +317,18 @@ impl Planner for SqlPlanner {
             gaps.extend(gap.map(|gap| (table.name.clone(), gap)));
         }
         Ok(gaps)
+    }
+
+    fn subscriptions(&self, spec: &JobSpec) -> Result<Vec<SubscriptionRequest>, PlanError> {
+        if !has_subscriptions(plan_record(spec)) {
+            return Ok(Vec::new());
+        }
+        let (_session, job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
+        Ok(job.subscriptions().iter().map(|(key, tables)| shared_readers::request(key, tables)).collect())
+    }
+
+    fn declare_copy(&self, name: &str, copy: &CopyDefinition, connection: &Connection) -> String {
+        shared_readers::create_table(name, copy, connection)
     }
 
     fn input_tables(&self, spec: &JobSpec) -> Vec<TableName> {

@@ -7,6 +7,7 @@
 //!   [`follow`]: turns the source's output into a changelog, which [`increments`] continues after an ALTER
 //! - consistency across tables: [`alignment`] finds the version boundaries in a changelog, [`inputs`] records
 //!   them per checkpoint, and [`snapshot`] pins the versions of a query that [`agreement`] chooses
+//! - [`source_copy`]: the copies of CDC tables in a shared reader; [`subscription`]: the source that follows them
 //! - [`plain`]: tables that DML statements write directly; [`first_write`]: waits until one has rows
 
 mod agreement;
@@ -24,6 +25,8 @@ mod rows;
 mod shard;
 mod snapshot;
 mod source;
+mod source_copy;
+mod subscription;
 mod summary;
 mod writer;
 
@@ -45,6 +48,10 @@ pub use self::reader::Reader;
 pub use self::snapshot::QuerySnapshot;
 #[doc(hidden)]
 pub use self::source::{ReadMode, TableSource};
+#[doc(hidden)]
+pub use self::source_copy::{SourceCopies, SourceCopy};
+#[doc(hidden)]
+pub use self::subscription::Subscription;
 #[doc(hidden)]
 pub use self::writer::ShardWriter;
 

@@ -30,13 +30,13 @@ use super::reader::{Reader, ShardResponses, read_all};
 use crate::one_split::one_split;
 
 /// Maximum number of batches that are queued for the task.
-const MAX_QUEUED_BATCHES: usize = 4;
+pub(super) const MAX_QUEUED_BATCHES: usize = 4;
 
 /// Delay before an unavailable table is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How often a changelog reader checks whether the table has moved.
-const LOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const LOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a barrier waits for the end of a version. A large initial snapshot must not prevent checkpoints.
 const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -105,7 +105,7 @@ struct BatchSender {
 }
 
 /// Wakes the task. Dropping the waker also wakes the task, which then notices a panic of the reader thread.
-struct TaskWaker(Arc<Signal>);
+pub(super) struct TaskWaker(pub(super) Arc<Signal>);
 
 impl Drop for TaskWaker {
     fn drop(&mut self) {

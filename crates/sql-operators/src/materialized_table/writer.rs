@@ -21,6 +21,7 @@ use super::inputs::FollowedTables;
 use super::plain::{PreparedWrite, Sequences, WriteQueue};
 use super::rows::with_count_column;
 use super::shard::{Committer, Shard, ShardHandle, ShardState};
+use super::source_copy::{CopyShard, SourceCopy};
 use crate::account::{Footprint, SqlOperator, TtlOptions};
 use crate::unmatched::UnmatchedRetractions;
 
@@ -50,6 +51,8 @@ pub struct ShardWriter {
     followed_tables: Arc<FollowedTables>,
     /// Makes writes durable and visible. Set if this is a plain table.
     committer: Option<Committer>,
+    /// Set if this is a shared reader's copy of a CDC table.
+    copy: Option<Arc<SourceCopy>>,
     open_shard: Option<OpenShard>,
     /// The checkpoint on which the next incremental snapshot builds.
     builds_on: Option<CheckpointId>,
@@ -78,11 +81,17 @@ impl ShardWriter {
             schema,
             followed_tables: followed,
             committer: None,
+            copy: None,
             open_shard: None,
             builds_on: None,
             has_ended: false,
             unmatched: UnmatchedRetractions::default(),
         }
+    }
+
+    pub fn for_copy(shape: Shape, copy: Arc<SourceCopy>) -> Self {
+        let inputs = copy.inputs.clone();
+        Self { copy: Some(copy), ..Self::new(shape, inputs) }
     }
 
     pub(super) fn for_plain_table(shape: Shape, committer: Committer) -> Self {
@@ -140,7 +149,11 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         if let Some((prepared, committer)) = prepared.zip(self.committer.clone()) {
             prepared.watch(shard.clone(), committer)?;
         }
-        let served = serve(&context.lineage, context.subtask, Arc::new(ShardHandle(shard.clone())));
+        let rows = Arc::new(ShardHandle(shard.clone()));
+        let served = match self.copy.clone() {
+            Some(copy) => serve(&context.lineage, copy.number, Arc::new(CopyShard { copy, rows })),
+            None => serve(&context.lineage, context.subtask, rows),
+        };
         self.open_shard = Some(OpenShard {
             shard,
             memory: MemoryShare::new(context.memory.clone()),

@@ -5,6 +5,7 @@
 //! | [`tables`], [`table_keys`] | what a plan reads, and whether that is bounded |
 //! | [`delivery`], [`mirrors`] | how a sink applies changes, and whether a resnapshot replaces its contents |
 //! | [`readers`] | which tables share the reader of a database, and its replication slot |
+//! | [`subscriptions`] | whether a materialized table follows the cluster's shared readers |
 //! | [`needs`], [`demand`] | how much of a node's changelog its consumers need |
 //! | [`event_time`], [`watermark_column`] | how watermarks are used |
 //! | [`pushdown`], [`rank_limit`] | the rows and fields that a producer may skip |
@@ -28,6 +29,7 @@ pub(crate) mod rank_limit;
 pub(crate) mod readers;
 pub(crate) mod source_rows;
 pub(crate) mod star_ttl;
+pub(crate) mod subscriptions;
 pub(crate) mod table_keys;
 pub(crate) mod tables;
 pub(crate) mod usage;

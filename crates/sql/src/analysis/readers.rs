@@ -103,6 +103,8 @@ pub(crate) struct Readers {
     recorded: BTreeMap<String, ReaderSlot>,
     /// Whether the job has started at a plan version in which each table has its own slot.
     keeps_separate_slots: bool,
+    /// Whether the job [subscribes](super::subscriptions) to shared readers. It then has no groups.
+    pub(crate) subscribes: bool,
 }
 
 fn declared_slot(table: &Table) -> Option<&String> {
@@ -134,9 +136,15 @@ impl Readers {
         let recorded = record.decisions.remove(READERS).and_then(|text| serde_json::from_str(&text).ok());
         Self {
             groups: BTreeMap::new(),
+            subscribes: false,
             recorded: recorded.unwrap_or_default(),
             keeps_separate_slots: record.decisions.remove(SEPARATE_READERS).is_some(),
         }
+    }
+
+    /// Whether the job's state comes from a plan that has read its databases itself.
+    pub(crate) fn has_earlier_slots(&self) -> bool {
+        self.keeps_separate_slots || !self.recorded.is_empty()
     }
 
     /// Whether the table needs a reader of its own. A shared reader cannot pause one table.

@@ -19,7 +19,8 @@ pub(super) const DEFERRED_ERRORS_TIMEOUT: &str = "table.exec.deferred-errors.tim
 pub(super) const MAX_PLAIN_TABLE_SIZE: &str = "table.exec.plain-table.max-size";
 pub(super) const MINI_BATCH: &str = "table.exec.mini-batch.enabled";
 pub(super) const AGGREGATE_PHASES: &str = "table.optimizer.agg-phase-strategy";
-pub(super) const STATE_TTL: &str = "table.exec.state.ttl";
+pub(super) const SHARED_READER: &str = "materialized-table.shared-reader.enabled";
+pub(crate) const STATE_TTL: &str = "table.exec.state.ttl";
 pub(super) const PYTHON_EXECUTABLE: &str = "python.executable";
 const PYTHON_CLIENT_EXECUTABLE: &str = "python.client.executable";
 pub(super) const PYTHON_PATH: &str = "python.pythonpath";
@@ -255,6 +256,12 @@ setting(
         Kind::Duration,
         "5 s",
         "how long a [bad row](../guides/bad-rows.md) of updating input may wait for its correction; 0: it does not wait",
+    ),
+    setting(
+        SHARED_READER,
+        Kind::Boolean,
+        "true",
+        "a new materialized table [shares the reader](../connectors/shared-readers.md#materialized-tables) of its database",
     ),
     setting(
         MAX_PLAIN_TABLE_SIZE,

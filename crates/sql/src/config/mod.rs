@@ -16,9 +16,10 @@ use self::keys::{
     EARLY_FIRE_DELAY, EARLY_FIRE_ENABLED, EXCLUDE_ALIASED_METADATA, EXCLUDE_DEFAULT_METADATA,
     FORCE_RECOMPILE, JOIN_REORDER, LATE_FIRE_DELAY, LATE_FIRE_ENABLED, LEGACY_CAST, MAX_PLAIN_TABLE_SIZE,
     MINI_BATCH, NESTED_ENFORCER, NON_DETERMINISTIC_UPDATES, NOT_NULL_ENFORCER, REQUIRE_ON_CONFLICT,
-    SORT_DEFAULT_LIMIT, STATE_TTL, TYPE_LENGTH_ENFORCER, UPSERT_MATERIALIZE, UPSERT_WRITE_AHEAD, list_items,
+    SHARED_READER, SORT_DEFAULT_LIMIT, TYPE_LENGTH_ENFORCER, UPSERT_MATERIALIZE, UPSERT_WRITE_AHEAD,
+    list_items,
 };
-pub(crate) use self::keys::{CDC_EVENTS_DUPLICATE, was_unvalidated_in_earlier_release};
+pub(crate) use self::keys::{CDC_EVENTS_DUPLICATE, STATE_TTL, was_unvalidated_in_earlier_release};
 pub use self::keys::{MAX_RESULT_ROWS, RESNAPSHOT, RESULT_MODE, RUNTIME_MODE, SETTINGS};
 pub(crate) use self::runtimes::{
     jar_catalog_types, jar_connectors, java_settings, predict_options, python_archives, python_requirements,
@@ -62,6 +63,11 @@ pub fn is_batch(config: &Config) -> bool {
 /// How long a failed row may wait for its retraction (`table.exec.deferred-errors.timeout`).
 pub(crate) fn deferred_errors_timeout(config: &Config) -> Duration {
     config.duration(DEFERRED_ERRORS_TIMEOUT)
+}
+
+/// The value of `materialized-table.shared-reader.enabled`.
+pub(crate) fn shares_reader(config: &Config) -> bool {
+    has_value(config, SHARED_READER, "true")
 }
 
 /// The value of `table.exec.plain-table.max-size`.

@@ -7,6 +7,7 @@ use streamkeeper_dataflow::backfill::{FIRST_GENERATION, Generations};
 
 use super::{OptimizedJob, Purpose, optimize};
 use crate::analysis::readers::Readers;
+use crate::analysis::subscriptions;
 use crate::error::SqlError;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Column, Node, Plan, PlanRef};
@@ -33,6 +34,7 @@ impl OptimizedGenerations {
         let mut generations = Generations::of(&config.plan_record);
         Generations::default().store(&mut config.plan_record);
         let mut readers = Readers::take_from(&mut config.plan_record);
+        let has_subscribed = subscriptions::take_decision(&mut config.plan_record);
         config.pinned_columns.clone_from(&generations.pinned_columns);
         config.undo_targets.clone_from(&generations.undo_targets);
 
@@ -56,8 +58,11 @@ impl OptimizedGenerations {
             jobs.push(job);
         }
 
-        for job in &jobs {
-            job.sinks.iter().for_each(|(sink, delivery)| readers.add(sink, delivery, &job.config));
+        readers.subscribes = subscriptions::decide(&jobs[0].sinks, &readers, has_subscribed, &mut config)?;
+        if !readers.subscribes {
+            for job in &jobs {
+                job.sinks.iter().for_each(|(sink, delivery)| readers.add(sink, delivery, &job.config));
+            }
         }
         readers.choose_slots(&mut config.plan_record);
         generations.store(&mut config.plan_record);

@@ -3,7 +3,7 @@
 //! Invariants: each node and each task follows its inputs. The order of the tasks is that of the graph's
 //! vertices, which is part of its fingerprint, so it must not change for a released plan version.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use streamkeeper_connectors::table::TableDescriptor;
@@ -36,6 +36,8 @@ pub(crate) struct PhysicalPlan {
     pub(crate) unbounded_tables: BTreeSet<String>,
     /// The scanned tables of built-in connectors, with the options that their sources get.
     pub(crate) sources: Vec<TableDescriptor>,
+    /// The tables that are read from shared readers, narrowed to the needed columns, by the key of their database.
+    pub(crate) subscriptions: BTreeMap<String, Vec<TableDescriptor>>,
     /// The rows of a query, if a client fetches them.
     pub(crate) results: Option<Results>,
     /// Whether the job keeps running after its input ends, to serve a table.

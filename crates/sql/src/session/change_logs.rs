@@ -22,7 +22,8 @@ impl Session {
             let name = table.chars().take(MAX_TABLE_NAME_CHARS).chain(['_']).chain(generation.chars());
             name.map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' }).collect()
         });
-        self.refresh_job = Some(RefreshJobSources { slot_suffix, planned: Default::default() });
+        self.refresh_job =
+            Some(RefreshJobSources { slot_suffix, reader_role: None, planned: Default::default() });
     }
 
     /// Drops the replication slots of the planned refresh job, which must have ended. Returns a message for each

@@ -1,6 +1,6 @@
 //! Plans the bound statements of a session into a job.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use streamkeeper_connectors::table::{TableDescriptor, earlier_output};
@@ -27,6 +27,7 @@ pub struct PlannedJob {
     /// The descriptors of the sink tables, for [`PlannedJob::earlier_output`].
     pub(super) outputs: Vec<TableDescriptor>,
     pub(super) sources: Vec<TableDescriptor>,
+    pub(super) subscriptions: BTreeMap<String, Vec<TableDescriptor>>,
     /// The paths of the `filesystem` tables that the job reads.
     pub(super) input_paths: Vec<PathBuf>,
     /// The live configuration documents that the job reads, as named in CONFIG calls.
@@ -68,6 +69,7 @@ impl PlannedJob {
             sinks: Vec::new(),
             outputs: Vec::new(),
             sources: Vec::new(),
+            subscriptions: BTreeMap::new(),
             input_paths: Vec::new(),
             config_documents: BTreeSet::new(),
             definitions: Vec::new(),
@@ -101,6 +103,12 @@ impl PlannedJob {
     #[doc(hidden)]
     pub fn sources(&self) -> &[TableDescriptor] {
         &self.sources
+    }
+
+    /// The CDC tables that the job reads from shared readers, by the key of their database.
+    #[doc(hidden)]
+    pub fn subscriptions(&self) -> &BTreeMap<String, Vec<TableDescriptor>> {
+        &self.subscriptions
     }
 
     /// The files, directories and globs that the job reads.
@@ -164,6 +172,7 @@ impl Session {
             graph,
             sinks: names,
             sources: plan.physical.sources.clone(),
+            subscriptions: plan.physical.subscriptions.clone(),
             outputs,
             input_paths,
             config_documents,

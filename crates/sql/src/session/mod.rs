@@ -42,6 +42,7 @@ mod plain;
 mod plan_choice;
 mod postgres;
 mod queries;
+mod shared_reader;
 mod show;
 mod statement_plan;
 mod streams;
@@ -82,6 +83,8 @@ use self::tables::CatalogResolver;
 pub use self::tables::DENIED;
 #[doc(hidden)]
 pub use self::verification::{CopiedTable, JobCopies, TableCopy};
+#[doc(hidden)]
+pub use crate::analysis::subscriptions::has_subscriptions;
 use crate::binder::Binder;
 pub use crate::binder::file_stem;
 use crate::catalog::plain::Storage;

@@ -113,6 +113,7 @@ impl Session {
             pinned_columns: Default::default(),
             undo_targets: Default::default(),
             refresh_job: self.refresh_job.clone(),
+            shares_reader: config::shares_reader(&self.config),
             session_rows: self.plain.rows.clone(),
         }
     }

@@ -9,15 +9,17 @@
 //! - `phases`: the state machine; `record`: its document in ZooKeeper
 //! - `requests`: starts, cancels and reports backfills; `supervisor`: executes their steps
 //! - `inheritance`: passes the repair of a failed takeover on to the job that resumes an ended one
-//! - `tables`: the takeover of a materialized table
+//! - `tables`: the takeover of a materialized table; `progress`: follows the backfill of a shared reader
 
 mod analysis;
 mod inheritance;
 mod phases;
+mod progress;
 mod record;
 mod requests;
 mod supervisor;
 mod tables;
 
 pub(crate) use self::analysis::BackfillScope;
+pub(crate) use self::progress::BackfillProgress;
 pub(crate) use self::requests::BackfillStatus;

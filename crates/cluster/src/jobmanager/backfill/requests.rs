@@ -28,6 +28,7 @@ use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
 use crate::jobmanager::view::JobView;
 use crate::plan_version::{self, generations};
 use crate::planner::{JobPlan, ReplicationSlot};
+use crate::tables::subscriptions::ReaderMarker;
 use crate::tables::{TableMarker, generation};
 use crate::time::now_ms;
 
@@ -141,6 +142,11 @@ impl JobManagerHandle {
         let Some(current) = &planned.current else { return Ok(planned) };
         if generations(current).is_shadow() {
             return Err(planned.error(format!("job {job} is a backfill: upgrade the job that it belongs to")));
+        }
+        if ReaderMarker::of(current).is_some() && ReaderMarker::of(&planned.request.spec).is_none() {
+            return Err(planned.error(format!(
+                "job {job} is a shared reader: alter the source tables, and RESUME the materialized tables that read them"
+            )));
         }
         // The upgrade itself rejects another kind of job.
         let kind = |spec: &JobSpec| (spec.kind, TableMarker::of(spec).map(|marker| marker.table));

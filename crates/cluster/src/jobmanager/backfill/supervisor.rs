@@ -168,7 +168,7 @@ impl JobManagerHandle {
     }
 
     /// Whether the job runs, and has not failed recently.
-    fn has_recovered(&self, job: JobId) -> Result<bool> {
+    pub(in crate::jobmanager) fn has_recovered(&self, job: JobId) -> Result<bool> {
         let Some(view) = self.job(job)? else { return Ok(false) };
         let mut subtasks = view.vertices.iter().flat_map(|vertex| &vertex.subtasks);
         let is_stable = subtasks.all(|task| {

@@ -24,6 +24,7 @@ use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 use crate::rpc::message::Command;
 use crate::tables::TableMarker;
+use crate::tables::subscriptions::ReaderMarker;
 
 impl Dispatcher {
     /// Replaces a job's master by the same procedure as after a leader change. Does nothing if the job has no
@@ -93,7 +94,8 @@ impl Dispatcher {
             return self.end(id, JobState::Canceled, None);
         }
 
-        job.is_table = TableMarker::is_present_in(&recovered.spec.details);
+        job.is_table = TableMarker::is_present_in(&recovered.spec.details)
+            || ReaderMarker::of(&recovered.spec).is_some();
         if job.is_table || crate::plan_version::generations(&recovered.spec).is_shadow() {
             lock(&self.slots).mark_table(id);
         }

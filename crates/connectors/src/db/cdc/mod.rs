@@ -5,10 +5,11 @@
 //! - `stages`: each table's stored progress, and which tables are read together; `status`: their metrics
 //! - `alignment`: delays checkpoints until a transaction boundary
 //! - `divergence`: reports changes missing from the log; `shared`: serializes the `Arc` fields of progress
-//! - `rows`: buffers changes with their metadata
+//! - `rows`: buffers changes with their metadata; `copies`: the options of the reader that materialized tables share
 
 mod alignment;
 mod bad_rows;
+pub(crate) mod copies;
 mod divergence;
 mod follow;
 mod reader;

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::notice::{self, Notices};
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -20,6 +21,7 @@ use super::follow::{ChangeLogReader, ChangeSender, Event, ReaderSignals, run};
 use super::stages::{CapturedTable, Stage, StoredProgress};
 use super::status::StatusPublisher;
 use crate::api::connector::OptionMap;
+use crate::api::sharing::ReaderObserver;
 
 const SPLIT_ID: &str = "log";
 
@@ -36,6 +38,7 @@ pub(super) struct ReaderSpec<L: ChangeLogReader> {
     pub(super) can_resume: bool,
     /// The options of the slot to drop once the joining tables have left it.
     pub(super) former_slot: Option<OptionMap>,
+    pub(super) observer: Option<Arc<dyn ReaderObserver>>,
 }
 
 pub(super) struct Reader<L: ChangeLogReader> {
@@ -53,6 +56,8 @@ pub(super) struct Reader<L: ChangeLogReader> {
     alignment: CheckpointAlignment,
     /// Whether checkpoints wait for any snapshot as they do for a transaction.
     aligns_snapshots: bool,
+    /// Whether the observer has yet to see a consistent barrier after an inconsistent one.
+    owes_checkpoint: bool,
     status: StatusPublisher,
     former_slot: Option<OptionMap>,
     /// The pending checkpoints, each with the oldest log position that it needs.
@@ -102,6 +107,7 @@ impl<L: ChangeLogReader> Reader<L> {
             awaited_tables: BTreeSet::new(),
             alignment: CheckpointAlignment::new(max_delay.unwrap_or_default(), max_bytes),
             aligns_snapshots,
+            owes_checkpoint: false,
             status: StatusPublisher::default(),
             former_slot: spec.former_slot.clone(),
             checkpoints: VecDeque::new(),
@@ -120,6 +126,9 @@ impl<L: ChangeLogReader> Reader<L> {
 
     fn warn_if_suspended(&self, table: usize) {
         if let Some(cause) = self.stored.suspension(table) {
+            if let Some(observer) = &self.spec.observer {
+                return observer.on_suspension(table, cause);
+            }
             let name = &self.spec.tables[table].name;
             let option = SNAPSHOT_ID.name;
             notice::warn(format_args!(
@@ -203,16 +212,25 @@ impl<L: ChangeLogReader> Reader<L> {
 
         let mut emitted = Vec::new();
         let mut bytes = 0;
+        let mut has_bad_rows = false;
         let position = L::describe_position(&progress);
         for (index, rows) in batches {
             let table = thread.stage.tables[index];
+            if self.spec.observer.is_some() {
+                let projection = L::projection(&self.spec.tables[table].settings);
+                if let Err(error) = projection.withhold_bad_rows(rows.clone(), &BadRows::default()) {
+                    thread.signals.suspensions().push((index, error.to_string()));
+                    has_bad_rows = true;
+                    continue;
+                }
+            }
             bytes += rows.get_array_memory_size();
             self.status.on_rows(table, rows.num_rows(), commit_time, now_ms);
             emitted.push(TableBatch { table, rows, position: position.clone() });
         }
 
         thread.stage.progress = progress;
-        if thread.stage.has_ended() {
+        if thread.stage.has_ended() || has_bad_rows {
             self.start_next_stage()?;
         }
         self.update_phase(bytes);
@@ -286,6 +304,12 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
             return Ok(Poll::NeedSplit);
         }
 
+        if self.owes_checkpoint && !self.is_in_transaction() {
+            // A job without new batches is idle, and takes no checkpoint.
+            self.owes_checkpoint = false;
+            return Ok(Poll::Batch { split: SPLIT_ID.to_owned(), batch: Vec::new() });
+        }
+
         let polled = self.receive(now_ms)?;
         self.publish_status(now_ms);
         Ok(match (polled, self.status.due_at) {
@@ -329,6 +353,10 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
     }
 
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
+        if let Some(observer) = &self.spec.observer {
+            self.owes_checkpoint = self.stored.0.is_empty() || self.is_in_transaction();
+            observer.on_barrier(checkpoint, !self.owes_checkpoint);
+        }
         if let Some(position) = self.stage().map(Stage::position)
             && !self.is_catching_up()
         {

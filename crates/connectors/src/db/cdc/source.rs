@@ -64,6 +64,7 @@ pub(crate) fn table_source<L: ChangeLogReader>(
         snapshot_parallelism: 1,
         can_resume: true,
         former_slot: None,
+        observer: None,
     };
     let source = CdcSource { spec: Arc::new(spec), reset_slots: Vec::new(), reset_position: |_, _| Ok(()) };
     Ok(ScanTable { source: Arc::new(TableRouter::of_single_table(Arc::new(source))), description })
@@ -94,6 +95,7 @@ pub(crate) fn shared_source<L: ChangeLogReader>(
         snapshot_parallelism: request.parallelism,
         can_resume: request.can_resume,
         former_slot: request.former_slot,
+        observer: request.observer,
     };
     Ok(Arc::new(CdcSource {
         spec: Arc::new(spec),

@@ -46,7 +46,7 @@ fn table_reader(
 impl Lowering<'_> {
     /// Creates an operator that stores rows of `table`. Its state is identified by the table and shape,
     /// independently of the query.
-    fn table_state_node<O: SqlOperator + 'static>(
+    pub(super) fn table_state_node<O: SqlOperator + 'static>(
         &mut self,
         kind: OperatorKind,
         table: &Table,

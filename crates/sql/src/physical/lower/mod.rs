@@ -33,6 +33,7 @@ mod sort;
 mod source;
 mod star_join;
 mod stream;
+mod subscriptions;
 mod temporal;
 mod unnest;
 mod values;
@@ -53,6 +54,7 @@ use self::readers::PlannedReader;
 use self::related_tables::RelatedTables;
 use self::runtime_filters::PlannedFilter;
 use self::stream::Stream;
+use self::subscriptions::PlannedCopies;
 use super::added_columns::narrower_joins;
 use super::dag::{Output, PhysicalPlan};
 use super::hazards::Hazards;
@@ -79,7 +81,7 @@ use crate::plan::digest::{canonical_text, digest, fingerprint};
 use crate::plan::features::Feature;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan, Table, changelog};
-use crate::planner_config::{PlannerConfig, RefreshJobSources};
+use crate::planner_config::{PlannerConfig, ReaderRole, RefreshJobSources};
 
 /// A plan with more nodes than this derives its uid from its digest, because its canonical text can be
 /// exponentially long.
@@ -136,6 +138,7 @@ pub(crate) fn lower(
     let sink_plans = Vec::from_iter(sinks().map(|(sink, _)| sink));
     lowering.check_resnapshot(&sink_plans)?;
     lowering.finish_readers(&sink_plans)?;
+    lowering.finish_subscriptions();
 
     let Lowering { mut plan, .. } = lowering;
     plan.pacing = Some(config.pacing);
@@ -222,6 +225,7 @@ struct Lowering<'a> {
     /// The filters for the outputs of nodes that have not been lowered yet, by digest.
     runtime_filters: HashMap<String, Vec<PlannedFilter>>,
     table_reads: TableReads,
+    copies: PlannedCopies,
     related_tables: RelatedTables,
     /// The names of the sinks that need an undo log, but lack one at this plan version.
     unlogged_sinks: Vec<String>,
@@ -263,6 +267,7 @@ impl<'a> Lowering<'a> {
             current_sink_name: String::new(),
             runtime_filters: HashMap::new(),
             table_reads: TableReads::default(),
+            copies: PlannedCopies::default(),
             related_tables: RelatedTables::default(),
             unlogged_sinks: Vec::new(),
             copied_scans: HashMap::new(),
@@ -274,7 +279,10 @@ impl<'a> Lowering<'a> {
         self.snapshot_id = snapshot_id(sink);
         let outputs_of_others = self.snapshot_id.is_some().then(|| std::mem::take(&mut self.shared_outputs));
 
-        let stream = self.sink(sink, delivery)?;
+        let stream = match self.config.reader_role() {
+            Some(ReaderRole::Reader(copies)) => self.write_copy(sink, copies[&sink.table.path[2]])?,
+            _ => self.sink(sink, delivery)?,
+        };
         self.add_output(stream);
 
         if let Some((id, outputs)) = self.snapshot_id.take().zip(outputs_of_others) {

@@ -33,6 +33,9 @@ const MAX_PARALLEL_COPIES: usize = 16;
 /// Each step of a task checks the timers of all its operators, and its sinks commit one after the other.
 const MAX_COPIES_PER_TASK: usize = 64;
 
+/// The snapshot parallelism of the reader that materialized tables share, whose job has parallelism 1.
+const SHARED_SNAPSHOT_CONNECTIONS: usize = 4;
+
 /// A reader whose tables are being lowered.
 pub(super) struct PlannedReader {
     /// Any of the tables.
@@ -194,9 +197,15 @@ impl Lowering<'_> {
             else {
                 continue;
             };
+            let observer = self.copies.observer();
             let request = ReaderRequest {
                 tables,
-                parallelism: self.config.parallelism,
+                parallelism: if observer.is_some() {
+                    SHARED_SNAPSHOT_CONNECTIONS
+                } else {
+                    self.config.parallelism
+                },
+                observer,
                 can_resume,
                 reset_slots: reset_slots.into_values().collect(),
                 former_slot: shadow_table.as_ref().map(|table| table.options.clone()),

@@ -52,6 +52,11 @@ impl Lowering<'_> {
         if table.is_materialized() {
             return self.scan_materialized_table(plan, table, columns, &request.in_lists);
         }
+        if self.readers.subscribes
+            && let Some(key) = self.readers.key(table, self.config)
+        {
+            return self.scan_copy(plan, table, columns, key);
+        }
 
         let event_time_use = self.usage.event_time(table);
         let mut descriptor = TableDescriptor {

@@ -64,8 +64,8 @@ pub(crate) fn describe_release(options: &OptionMap) -> Option<String> {
     let retention_notice = format!("is kept and retains WAL; unless another job needs it, run {drop}");
     Some(if may_use_own_slot(options) {
         format!(
-            "The table's replication slot '{name}_…' at {place} is dropped with its job. If a slot named \
-             '{name}' exists, it {retention_notice}"
+            "The table's replication slot '{name}_…' at {place} is dropped unless other materialized tables \
+             share it. If a slot named '{name}' exists, it {retention_notice}"
         )
     } else {
         format!("The replication slot '{name}' at {place} {retention_notice}")
