@@ -4,6 +4,7 @@
 //! - `runtime`: selects the tables that need a JAR, and starts JVMs
 //! - `table`: the planner's view of such a table
 //! - `source`, `sink`, `lookup`: the operators' side of each worker
+//! - `checked_writes`: finds the rows that a sink rejects
 //! - `catalog`: a catalog from a JAR; `catalog_table`: a table that is stored in one
 //! - `worker`: one JVM process; `protocol`: its frames; [`wire`]: the column encoding
 //! - `secrets`: redacts a JVM's output; `stored`: the header of everything that goes into a checkpoint
@@ -13,6 +14,7 @@
 
 mod catalog;
 mod catalog_table;
+mod checked_writes;
 mod lookup;
 mod protocol;
 mod runtime;

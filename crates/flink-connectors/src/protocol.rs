@@ -27,6 +27,7 @@ pub(crate) mod tag {
     pub(crate) const OPEN_LOOKUP: u8 = b'l';
     pub(crate) const OPEN_CATALOG: u8 = b'g';
     pub(crate) const CATALOG_REQUEST: u8 = b'q';
+    pub(crate) const CHECKED_ROWS: u8 = b'v';
     pub(crate) const SNAPSHOT: u8 = b'p';
     pub(crate) const COMMIT: u8 = b'c';
     pub(crate) const CLOSE: u8 = b'x';

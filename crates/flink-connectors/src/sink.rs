@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
 use streamkeeper_connector_api::bad_rows::RowScreen;
+use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
@@ -24,6 +25,7 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::map_entries::reject_null_keys;
 
+use crate::checked_writes::{WriteOutcome, write_checked};
 use crate::protocol::{Frame, Payload, tag};
 use crate::stored::{decode, encode};
 use crate::table::ConnectorSpec;
@@ -37,6 +39,14 @@ const MAX_OPEN_REQUESTS: usize = 4;
 /// barriers, which wait for all open requests. It would also hide the write time by which the task sizes its
 /// batches.
 const MAX_PIPELINED_ROW_TIME: Duration = Duration::from_micros(50);
+
+/// For how long a restarted job without a dead-letter table checks its writes. A replay repeats a bad row before
+/// its correction, and the row must be withheld meanwhile.
+const CHECKED_REPLAY_DURATION: Duration = Duration::from_secs(600);
+
+/// A replaced writer gets a higher attempt number, because a connector may name its files by it. The number
+/// increases by this step, which the job's own attempts do not reach.
+const REPLACEMENT_ATTEMPT_STEP: usize = 1 << 16;
 
 thread_local! {
     /// The writers that run on this thread, by the address of their sink's committer.
@@ -118,27 +128,31 @@ impl Sink<RecordBatch> for JarSink {
 
         let restored = all_writer_states(context)?;
         let checkpoint = restored.iter().map(|state| state.checkpoint).max().unwrap_or(0);
-        let spec = &self.committer.spec;
-        let writer_count = self.settings.writer_count();
-        // A lake table's compactions need as much memory as another writer.
-        let heap_shares = writer_count + usize::from(self.settings.is_lake_table);
-        let worker = spec.connectors.start_with_heap(heap_shares, context.waker.clone())?;
-        let worker = spec.open(worker, tag::OPEN_WRITER, |payload| {
-            let task = payload.bytes(&context.lineage).count(context.subtask).count(context.parallelism);
-            let task = task.count(context.max_parallelism.into()).count(context.attempt as usize);
-            task.long(checkpoint)
-                .list(restored.iter(), |out, state| out.count(state.subtask).bytes(&state.state))
-                .count(writer_count)
-                .flag(self.settings.replaces_contents && context.is_fresh_start())
-        })?;
+        let replaces_contents = self.settings.replaces_contents && context.is_fresh_start();
+        let task =
+            Payload::default().bytes(&context.lineage).count(context.subtask).count(context.parallelism);
+        let launcher = WriterLauncher {
+            committer: Arc::clone(&self.committer),
+            settings: SinkSettings { replaces_contents, ..self.settings },
+            waker: context.waker.clone(),
+            task: task.count(context.max_parallelism.into()),
+            restored,
+            attempt: context.attempt as usize,
+        };
+        let bad_rows = context.bad_rows();
+        let is_replay = context.attempt > 0 || !context.is_fresh_start();
+        let may_skip_rows = bad_rows.has_dead_letters() || (bad_rows.is_tolerant() && is_replay);
 
-        let connection = Rc::new(RefCell::new(Connection { worker, open_requests: 1 }));
+        let connection = Rc::new(RefCell::new(launcher.start(checkpoint)?));
         WRITERS.with_borrow_mut(|writers| {
             writers.retain(|_, writer| writer.strong_count() > 0);
             writers.insert(Arc::as_ptr(&self.committer), Rc::downgrade(&connection));
         });
         Ok(Box::new(JarWriter {
-            screen: self.screen.reporting_to(context.bad_rows()),
+            screen: self.screen.reporting_to(bad_rows),
+            launcher,
+            checks_writes: may_skip_rows && !self.settings.is_lake_table,
+            opened_at: Instant::now(),
             connection,
             subtask: context.subtask,
             settings: self.settings,
@@ -165,6 +179,46 @@ fn all_writer_states(context: &OperatorContext) -> OperatorResult<Vec<WriterStat
         .iter()
         .map(|bytes| decode(bytes))
         .collect()
+}
+
+/// Starts the JVM of a subtask's writer, and its replacements.
+struct WriterLauncher {
+    committer: Arc<JarCommitter>,
+    settings: SinkSettings,
+    waker: Arc<Signal>,
+    /// The fields of the JVM's `TaskContext` that precede the attempt number.
+    task: Payload,
+    restored: Vec<WriterState>,
+    /// The attempt number that the connector sees.
+    attempt: usize,
+}
+
+impl WriterLauncher {
+    fn start(&self, checkpoint: i64) -> OperatorResult<Connection> {
+        let Self { committer, settings, waker, task, restored, attempt } = self;
+        let writer_count = settings.writer_count();
+        // A lake table's compactions need as much memory as another writer.
+        let heap_shares = writer_count + usize::from(settings.is_lake_table);
+        let worker = committer.spec.connectors.start_with_heap(heap_shares, waker.clone())?;
+        let worker = committer.spec.open(worker, tag::OPEN_WRITER, |mut payload| {
+            payload.0.extend_from_slice(&task.0);
+            payload
+                .count(*attempt)
+                .long(checkpoint)
+                .list(restored.iter(), |out, state| out.count(state.subtask).bytes(&state.state))
+                .count(writer_count)
+                .flag(settings.replaces_contents)
+        })?;
+        Ok(Connection { worker, open_requests: 1 })
+    }
+
+    /// Replaces a writer that has failed. Its process ends first, so that none of its writes can follow.
+    fn replace(&mut self, connection: &mut Connection, checkpoint: i64) -> OperatorResult<()> {
+        connection.worker.close();
+        self.attempt = (self.attempt + REPLACEMENT_ATTEMPT_STEP) % i32::MAX as usize;
+        *connection = self.start(checkpoint)?;
+        Ok(())
+    }
 }
 
 /// A writer's JVM. It responds to requests in their order.
@@ -199,6 +253,10 @@ impl Connection {
 
 struct JarWriter {
     screen: RowScreen,
+    launcher: WriterLauncher,
+    /// Whether all writes so far were [checked](crate::checked_writes).
+    checks_writes: bool,
+    opened_at: Instant,
     connection: Rc<RefCell<Connection>>,
     subtask: usize,
     settings: SinkSettings,
@@ -213,12 +271,41 @@ struct JarWriter {
     is_pipelined: bool,
 }
 
+fn check_map_keys(batch: &RecordBatch) -> OperatorResult<()> {
+    for column in batch.columns() {
+        reject_null_keys(column, "the input of a connector JAR")
+            .map_err(|error| OperatorError::fatal(error).of_bad_row())?;
+    }
+    Ok(())
+}
+
 impl JarWriter {
-    fn send_rows(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
-        for column in batch.columns() {
-            reject_null_keys(column, "the input of a connector JAR")
-                .map_err(|error| OperatorError::fatal(error).of_bad_row())?;
+    fn send_checked_rows(&mut self, batch: &RecordBatch) -> OperatorResult<WriteOutcome> {
+        if let Err(error) = check_map_keys(batch) {
+            return Ok(WriteOutcome::Failed(error));
         }
+
+        let mut connection = self.connection.borrow_mut();
+        let response =
+            connection.call(tag::CHECKED_ROWS, &Payload::default().long(self.watermark).batch(batch))?;
+        let mut fields = response.fields();
+        let is_writer_intact = fields.flag()?;
+        let written_count = fields.count()?;
+        if is_writer_intact && written_count >= batch.num_rows() {
+            return Ok(WriteOutcome::Written);
+        }
+
+        let error =
+            OperatorError::recoverable(connection.worker.secrets.redact(&fields.text()?)).of_bad_row();
+        if is_writer_intact {
+            return Ok(WriteOutcome::Rejected { row: written_count, error });
+        }
+        self.launcher.replace(&mut connection, self.checkpoint)?;
+        Ok(WriteOutcome::Failed(error))
+    }
+
+    fn send_rows(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        check_map_keys(batch)?;
 
         let started = Instant::now();
         let mut connection = self.connection.borrow_mut();
@@ -233,7 +320,15 @@ impl JarWriter {
 
 impl SinkWriter<RecordBatch> for JarWriter {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
-        self.screen.clone().write(&batch, &mut |rows| self.send_rows(rows))
+        let screen = self.screen.clone();
+        if self.checks_writes && !screen.bad_rows().has_dead_letters() && !screen.bad_rows().has_pending() {
+            self.checks_writes = self.opened_at.elapsed() < CHECKED_REPLAY_DURATION;
+        }
+
+        if self.checks_writes {
+            return write_checked(&screen, &batch, &mut |rows| self.send_checked_rows(rows));
+        }
+        screen.write(&batch, &mut |rows| self.send_rows(rows))
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {

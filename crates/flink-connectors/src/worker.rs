@@ -177,10 +177,9 @@ impl Worker {
         let status = self.process.kill().and_then(|()| self.process.wait());
         status.map_or_else(|error| error.to_string(), |status| status.to_string())
     }
-}
 
-impl Drop for Worker {
-    fn drop(&mut self) {
+    /// Lets the connector close, and ends the process.
+    pub(crate) fn close(&mut self) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         if self.socket.write_all(&[tag::CLOSE, 0, 0, 0, 0]).is_ok() {
             // Wait for the JVM to exit, which closes the channel. Discard its remaining frames, so that it
@@ -190,6 +189,12 @@ impl Drop for Worker {
             {}
         }
         self.kill();
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.close();
     }
 }
 

@@ -1,5 +1,6 @@
 package io.streamkeeper.connectors;
 
+import java.io.IOException;
 import java.nio.charset.CharacterCodingException;
 import java.sql.SQLException;
 import java.time.DateTimeException;
@@ -9,6 +10,7 @@ import java.util.List;
 import java.util.Objects;
 import java.util.regex.Pattern;
 import java.util.stream.Collectors;
+import org.apache.flink.api.common.serialization.SerializationSchema;
 import org.apache.flink.table.api.ValidationException;
 
 /** Turns exceptions into the messages that users see. */
@@ -25,6 +27,9 @@ final class Errors {
                     + "Exception");
     /** The SQLSTATE classes of data exceptions and constraint violations. */
     private static final Pattern DATA_STATE = Pattern.compile("2[23]...");
+    /** The exceptions with which Kafka rejects a record, and others an argument. Subclasses can mean an outage. */
+    private static final Pattern REJECTION = Pattern.compile(
+            "(RecordTooLarge|InvalidRecord|InvalidTimestamp|IllegalArgument)Exception");
 
     private Errors() {}
 
@@ -54,6 +59,31 @@ final class Errors {
         return cause instanceof NumberFormatException || cause instanceof ArithmeticException
                 || cause instanceof DateTimeException || cause instanceof CharacterCodingException
                 || PARSE_EXCEPTION.matcher(cause.getClass().getSimpleName()).matches();
+    }
+
+    /** Like {@link #isDataError}, for the error of a sink. */
+    static boolean isRejection(Throwable error) {
+        List<Throwable> causes = causes(error);
+        String rootCause = causes.get(causes.size() - 1).getClass().getSimpleName();
+        return isDataError(error) || isEncodingError(error) || REJECTION.matcher(rootCause).matches();
+    }
+
+    /** Whether a sink's format has failed on a row. An I/O error may be that of a schema registry. */
+    static boolean isEncodingError(Throwable error) {
+        List<Throwable> inFormat = causes(error).stream()
+                .dropWhile(cause -> Arrays.stream(cause.getStackTrace()).noneMatch(Errors::isInFormat))
+                .collect(Collectors.toList());
+        return !inFormat.isEmpty()
+                && inFormat.stream().noneMatch(cause -> cause instanceof IOException || cause instanceof Error);
+    }
+
+    private static boolean isInFormat(StackTraceElement frame) {
+        try {
+            return frame.getMethodName().equals("serialize") && SerializationSchema.class.isAssignableFrom(
+                    Class.forName(frame.getClassName(), false, TableDefinition.classLoader()));
+        } catch (ClassNotFoundException generated) {
+            return false;
+        }
     }
 
     /** The messages of an error and its causes. */

@@ -20,6 +20,7 @@ final class FunctionWriter implements RowWriter {
     private final Object rowContext;
     private final OperatorLists state;
     private long watermark = Long.MIN_VALUE;
+    private long latestCheckpoint;
 
     FunctionWriter(Object function, TaskContext context, Map<Integer, byte[]> restored) throws Exception {
         this.function = function;
@@ -67,6 +68,21 @@ final class FunctionWriter implements RowWriter {
         invoke.invoke(function, row, rowContext);
     }
 
+    /** A snapshot is the only flush of a function. With state or commits, it would have other effects too. */
+    @Override
+    public boolean flush() throws Exception {
+        if (!isReplaceable()) {
+            return false;
+        }
+        snapshot(latestCheckpoint);
+        return true;
+    }
+
+    @Override
+    public boolean isReplaceable() {
+        return function instanceof CheckpointedFunction && !(function instanceof CheckpointListener) && state.isEmpty();
+    }
+
     @Override
     public void onWatermark(long next) throws Exception {
         watermark = next;
@@ -83,6 +99,7 @@ final class FunctionWriter implements RowWriter {
 
     @Override
     public byte[] snapshot(long checkpoint) throws Exception {
+        latestCheckpoint = checkpoint;
         if (function instanceof CheckpointedFunction) {
             ((CheckpointedFunction) function).snapshotState(
                     new StateSnapshotContextSynchronousImpl(checkpoint, System.currentTimeMillis()));

@@ -40,7 +40,7 @@ public final class Main {
                 main.mailbox.runNext();
             }
         } catch (Throwable failure) {
-            String remedy = main.role != null && Errors.isDataError(failure) ? main.role.badRowRemedy() : "";
+            String remedy = main.role != null && main.role.isBadRow(failure) ? main.role.badRowRemedy() : "";
             main.channel.sendError(Tag.FAILED, Errors.withStackTrace(failure) + remedy);
         } finally {
             main.exit();

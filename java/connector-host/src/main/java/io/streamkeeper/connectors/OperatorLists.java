@@ -34,6 +34,10 @@ final class OperatorLists implements FunctionInitializationContext {
         });
     }
 
+    boolean isEmpty() {
+        return lists.isEmpty();
+    }
+
     byte[] encode() throws IOException {
         Output out = new Output().count(lists.size());
         for (Map.Entry<String, StoredList<?>> list : lists.entrySet()) {

@@ -7,6 +7,11 @@ interface Role {
 
     void close() throws Exception;
 
+    /** Whether a value has caused an error. */
+    default boolean isBadRow(Throwable error) {
+        return Errors.isDataError(error);
+    }
+
     /** What the user can do if a value has failed the process, as a line of its error. */
     default String badRowRemedy() {
         return "";

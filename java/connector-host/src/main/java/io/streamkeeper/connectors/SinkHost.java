@@ -100,6 +100,8 @@ final class SinkHost implements Role {
             }
             if (tag == Tag.ROWS) {
                 write(payload);
+            } else if (tag == Tag.CHECKED_ROWS) {
+                writeChecked(payload, response);
             } else {
                 snapshot(payload.number(), payload.flag(), response);
             }
@@ -108,7 +110,52 @@ final class SinkHost implements Role {
     }
 
     private void write(Input batch) throws Exception {
+        List<List<RowData>> shares = partition(plan.rows.load(batch));
+        for (int i = 0; i < subtasks.size(); i++) {
+            subtasks.get(i).write(shares.get(i));
+        }
+    }
+
+    private void writeChecked(Input batch, Output response) throws Exception {
         int rowCount = plan.rows.load(batch);
+        try {
+            if (subtasks.size() == 1) {
+                List<RowData> rows = new ArrayList<>(rowCount);
+                for (int i = 0; i < rowCount; i++) {
+                    rows.add(plan.rows.get(i, rowCount));
+                }
+                subtasks.get(0).writeChecked(rows).describeOutcome(response.flag(true));
+            } else {
+                writeCheckedInParallel(partition(rowCount));
+                response.flag(true).count(rowCount);
+            }
+        } catch (Exception error) {
+            if (!isReplaceable() || !Errors.isRejection(error)) {
+                throw error;
+            }
+            response.flag(false).count(0).text(Errors.summary(error));
+        }
+    }
+
+    /** The other writers do not stop at a rejected row, so it fails the whole batch. */
+    private void writeCheckedInParallel(List<List<RowData>> shares) throws Exception {
+        List<CheckedWriter> writers = new ArrayList<>();
+        for (int i = 0; i < subtasks.size(); i++) {
+            writers.add(subtasks.get(i).writeChecked(shares.get(i)));
+        }
+        WriterThread.awaitAll(threads);
+        for (CheckedWriter writer : writers) {
+            writer.throwRejection();
+        }
+    }
+
+    /** The replacement of an overwriting writer might delete the rows of its predecessor. */
+    private boolean isReplaceable() {
+        return !plan.overwrites && subtasks.stream().allMatch(SinkSubtask::isReplaceable);
+    }
+
+    /** The rows of the loaded batch for each subtask. */
+    private List<List<RowData>> partition(int rowCount) {
         List<List<RowData>> shares = new ArrayList<>();
         subtasks.forEach(subtask -> shares.add(new ArrayList<>(rowCount / subtasks.size())));
         for (int i = 0; i < rowCount; i++) {
@@ -117,10 +164,7 @@ final class SinkHost implements Role {
                 shares.get(subtaskOf(row)).add(row);
             }
         }
-
-        for (int i = 0; i < subtasks.size(); i++) {
-            subtasks.get(i).write(shares.get(i));
-        }
+        return shares;
     }
 
     private int subtaskOf(RowData row) {
@@ -156,9 +200,17 @@ final class SinkHost implements Role {
     }
 
     @Override
+    public boolean isBadRow(Throwable error) {
+        return Errors.isRejection(error);
+    }
+
+    @Override
     public String badRowRemedy() {
-        return "\nA sink from a JAR does not report which of its buffered rows has failed, so none can be a dead "
-                + "letter: exclude or convert such values in the query";
+        if (isReplaceable()) {
+            return "\nTo continue without the rows that the sink rejects, set 'table.exec.dead-letter-table'";
+        }
+        return "\nThis sink holds rows in a transaction, its state or a buffer, so it cannot drop one that it has "
+                + "accepted: exclude or convert such values in the query, or write at least once";
     }
 
     @Override

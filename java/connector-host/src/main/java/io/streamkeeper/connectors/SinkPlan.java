@@ -40,6 +40,7 @@ final class SinkPlan {
 
     final TableDefinition table;
     final LakeTable.Insert insert;
+    final boolean overwrites;
     /** A Sink V2, a legacy sink function, an output format or a {@link LakeTable}. */
     final Object runtime;
     /** Null unless the connector chooses the subtask of each row. */
@@ -51,7 +52,7 @@ final class SinkPlan {
     SinkPlan(Input in) throws Exception {
         table = new TableDefinition(in);
         boolean isChangelog = in.flag();
-        boolean overwrites = in.flag();
+        overwrites = in.flag();
         boolean isBatch = in.flag();
         int[] unnamed = in.indices();
         insert = new LakeTable.Insert(overwrites, isBatch, in.map());

@@ -39,6 +39,17 @@ final class SinkSubtask {
         });
     }
 
+    /** The result is complete once the thread is idle. */
+    CheckedWriter writeChecked(List<RowData> rows) throws Exception {
+        CheckedWriter checked = new CheckedWriter(writer, thread.mailbox);
+        thread.submit(() -> checked.write(rows));
+        return checked;
+    }
+
+    boolean isReplaceable() {
+        return writer != null && writer.isReplaceable();
+    }
+
     /** The result has the committables and the state, once the thread is idle. */
     Output snapshot(long checkpoint, boolean isEndOfInput) throws Exception {
         Output result = new Output();

@@ -35,6 +35,7 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
     /** Null unless the writer has state. */
     private final SimpleVersionedSerializer<Object> stateSerializer;
     private final SinkWriter<RowData> writer;
+    private final boolean isReplaceable;
     private long watermark = Long.MIN_VALUE;
 
     /** {@code restored} has the state of each subtask of the checkpoint. */
@@ -44,6 +45,7 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
         this.sink = sink;
         this.consumed = consumed;
         this.mailbox = mailbox;
+        isReplaceable = DeliveryGuarantees.isDurableAfterFlush(sink);
         if (sink instanceof SupportsWriterState) {
             SupportsWriterState<RowData, Object> stateful = (SupportsWriterState<RowData, Object>) sink;
             stateSerializer = stateful.getWriterStateSerializer();
@@ -60,6 +62,17 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
     @Override
     public void write(RowData row) throws Exception {
         writer.write(row, this);
+    }
+
+    @Override
+    public boolean flush() throws Exception {
+        writer.flush(false);
+        return true;
+    }
+
+    @Override
+    public boolean isReplaceable() {
+        return isReplaceable;
     }
 
     @Override

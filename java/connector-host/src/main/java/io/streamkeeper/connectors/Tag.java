@@ -37,6 +37,11 @@ final class Tag {
      * the input has ended; the response has the committables and the state of each writer.
      */
     static final byte SNAPSHOT = 'p';
+    /**
+     * To a writer: like {@link #ROWS}, but a {@link CheckedWriter} writes them. Response: whether the writer is intact,
+     * the number of rows before the first that it has rejected, and the error unless all were written.
+     */
+    static final byte CHECKED_ROWS = 'v';
     /** To a source: the id of a completed snapshot, without a response. To a sink: checkpoint ids and committables. */
     static final byte COMMIT = 'c';
     /** Closes the connector, and ends the process. */
