@@ -753,3 +753,20 @@ def test_resnapshot_on_a_cluster_writes_letters_and_raises_an_alert(binary, dire
     until("each stage writes a letter", lambda: letter_ids(directory) == [1, 2, 3])
     mirror.converge("id > 3")
     until("the alert fires", lambda: "dead-letters" in str(cluster.ask("/v1/streamkeeper/alerts")["firing"]))
+
+
+def test_letter_has_the_position_of_a_row_from_another_task_manager(binary, directory, cleanup):
+    cluster = Cluster(binary, f"keeper:{binary}", f"{directory}/cluster", job_managers=1, task_managers=3, slots=1)
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+
+    Path(directory, "s").mkdir()
+    for part in range(3):
+        Path(directory, f"s/{part}").write_text("".join(f"{20 * part + line},x\n" for line in range(20)))
+    tables = files(directory, "s", "id INT, v STRING", "csv") + files(directory, "t", "id INT, n INT", "debezium-json")
+    cluster.submit(policy(directory) + tables + "INSERT INTO t SELECT a.id, CAST(a.v AS INT) + b.id FROM s a JOIN s b ON a.id = b.id", "-p", "3")
+
+    until("all letters are committed", lambda: len(committed(directory)) == 60)
+    positions = {json.loads(letter["row_data"])["id"]: letter["source_position"] for letter in committed(directory)}
+    assert positions == {key: f"{directory}/s/{key // 20}, line {key % 20 + 1}" for key in range(60)}
