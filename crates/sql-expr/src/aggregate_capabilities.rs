@@ -1,12 +1,63 @@
 //! The capabilities of aggregate calls. A function has only those that list it here.
 
+use arrow::datatypes::DataType as ArrowType;
+
+use crate::expr::failed_results::{OnFailure, ResultFailure};
 use crate::expr::types::is_approximate;
 use crate::spec::AggregateCall;
 use crate::spec::AggregateFunction::{
-    ArrayAgg, Avg, Collect, Count, FirstValue, JsonArrayAgg, LastValue, ListAgg, Max, Min, Sum, Sum0,
+    ArrayAgg, Avg, Collect, Count, FirstValue, JsonArrayAgg, JsonObjectAgg, LastValue, ListAgg, Max, Min,
+    SingleValue, Sum, Sum0,
 };
 
+/// No group has enough rows for a sum of such decimals to overflow.
+const MAX_SAFE_DIGITS: u8 = 23;
+
+// The fields of a call are released API, so a logical plan stores `OnFailure` in the otherwise empty origin.
+const REQUIRED_ORIGIN: &str = "required";
+const FORWARDED_ORIGIN: &str = "forwarded";
+
 impl AggregateCall {
+    /// The way in which the call can fail, if it has failed results.
+    #[doc(hidden)]
+    pub fn failure(&self) -> Option<ResultFailure> {
+        if self.of_user.is_some() {
+            return self.built_in().is_none().then_some(ResultFailure::Exception);
+        }
+        match (self.function, self.arg_types.first()?.to_arrow()) {
+            (Sum | Sum0 | Avg, ArrowType::Decimal128(digits, _)) if digits > MAX_SAFE_DIGITS => {
+                Some(ResultFailure::Overflow)
+            }
+            (JsonObjectAgg, _) => Some(ResultFailure::DuplicateKey),
+            (SingleValue, _) => Some(ResultFailure::SeveralRows),
+            _ => None,
+        }
+    }
+
+    /// What happens to a row on which this call of a logical plan fails.
+    #[doc(hidden)]
+    pub fn on_failure(&self) -> OnFailure {
+        match self.origin.as_str() {
+            REQUIRED_ORIGIN => OnFailure::FailJob,
+            FORWARDED_ORIGIN => OnFailure::Forward,
+            _ => OnFailure::DropRow,
+        }
+    }
+
+    /// Replaces [`OnFailure::DropRow`] by [`OnFailure::FailJob`]. This changes no uid.
+    #[doc(hidden)]
+    pub fn require_result(&mut self) {
+        if self.on_failure() == OnFailure::DropRow {
+            REQUIRED_ORIGIN.clone_into(&mut self.origin);
+        }
+    }
+
+    /// Sets [`OnFailure::Forward`].
+    #[doc(hidden)]
+    pub fn forward_failures(&mut self) {
+        FORWARDED_ORIGIN.clone_into(&mut self.origin);
+    }
+
     /// Whether every row changes the result, as for `COUNT(*)`.
     #[doc(hidden)]
     pub fn counts_rows(&self) -> bool {

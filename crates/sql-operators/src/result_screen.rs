@@ -22,6 +22,9 @@ use crate::bad_rows::row_ids;
 use crate::expr::error_rows::describe_failed_row;
 use crate::row_kinds::{changelog_schema, is_retraction};
 
+const REQUIRED_ROW_NOTE: &str =
+    "the row cannot be a dead letter, because other rows would be wrong without it";
+
 /// Describes the output of an operator whose aggregate functions can fail.
 #[derive(Debug, Clone, Default)]
 pub struct ResultScreenSpec {
@@ -33,6 +36,8 @@ pub struct ResultScreenSpec {
     /// Whether no two rows have the same identity.
     pub is_keyed: bool,
     pub has_update_before: bool,
+    /// Whether other rows would be wrong without a failed row, so that it cannot be a dead letter.
+    pub is_required: bool,
 }
 
 pub(crate) struct ResultScreen {
@@ -72,6 +77,11 @@ impl ResultScreen {
             columns[index] =
                 with_placeholders(failure.values(&columns[index]), &self.spec.output[index], &failed)?;
             errors.extend(failed);
+        }
+        if self.spec.is_required {
+            for error in errors.values_mut() {
+                *error = error.with_message(format_args!("{error} ({REQUIRED_ROW_NOTE})"));
+            }
         }
 
         let width = self.spec.output.len();

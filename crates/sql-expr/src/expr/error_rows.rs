@@ -13,6 +13,7 @@ use streamkeeper_dataflow::bad_rows::BadRow;
 use streamkeeper_types::schema::Field;
 
 use super::ScalarExpr;
+use super::failed_results::VALID_RESULT;
 
 /// Starts the names of the columns that hold error values.
 pub const ERROR_COLUMN_PREFIX: &str = "$error";
@@ -32,7 +33,10 @@ impl ReadColumns {
             if let ScalarExpr::Column { index, name, data_type } = expr {
                 fields.insert(*index, Field::new(name, data_type.clone()));
             }
-            pending.extend(expr.children());
+            // A failed result is no value that a user would recognize.
+            if !matches!(expr, ScalarExpr::Call { function: VALID_RESULT, .. }) {
+                pending.extend(expr.children());
+            }
         }
 
         let mut columns = Vec::from_iter(fields);

@@ -17,15 +17,16 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use super::budget::{self, Frame};
 use super::call_site::{CallSite, split_label};
 use super::error_rows::{ReadColumns, message_of};
+use super::failed_results::{VALID_RESULT, ValidResultExpr};
 use super::functions::signature::{Function, Volatility, internal};
 use super::infallible::{MARK, is_total};
 use super::infer::{FunctionError, typed_call};
 use super::{
-    ColumnarValue, EvalContext, EvalError, Expr, ExprRef, ScalarExpr, compile, literal_bigint, literal_null,
-    literal_string,
+    ColumnarValue, EvalContext, EvalError, Expr, ExprRef, ScalarExpr, compile, literal_bigint,
+    literal_boolean, literal_null, literal_string,
 };
 use crate::batch_size::array_bytes;
-use crate::udf::task;
+use crate::udf::{UdfKind, task};
 
 const CHECKED: &str = "$CHECKED";
 const ERROR_OF: &str = "$ERROR_OF";
@@ -68,6 +69,11 @@ pub fn calls_udf(expr: &ScalarExpr) -> bool {
     matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_udf)
 }
 
+/// Whether the root of `expr` is the call of an aggregate UDF.
+pub fn is_aggregate_udf(expr: &ScalarExpr) -> bool {
+    matches!(expr, ScalarExpr::User { function, .. } if function.shape == UdfKind::Aggregate)
+}
+
 /// The error value of `expr`.
 pub fn error_of(expr: ScalarExpr) -> ScalarExpr {
     typed_call(ERROR_OF, vec![expr], DataType::string())
@@ -108,9 +114,31 @@ pub fn captured_operand(expr: &ScalarExpr) -> Option<&ScalarExpr> {
 
 /// A ROW with the error value and the value of one evaluation of `expr`. [`attempt_result`] reads it.
 pub fn attempt(expr: ScalarExpr) -> ScalarExpr {
-    let fields =
-        vec![Field::new(ERROR_FIELD, DataType::string()), Field::new(VALUE_FIELD, expr.data_type().clone())];
-    let call = typed_call(ATTEMPT, vec![expr], DataType::from(TypeKind::Row(fields)).not_null());
+    attempt_call(vec![expr])
+}
+
+/// An [`attempt`] that raises its errors at once, unless it is [enabled](with_enabled_attempts). A second argument
+/// marks it.
+pub fn disabled_attempt(expr: ScalarExpr) -> ScalarExpr {
+    attempt_call(vec![expr, literal_boolean(false)])
+}
+
+/// Makes each [`disabled_attempt`] capture its errors.
+pub fn with_enabled_attempts(expr: &ScalarExpr) -> ScalarExpr {
+    expr.rewrite(&|mut node| {
+        if let ScalarExpr::Call { function: ATTEMPT, args, .. } = &mut node {
+            args.truncate(1);
+        }
+        node
+    })
+}
+
+fn attempt_call(args: Vec<ScalarExpr>) -> ScalarExpr {
+    let fields = vec![
+        Field::new(ERROR_FIELD, DataType::string()),
+        Field::new(VALUE_FIELD, args[0].data_type().clone()),
+    ];
+    let call = typed_call(ATTEMPT, args, DataType::from(TypeKind::Row(fields)).not_null());
     CallSite { owner: "", query: 0 }.label(&call)
 }
 
@@ -227,6 +255,10 @@ pub(super) fn compile_call(
         TRUE_ON_ERROR => CaptureOutput::TrueOnError,
         ATTEMPT => CaptureOutput::Attempt,
         MARK => return compile(&args[0], ctx).map(Some),
+        VALID_RESULT => {
+            let results = compile(&args[0], ctx)?;
+            return Ok(Some(Arc::new(ValidResultExpr { results, data_type: data_type.clone() })));
+        }
         CHECKED => {
             let error = compile(&args[0], ctx)?;
             let value = compile(&args[1], ctx)?;
@@ -236,9 +268,13 @@ pub(super) fn compile_call(
     };
 
     let operand = compile(&args[0], ctx)?;
-    let fallback = args.get(1).map(|fallback| compile(fallback, ctx)).transpose()?;
-    // The optimizer can inline a UDF into the operand.
-    let is_enabled = matches!(function, ATTEMPT | OR_ELSE) || !calls_udf(&args[0]);
+    let fallback = if function == OR_ELSE { Some(compile(&args[1], ctx)?) } else { None };
+    let is_enabled = match function {
+        ATTEMPT => args.len() == 1,
+        OR_ELSE => true,
+        // The optimizer can inline a UDF into the operand.
+        _ => !calls_udf(&args[0]),
+    };
     let columns = ReadColumns::of(&args[0]);
     Ok(Some(Arc::new(CaptureExpr {
         operand,

@@ -30,6 +30,8 @@ pub mod error_rows;
 #[doc(hidden)]
 pub mod error_values;
 mod eval;
+#[doc(hidden)]
+pub mod failed_results;
 #[cfg(test)]
 mod fast_path_tests;
 #[doc(hidden)]

@@ -6,7 +6,6 @@ use streamkeeper_types::schema::DataType;
 
 use super::bits::BitsAccumulator;
 use super::exact_float::{EXACT_ORIGIN_PREFIX, ExactFloatAccumulator};
-use super::failure::TOLERANT_ORIGIN_PREFIX;
 use super::ordered_set::{OrderedSetAccumulator, OrderedSetFunction};
 use super::regression::RegressionAccumulator;
 use super::sliding_min_max::SlidingMinMax;
@@ -15,6 +14,7 @@ use super::user_defined::UdfAccumulator;
 use super::{
     Accumulator, bitmap, lag, min_max, ordered, percentile, sum, value_counts as by_count, variance,
 };
+use crate::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
 use crate::spec::{AggregateCall, AggregateFunction as F};
 use crate::udf::built_in::BuiltInAggregate;
 

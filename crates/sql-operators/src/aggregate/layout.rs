@@ -16,8 +16,8 @@ use arrow::datatypes::{Schema, SchemaRef};
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
-use super::failure::TOLERANT_ORIGIN_PREFIX;
 use super::{Aggregates, EXACT_ORIGIN_PREFIX, fingerprint};
+use crate::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
 use crate::spec::AggregateCall;
 use crate::write_times::{timed_fingerprint, untimed_fingerprint};
 

@@ -16,7 +16,7 @@
 //! - [`result_size`]: estimates the size of results; [`expiry`]: state TTL for individual values
 //! - [`growth`]: reserves memory before state grows or is copied
 //! - [`exact_float`], [`exact_number`]: floating-point aggregates that survive retractions
-//! - [`failure`], [`tolerant_udf`], [`withheld_changes`]: errors as results, for the policy for bad rows
+//! - [`tolerant_udf`], [`withheld_changes`]: errors as results, for the policy for bad rows
 //! - [`layout`]: the checkpoint layout, and restoring after the calls have changed
 //!
 //! Invariant: the state of a group is a set of Arrow rows ([`Accumulator::state`]), and merging them into an
@@ -32,7 +32,6 @@ mod exact_float;
 mod exact_number;
 mod expiry;
 mod factory;
-mod failure;
 mod group_lists;
 pub(crate) mod growth;
 mod lag;
@@ -75,14 +74,14 @@ use self::distinct::DistinctValues;
 pub use self::exact_float::{EXACT_ORIGIN_PREFIX, sums_floats};
 #[doc(hidden)]
 pub use self::expiry::{has_expiring_values, retains_all_values};
-#[doc(hidden)]
-pub use self::failure::{ResultFailure, TOLERANT_ORIGIN_PREFIX};
 pub(crate) use self::layout::{Batches, Layout};
 use self::result_size::{GrowthGuard, ResultSize};
 use self::selection::Selection;
 pub(crate) use self::selection::{ResultIndices, distinct_groups};
 pub(crate) use self::sliding::{SliceState, SlidingAggregates};
 use crate::batch_size::{array_bytes, is_variable};
+#[doc(hidden)]
+pub use crate::expr::failed_results::{ResultFailure, TOLERANT_ORIGIN_PREFIX};
 use crate::gather::retain_branchless;
 use crate::spec::{AggregateCall, AggregateFunction};
 
@@ -135,7 +134,7 @@ pub(crate) trait Accumulator: Send {
     /// Returns one result per group.
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef>;
 
-    /// Makes a group without a valid result evaluate to a [failed result](failure), instead of an error.
+    /// Makes a group without a valid result evaluate to a [failed result](ResultFailure), instead of an error.
     fn return_failed_results(&mut self) {}
 
     /// Makes a group without a valid result evaluate to a provisional result. The caller must then check

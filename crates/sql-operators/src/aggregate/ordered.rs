@@ -3,19 +3,19 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, StringArray};
-use arrow::datatypes::DataType as ArrowType;
+use arrow::array::{Array, ArrayRef, AsArray, StringArray, StructArray};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
 use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead_by};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
-use super::failure::JSON_ERROR_PREFIX;
 use super::rows::{flatten_lists, list_column, list_or_null, list_type};
 use super::values::{ResultBuffer, ValueCodec, ValueList};
 use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS_LABEL, ResultSize, growth};
 use crate::batch_size;
 use crate::expr::error_values::MORE_THAN_ONE_ROW;
+use crate::expr::failed_results::JSON_ERROR_PREFIX;
 
 /// The result to compute from the ordered values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -166,7 +166,7 @@ pub(super) struct OrderedAccumulator {
 struct OrderedResults {
     /// The results, or the elements of all lists.
     values: ResultBuffer,
-    /// The length of each list.
+    /// The length of each list, or the number of rows of each SINGLE_VALUE.
     lengths: Vec<usize>,
 }
 
@@ -196,6 +196,7 @@ impl OrderedAccumulator {
         let values = self.codec.encode(&args[0])?;
         let counts_nulls =
             matches!(self.result_kind, OrderedResult::SingleValue { .. } | OrderedResult::ArrayAgg);
+        let is_final = self.result_kind == (OrderedResult::SingleValue { can_retract: false });
 
         for (row, group) in groups.iter().enumerate() {
             self.prefetch(groups, row);
@@ -203,12 +204,14 @@ impl OrderedAccumulator {
             self.heap_bytes -= list.heap_bytes();
             match step(row) {
                 _ if !counts_nulls && args[0].is_null(row) => {}
+                // Further values cannot change a failed result.
+                1 if is_final && list.len() > 1 => {}
                 1 => list.push(values.get(row))?,
                 -1 => list.remove(values.get(row))?,
                 _ => {}
             }
             self.heap_bytes += list.heap_bytes();
-            if self.result_kind == (OrderedResult::SingleValue { can_retract: false }) && list.len() > 1 {
+            if is_final && list.len() > 1 && !self.returns_failed_results {
                 return Err(too_many_rows_error());
             }
             after_row(self, *group)?;
@@ -240,9 +243,16 @@ impl OrderedAccumulator {
         matches!(self.result_kind, OrderedResult::SingleValue { .. }) && self.groups[group as usize].len() > 1
     }
 
+    /// Whether each result is a ROW of the value and the error.
+    fn wraps_values(&self) -> bool {
+        self.returns_failed_results && matches!(self.result_kind, OrderedResult::SingleValue { .. })
+    }
+
     /// Appends the current result of a group.
     fn append_result(&self, group: u32, results: &mut OrderedResults) -> OperatorResult<()> {
-        if !self.defers_errors && self.has_too_many_rows(group) {
+        if self.wraps_values() {
+            results.lengths.push(self.groups[group as usize].len());
+        } else if !self.defers_errors && self.has_too_many_rows(group) {
             return Err(too_many_rows_error());
         }
         if self.result_size() != ResultSize::AllValues {
@@ -279,6 +289,8 @@ impl OrderedAccumulator {
         let values = self.codec.finish(values)?;
         if self.result_kind == OrderedResult::ArrayAgg {
             list_or_null(values, lengths.into_iter())
+        } else if self.wraps_values() {
+            with_cardinality_errors(values, &lengths)
         } else {
             Ok(values)
         }
@@ -416,10 +428,21 @@ impl Accumulator for OrderedAccumulator {
     }
 }
 
+fn with_cardinality_errors(values: ArrayRef, row_counts: &[usize]) -> OperatorResult<ArrayRef> {
+    let errors = row_counts.iter().map(|count| (*count > 1).then(|| too_many_rows_error().to_string()));
+    let fields = vec![
+        ArrowField::new("value", values.data_type().clone(), true),
+        ArrowField::new("error", ArrowType::Utf8, true),
+    ];
+    let columns = vec![values, Arc::new(StringArray::from_iter(errors))];
+    Ok(Arc::new(StructArray::try_new(fields.into(), columns, None)?))
+}
+
 fn too_many_rows_error() -> OperatorError {
     OperatorError::fatal(format!(
         "{MORE_THAN_ONE_ROW}. No single row is at fault: aggregate its rows, or add ORDER BY and LIMIT 1"
     ))
+    .of_bad_row()
 }
 
 /// Appends texts with a prefix, separators and a suffix.

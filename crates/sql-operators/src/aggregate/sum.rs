@@ -18,8 +18,8 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::Accumulator;
-use super::failure::{OVERFLOWED_DECIMAL, overflow_error};
 use crate::expr::decimal;
+use crate::expr::failed_results::{OVERFLOWED_DECIMAL, overflow_error};
 
 /// The least magnitude that has more than 38 digits.
 const DECIMAL_OVERFLOW_LIMIT: u128 = 10u128.pow(38);

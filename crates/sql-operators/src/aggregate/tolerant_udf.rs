@@ -1,4 +1,4 @@
-//! Runs an aggregate UDF whose exceptions become [failed results](super::failure).
+//! Runs an aggregate UDF whose exceptions become [failed results](crate::expr::failed_results).
 //!
 //! A change on which the UDF throws is *withheld*: it is stored beside the group's accumulator, and the group has
 //! no valid result meanwhile. The opposite change cancels it. Any other change may have removed the cause, and so
@@ -14,9 +14,9 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
 use super::Accumulator;
-use super::failure::ResultFailure;
 use super::user_defined::UdfAccumulator;
 use super::withheld_changes::{self, WithheldChange};
+use crate::expr::failed_results::ResultFailure;
 use crate::spec::AggregateCall;
 
 pub(super) struct TolerantUdfAccumulator {

@@ -24,7 +24,7 @@ use crate::expr::budget::Slicer;
 use crate::expr::subset::batch_of;
 pub(crate) use crate::gather::take_rows;
 use crate::keys::GroupTable;
-use crate::spec::JoinSpec;
+use crate::spec::{JoinKind, JoinSpec};
 
 /// Maximum number of rows in an output batch.
 pub(crate) const OUTPUT_ROWS: usize = 8192;
@@ -61,8 +61,10 @@ pub(crate) struct JoinOutputBuilder {
     slicer: Slicer,
     /// The columns of both inputs, for dead letters.
     pair_fields: Vec<Field>,
-    /// Receives the pairs whose condition fails. They do not match.
+    /// Receives the pairs whose condition fails.
     pub(super) bad_rows: BadRows,
+    /// Whether such a pair matches. It does in an anti join, whose left row is not known to lack a match.
+    pub(super) matches_failed_pairs: bool,
     pub(super) monitor: PairMonitor,
 }
 
@@ -90,6 +92,7 @@ impl JoinOutputBuilder {
             slicer: Slicer::default(),
             pair_fields: [spec.left.as_slice(), &spec.right].concat(),
             bad_rows: BadRows::default(),
+            matches_failed_pairs: spec.kind == JoinKind::Anti,
             monitor: PairMonitor::default(),
         }
     }
@@ -155,7 +158,7 @@ impl JoinOutputBuilder {
                             kind: kind_of(pair)?,
                         }
                         .report(&self.bad_rows, error)?;
-                        accepted.append_value(false);
+                        accepted.append_value(self.matches_failed_pairs);
                     }
                 }
                 Ok(())

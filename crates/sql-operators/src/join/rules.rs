@@ -135,11 +135,10 @@ impl InputChanges {
 
 impl JoinChangelogRules {
     pub(super) fn new(join: &JoinSpec, output_changelog: bool) -> Self {
-        Self {
-            kind: join.kind,
-            output_builder: JoinOutputBuilder::new(join, output_changelog),
-            output_changelog,
-        }
+        let mut output_builder = JoinOutputBuilder::new(join, output_changelog);
+        // The assertion of an insert-only subquery cannot retract a left row, so the failed row is ignored.
+        output_builder.matches_failed_pairs &= output_changelog;
+        Self { kind: join.kind, output_builder, output_changelog }
     }
 
     pub(super) fn set_bad_rows(&mut self, bad_rows: BadRows) {

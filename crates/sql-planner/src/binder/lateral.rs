@@ -16,7 +16,7 @@ use crate::plan::correlated::{
     on_joined_row,
 };
 use crate::plan::spec::JoinKind;
-use crate::plan::subquery_errors::{SubqueryUse, UncheckedPlan};
+use crate::plan::subquery_errors::{SubqueryUse, UncheckedPlan, has_fallible_results};
 use crate::plan::{Node, Plan, PlanRef, all_columns, column};
 
 impl Binder<'_> {
@@ -48,7 +48,9 @@ impl Binder<'_> {
             let joined_scope = scope.join(&Scope::of(right.schema.clone(), name.clone()));
             Ok::<_, SqlError>(self.join_condition(condition, &joined_scope)?.is_empty())
         };
-        let unchecked = if is_correlated {
+        // The left join of an aggregation without keys would take a failed row for that of empty input.
+        let unchecked = if is_correlated || (EmptyGroup::of(&right).is_some() && has_fallible_results(&right))
+        {
             self.unchecked_rows(&mut left, right.clone(), SubqueryUse::Lateral, names.len(), span)?
         } else {
             UncheckedPlan::plain(right.clone())

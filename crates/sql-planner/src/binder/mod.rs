@@ -162,6 +162,12 @@ pub trait RelationResolver {
     fn settings(&self) -> settings::QuerySettings {
         settings::QuerySettings::default()
     }
+
+    /// Whether the session has a dead-letter table.
+    #[doc(hidden)]
+    fn has_dead_letters(&self) -> bool {
+        false
+    }
 }
 
 /// Maximum nesting depth of views and subqueries.

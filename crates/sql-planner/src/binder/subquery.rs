@@ -154,7 +154,11 @@ impl Binder<'_> {
             Requirements { empty_group: group.is_some_and(needs_empty_group), equalities: false };
 
         // Every outer row uses all rows of an uncorrelated subquery.
-        let usage = if is_correlated_plan(&right) { SubqueryUse::SemiJoin } else { SubqueryUse::AllRows };
+        let usage = if is_correlated_plan(&right) {
+            SubqueryUse::SemiJoin
+        } else {
+            SubqueryUse::AllRows { is_monotonic: !negated && !requirements.empty_group }
+        };
         let right = self.unchecked_rows(&mut left, right, usage, values.len(), span)?;
         let error = right.error_in(0..values.len());
         let value_errors = right.errors;
@@ -286,7 +290,11 @@ impl Binder<'_> {
         let is_always_used = is_compared && !is_correlated && (is_single || !self.is_postgres);
         let is_lazy = self.has_lazy_errors() && !is_always_used;
         let (right, left_error) = if is_always_used {
-            (self.unchecked_rows(&mut left, right, SubqueryUse::AllRows, 1, span)?, None)
+            // Without its row, the subquery is NULL or has the value for empty input. A missing row can also hide
+            // that there are several.
+            let is_monotonic =
+                is_single && EmptyGroup::of(&right).is_none_or(|group| group.has_null(self.ctx));
+            (self.unchecked_rows(&mut left, right, SubqueryUse::AllRows { is_monotonic }, 1, span)?, None)
         } else {
             let consumer = if is_single { Consumer::Join } else { Consumer::Grouping };
             self.unchecked_value(&mut left, right, consumer, 1, span)?

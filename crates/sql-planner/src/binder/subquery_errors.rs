@@ -14,8 +14,14 @@ use crate::expr::{ScalarExpr, literal_boolean};
 use crate::plan::correlated::{DecorrelatedPlan, join, on_joined_row};
 use crate::plan::features::Feature;
 use crate::plan::spec::JoinKind;
-use crate::plan::subquery_errors::{CapturedPlan, Consumer, SubqueryUse, UncheckedPlan, capture_errors};
+use crate::plan::subquery_errors::{
+    CapturedPlan, Consumer, SubqueryUse, UncheckedPlan, capture_errors, has_fallible_results,
+    require_inner_results, require_results,
+};
 use crate::plan::{Plan, column};
+
+const DROPPED_ROW_WARNING: &str = "if an expression fails on an aggregated row of this subquery, the row becomes a \
+    dead letter, and the outer rows are computed without it; use TRY_CAST or NULLIF, or catch the error in the UDF";
 
 impl Binder<'_> {
     pub(super) fn has_lazy_errors(&self) -> bool {
@@ -23,11 +29,25 @@ impl Binder<'_> {
     }
 
     fn capture(&self, left: &Plan, subquery: Plan, usage: SubqueryUse, width: usize) -> CapturedPlan {
-        if !self.has_lazy_errors() {
-            return UncheckedPlan::plain(subquery).into();
-        }
         let is_bounded = LazyCell::new(|| self.names.is_bounded(left) && self.names.is_bounded(&subquery));
-        capture_errors(&subquery, usage, width, &left.schema, &|| *is_bounded, &|text| self.ctx.warn(text))
+        // An unbounded job must be able to add a dead-letter table without changing its plan.
+        let requires_results = has_fallible_results(&subquery)
+            && (self.names.has_dead_letters() || (self.has_lazy_errors() && !*is_bounded));
+        let marked = match usage {
+            _ if !requires_results => subquery.clone(),
+            SubqueryUse::AllRows { is_monotonic: true } => require_inner_results(subquery.clone()),
+            _ => require_results(subquery.clone()),
+        };
+
+        let captured = if self.has_lazy_errors() {
+            capture_errors(&marked, usage, width, &left.schema, &|| *is_bounded, &|text| self.ctx.warn(text))
+        } else {
+            UncheckedPlan::plain(marked).into()
+        };
+        if self.names.has_dead_letters() && captured.drops_required_rows() {
+            self.ctx.warn(DROPPED_ROW_WARNING.to_owned());
+        }
+        captured
     }
 
     /// Captures the errors of a subquery whose first `width` columns yield a value for each row of `left`. Also

@@ -8,6 +8,8 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use crate::expr::error_values::attempted;
+use crate::expr::failed_results::{ResultFailure, valid_result};
 use crate::expr::{ScalarExpr, cast};
 use crate::plan::changelog::is_changelog;
 use crate::plan::spec::{AggregateCall, AggregateFunction};
@@ -23,13 +25,14 @@ pub(super) fn use_accumulators(mut plan: Plan) -> Plan {
         // The aggregation, and the UDF calls that have been moved into it with their result columns.
         let rewrite_state = RefCell::new((&mut **input, Vec::<(ScalarExpr, ScalarExpr)>::new()));
         for expr in projection.iter_mut().chain(filter).filter(|expr| calls_udf(expr)) {
+            let is_attempt = attempted(expr).is_some();
             *expr = expr.rewrite(&|expr| {
                 let (aggregation, moved_calls) = &mut *rewrite_state.borrow_mut();
                 if let Some((_, column)) = moved_calls.iter().find(|(call, _)| is_same_expr(call, &expr)) {
                     return column.clone();
                 }
                 let ScalarExpr::User { function, args, .. } = &expr else { return expr };
-                let Some(column) = add_udf_call(aggregation, function, args) else { return expr };
+                let Some(column) = add_udf_call(aggregation, function, args, is_attempt) else { return expr };
                 moved_calls.push((expr, column.clone()));
                 column
             });
@@ -43,11 +46,12 @@ fn calls_udf(expr: &ScalarExpr) -> bool {
 }
 
 /// Adds the UDF call to `aggregation`, and returns its result column. Returns `None` if the call cannot use
-/// accumulators.
+/// accumulators. An attempt must see the errors of the call, so they are forwarded to it.
 fn add_udf_call(
     aggregation: &mut Plan,
     function: &Arc<UserFunction>,
     args: &[ScalarExpr],
+    is_attempt: bool,
 ) -> Option<ScalarExpr> {
     let Node::Aggregate { input, keys, calls, .. } = &mut aggregation.node else { return None };
     let [argument] = args else { return None };
@@ -69,14 +73,22 @@ fn add_udf_call(
         (wider, args) = input.with_columns(std::slice::from_ref(&row));
         wider
     });
-    let call = AggregateCall {
+    let mut call = AggregateCall {
         args,
         arg_types: vec![row.data_type().clone()],
         data_type: function.signature.as_ref()?.result.clone(),
         of_user: Some(Arc::clone(function)),
         ..array_agg
     };
-    aggregation.schema.push(Column::new(call.name.clone(), call.data_type.clone()));
+    let result_type = call.data_type.clone();
+    let mut column_type = result_type.clone();
+    if is_attempt {
+        call.forward_failures();
+        column_type = ResultFailure::Exception.column_type(&result_type);
+    }
+
+    aggregation.schema.push(Column::new(call.name.clone(), column_type));
     calls.push(call);
-    Some(column(&aggregation.schema, aggregation.schema.len() - 1))
+    let result = column(&aggregation.schema, aggregation.schema.len() - 1);
+    Some(if is_attempt { valid_result(result, result_type) } else { result })
 }

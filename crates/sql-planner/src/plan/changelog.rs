@@ -10,8 +10,8 @@ pub fn is_changelog(plan: &Plan) -> bool {
         Node::Scan { table, .. } => table.is_changelog(),
         Node::Aggregate { input, calls, .. } => !calls.is_empty() || input_is_changelog(input),
         Node::Join { algorithm: JoinAlgorithm::Hash, .. } => false,
-        Node::Join { left, kind, condition, .. } if is_assertion(*kind, condition) => {
-            input_is_changelog(left)
+        Node::Join { left, right, kind, condition, .. } if is_assertion(*kind, condition) => {
+            input_is_changelog(left) || input_is_changelog(right)
         }
         Node::Join { left, right, kind, .. } => {
             let inner = matches!(kind, JoinKind::Inner | JoinKind::Semi);
@@ -102,7 +102,6 @@ fn updates_and_deletes(plan: &Plan) -> (bool, bool) {
         Node::Aggregate { calls, .. } => (!calls.is_empty() || updates, deletes),
         Node::Deduplicate { input, .. } => (true, is_changelog(input)),
         Node::Over { .. } | Node::WindowAggregate { .. } => (true, deletes),
-        Node::Join { left, kind, condition, .. } if is_assertion(*kind, condition) => of_input(left),
         Node::Join { kind: JoinKind::Inner | JoinKind::Semi, .. } | Node::Calc { filter: None, .. } => {
             (updates, deletes)
         }

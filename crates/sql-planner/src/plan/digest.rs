@@ -14,6 +14,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::expr::ScalarExpr;
 use crate::expr::call_site::split_label;
+use crate::expr::failed_results::OnFailure;
 use crate::expr::infallible::marked_operand;
 use crate::expr::intrinsics::had_integer_arguments;
 use crate::expr::types::is_approximate;
@@ -235,7 +236,8 @@ fn aggregates_text(calls: &[AggregateCall]) -> String {
         let distinct = if call.distinct { "distinct " } else { "" };
         let filter = call.filter.map_or(String::new(), |column| format!(" filter {column}"));
         let args = list(call.args.iter().zip(&call.arg_types).map(|(arg, kind)| format!("{arg} {kind}")));
-        format!("{}({distinct}{args}){filter}:{}", call.identity(), call.data_type)
+        let failures = if call.on_failure() == OnFailure::Forward { " forwarding" } else { "" };
+        format!("{}({distinct}{args}){filter}{failures}:{}", call.identity(), call.data_type)
     }))
 }
 

@@ -35,8 +35,8 @@ pub(crate) fn is_append_join(plan: &Plan) -> bool {
         && classify(plan).is_some_and(|c| c.strategy != JoinStrategy::Regular)
 }
 
-/// Whether a join is an *assertion*: an anti join whose condition either fails or is false. It emits exactly the
-/// changes of its left input, and raises the errors of the right rows that they meet.
+/// Whether a join is an *assertion*: an anti join whose condition either fails or is false. It raises the errors
+/// of the right rows that its left rows meet. It is insert-only if its inputs are.
 #[doc(hidden)]
 pub fn is_assertion(kind: JoinKind, condition: &[ScalarExpr]) -> bool {
     let mut checks = condition.iter().filter_map(split_checked);

@@ -442,6 +442,27 @@ impl Plan {
         (self.calc(None, projection, names), positions)
     }
 
+    /// The calls of an aggregating node, and the output column of the first.
+    #[doc(hidden)]
+    pub fn aggregate_calls(&self) -> (&[AggregateCall], usize) {
+        match &self.node {
+            Node::Aggregate { keys, calls, .. } | Node::WindowAggregate { keys, calls, .. } => {
+                (calls, keys.len())
+            }
+            Node::Over { input, calls, .. } => (calls, input.schema.len()),
+            _ => (&[], 0),
+        }
+    }
+
+    pub(crate) fn aggregate_calls_mut(&mut self) -> &mut [AggregateCall] {
+        match &mut self.node {
+            Node::Aggregate { calls, .. }
+            | Node::WindowAggregate { calls, .. }
+            | Node::Over { calls, .. } => calls,
+            _ => &mut [],
+        }
+    }
+
     /// Rejects a plan whose operator chain is too deep for a task's stack.
     pub fn check_height(&self) -> Result<(), SqlError> {
         if self.size().height <= MAX_HEIGHT {

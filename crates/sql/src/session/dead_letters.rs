@@ -43,8 +43,13 @@ impl Session {
         statements
     }
 
+    /// The value of the setting, which is empty without a dead-letter table.
+    pub(super) fn dead_letter_table_name(&self) -> &str {
+        self.config.get(DEAD_LETTER_TABLE).unwrap_or_default().trim()
+    }
+
     fn configured_dead_letter_table(&self) -> Result<Option<Arc<Table>>> {
-        let name = self.config.get(DEAD_LETTER_TABLE).unwrap_or_default().trim();
+        let name = self.dead_letter_table_name();
         if name.is_empty() {
             return Ok(None);
         }

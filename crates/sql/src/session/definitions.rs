@@ -274,6 +274,7 @@ impl DefinitionReader {
             is_confined: false,
             plain: PlainScope::CLUSTER,
             settings: self.settings,
+            has_dead_letters: false,
         };
         let (schema, unbound) = match super::create::view_fields(create, &names, ctx) {
             Ok(fields) => (Some(fields), None),

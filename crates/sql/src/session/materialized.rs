@@ -34,7 +34,7 @@ use crate::parser::{
 };
 use crate::plan::Plan;
 use crate::plan::clock_series::with_clock_series;
-use crate::plan::correlated::with_empty_group_rows;
+use crate::plan::correlated::{with_empty_group_rows, with_fallible_seed_rows};
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::keys::Keys;
 use crate::plan::table::{CHANGES, SCAN_MODE, SNAPSHOT};
@@ -449,6 +449,9 @@ impl Session {
             if is_materialized_view(query) {
                 if self.features().has(Feature::PostgresResults) {
                     sink.plan = with_clock_series(sink.plan, &ctx);
+                }
+                if self.features().has(Feature::LazySubqueryErrors) {
+                    sink.plan = with_fallible_seed_rows(sink.plan);
                 }
                 sink.plan = with_empty_group_rows(with_temporal_filters(sink.plan, &ctx)?);
             }

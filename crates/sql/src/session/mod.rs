@@ -444,6 +444,7 @@ impl Session {
             is_confined: self.is_confined,
             plain: self.plain_scope(),
             settings: config::query_settings(&self.config, self.features()),
+            has_dead_letters: !self.dead_letter_table_name().is_empty(),
         }
     }
 

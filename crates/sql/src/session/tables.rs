@@ -61,6 +61,7 @@ pub(super) struct CatalogResolver<'a> {
     pub(super) is_confined: bool,
     pub(super) plain: PlainScope,
     pub(super) settings: QuerySettings,
+    pub(super) has_dead_letters: bool,
 }
 
 impl RelationResolver for CatalogResolver<'_> {
@@ -76,6 +77,10 @@ impl RelationResolver for CatalogResolver<'_> {
 
     fn settings(&self) -> QuerySettings {
         self.settings
+    }
+
+    fn has_dead_letters(&self) -> bool {
+        self.has_dead_letters
     }
 
     fn table_rules(&self, table: &Table) -> Result<TableRules, SqlError> {

@@ -99,6 +99,16 @@ pub(crate) fn with_seed_rows(plan: Plan) -> Plan {
     plan.rewrite_up(&mut with_seed_row)
 }
 
+/// Applies [`with_seed_rows`] to the aggregations that can fail. The join of [`with_empty_group_rows`] would take a
+/// failed result for that of empty input.
+#[doc(hidden)]
+pub fn with_fallible_seed_rows(plan: Plan) -> Plan {
+    plan.rewrite_up(&mut |plan| {
+        let can_fail = plan.aggregate_calls().0.iter().any(|call| call.failure().is_some());
+        if can_fail { with_seed_row(plan) } else { plan }
+    })
+}
+
 /// The last input column of an aggregation with a seed row. It is NULL in that row, and otherwise TRUE.
 const SEED_COLUMN: &str = "$is_input";
 
@@ -142,13 +152,14 @@ fn lacks_empty_group_row(plan: &Plan) -> bool {
     keys.is_empty() && !calls.is_empty() && calls.iter().all(has_default) && !is_seeded
 }
 
-fn with_empty_group_row(plan: Plan) -> Plan {
+fn with_empty_group_row(mut plan: Plan) -> Plan {
     let (Node::Aggregate { calls, .. }, true) = (&plan.node, lacks_empty_group_row(&plan)) else {
         return plan;
     };
 
     let defaults: Vec<_> = calls.iter().map(empty_input_result).collect();
     let schema = plan.schema.clone();
+    plan.aggregate_calls_mut().iter_mut().for_each(AggregateCall::require_result);
 
     let value = literal_boolean(true);
     let one_row = Plan {

@@ -25,7 +25,7 @@ use sqlparser::tokenizer::Span;
 use self::domain::Domain;
 pub(crate) use self::domain::SUBQUERY_COLUMN;
 pub(crate) use self::empty_group::with_seed_rows;
-pub use self::empty_group::{EmptyGroup, is_null_literal, with_empty_group_rows};
+pub use self::empty_group::{EmptyGroup, is_null_literal, with_empty_group_rows, with_fallible_seed_rows};
 pub(crate) use self::joins::join;
 pub(crate) use self::operators::factor_conjuncts;
 pub(crate) use self::references::{

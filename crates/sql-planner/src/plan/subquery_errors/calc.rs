@@ -6,11 +6,12 @@
 use super::capture::{CapturedPlan, Capturer, Consumer, Demand, SubqueryUse};
 use super::failed_rows::{FailedRows, correlation_key};
 use super::joins::{lacks_join_keys, with_filter_in_join, with_unchecked_operands};
+use super::results::has_required_rows;
 use super::unchecked::UncheckedPlan;
 use crate::expr::call_site::has_label;
 use crate::expr::error_values::{
-    as_check, attempt, attempt_result, calls_udf, can_raise, error_of, first_error, is_capturable, is_error,
-    split_checked, true_on_error,
+    as_check, attempt, attempt_result, calls_udf, can_raise, checked, disabled_attempt, error_of,
+    first_error, is_aggregate_udf, is_capturable, is_error, split_checked, true_on_error,
 };
 use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::correlated::{is_correlated, is_correlated_plan};
@@ -63,7 +64,7 @@ impl Capturer<'_> {
             } else {
                 None
             };
-            if let Some(part) = part.filter(|part| self.needs_own_column(part)) {
+            if let Some(part) = part.filter(|part| self.needs_own_column(part, &input.rows.plan)) {
                 return self.apply_calc_in_two_steps(input, calc, at, &part);
             }
         }
@@ -190,18 +191,23 @@ impl Capturer<'_> {
     /// Whether the errors of an expression are captured by an [`attempt`].
     ///
     /// An unbounded job must not store the error of a UDF: it may be transient, and no restart would remove it
-    /// from the state. Such a job also avoids the domain join that a correlated attempt may add.
-    fn needs_attempt(&self, expr: &ScalarExpr) -> bool {
+    /// from the state. Such a job also avoids the domain join that a correlated attempt may add. Only on required
+    /// rows does it have an attempt, which a dead-letter table enables.
+    fn needs_attempt(&self, expr: &ScalarExpr, input: &Plan) -> bool {
         if !can_raise(expr) || is_capturable(expr) || split_checked(expr).is_some() {
             return false;
         }
+        has_required_rows(input) || self.may_store_errors(expr)
+    }
+
+    fn may_store_errors(&self, expr: &ScalarExpr) -> bool {
         (has_label(expr) && !calls_udf(expr) && !expr.reads_outer()) || (self.is_bounded)()
     }
 
     /// Whether a part of a condition must become a column, so that an [`attempt`] can compute it. A condition on
     /// the clock must remain recognizable as a temporal filter.
-    pub(super) fn needs_own_column(&self, expr: &ScalarExpr) -> bool {
-        (has_label(expr) || calls_udf(expr)) && !expr.reads_clock() && self.needs_attempt(expr)
+    pub(super) fn needs_own_column(&self, expr: &ScalarExpr, input: &Plan) -> bool {
+        (has_label(expr) || calls_udf(expr)) && !expr.reads_clock() && self.needs_attempt(expr, input)
     }
 
     /// Builds the Calc, with an error column for each output that can fail.
@@ -216,12 +222,21 @@ impl Capturer<'_> {
         let mut outputs = Vec::new();
         let mut attempts = Vec::new();
         for (at, written) in calc.projection.iter().enumerate() {
-            let output = input.with_checks(written);
+            // The optimizer recognizes an aggregate UDF only if its argument is an unchecked column.
+            let output = if is_aggregate_udf(written) {
+                checked(input.error_in(written.columns()), written.clone())
+            } else {
+                input.with_checks(written)
+            };
             if schema[at].is_time() {
                 // A time attribute must remain recognizable, and its watermark needs the value of every row.
                 outputs.push(output);
-            } else if self.needs_attempt(&output) {
-                outputs.push(attempt(output));
+            } else if is_aggregate_udf(written) || self.needs_attempt(&output, &input.plan) {
+                outputs.push(if self.may_store_errors(&output) {
+                    attempt(output)
+                } else {
+                    disabled_attempt(output)
+                });
                 schema[at].data_type = outputs[at].data_type().clone();
                 attempts.push(at);
             } else {

@@ -8,14 +8,16 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use super::failed_rows::{FailedRows, can_read_twice, merge_paths};
 use super::groups::{capture_aggregate, capture_sort, capture_union};
 use super::postpone::without_checks;
+use super::results::{
+    aggregate_udf_calls, can_forward, drops_required_rows, has_required_rows, with_aggregate_udf_columns,
+    with_forwarded_failures,
+};
 use super::unchecked::UncheckedPlan;
-use crate::expr::ScalarExpr;
 use crate::expr::error_values::can_raise;
 use crate::plan::columns::{ColumnUse, RowDependency};
 use crate::plan::correlated::{correlated_columns, is_correlated_plan};
 use crate::plan::volatile::is_volatile;
 use crate::plan::{Column, Node, Plan, PlanRef};
-use crate::udf::UdfKind;
 
 /// The maximum number of [`FailedRows`] of a subquery. Each costs a join, and each level of shared views could
 /// double their number.
@@ -40,7 +42,10 @@ pub(crate) enum SubqueryUse {
     /// As a relation, which the outer query may filter.
     Lateral,
     /// Each outer row is compared with all rows. These get no error columns, so that they can be join keys.
-    AllRows,
+    AllRows {
+        /// Whether a missing row can only remove outer rows, as in `WHERE x IN (…)`.
+        is_monotonic: bool,
+    },
 }
 
 /// A subquery, or a part of it, whose errors have not been raised yet.
@@ -58,6 +63,11 @@ impl From<UncheckedPlan> for CapturedPlan {
 }
 
 impl CapturedPlan {
+    /// Whether the policy for bad rows can drop a [required row](super::results) inside the subquery.
+    pub(crate) fn drops_required_rows(&self) -> bool {
+        drops_required_rows(&self.rows.plan)
+    }
+
     fn has_errors(&self) -> bool {
         self.rows.has_errors() || !self.failed.is_empty()
     }
@@ -79,10 +89,27 @@ pub(crate) fn capture_errors(
         return UncheckedPlan::plain(subquery.clone()).into();
     }
 
-    let can_join = |failed: &FailedRows| {
+    let captured = capture_most_errors(subquery, usage, width, outer, is_bounded, warn, true);
+    if !captured.drops_required_rows() {
+        return captured;
+    }
+    // A failed result that cannot reach the outer rows has to fail the job.
+    capture_most_errors(subquery, usage, width, outer, is_bounded, warn, false)
+}
+
+fn capture_most_errors(
+    subquery: &Plan,
+    usage: SubqueryUse,
+    width: usize,
+    outer: &[Column],
+    is_bounded: &dyn Fn() -> bool,
+    warn: &dyn Fn(String),
+    may_forward_results: bool,
+) -> CapturedPlan {
+    let can_join = |failed: &FailedRows, is_required: bool| {
         // The filters of the outer query are not known yet, and may exclude the failed rows.
         let may_be_excluded = usage == SubqueryUse::Lateral && failed.columns.iter().any(Option::is_some);
-        !may_be_excluded && (failed.is_scalable() || is_bounded())
+        !may_be_excluded && (is_required || failed.is_scalable() || is_bounded())
     };
 
     // Each further attempt raises more errors at once.
@@ -96,6 +123,7 @@ pub(crate) fn capture_errors(
             usage,
             is_bounded,
             may_divert,
+            may_forward_results,
             has_join_checks: false,
             has_lost_paths: false,
             shared_nodes: may_rewrite_shared.then(HashSet::new),
@@ -103,7 +131,8 @@ pub(crate) fn capture_errors(
         };
         let captured = capturer.capture_root(subquery, width);
         let is_complete = !capturer.has_lost_paths && !capturer.has_split_shared_node(&captured.rows.plan);
-        if is_complete && captured.failed.iter().all(can_join) {
+        let is_required = captured.failed.iter().any(FailedRows::is_required);
+        if is_complete && captured.failed.iter().all(|failed| can_join(failed, is_required)) {
             if exceeds_limit {
                 warn(format!(
                     "a subquery has more than {MAX_FAILURE_PATHS} places that can fail, so it may also fail for \
@@ -130,7 +159,9 @@ pub(super) fn can_raise_in(plan: &Plan) -> bool {
     struct CanRaise(bool);
 
     let of_input = |input: &PlanRef| input.property(|input| CanRaise(can_raise_in(input))).0;
-    plan.node.expressions().into_iter().any(can_raise) || plan.input_refs().into_iter().any(of_input)
+    plan.node.expressions().into_iter().any(can_raise)
+        || plan.aggregate_calls().0.iter().any(can_forward)
+        || plan.input_refs().into_iter().any(of_input)
 }
 
 /// What the rest of the subquery does with the rows of a node.
@@ -183,6 +214,8 @@ pub(super) struct Capturer<'a> {
     pub(super) is_bounded: &'a dyn Fn() -> bool,
     /// Whether the subquery may have [`FailedRows`].
     may_divert: bool,
+    /// Whether the errors of aggregate functions may be captured.
+    may_forward_results: bool,
     /// Whether a condition of the join with the outer rows checks an error column.
     pub(super) has_join_checks: bool,
     /// Whether [`FailedRows`] above the limit were dropped, so that the result must be discarded.
@@ -200,8 +233,8 @@ impl Capturer<'_> {
         let demand = Demand { consumer, columns: (0..width).collect(), is_filtered };
         let mut captured = self.capture_node(subquery, &demand);
 
-        let is_usable =
-            self.usage != SubqueryUse::AllRows || self.divert(&mut captured, &Vec::from_iter(0..width));
+        let is_usable = !matches!(self.usage, SubqueryUse::AllRows { .. })
+            || self.divert(&mut captured, &Vec::from_iter(0..width));
         self.limit_paths(&mut captured.failed);
         let can_fail = captured.rows.error_in(0..width).is_some() || !captured.failed.is_empty();
         if is_usable && (can_fail || self.has_join_checks) {
@@ -229,7 +262,15 @@ impl Capturer<'_> {
     fn capture_node(&mut self, plan: &Plan, demand: &Demand) -> CapturedPlan {
         // Other consumers of a volatile node must find it unchanged.
         let is_shared = is_volatile(plan) && !is_correlated_plan(plan);
-        if is_shared || !can_raise_in(plan) || plan.node.expressions().into_iter().any(calls_aggregate_udf) {
+        if is_shared || !can_raise_in(plan) {
+            return without_checks(plan.clone()).into();
+        }
+
+        if self.may_forward_results && has_required_rows(plan) {
+            if let Some(plan) = with_forwarded_failures(plan).or_else(|| with_aggregate_udf_columns(plan)) {
+                return self.capture_calc(&plan, demand);
+            }
+        } else if !aggregate_udf_calls(plan).is_empty() {
             return without_checks(plan.clone()).into();
         }
 
@@ -296,10 +337,4 @@ impl Capturer<'_> {
         }
         true
     }
-}
-
-/// The optimizer recognizes an aggregate UDF only if its argument is an unchecked column.
-fn calls_aggregate_udf(expr: &ScalarExpr) -> bool {
-    matches!(expr, ScalarExpr::User { function, .. } if function.shape == UdfKind::Aggregate)
-        || expr.children().iter().any(calls_aggregate_udf)
 }

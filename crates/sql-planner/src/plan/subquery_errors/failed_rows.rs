@@ -6,6 +6,7 @@
 //! Invariant: if a failed row could have changed the subquery's result for an outer row, then it satisfies the
 //! conditions of its [`FailedRows`] for that outer row.
 
+use super::results::has_required_rows;
 use super::unchecked::{UncheckedPlan, error_column};
 use crate::expr::error_values::{error_if, is_capturable, is_error, is_null, true_on_error};
 use crate::expr::{ScalarExpr, and_all, conjuncts};
@@ -107,6 +108,11 @@ impl FailedRows {
         }
         let below = self.source.nodes().into_iter().flat_map(|plan| plan.node.expressions());
         below.chain(&self.conditions).flat_map(conjuncts).any(|part| correlation_key(&part).is_some())
+    }
+
+    /// Whether these are [required rows](super::results), whose errors must reach the outer rows at any cost.
+    pub(super) fn is_required(&self) -> bool {
+        has_required_rows(&self.source)
     }
 
     /// Includes the rows of `other`, which has the same source and error, by retaining only what holds for both.

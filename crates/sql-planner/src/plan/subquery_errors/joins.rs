@@ -254,7 +254,7 @@ impl Capturer<'_> {
         }
 
         let key = shape.key(shape.conditions.first()?)?;
-        let side = (0..2).find(|side| self.needs_own_column(key[*side]))?;
+        let side = (0..2).find(|side| self.needs_own_column(key[*side], &inputs[*side]))?;
 
         let mut inputs = inputs.clone().map(PlanRef::into_plan);
         inputs[side].replace(|input| input.with_columns(&[shape.on_input(key[side], side)]).0);

@@ -15,6 +15,7 @@
 //! - `failed_rows`: a second path for the errors that a node cannot forward in columns
 //! - `capture`: moves the errors inside a subquery to these two, with the rules of `calc`, `joins`, `groups`
 //!   and `shared`
+//! - `results`: turns the errors of aggregate functions into those of expressions
 //! - `postpone`: moves each check up to the expression that reads the value
 //!
 //! Invariant: no result depends on a value whose error is set. An error that can take neither path is raised at
@@ -26,9 +27,11 @@ mod failed_rows;
 mod groups;
 mod joins;
 mod postpone;
+mod results;
 mod shared;
 mod unchecked;
 
 pub(crate) use self::capture::{CapturedPlan, Consumer, SubqueryUse, capture_errors};
 pub(crate) use self::postpone::postpone_checks;
+pub(crate) use self::results::{has_fallible_results, require_inner_results, require_results};
 pub(crate) use self::unchecked::UncheckedPlan;

@@ -2,7 +2,8 @@
 //! writes the dead-letter table.
 //!
 //! Invariant: the dead-letter table changes neither the uid nor the state of another operator, so a restore
-//! can add or remove it at any plan version.
+//! can add or remove it at any plan version. The binder makes one exception, for the aggregates of bounded
+//! subqueries.
 
 use std::collections::BTreeSet;
 
@@ -119,6 +120,9 @@ impl Lowering<'_> {
             let (stage, timeout, disposal) = match stage(node) {
                 Some(Stage::Sink) if node.changelog_mode != ChangelogMode::INSERT_ONLY => {
                     (Stage::Sink, sink_timeout, disposal)
+                }
+                Some(stage) if node.result_screen.as_ref().is_some_and(|screen| screen.is_required) => {
+                    (stage, node.error_timeout, Disposal::Fail)
                 }
                 Some(stage) => (stage, node.error_timeout, disposal),
                 // A scalar subquery with several rows has no row to skip.

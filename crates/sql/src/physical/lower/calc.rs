@@ -14,6 +14,7 @@ use crate::analysis::{pushdown, watermark_column};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::ScalarExpr;
 use crate::expr::error_rows::ERROR_COLUMN_PREFIX;
+use crate::expr::error_values::with_enabled_attempts;
 use crate::expr::live_config::documents;
 use crate::expr::projection::FilteredProjection;
 use crate::expr::watermark::reads_watermark;
@@ -81,6 +82,9 @@ impl Lowering<'_> {
         changes: &Request,
     ) -> Result<Stream, SqlError> {
         let mut projection = projection.to_vec();
+        if self.config.may_have_skipped_rows() {
+            projection = projection.iter().map(with_enabled_attempts).collect();
+        }
         let mut is_identity = projection == all_columns(&input.schema);
         let mut output = fields(&plan.schema);
 

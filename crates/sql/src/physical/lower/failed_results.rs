@@ -4,35 +4,30 @@ use streamkeeper_dataflow::bad_rows::ErrorTimeout;
 use streamkeeper_types::schema::Field;
 
 use super::Lowering;
+use crate::expr::failed_results::OnFailure;
 use crate::operators::aggregate::{ResultFailure, TOLERANT_ORIGIN_PREFIX};
 use crate::operators::result_screen::ResultScreenSpec;
 use crate::physical::node::PhysicalNode;
 use crate::plan::changelog::is_changelog;
+use crate::plan::features::Feature;
 use crate::plan::spec::{AggregateCall, AggregateFunction};
 use crate::plan::{Node, Plan, fields};
 
-/// The calls of an aggregating node, and the output column of the first.
-fn calls_of(plan: &Plan) -> (&[AggregateCall], usize) {
-    match &plan.node {
-        Node::Aggregate { keys, calls, .. } | Node::WindowAggregate { keys, calls, .. } => {
-            (calls, keys.len())
-        }
-        Node::Over { input, calls, .. } => (calls, input.schema.len()),
-        _ => (&[], 0),
-    }
-}
-
-/// The output columns whose errors are bad rows.
-fn fallible_columns(plan: &Plan) -> Vec<(usize, ResultFailure)> {
-    let (calls, first) = calls_of(plan);
-    // A scalar subquery with several rows has to fail the job: without its row, it would be NULL.
-    if calls.iter().any(|call| call.function == AggregateFunction::SingleValue) {
-        return Vec::new();
-    }
-    (first..).zip(calls).filter_map(|(column, call)| Some((column, ResultFailure::of(call)?))).collect()
-}
-
 impl Lowering<'_> {
+    /// The output columns whose errors are bad rows.
+    fn fallible_columns(&self, plan: &Plan) -> Vec<(usize, ResultFailure)> {
+        let (calls, first) = plan.aggregate_calls();
+        // Without its row, a scalar subquery is NULL. That is harmless only in a comparison, which is the one use
+        // of SINGLE_VALUE without keys that can fail in a plan with lazy errors.
+        let is_compared = first == 0 && self.config.features.has(Feature::LazySubqueryErrors);
+        if !is_compared && calls.iter().any(|call| call.function == AggregateFunction::SingleValue) {
+            return Vec::new();
+        }
+
+        let screened = (first..).zip(calls).filter(|(_, call)| call.on_failure() != OnFailure::Forward);
+        screened.filter_map(|(column, call)| Some((column, call.failure()?))).collect()
+    }
+
     /// How long a failed result may wait for the next change of its row.
     fn result_timeout(&self, plan: &Plan) -> Option<ErrorTimeout> {
         // With dead letters, waiting also spares a growing group a letter for each of its rows.
@@ -50,11 +45,14 @@ impl Lowering<'_> {
     fn tolerant_columns(&self, plan: &Plan) -> Vec<(usize, ResultFailure)> {
         // The correction of a row can arrive until its window closes.
         let awaits_retractions = plan.inputs().into_iter().any(is_changelog) && !is_changelog(plan);
-        if self.config.may_have_skipped_rows() || self.result_timeout(plan).is_some() || awaits_retractions {
-            fallible_columns(plan)
-        } else {
-            Vec::new()
+        let may_wait = self.result_timeout(plan).is_some() || awaits_retractions;
+
+        let mut columns = self.fallible_columns(plan);
+        if !self.config.may_have_skipped_rows() {
+            // The operator itself defers the error of SINGLE_VALUE, and retains a value meanwhile.
+            columns.retain(|(_, failure)| may_wait && *failure != ResultFailure::SeveralRows);
         }
+        columns
     }
 
     /// Makes the operator of `plan` emit failed results, if the job can continue after one. Its node must then be
@@ -65,7 +63,12 @@ impl Lowering<'_> {
         calls: &mut [AggregateCall],
         output: &mut [Field],
     ) {
-        let (_, first) = calls_of(plan);
+        let (planned, first) = plan.aggregate_calls();
+        for (call, planned) in calls.iter_mut().zip(planned) {
+            if planned.on_failure() == OnFailure::Forward {
+                call.origin.insert_str(0, TOLERANT_ORIGIN_PREFIX);
+            }
+        }
         for (column, failure) in self.tolerant_columns(plan) {
             calls[column - first].origin.insert_str(0, TOLERANT_ORIGIN_PREFIX);
             output[column].data_type = failure.column_type(&output[column].data_type);
@@ -79,19 +82,19 @@ impl Lowering<'_> {
         mut node: PhysicalNode,
         has_update_before: bool,
     ) -> PhysicalNode {
-        let mut fallible_columns = fallible_columns(plan);
+        let mut fallible_columns = self.fallible_columns(plan);
         if fallible_columns.is_empty() {
             return node;
         }
 
-        let (calls, first) = calls_of(plan);
+        let (calls, first) = plan.aggregate_calls();
         let identity = Vec::from_iter((0..first).chain(first + calls.len()..plan.schema.len()));
         self.trace_rows(&node.uid, plan, identity.iter().copied(), &[]);
 
-        if self.tolerant_columns(plan).is_empty() {
-            // The stored rows of a job that had a dead-letter table can still have the other failed results.
-            fallible_columns.retain(|(_, failure)| *failure != ResultFailure::Exception);
-        } else {
+        let tolerant_columns = self.tolerant_columns(plan);
+        // The stored rows of a job that had a dead-letter table can still have the other failed results.
+        fallible_columns.retain(|column| tolerant_columns.contains(column) || !column.1.wraps_values());
+        if !tolerant_columns.is_empty() {
             node.error_timeout = self.result_timeout(plan);
         }
         node.result_screen = Some(ResultScreenSpec {
@@ -100,13 +103,14 @@ impl Lowering<'_> {
             identity,
             is_keyed: !has_update_before || matches!(plan.node, Node::Aggregate { .. }),
             has_update_before,
+            is_required: calls.iter().any(|call| call.on_failure() == OnFailure::FailJob),
         });
         node
     }
 
     /// Lets the errors of a local phase name their remedy. It emits no results.
     pub(super) fn screen_partial_results(&self, plan: &Plan, node: &mut PhysicalNode) {
-        if !fallible_columns(plan).is_empty() && self.tolerant_columns(plan).is_empty() {
+        if !self.fallible_columns(plan).is_empty() && self.tolerant_columns(plan).is_empty() {
             node.result_screen = Some(ResultScreenSpec::default());
         }
     }
