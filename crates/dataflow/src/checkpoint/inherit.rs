@@ -5,7 +5,7 @@
 //! reported as lost. State is therefore never misinterpreted. The mapping depends only on the graph and the
 //! manifest, so every process computes the same one.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 
@@ -67,19 +67,38 @@ pub(crate) fn state_mapping(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<S
         new.retain(|(uid, _)| !matched_new_uids.contains(uid));
     }
 
-    let can_migrate = |uid: &String, state: &StateSemantics| {
-        let ids = graph.plan_info().and_then(|info| info.migrates_from.get(uid));
-        ids.is_some_and(|ids| state.ids.iter().any(|id| ids.contains(id)))
-    };
-    for (uid, state) in &old {
-        let mut candidates = new.iter().filter(|(new_uid, _)| can_migrate(new_uid, state));
-        if let (Some((new_uid, _)), None) = (candidates.next(), candidates.next())
-            && old.iter().filter(|(_, other)| can_migrate(new_uid, other)).count() == 1
-        {
-            state_mapping.insert((*uid).clone(), (*new_uid).clone());
+    match_migrating_operators(graph, &old, &new, &mut state_mapping);
+    state_mapping
+}
+
+/// Extends `state_mapping` by each operator that can migrate exactly one state, which no other one can.
+fn match_migrating_operators(
+    graph: &JobGraph,
+    old: &[(&String, &StateSemantics)],
+    new: &[(&String, &StateSemantics)],
+    state_mapping: &mut BTreeMap<String, String>,
+) {
+    let Some(info) = graph.plan_info() else { return };
+    let mut heirs_by_id: HashMap<&String, Vec<&String>> = HashMap::new();
+    for (uid, _) in new {
+        for id in info.migrates_from.get(*uid).into_iter().flatten() {
+            heirs_by_id.entry(id).or_default().push(uid);
         }
     }
-    state_mapping
+
+    let mut state_counts: HashMap<&String, usize> = HashMap::new();
+    let mut pairs = Vec::new();
+    for (uid, state) in old {
+        let heirs = state.ids.iter().filter_map(|id| heirs_by_id.get(id));
+        let heirs = BTreeSet::from_iter(heirs.flatten().copied());
+        for heir in &heirs {
+            *state_counts.entry(heir).or_default() += 1;
+            if heirs.len() == 1 {
+                pairs.push(((*uid).clone(), (*heir).clone()));
+            }
+        }
+    }
+    state_mapping.extend(pairs.into_iter().filter(|(_, heir)| state_counts[heir] == 1));
 }
 
 /// Extends `state_mapping` by the operators that differ only in the spelling of their query.
@@ -91,17 +110,20 @@ fn match_equivalent_operators(
     state_mapping: &mut BTreeMap<String, String>,
 ) {
     let (Some(info), Some(stored)) = (graph.plan_info(), StoredPlan::from_manifest(manifest)) else { return };
-    let mut unmatched = Vec::from_iter(new.iter().map(|(uid, _)| *uid));
-    unmatched.retain(|uid| !state_mapping.values().any(|matched| matched == *uid));
+    let matched = BTreeSet::from_iter(state_mapping.values());
+    let mut unmatched: HashMap<&String, VecDeque<&String>> = HashMap::new();
+    for (uid, _) in new.iter().filter(|(uid, _)| !matched.contains(uid)) {
+        if let Some(state) = info.canonical_states.get(*uid) {
+            unmatched.entry(&state.id).or_default().push_back(uid);
+        }
+    }
 
     for (uid, _) in old {
         let Some(state) = stored.canonical_states.get(*uid) else { continue };
-        let is_equivalent =
-            |uid: &&String| info.canonical_states.get(*uid).is_some_and(|new| new.id == state.id);
         if !state_mapping.contains_key(*uid)
-            && let Some(at) = unmatched.iter().position(is_equivalent)
+            && let Some(heir) = unmatched.get_mut(&state.id).and_then(VecDeque::pop_front)
         {
-            state_mapping.insert((*uid).clone(), unmatched.remove(at).clone());
+            state_mapping.insert((*uid).clone(), heir.clone());
         }
     }
 }
@@ -229,9 +251,9 @@ impl StateCompatibility {
             states.entry(&state.uid).or_default().insert(state.state_name());
         }
         // Sort the operators by their position in the query.
-        let position_of = |uid: &String| manifest.operators.iter().position(|operator| operator == uid);
+        let positions: HashMap<&String, usize> = manifest.operators.iter().zip(0..).collect();
         let mut states: Vec<_> = states.into_iter().collect();
-        states.sort_by_key(|(uid, _)| position_of(uid));
+        states.sort_by_cached_key(|(uid, _)| positions.get(*uid).copied());
 
         // Missing state semantics matter only if the graph declares some. A compiled program declares none,
         // and its operators are matched by uid only.

@@ -82,11 +82,11 @@ pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<
     let (Some(info), Some(stored)) = (graph.plan_info(), StoredPlan::from_manifest(manifest)) else {
         return BTreeSet::new();
     };
-    let has_pending_output =
-        |uid: &String| manifest.states.iter().any(|state| state.uid == *uid && state.name == COMMITTABLES.0);
+    let committables = manifest.states.iter().filter(|state| state.name == COMMITTABLES.0);
+    let with_pending_output = BTreeSet::from_iter(committables.map(|state| &state.uid));
 
     let removed = stored.sink_state.into_iter().filter(|(_, sink)| !info.sinks.contains(sink));
-    removed.map(|(uid, _)| uid).filter(|uid| !has_pending_output(uid)).collect()
+    removed.map(|(uid, _)| uid).filter(|uid| !with_pending_output.contains(uid)).collect()
 }
 
 /// Describes the operators that would start without state although their input changelog is restored.

@@ -263,12 +263,18 @@ impl ExecutorLoop {
     ) -> Result<(Vec<StateSegment>, Option<Manifest>), Error> {
         let Some(checkpoint) = deployment.restore else { return Ok((Vec::new(), None)) };
         let graph = &self.setup.graph;
+        let mut tasks_by_uid: HashMap<&String, Vec<TaskId>> = HashMap::new();
+        for task in local_tasks {
+            for uid in &graph.vertices[task.vertex].operators {
+                tasks_by_uid.entry(uid).or_default().push(*task);
+            }
+        }
+
         let restored = self.setup.storage.open_for_graph(graph, checkpoint, |entry| {
             if entry.uid == IN_FLIGHT_UID {
                 return true;
             }
-            let with_state = |task: &&TaskId| graph.vertices[task.vertex].operators.contains(&entry.uid);
-            local_tasks.iter().filter(with_state).any(|task| {
+            tasks_by_uid.get(&entry.uid).into_iter().flatten().any(|task| {
                 let vertex = &graph.vertices[task.vertex];
                 if vertex.uid == entry.uid && vertex.shared_state.as_ref().is_some_and(|filter| filter(entry))
                 {

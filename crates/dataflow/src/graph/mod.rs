@@ -268,11 +268,20 @@ impl Vertex {
 
     /// The uids of an operator of its chain: its own, and those of operators that are fused into it.
     pub fn uids_of(&self, operator: usize) -> &[String] {
-        let position_of =
-            |chained: &ChainedOperator| self.operators.iter().position(|uid| *uid == chained.uid);
-        let begin = self.chain.get(operator).and_then(position_of).unwrap_or(self.operators.len());
-        let end = self.chain.get(operator + 1).and_then(position_of).unwrap_or(self.operators.len());
-        self.operators.get(begin..end).unwrap_or_default()
+        self.chained_uids().get(operator).copied().unwrap_or_default()
+    }
+
+    /// The [uids](Self::uids_of) of each operator of its chain.
+    #[doc(hidden)]
+    pub fn chained_uids(&self) -> Vec<&[String]> {
+        let end = self.operators.len();
+        let mut uids = self.operators.iter().enumerate();
+        let mut starts = Vec::new();
+        for chained in &self.chain {
+            starts.push(uids.find(|(_, uid)| **uid == chained.uid).map_or(end, |(start, _)| start));
+        }
+        starts.push(end);
+        starts.windows(2).map(|bounds| &self.operators[bounds[0]..bounds[1]]).collect()
     }
 
     /// Whether the vertex starts with a source.

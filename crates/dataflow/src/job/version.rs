@@ -137,8 +137,8 @@ pub fn has_pending_output(manifest: &Manifest) -> bool {
 /// Whether a checkpoint has pending output that no sink of `graph` would commit.
 pub(super) fn loses_pending_output(graph: &JobGraph, manifest: &Manifest) -> bool {
     let mapping = state_mapping(graph, manifest);
-    let is_restored =
-        |uid| mapping.contains_key(uid) || graph.vertices.iter().any(|vertex| vertex.operators.contains(uid));
+    let operators = BTreeSet::from_iter(graph.vertices.iter().flat_map(|vertex| &vertex.operators));
+    let is_restored = |uid: &String| mapping.contains_key(uid) || operators.contains(uid);
     manifest.states.iter().any(|state| state.name == COMMITTABLES.0 && !is_restored(&state.uid))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a sink is reported as unchanged only if both versions compute the same rows for it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -145,25 +145,68 @@ impl fmt::Display for SinkChange {
     }
 }
 
-/// Returns the change of each `new` sink, in order, followed by those of the removed sinks.
-pub fn compare_sinks(old: &[SinkResult], new: &[SinkResult]) -> Vec<SinkChange> {
-    let criteria: [fn(&SinkResult, &SinkResult) -> bool; 4] = [
-        |old, new| old.name == new.name && old.target == new.target,
-        |old, new| old.address == new.address && old.has_same_rows(new),
-        |old, new| old.address == new.address,
-        |old, new| old.name == new.name,
-    ];
-    let mut unmatched = Vec::from_iter(old);
+/// What a sink has in common with its predecessor.
+#[derive(Clone, Copy)]
+enum Criterion {
+    NameAndTarget,
+    AddressAndRows,
+    Address,
+    Name,
+}
+
+impl Criterion {
+    const STRONGEST_FIRST: [Self; 4] = [Self::NameAndTarget, Self::AddressAndRows, Self::Address, Self::Name];
+
+    /// A text that matching sinks share.
+    fn key(self, sink: &SinkResult) -> &str {
+        #[cfg(test)]
+        tests::STEPS.set(tests::STEPS.get() + 1);
+        match self {
+            Self::NameAndTarget | Self::Name => &sink.name,
+            Self::AddressAndRows | Self::Address => &sink.address,
+        }
+    }
+
+    fn matches(self, old: &SinkResult, new: &SinkResult) -> bool {
+        if self.key(old) != self.key(new) {
+            return false;
+        }
+        match self {
+            Self::NameAndTarget => old.target == new.target,
+            Self::AddressAndRows => old.has_same_rows(new),
+            Self::Address | Self::Name => true,
+        }
+    }
+}
+
+/// Removes the predecessor of each `new` sink from `unmatched`, which has the old sinks by position.
+fn take_predecessors<'a>(
+    unmatched: &mut BTreeMap<usize, &'a SinkResult>,
+    new: &[SinkResult],
+) -> Vec<Option<&'a SinkResult>> {
     let mut predecessors = vec![None; new.len()];
-    for is_match in criteria {
+    for criterion in Criterion::STRONGEST_FIRST {
+        let mut positions: HashMap<&str, VecDeque<usize>> = HashMap::new();
+        for (&position, &old) in unmatched.iter() {
+            positions.entry(criterion.key(old)).or_default().push_back(position);
+        }
+
         for (sink, predecessor) in new.iter().zip(&mut predecessors) {
             if predecessor.is_none()
-                && let Some(at) = unmatched.iter().position(|old| is_match(old, sink))
+                && let Some(candidates) = positions.get_mut(criterion.key(sink))
+                && let Some(at) = candidates.iter().position(|old| criterion.matches(unmatched[old], sink))
             {
-                *predecessor = Some(unmatched.remove(at));
+                *predecessor = candidates.remove(at).and_then(|position| unmatched.remove(&position));
             }
         }
     }
+    predecessors
+}
+
+/// Returns the change of each `new` sink, in order, followed by those of the removed sinks.
+pub fn compare_sinks(old: &[SinkResult], new: &[SinkResult]) -> Vec<SinkChange> {
+    let mut unmatched = BTreeMap::from_iter(old.iter().enumerate());
+    let predecessors = take_predecessors(&mut unmatched, new);
 
     let mut changes = Vec::new();
     for (sink, predecessor) in new.iter().zip(predecessors) {
@@ -184,7 +227,7 @@ pub fn compare_sinks(old: &[SinkResult], new: &[SinkResult]) -> Vec<SinkChange> 
         changes.push(change);
     }
 
-    changes.extend(unmatched.into_iter().map(|old| SinkChange {
+    changes.extend(unmatched.into_values().map(|old| SinkChange {
         sink: old.name.clone(),
         previous: Some(old.name.clone()),
         action: SinkAction::Remove,
@@ -193,4 +236,47 @@ pub fn compare_sinks(old: &[SinkResult], new: &[SinkResult]) -> Vec<SinkChange> 
         inputs: BTreeSet::new(),
     }));
     changes
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    thread_local! {
+        /// How often a criterion has inspected a sink.
+        pub(super) static STEPS: Cell<usize> = const { Cell::new(0) };
+    }
+
+    const SINK_COUNT: usize = 1_000;
+
+    fn sinks(name: &str, table: &str, query: &str) -> Vec<SinkResult> {
+        let sink = |number| SinkResult {
+            name: format!("{name}{number}"),
+            target: format!("{table}{number}"),
+            address: format!("{table}{number}"),
+            fingerprints: BTreeSet::from([query.to_owned()]),
+            ..SinkResult::default()
+        };
+        (0..SINK_COUNT).map(sink).collect()
+    }
+
+    #[test]
+    fn comparison_takes_a_constant_number_of_steps_per_sink() {
+        let mut old = sinks("a", "t", "q");
+        old.reverse();
+        for (new, action, previous) in [
+            (sinks("a", "t", "q"), SinkAction::Keep, Some("a7")),
+            (sinks("b", "t", "q"), SinkAction::Keep, Some("a7")),
+            (sinks("b", "t", "r"), SinkAction::Backfill, Some("a7")),
+            (sinks("a", "u", "q"), SinkAction::Backfill, Some("a7")),
+            (sinks("b", "u", "q"), SinkAction::Backfill, None),
+        ] {
+            STEPS.set(0);
+            let changes = compare_sinks(&old, &new);
+            assert_eq!((changes[7].action, changes[7].previous.as_deref()), (action, previous));
+            assert!(STEPS.get() <= 16 * SINK_COUNT, "{} steps", STEPS.get());
+        }
+    }
 }

@@ -84,14 +84,18 @@ impl OptimizedGenerations {
 /// Groups the INSERTs that the job runs by their generation.
 fn group(sinks: &[SinkPlan], generations: &Generations) -> BTreeMap<String, Vec<SinkPlan>> {
     let mut groups: BTreeMap<String, Vec<SinkPlan>> = BTreeMap::new();
+    let mut positions: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for sink in sinks {
         let generation = generations.of_sink(&sink.table.name());
         let group = groups.entry(generation.to_owned()).or_default();
         // Only a single writer can replace a table's contents.
         let has_one_writer = generation != FIRST_GENERATION && !sink.table.primary_key.is_empty();
-        match group.iter_mut().find(|earlier| has_one_writer && can_combine(earlier, sink)) {
-            Some(earlier) => combine(earlier, sink),
-            None => group.push(sink.clone()),
+        let earlier = positions.entry(sink.table.name()).or_default();
+        if has_one_writer && let Some(at) = earlier.iter().find(|at| can_combine(&group[**at], sink)) {
+            combine(&mut group[*at], sink);
+        } else {
+            earlier.push(group.len());
+            group.push(sink.clone());
         }
     }
 

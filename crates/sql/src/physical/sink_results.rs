@@ -41,6 +41,8 @@ pub(crate) fn describe(
     }
 
     let skips_bad_rows = job.config.may_have_skipped_rows();
+    let logging_nodes = physical.nodes.iter().filter(|node| node.undo_scope.is_some());
+    let logging_operators = BTreeSet::from_iter(logging_nodes.map(|node| &node.uid));
     let mut results = Vec::new();
     for (name, positions) in positions {
         let inserts = inserts_by_name.remove(&name).unwrap_or_default();
@@ -70,8 +72,7 @@ pub(crate) fn describe(
             add_operators(&mut result, physical, physical.outputs[at].node);
         }
 
-        if physical.nodes.iter().any(|node| node.undo_scope.is_some() && result.operators.contains(&node.uid))
-        {
+        if result.operators.iter().any(|uid| logging_operators.contains(uid)) {
             result.undo_targets = undo_targets;
         }
 

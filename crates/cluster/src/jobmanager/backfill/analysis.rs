@@ -32,11 +32,40 @@ pub(crate) enum BackfillScope {
     All,
 }
 
+/// The current version of a job, with indexes that keep its analysis linear in the number of sinks.
+pub(super) struct CurrentVersion<'a> {
+    spec: &'a JobSpec,
+    graph: &'a JobGraph,
+    generations: Generations,
+    sinks: BTreeMap<&'a str, &'a SinkResult>,
+    /// The positions of the sinks that read each table.
+    readers: BTreeMap<&'a String, Vec<usize>>,
+}
+
+impl<'a> CurrentVersion<'a> {
+    pub(super) fn new(spec: &'a JobSpec, graph: &'a JobGraph) -> Self {
+        let mut readers: BTreeMap<&String, Vec<usize>> = BTreeMap::new();
+        for (position, sink) in results(graph).iter().enumerate() {
+            for input in &sink.inputs {
+                readers.entry(input).or_default().push(position);
+            }
+        }
+        Self { spec, graph, generations: generations(spec), sinks: results_by_name(graph), readers }
+    }
+
+    /// The last of the sinks that share the most inputs with `new`.
+    fn neighbour(&self, new: &SinkResult) -> Option<&'a SinkResult> {
+        let sinks = results(self.graph);
+        let readers = new.inputs.iter().filter_map(|input| self.readers.get(input)).flatten().copied();
+        let best = readers.max_by_key(|at| (sinks[*at].inputs.intersection(&new.inputs).count(), *at));
+        best.map(|at| &sinks[at]).or(sinks.last())
+    }
+}
+
 /// The current version of a job, and the circumstances of its upgrade.
 pub(super) struct Analysis<'a> {
     pub(super) planner: &'a dyn Planner,
-    pub(super) old_spec: &'a JobSpec,
-    pub(super) old_graph: &'a JobGraph,
+    pub(super) old: CurrentVersion<'a>,
     pub(super) checkpoint: Option<&'a Manifest>,
     /// Reads the progress of the sources from the latest checkpoint.
     pub(super) read_progress: &'a dyn Fn() -> Result<Vec<SourceProgress>, String>,
@@ -63,6 +92,10 @@ pub(super) fn results(graph: &JobGraph) -> &[SinkResult] {
     graph.plan_info().map_or(&[], |info| &info.results)
 }
 
+fn results_by_name(graph: &JobGraph) -> BTreeMap<&str, &SinkResult> {
+    results(graph).iter().map(|sink| (sink.name.as_str(), sink)).collect()
+}
+
 fn backfilled(changes: &mut [SinkChange]) -> impl Iterator<Item = &mut SinkChange> {
     changes.iter_mut().filter(|change| change.action == SinkAction::Backfill)
 }
@@ -72,7 +105,7 @@ impl Analysis<'_> {
     pub(super) fn run(&self, spec: &JobSpec) -> Result<NextVersion, String> {
         let plan = self.planner.plan(spec)?;
         let sinks = results(&plan.graph);
-        let mut changes = compare_sinks(results(self.old_graph), sinks);
+        let mut changes = compare_sinks(results(self.old.graph), sinks);
         self.invalidate_unequal_sinks(spec, sinks, &mut changes)?;
         self.invalidate_requested_sinks(sinks, &mut changes)?;
 
@@ -82,7 +115,7 @@ impl Analysis<'_> {
         // With these options, the user has chosen to continue from the restored state.
         let accepts_differences = plan.settings.allow_non_restored_state || event_time_reset(spec).is_some();
         let is_table = TableMarker::of(spec).is_some();
-        let mut pinned_sinks = BTreeSet::from_iter(generations(self.old_spec).pinned_columns.into_keys());
+        let mut pinned_sinks = BTreeSet::from_iter(self.old.generations.pinned_columns.keys().cloned());
         loop {
             self.rule_out_backfills(sinks, &mut changes, accepts_differences);
             // A materialized table is recomputed by a new refresh job instead, from the same inputs.
@@ -119,7 +152,7 @@ impl Analysis<'_> {
     }
 
     fn predecessor(&self, change: &SinkChange) -> Option<&SinkResult> {
-        results(self.old_graph).iter().find(|old| Some(&old.name) == change.previous.as_ref())
+        self.old.sinks.get(change.previous.as_deref()?).copied()
     }
 
     /// Invalidates the sinks that differ from their result although their SQL is unchanged.
@@ -131,13 +164,13 @@ impl Analysis<'_> {
     ) -> Result<(), String> {
         let code =
             |spec| files_of(spec).map(|files| BTreeSet::from_iter(files.into_iter().map(|file| file.chunks)));
-        let has_other_udfs = code(spec)? != code(self.old_spec)?
+        let has_other_udfs = code(spec)? != code(self.old.spec)?
             || spec.configuration.get(UDF_PARAMETERS_KEY)
-                != self.old_spec.configuration.get(UDF_PARAMETERS_KEY);
+                != self.old.spec.configuration.get(UDF_PARAMETERS_KEY);
 
-        let old = generations(self.old_spec);
+        let old = &self.old.generations;
         let is_unpublished =
-            self.checkpoint.is_none_or(|manifest| has_unpublished_backfill(self.old_graph, manifest));
+            self.checkpoint.is_none_or(|manifest| has_unpublished_backfill(self.old.graph, manifest));
         let unpublished = match &old.backfill {
             Some(backfill) if is_unpublished => Some(&*backfill.generation),
             _ => None,
@@ -189,7 +222,7 @@ impl Analysis<'_> {
     fn has_written(&self, sink: &SinkResult, change: &SinkChange) -> bool {
         self.predecessor(change).is_some_and(|old| old.target == sink.target)
             || self.mixed_targets.contains(&sink.target)
-            || generations(self.old_spec).former_targets.contains(&sink.address)
+            || self.old.generations.former_targets.contains(&sink.address)
     }
 
     /// Applies the user's choice, and refuses the backfills that would delete the rows of another writer.
@@ -199,10 +232,14 @@ impl Analysis<'_> {
         changes: &mut [SinkChange],
         accepts_differences: bool,
     ) {
+        let mut writers: BTreeMap<&String, Vec<&SinkResult>> = BTreeMap::new();
+        for sink in sinks {
+            writers.entry(&sink.address).or_default().push(sink);
+        }
+
         for (sink, change) in sinks.iter().zip(changes) {
             if change.action == SinkAction::Backfill && !self.is_from_now() {
-                let sibling =
-                    sinks.iter().find(|other| other.address == sink.address && other.name != sink.name);
+                let sibling = writers[&sink.address].iter().find(|other| other.name != sink.name);
                 let other_job = self.other_writers.get(&sink.address).map(|job| format!("job {job}"));
                 let other_writer = sibling.map(|sibling| format!("sink {}", sibling.name)).or(other_job);
                 if !self.is_supported {
@@ -236,7 +273,7 @@ impl Analysis<'_> {
         changes: &[SinkChange],
         pinned_sinks: &BTreeSet<String>,
     ) -> Generations {
-        let old = generations(self.old_spec);
+        let old = &self.old.generations;
         let mut next = Generations {
             sinks: BTreeMap::new(),
             backfill: None,
@@ -256,10 +293,8 @@ impl Analysis<'_> {
                 &self.generation
             } else {
                 // A new sink continues where the job has already read the most of its inputs.
-                let neighbours = results(self.old_graph).iter();
-                let neighbour = neighbours.max_by_key(|old| old.inputs.intersection(&sink.inputs).count());
                 self.predecessor(change)
-                    .or(neighbour)
+                    .or_else(|| self.old.neighbour(sink))
                     .map_or(FIRST_GENERATION, |sink| old.of_sink(&sink.name))
             };
             if change.action != SinkAction::Backfill
@@ -274,19 +309,21 @@ impl Analysis<'_> {
         if self.checkpoint.is_none() {
             next.undo_targets = self.continued_undo_logs(sinks, changes);
         }
-        next.decisions.retain(|generation, _| next.sinks.values().any(|assigned| assigned == generation));
+        let assigned = BTreeSet::from_iter(next.sinks.values());
+        next.decisions.retain(|generation, _| assigned.contains(generation));
 
-        for former in results(self.old_graph).iter().filter(|old| old.obstacle.is_none()) {
-            if sinks.iter().all(|sink| sink.target != former.target) {
+        let targets = BTreeSet::from_iter(sinks.iter().map(|sink| &sink.target));
+        for former in results(self.old.graph).iter().filter(|old| old.obstacle.is_none()) {
+            if !targets.contains(&former.target) {
                 next.former_targets.insert(former.address.clone());
             }
         }
 
         let skips_rows = |sinks: &[SinkResult]| sinks.iter().any(|sink| sink.skips_bad_rows);
-        next.has_skipped_rows |= skips_rows(results(self.old_graph)) && !skips_rows(sinks);
+        next.has_skipped_rows |= skips_rows(results(self.old.graph)) && !skips_rows(sinks);
 
         let retired = self.retired_operators(changes);
-        if !retired.is_empty() || next != old {
+        if !retired.is_empty() || next != *old {
             next.retired_operators = retired;
         }
         next
@@ -294,7 +331,7 @@ impl Analysis<'_> {
 
     /// Links each unchanged INSERT to the undo log of its predecessor, which no checkpoint can pass on.
     fn continued_undo_logs(&self, sinks: &[SinkResult], changes: &[SinkChange]) -> BTreeMap<String, String> {
-        let inherited = generations(self.old_spec).undo_targets;
+        let inherited = &self.old.generations.undo_targets;
         let mut links = BTreeMap::new();
         for (sink, change) in
             sinks.iter().zip(changes).filter(|(_, change)| change.action == SinkAction::Keep)
@@ -333,7 +370,7 @@ impl Analysis<'_> {
         if !retired.is_empty()
             && let Some(manifest) = self.checkpoint
         {
-            retired.extend(unneeded_operators(self.old_graph, &needed, manifest));
+            retired.extend(unneeded_operators(self.old.graph, &needed, manifest));
         }
         &retired - &needed
     }
@@ -349,15 +386,16 @@ impl Analysis<'_> {
     ) -> bool {
         // A move to another plan version is meant to keep the state, or else to be rejected.
         let version = |graph: &JobGraph| graph.plan_info().map(|info| info.record.version);
-        if version(graph) != version(self.old_graph) {
+        if version(graph) != version(self.old.graph) {
             return false;
         }
 
-        let heirs = inheriting_operators(self.old_graph, graph);
+        let heirs = inheriting_operators(self.old.graph, graph);
         let heir = |uid: &String| heirs.get(uid).unwrap_or(uid).clone();
+        let sinks = results_by_name(graph);
         let mut has_invalidated = false;
         for change in changes.iter_mut().filter(|change| change.action == SinkAction::Keep) {
-            let new = results(graph).iter().find(|sink| sink.name == change.sink);
+            let new = sinks.get(change.sink.as_str()).copied();
             if let Some((old, new)) = self.predecessor(change).zip(new)
                 && BTreeSet::from_iter(old.stateful_operators.iter().map(heir)) != new.stateful_operators
             {
@@ -384,10 +422,11 @@ impl Analysis<'_> {
         }
 
         let version = BackfillVersion { planner: self.planner, spec: next, graph };
+        let gaps = version.input_gaps((self.read_progress)()?)?;
         let mut has_refused = false;
-        for (table, gap) in version.input_gaps((self.read_progress)()?)? {
-            for change in backfilled(changes).filter(|change| change.inputs.contains(&table)) {
-                change.refuse(&gap);
+        for change in backfilled(changes) {
+            if let Some(gap) = change.inputs.iter().find_map(|table| gaps.get(table)) {
+                change.refuse(gap);
                 has_refused = true;
             }
         }

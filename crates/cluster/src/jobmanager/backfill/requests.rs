@@ -15,7 +15,7 @@ use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_zookeeper::block_on;
 
-use super::analysis::{Analysis, BackfillScope, results};
+use super::analysis::{Analysis, BackfillScope, CurrentVersion, results};
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
 use crate::error::{Error, Result};
@@ -193,8 +193,7 @@ impl JobManagerHandle {
         let is_table = TableMarker::of(current).is_some();
         let analysis = Analysis {
             planner: self.planner(),
-            old_spec: &old_spec,
-            old_graph: &old.graph,
+            old: CurrentVersion::new(&old_spec, &old.graph),
             checkpoint: checkpoint.as_ref(),
             read_progress: &|| self.read_source_progress(&store, &id, &old.graph),
             mixed_targets: &planned.mixed_targets,
@@ -414,9 +413,9 @@ impl JobManagerHandle {
         let new_slots =
             if has_cdc_source(&plan) { self.slots_of(&shadow_spec(&request.spec, 1))? } else { Vec::new() };
         let old_sinks = planned.old_plan.iter().flat_map(|old| results(&old.graph));
-        let replaced_sinks = results(&plan.graph).iter().filter(|sink| {
-            planned.sinks.iter().any(|change| change.sink == sink.name && change.deletes_other_rows)
-        });
+        let replacements = planned.sinks.iter().filter(|change| change.deletes_other_rows);
+        let replaced_names = BTreeSet::from_iter(replacements.map(|change| &change.sink));
+        let replaced_sinks = results(&plan.graph).iter().filter(|sink| replaced_names.contains(&sink.name));
         let mut record = BackfillRecord {
             sinks: planned.sinks.clone(),
             parallelism,

@@ -1,6 +1,6 @@
 //! Derives the spec of a backfill's shadow job, and checks that its input is complete.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::backfill::{SourceProgress, source_progress};
@@ -52,9 +52,10 @@ impl BackfillVersion<'_> {
         &self,
         mut progress: Vec<SourceProgress>,
     ) -> Result<BTreeMap<String, String>, String> {
-        let sinks = || self.graph.plan_info().into_iter().flat_map(|info| &info.results);
+        let sinks = self.graph.plan_info().into_iter().flat_map(|info| &info.results);
+        let inputs = BTreeSet::from_iter(sinks.flat_map(|sink| &sink.inputs));
         for source in &mut progress {
-            source.table.take_if(|table| sinks().all(|sink| !sink.inputs.contains(table)));
+            source.table.take_if(|table| !inputs.contains(&*table));
         }
 
         let mut gaps = self.planner.input_gaps(&shadow_spec(self.spec, 1), progress)?;

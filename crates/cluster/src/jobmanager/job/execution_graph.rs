@@ -10,6 +10,7 @@ use std::sync::Arc;
 use streamkeeper_dataflow::checkpoint::coordinator::{DECLINED, Subtask};
 use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
 use streamkeeper_dataflow::config::JobSettings;
+use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Report, TaskState, WorkerId};
 use streamkeeper_dataflow::graph::VertexId;
 use streamkeeper_dataflow::notice::Notice;
@@ -91,32 +92,7 @@ impl ExecutionGraph {
                 Arc::make_mut(&mut self.checkpoints).record_abort(*checkpoint, DECLINED, now.unix_ms);
             }
             Report::Snapshot { checkpoint, tasks, states: reported } => {
-                let mut subtasks: BTreeMap<VertexId, Vec<Subtask>> = BTreeMap::new();
-                for task in tasks {
-                    subtasks.entry(task.vertex).or_default().push((task.vertex, task.subtask));
-                }
-                for (vertex, subtasks) in subtasks {
-                    let shape = self.vertices.get(vertex);
-                    let uids = shape.map_or(&[][..], |shape| &shape.operators);
-                    let states = || reported.iter().filter(|state| uids.contains(&state.uid));
-                    let written = states().filter(|state| state.is_written_for(*checkpoint));
-                    let bytes = CheckpointedSize {
-                        bytes: states().map(|state| state.length).sum(),
-                        written: written.map(|state| state.length).sum(),
-                    };
-                    let in_flight = in_flight_bytes(reported, uids);
-                    if in_flight > 0 {
-                        Arc::make_mut(&mut self.notices).unaligned.record(*checkpoint, &subtasks, in_flight);
-                    }
-
-                    let checkpoints = Arc::make_mut(&mut self.checkpoints);
-                    checkpoints.record_acknowledgement(*checkpoint, &subtasks, bytes, now.unix_ms);
-                    for (index, operator) in shape.iter().flat_map(|shape| &shape.chain).enumerate() {
-                        let operator_states = states().filter(|state| operator.uids.contains(&state.uid));
-                        let bytes = operator_states.map(|state| state.length).sum();
-                        checkpoints.add_state_size(*checkpoint, (vertex, index), bytes);
-                    }
-                }
+                self.on_snapshot(*checkpoint, tasks, reported, now);
             }
             Report::SnapshotFailed { checkpoint, reason } => {
                 let reason = format!("TaskManager {worker}: {reason}");
@@ -124,6 +100,36 @@ impl ExecutionGraph {
             }
             Report::Notice(notice) => self.on_notice(notice, now),
             Report::RequestSplit(_) | Report::Progress(..) | Report::Quiet(..) | Report::Restoring => {}
+        }
+    }
+
+    /// Records the sizes of the state that `tasks` have written.
+    fn on_snapshot(
+        &mut self,
+        checkpoint: CheckpointId,
+        tasks: &[TaskId],
+        reported: &[StateEntry],
+        now: ClockReading,
+    ) {
+        let mut subtasks: BTreeMap<VertexId, Vec<Subtask>> = BTreeMap::new();
+        for task in tasks {
+            subtasks.entry(task.vertex).or_default().push((task.vertex, task.subtask));
+        }
+
+        let sizes = StateSizes::new(reported, checkpoint);
+        for (vertex, subtasks) in subtasks {
+            let shape = self.vertices.get(vertex);
+            let size = sizes.total(shape.map_or(&[][..], |shape| &shape.operators));
+            if size.in_flight > 0 {
+                Arc::make_mut(&mut self.notices).unaligned.record(checkpoint, &subtasks, size.in_flight);
+            }
+
+            let checkpoints = Arc::make_mut(&mut self.checkpoints);
+            let bytes = CheckpointedSize { bytes: size.bytes, written: size.written };
+            checkpoints.record_acknowledgement(checkpoint, &subtasks, bytes, now.unix_ms);
+            for (index, operator) in shape.iter().flat_map(|shape| &shape.chain).enumerate() {
+                checkpoints.add_state_size(checkpoint, (vertex, index), sizes.total(&operator.uids).bytes);
+            }
         }
     }
 
@@ -250,9 +256,41 @@ impl ExecutionGraph {
     }
 }
 
-/// The size of the in-flight rows that `states` hold for the operators `uids`.
-fn in_flight_bytes(states: &[StateEntry], uids: &[String]) -> u64 {
-    let queues =
-        states.iter().filter(|state| overtaken_operator(state).is_some_and(|uid| uids.contains(uid)));
-    queues.map(|state| state.length).sum()
+/// The bytes that some operators have in a checkpoint.
+#[derive(Default)]
+struct StateSize {
+    bytes: u64,
+    /// The part of `bytes` that was written for this checkpoint.
+    written: u64,
+    in_flight: u64,
+}
+
+/// The state sizes of a snapshot, by uid. A mirror has thousands of operators in one vertex.
+struct StateSizes<'a>(BTreeMap<&'a String, StateSize>);
+
+impl<'a> StateSizes<'a> {
+    fn new(states: &'a [StateEntry], checkpoint: CheckpointId) -> Self {
+        let mut sizes: BTreeMap<&String, StateSize> = BTreeMap::new();
+        for state in states {
+            let size = sizes.entry(&state.uid).or_default();
+            size.bytes += state.length;
+            if state.is_written_for(checkpoint) {
+                size.written += state.length;
+            }
+            if let Some(uid) = overtaken_operator(state) {
+                sizes.entry(uid).or_default().in_flight += state.length;
+            }
+        }
+        Self(sizes)
+    }
+
+    fn total(&self, uids: &[String]) -> StateSize {
+        let mut total = StateSize::default();
+        for size in uids.iter().filter_map(|uid| self.0.get(uid)) {
+            total.bytes += size.bytes;
+            total.written += size.written;
+            total.in_flight += size.in_flight;
+        }
+        total
+    }
 }

@@ -98,11 +98,13 @@ fn describe_vertex(graph: &JobGraph, vertex: &Vertex) -> VertexDescription {
 
 fn describe_chain(graph: &JobGraph, vertex: &Vertex) -> Vec<OperatorDescription> {
     let operators = vertex.chain.iter().enumerate();
+    let mut names = BTreeSet::new();
+    let chained_uids = vertex.chained_uids();
     let describe = |(index, operator): (usize, &ChainedOperator)| {
-        let repeated = vertex.chain[..index].iter().any(|earlier| earlier.name == operator.name);
+        let repeated = !names.insert(operator.name.clone());
         let name = if repeated { format!("{}[{index}]", operator.name) } else { operator.name.clone() };
         let does = graph.descriptions.get(&operator.uid).map(|does| hidden(does).into_owned());
-        let uids = vertex.uids_of(index).to_vec();
+        let uids = chained_uids[index].to_vec();
         OperatorDescription { id: hex_id(&operator.uid), name, does: does.unwrap_or_default(), uids }
     };
     operators.map(describe).collect()

@@ -42,8 +42,8 @@ pub struct StoredUndoLogs {
     storage: Arc<CheckpointStorage>,
     restored: Option<CheckpointId>,
     graph: Option<Arc<JobGraph>>,
-    /// Maps the changed uids of the restored checkpoint to those of `graph`.
-    state_mapping: OnceLock<BTreeMap<String, String>>,
+    /// Maps the changed uids of `graph` to those of the restored checkpoint.
+    restored_uids: OnceLock<BTreeMap<String, String>>,
     tasks: Mutex<HashMap<ThreadId, Weak<TaskLogs>>>,
 }
 
@@ -63,7 +63,7 @@ impl StoredUndoLogs {
         restored: Option<CheckpointId>,
         graph: Option<Arc<JobGraph>>,
     ) -> Self {
-        Self { storage, restored, graph, state_mapping: OnceLock::new(), tasks: Mutex::default() }
+        Self { storage, restored, graph, restored_uids: OnceLock::new(), tasks: Mutex::default() }
     }
 
     fn of_current_task(&self) -> Result<Arc<TaskLogs>, Error> {
@@ -83,14 +83,15 @@ impl StoredUndoLogs {
     /// An operator's uid in the restored checkpoint.
     fn restored_uid<'a>(&'a self, uid: &'a str) -> Result<&'a str, Error> {
         let (Some(graph), Some(checkpoint)) = (&self.graph, self.restored) else { return Ok(uid) };
-        let mapping = match self.state_mapping.get() {
+        let mapping = match self.restored_uids.get() {
             Some(mapping) => mapping,
             None => {
                 let manifest = self.storage.manifest(checkpoint)?;
-                self.state_mapping.get_or_init(|| state_mapping(graph, &manifest))
+                let inverse = state_mapping(graph, &manifest).into_iter().map(|(old, new)| (new, old));
+                self.restored_uids.get_or_init(|| inverse.collect())
             }
         };
-        Ok(mapping.iter().find(|(_, new)| *new == uid).map_or(uid, |(old, _)| old))
+        Ok(mapping.get(uid).map_or(uid, String::as_str))
     }
 }
 

@@ -150,10 +150,10 @@ impl Lowering<'_> {
             delete_columns.extend(descriptor.primary_key.iter().chain(&sink.table.partition_keys));
         }
 
-        let target = undo_target(sink);
         Some(WriteAheadSpec {
             table: sink.table.name(),
-            target: self.config.undo_targets.get(&target).cloned().unwrap_or(target),
+            // The target is expensive, so only `connect_write_ahead` computes it.
+            target: String::new(),
             columns: columns.collect(),
             primary_key: descriptor.primary_key,
             delete_columns,
@@ -180,9 +180,12 @@ impl Lowering<'_> {
         &mut self,
         sink: &SinkPlan,
         stream: Stream,
-        spec: WriteAheadSpec,
+        mut spec: WriteAheadSpec,
         scope: Option<UndoScope>,
     ) -> Stream {
+        let target = undo_target(sink);
+        spec.target = self.config.undo_targets.get(&target).cloned().unwrap_or(target);
+
         let key_text = spec.key_text();
         let uid = self.uid(OperatorKind::WriteAhead, &format!("{} {key_text}", spec.table), &[&stream.uid]);
         let semantics = meaning::of_write_ahead(sink, &key_text);
