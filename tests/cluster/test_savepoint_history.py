@@ -2,14 +2,20 @@
 
 import random
 import re
+import subprocess
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
 from harness.checks import until
+from harness.iceberg_reader import read_table
+from harness.local_sql import run_sql
 from harness.repairs import Job, Standalone
 
 psycopg = pytest.importorskip("psycopg")
+
+POLICY = "--set=execution.state-recovery.stale-sinks="
 
 
 @pytest.fixture(scope="module")
@@ -17,6 +23,14 @@ def cluster(binary, module_directory):
     cluster = Standalone(binary, module_directory, "execution.checkpointing.interval=1h")
     yield cluster
     cluster.kill()
+
+
+@pytest.fixture
+def job(cluster, postgres, cleanup):
+    database = cleanup.enter_context(psycopg.connect(host="127.0.0.1", port=postgres.port, user="postgres", password="secret", autocommit=True))
+    job = Job(cluster, database, "SELECT k, CAST(SUM(v) AS STRING) FROM src GROUP BY k")
+    cleanup.callback(job.end)
+    return job
 
 
 class Sums:
@@ -46,11 +60,18 @@ class Sums:
         return re.search(r"/\S+savepoint-\S+", self.job.command(f"{command} JOB"))[0]
 
     def resume(self, savepoint):
-        self.job.run("--from-savepoint", savepoint, "-p", str(self.random.randint(1, 3)))
+        assert "can retain" not in self.job.run("--from-savepoint", savepoint, "-p", str(self.random.randint(1, 3)))
 
     def step(self, name):
         if name == "stop":
             self.resume(self.save("stop"))
+        elif name == "savepoint":
+            self.save("savepoint")
+        elif name == "failover":
+            until("a checkpoint follows the savepoint", lambda: self.job.details()["checkpoints"]["retained"])
+        elif name == "host":
+            self.job.edit("//127.0.0.1", "//localhost")
+            self.job.command("upgrade JOB -f job.sql")
         elif name == "upgrade":
             self.job.edit("00 ms'", "01 ms'")
             self.job.command("upgrade JOB -f job.sql")
@@ -61,7 +82,7 @@ class Sums:
             self.change()
             self.job.command("cancel JOB")
             self.job.command("rerun JOB")
-        elif name == "kill":
+        elif name in ("kill", "failover"):
             self.change()
             self.job.cluster.kill()
             self.job.cluster.start()
@@ -79,12 +100,10 @@ def drawn(seed):
     (0, "savepoint", ["checkpoint"], "cancel"),
     pytest.param(0, "savepoint", [], "cancel", marks=pytest.mark.nightly),
     pytest.param(0, "stop", [], "cancel", marks=pytest.mark.nightly),
+    pytest.param(0, "savepoint", ["failover", *["savepoint"] * 4, "host"], "stop", marks=pytest.mark.nightly),
     *map(drawn, range(12)),
 ])
-def test_restore_reverts_the_changes_after_its_savepoint(cluster, postgres, cleanup, seed, how, steps, ending):
-    database = cleanup.enter_context(psycopg.connect(host="127.0.0.1", port=postgres.port, user="postgres", password="secret", autocommit=True))
-    job = Job(cluster, database, "SELECT k, CAST(SUM(v) AS STRING) FROM src GROUP BY k")
-    cleanup.callback(job.end)
+def test_restore_reverts_the_changes_after_its_savepoint(job, seed, how, steps, ending):
     sums = Sums(job, seed)
     sums.change()
     saved_rows = list(sums.rows)
@@ -102,3 +121,93 @@ def test_restore_reverts_the_changes_after_its_savepoint(cluster, postgres, clea
     sums.rows = saved_rows
     sums.resume(savepoint)
     sums.change()
+
+
+def run_another_query(job, *options):
+    """Returns a savepoint after which another query has written to the sink. The job has its first script again."""
+    job.set("execution.checkpointing.interval", "500 ms")
+    job.put({"k": 1, "v": 1})
+    job.run()
+    job.await_rows({1: 1})
+    savepoint = re.search(r"/\S+savepoint-\S+", job.command("savepoint JOB"))[0]
+
+    job.edit("SELECT k,", "SELECT -k,")
+    job.command("upgrade JOB -f job.sql", *options)
+    job.put({"k": 2, "v": 2})
+    until("the new query writes", lambda: -2 in job.rows())
+    job.command("cancel JOB")
+    job.edit("SELECT -k,", "SELECT k,")
+    return savepoint
+
+
+@pytest.mark.parametrize("event", ["none", *(pytest.param(event, marks=pytest.mark.nightly) for event in ("kill", "rerun"))])
+def test_restore_backfills_a_table_that_the_job_has_replaced_since(job, event):
+    savepoint = run_another_query(job)
+    assert "The job backfills it" in job.run("--from-savepoint", savepoint)
+    if event == "kill":
+        job.cluster.kill()
+        job.cluster.start()
+    elif event == "rerun":
+        job.command("cancel JOB")
+        job.command("rerun JOB")
+    job.await_rows({1: 1, 2: 2})
+
+
+@pytest.mark.nightly
+def test_restore_deletes_from_a_shared_table_only_on_request(job):
+    savepoint = run_another_query(job, "--from-now")
+    job.database.execute(f"INSERT INTO {job.name} VALUES (9, 9)")
+    assert "REREAD" in job.command("run -d -f job.sql -s", savepoint, POLICY + "FAIL", succeeds=False)
+
+    assert "its query has since changed" in job.run("-s", savepoint)
+    job.await_rows({1: 1, 2: 2, -2: 2, 9: 9})
+    assert not job.details()["backfill"]
+    job.command("cancel JOB")
+
+    job.run("-s", savepoint, POLICY + "reread")
+    job.await_rows({1: 1, 2: 2})
+
+
+@pytest.mark.nightly
+def test_restore_does_not_backfill_from_an_incomplete_input(job):
+    savepoint = run_another_query(job)
+    min(job.input.iterdir()).unlink()
+    assert "no longer complete" in job.command("run -d -f job.sql -s", savepoint, POLICY + "REREAD", succeeds=False)
+    assert "A backfill is impossible" in job.run("-s", savepoint)
+    job.await_rows({-1: 1, -2: 2, 2: 2})
+    assert not job.details()["backfill"]
+
+
+@pytest.mark.nightly
+def test_local_restore_warns_without_the_history(job, binary, directory, cleanup):
+    savepoint = Sums(job, 0).save("savepoint")
+    job.command("cancel JOB")
+    log = Path(directory, "log")
+    process = subprocess.Popen([binary, "sql", "-e", job.script, "--from-savepoint", savepoint], stderr=cleanup.enter_context(log.open("w")))
+    cleanup.callback(process.wait)
+    cleanup.callback(process.kill)
+    until("the warning", lambda: "has no readable record" in log.read_text())
+
+
+@pytest.mark.nightly
+def test_restore_rereads_a_transactional_sink_only_after_later_commits(job, binary, directory):
+    lake = f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{directory}/lake');"
+    run_sql(binary, lake + "CREATE DATABASE lake.db; CREATE TABLE lake.db.t (k INT PRIMARY KEY NOT ENFORCED, v STRING)").check_returncode()
+    job.edit("INSERT INTO dst", lake + "INSERT INTO lake.db.t")
+    job.set("execution.checkpointing.interval", "500 ms")
+
+    def await_keys(*keys):
+        until(f"the table has {keys}", lambda: sorted(row["k"] for row in read_table(Path(directory, "lake/db/t"))) == list(keys))
+
+    job.put({"op": "c", "after": {"k": 1, "v": 1}})
+    sums = Sums(job, 0)
+    await_keys(1)
+    savepoint = sums.save("stop")
+    sums.resume(savepoint)
+    job.put({"op": "c", "after": {"k": 2, "v": 2}})
+    await_keys(1, 2)
+    job.command("cancel JOB")
+
+    max(job.input.iterdir()).unlink()
+    assert "it has no undo log" in job.run("-s", savepoint, POLICY + "REREAD")
+    await_keys(1)

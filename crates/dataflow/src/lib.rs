@@ -71,6 +71,7 @@ pub mod backfill {
         SourceProgress, graft, has_unpublished_backfill, inheriting_operators, is_caught_up,
         recorded_generations, restore_warnings, source_progress, unneeded_operators,
     };
+    pub use crate::checkpoint::undo_log::{StaleCause, StaleSink, find_stale_sinks};
     pub use crate::snapshot::generations::{Backfill, FIRST_GENERATION, Generations};
     pub use crate::snapshot::sink_results::{
         ScannedColumns, SinkAction, SinkChange, SinkResult, compare_sinks,

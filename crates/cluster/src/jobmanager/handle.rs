@@ -85,6 +85,7 @@ pub(super) struct SharedServices {
     pub(super) directory: Arc<TableDirectory>,
     pub(super) files: Arc<ChunkStore>,
     pub(super) rejected: Arc<RejectedPeers>,
+    pub(super) checkpoint_directory: Arc<Path>,
 }
 
 impl JobManagerHandle {
@@ -133,6 +134,20 @@ impl JobManagerHandle {
     /// [`Error::InvalidJob`] if planning fails; [`Error::Coordination`] if another job has the id, or the job
     /// has ended.
     pub fn submit(&self, job: JobId, spec: JobSpec) -> Result<SubmitOutcome> {
+        self.submit_with_warnings(job, spec).map(|(outcome, _)| outcome)
+    }
+
+    /// The checkpoint directory of the jobs that configure none.
+    pub(super) fn checkpoint_directory(&self) -> &Path {
+        &self.services.checkpoint_directory
+    }
+
+    /// Like [`Self::submit`], and also returns the warnings about the restored state.
+    pub(crate) fn submit_with_warnings(
+        &self,
+        job: JobId,
+        spec: JobSpec,
+    ) -> Result<(SubmitOutcome, Vec<String>)> {
         let pinned_plan = plan_version::pinned(&spec);
         let mut spec = self.planner.resolve(spec);
         let _deletion_guard = self.files().block_deletion();
@@ -166,6 +181,8 @@ impl JobManagerHandle {
             return Err(fail(reason));
         }
 
+        let warnings = self.handle_stale_sinks(job, &spec, &graph, &settings)?;
+
         // Store the files again: if this is a standby, the leader may have deleted them during planning.
         self.files().add(&local_files)?;
         if spec.submitted_ms == 0 {
@@ -187,7 +204,7 @@ impl JobManagerHandle {
 
         // Notify the dispatcher directly, so that a leader need not wait for the ZooKeeper watch.
         let _ = self.events.send(Event::Request(dispatcher::Event::Submitted(job, spec.name)));
-        Ok(submitted)
+        Ok((submitted, warnings))
     }
 
     /// Plans a submitted job with the plan version that its restored state requires, and stores the plan in

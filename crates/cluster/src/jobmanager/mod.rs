@@ -276,7 +276,12 @@ impl JobManager {
             events.clone(),
             catalog,
             journal.clone(),
-            SharedServices { directory, files: Arc::new(files), rejected: server.rejected() },
+            SharedServices {
+                directory,
+                files: Arc::new(files),
+                rejected: server.rejected(),
+                checkpoint_directory: options.checkpoint_directory.as_path().into(),
+            },
         );
 
         let failure = "cannot delete the files of ended jobs";

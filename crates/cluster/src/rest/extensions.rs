@@ -43,9 +43,12 @@ pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
         None => JobId::random(),
     };
     request.audit(format!("submit job {id} ({})", spec.name));
-    let already_submitted =
-        api.handle.submit(id, ownership::assign(spec, request))? == SubmitOutcome::AlreadyThere;
-    Ok(Reply::Json(StatusCode::CREATED, json!({ "jobid": id.to_string(), "already": already_submitted })))
+    let (outcome, warnings) = api.handle.submit_with_warnings(id, ownership::assign(spec, request))?;
+    let mut body = json!({ "jobid": id.to_string(), "already": outcome == SubmitOutcome::AlreadyThere });
+    if !warnings.is_empty() {
+        body["warnings"] = warnings.into();
+    }
+    Ok(Reply::Json(StatusCode::CREATED, body))
 }
 
 /// `GET /v1/streamkeeper/jobs`: a summary of each job, including its problems.

@@ -16,6 +16,7 @@ use crate::data::element::BarrierKind;
 use crate::graph::JobGraph;
 use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::{Manifest, StoredPlan, VERSION};
+use crate::snapshot::plan::PlanInfo;
 use crate::snapshot::sink_results::{SinkAction, SinkResult, compare_sinks};
 use crate::snapshot::state::items;
 use crate::task::{BACKLOG, SPLITS, decode_split};
@@ -122,6 +123,31 @@ fn resnapshotted_sinks<'a>(sinks: &'a [SinkResult], manifest: &Manifest) -> Vec<
     sinks
 }
 
+/// The names of the sinks that do not continue their result in a checkpoint: they have another query, or read their
+/// input again.
+pub(super) fn rewritten_sinks(info: &PlanInfo, manifest: &Manifest) -> BTreeSet<String> {
+    let mut sinks = resnapshotted_sinks(&info.results, manifest);
+    match StoredPlan::from_manifest(manifest) {
+        Some(stored) if !stored.results.is_empty() => {
+            let changes = info.results.iter().zip(compare_sinks(&stored.results, &info.results));
+            sinks.extend(
+                changes.filter(|(_, change)| change.action != SinkAction::Keep).map(|(sink, _)| sink),
+            );
+        }
+        _ => sinks.extend(sinks_with_new_operators(&info.results, manifest)),
+    }
+
+    let generations = Generations::of(&info.record);
+    if let Some(backfill) = &generations.backfill
+        && !recorded_generations(manifest).contains(&backfill.generation)
+    {
+        sinks.extend(
+            info.results.iter().filter(|sink| generations.of_sink(&sink.name) == backfill.generation),
+        );
+    }
+    sinks.into_iter().map(|sink| sink.name.clone()).collect()
+}
+
 /// Adds the state that `graph` needs from the `shadow` checkpoint to `checkpoint`, in place of any earlier graft.
 ///
 /// # Errors
@@ -204,9 +230,12 @@ pub fn unneeded_operators(
 }
 
 /// The checkpoints of 0.2.0 and earlier do not describe their sinks, so only the uids show a change.
-fn changed_operator_warnings(sinks: &[SinkResult], manifest: &Manifest) -> Vec<String> {
+fn sinks_with_new_operators<'a>(sinks: &'a [SinkResult], manifest: &Manifest) -> Vec<&'a SinkResult> {
     let stored = BTreeSet::from_iter(manifest.operators.iter().cloned());
-    let changed = sinks.iter().filter(|sink| !sink.is_append_only && !sink.operators.is_subset(&stored));
+    sinks.iter().filter(|sink| !sink.is_append_only && !sink.operators.is_subset(&stored)).collect()
+}
+
+fn changed_operator_warnings(sinks: &[SinkResult], manifest: &Manifest) -> Vec<String> {
     let warning = |sink: &SinkResult| {
         format!(
             "sink {} may differ from its query's result: its query or a table option has changed, and the state of \
@@ -215,10 +244,10 @@ fn changed_operator_warnings(sinks: &[SinkResult], manifest: &Manifest) -> Vec<S
             sink.name
         )
     };
-    changed.map(warning).collect()
+    sinks_with_new_operators(sinks, manifest).into_iter().map(warning).collect()
 }
 
-/// A warning for each sink that will not hold its query's result if `graph` restores this checkpoint.
+/// A warning for each sink whose query in `graph` differs from the one that wrote this checkpoint.
 pub fn restore_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
     let Some(info) = graph.plan_info() else { return Vec::new() };
     if has_unpublished_backfill(graph, manifest) {
@@ -230,22 +259,11 @@ pub fn restore_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
     };
 
     let mut warnings = Vec::new();
-    let replaced = resnapshotted_sinks(&info.results, manifest);
+    let replaced =
+        BTreeSet::from_iter(resnapshotted_sinks(&info.results, manifest).into_iter().map(|sink| &sink.name));
     for change in compare_sinks(&stored.results, &info.results) {
-        let needs_undo_log =
-            info.results.iter().any(|sink| sink.name == change.sink && !sink.undo_targets.is_empty());
         let remedy = match change.action {
-            _ if replaced.iter().any(|sink| sink.name == change.sink) => continue,
-            // The history of a savepoint is limited, and belongs to one checkpoint directory.
-            SinkAction::Keep if needs_undo_log && manifest.kind == BarrierKind::Savepoint => {
-                warnings.push(format!(
-                    "sink {} is reverted to this savepoint as far as its undo log reaches: at most a day, and up to a \
-                     change of the query. To remove later rows, run `streamkeeper upgrade JOB -f FILE --reread` on \
-                     the restored job",
-                    change.sink
-                ));
-                continue;
-            }
+            _ if replaced.contains(&change.sink) => continue,
             SinkAction::Keep | SinkAction::Remove => continue,
             SinkAction::FromNow => {
                 warnings.push(change.to_string());

@@ -138,6 +138,8 @@ pub struct CheckpointCoordinator {
     /// The maximum delay between a deployment and the next checkpoint. It applies until a checkpoint
     /// completes.
     max_first_delay_ms: Option<i64>,
+    /// Whether a completed savepoint makes the next periodic checkpoint due.
+    checkpoints_after_savepoint: bool,
     failures_in_a_row: u32,
     snapshot: Arc<ConfigSnapshot>,
     /// Whether the configuration in `snapshot` has changed since the last completed checkpoint.
@@ -172,6 +174,7 @@ impl CheckpointCoordinator {
             first_checkpoint_after_finish: None,
             is_idle: false,
             max_first_delay_ms: None,
+            checkpoints_after_savepoint: false,
             failures_in_a_row: 0,
             snapshot,
             changed: false,
@@ -190,6 +193,11 @@ impl CheckpointCoordinator {
     /// Limits the delay of the first checkpoint after the deployment, whatever the interval.
     pub(crate) fn with_first_checkpoint_within(self, max_first_delay_ms: Option<i64>) -> Self {
         Self { max_first_delay_ms, ..self }
+    }
+
+    /// Sets whether a completed savepoint makes the next periodic checkpoint due.
+    pub(crate) fn with_checkpoint_after_savepoint(self, checkpoints_after_savepoint: bool) -> Self {
+        Self { checkpoints_after_savepoint, ..self }
     }
 
     /// Continues after [`Effect::TooManyFailed`] although the tasks were not restarted.
@@ -348,6 +356,8 @@ impl CheckpointCoordinator {
             self.change_not_before =
                 self.change_not_before.max(now_ms + self.config.min_pause_ms.min(RECONFIGURE_DEBOUNCE_MS));
             self.changed = self.changed && pending.barrier.config != self.snapshot;
+        } else if self.checkpoints_after_savepoint && self.next_trigger.is_some() {
+            self.next_trigger = Some(now_ms + self.config.min_pause_ms);
         }
         effects.push(Effect::Completed(pending.barrier));
         effects.extend(pending.request.map(|request| Effect::Answered(request, Ok(checkpoint))));

@@ -21,6 +21,11 @@ use crate::snapshot::state::SnapshotFn;
 pub fn export(from: &CheckpointLocation, to: &Path) -> Result<(), Error> {
     let target = CheckpointStorage::savepoint(to)?;
     let written = copy_checkpoint(&target, from).and_then(|manifest| {
+        if let Err(error) =
+            CheckpointStorage::unchecked(&from.directory, &from.lineage)?.retain_history(&manifest)
+        {
+            tracing::warn!("cannot retain the undo log that follows the savepoint: {error}");
+        }
         target.write_manifest(&Manifest { kind: BarrierKind::Savepoint, origin: None, ..manifest })
     });
     if written.is_err() {

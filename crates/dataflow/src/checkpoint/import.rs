@@ -20,6 +20,7 @@ use super::chunked_upload::ChunkedUpload;
 use super::location::{CheckpointLocation, RestoreSource, find};
 use super::savepoint;
 use super::storage::{CheckpointStorage, MANIFEST_FILE, state_file};
+use super::undo_log::RestorePoint;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::data::element::BarrierKind;
@@ -98,9 +99,10 @@ pub(super) fn copy_checkpoint(
 fn write_first_manifest(
     storage: &CheckpointStorage,
     lineage: &str,
-    manifest: Manifest,
+    mut manifest: Manifest,
     origin: StateOrigin,
 ) -> Result<CheckpointId, Error> {
+    RestorePoint::preserve(&mut manifest);
     let lineage = lineage.to_owned();
     let kind = BarrierKind::Checkpoint;
     let manifest = Manifest { lineage, kind, origin: Some(origin), ..manifest };

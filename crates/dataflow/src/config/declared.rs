@@ -222,6 +222,13 @@ pub const JOBS: &[Setting] = &[
         "`true`: a restore [clears the watermarks](../tasks/repair-a-job.md#resetting-event-time) that are \
          in the future; a timestamp: it lowers later watermarks to that time",
     ),
+    setting(
+        super::STALE_SINKS,
+        Kind::OneOf(&["AUTO", "REREAD", "WARN", "FAIL"]),
+        "AUTO",
+        "how a cluster treats a keyed sink that a restore \
+         [cannot revert](../operations/job-upgrades.md#restoring-an-older-savepoint)",
+    ),
 ];
 
 /// Restart strategy settings: whether and when a failed job restarts.

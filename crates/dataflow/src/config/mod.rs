@@ -95,6 +95,10 @@ pub const RETENTION_AFTER_CANCEL: &str = "execution.checkpointing.retention-afte
 #[doc(hidden)]
 pub const SAVEPOINT_FALLBACK_TIMEOUT: &str = "execution.checkpointing.savepoint-fallback-timeout";
 
+/// Key that chooses how a cluster treats the sinks that a restore cannot revert.
+#[doc(hidden)]
+pub const STALE_SINKS: &str = "execution.state-recovery.stale-sinks";
+
 /// Key that makes a restore lower the stored watermarks.
 #[doc(hidden)]
 pub const RESET_EVENT_TIME: &str = "execution.state-recovery.reset-event-time";

@@ -35,6 +35,12 @@ pub struct SinkResult {
     /// these tables again, and replaces the sink's contents.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_id: Option<String>,
+    /// Whether the sink is an external table that is written by key, so that no restore rolls it back.
+    #[serde(skip)]
+    pub is_upserted: bool,
+    /// Whether a replay can omit a key that an earlier run has written.
+    #[serde(skip)]
+    pub replay_can_skip_keys: bool,
     /// The target of each INSERT's undo log. Empty if the sink needs none.
     #[serde(skip)]
     pub undo_targets: Vec<String>,

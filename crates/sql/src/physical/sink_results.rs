@@ -18,6 +18,7 @@ use crate::optimizer::OptimizedJob;
 use crate::optimizer::generations::can_combine;
 use crate::plan::changelog::is_changelog;
 use crate::plan::digest::{fingerprint, list, quoted, table_text};
+use crate::plan::replay::is_replay_safe;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan, Table};
 use crate::planner_config::PlannerConfig;
@@ -65,6 +66,9 @@ pub(crate) fn describe(
             optimized_form.push(insert_text(sink, &Lineage::of(&job.queries[at])));
             result.snapshot_id = snapshot_id(sink);
             result.is_append_only &= is_append_only(sink, delivery);
+            result.is_upserted |= matches!(delivery.kind, SinkKind::Upsert | SinkKind::KeyedRetract)
+                && !is_append_only(sink, delivery);
+            result.replay_can_skip_keys |= replay_can_skip_keys(sink, delivery, &job.config);
             result.obstacle = result.obstacle.or_else(|| obstacle(sink, delivery, &job.config));
             result.inputs.extend(tables(&sink.plan).into_iter().map(Table::name));
             undo_targets.push(undo_target(sink));
@@ -74,6 +78,7 @@ pub(crate) fn describe(
 
         if result.operators.iter().any(|uid| logging_operators.contains(uid)) {
             result.undo_targets = undo_targets;
+            result.replay_can_skip_keys = true;
         }
 
         let mut bound_form = Vec::new();
@@ -154,6 +159,15 @@ fn is_append_only(sink: &SinkPlan, delivery: &Delivery) -> bool {
         SinkKind::Upsert | SinkKind::KeyedRetract if !delivery.key.is_empty() => false,
         _ => !is_changelog(&sink.plan),
     }
+}
+
+fn replay_can_skip_keys(sink: &SinkPlan, delivery: &Delivery, config: &PlannerConfig) -> bool {
+    if !is_changelog(&sink.plan) {
+        return false;
+    }
+    // A compacted topic or a repeated snapshot omits a row that was inserted and deleted.
+    let reads_changelog = tables(&sink.plan).into_iter().any(Table::is_changelog);
+    reads_changelog || config.mini_batch == Some(true) || !is_replay_safe(&sink.plan, &delivery.key)
 }
 
 /// Why a backfill cannot give the sink its query's result.

@@ -146,6 +146,7 @@ pub(super) fn submit(
     let mut spec = spec.clone();
     job_files::upload(client, &mut spec)?;
     let response = client.post("/v1/streamkeeper/jobs", &json!({ "id": id, "spec": spec }))?;
+    super::upgrade::print_warnings(&response);
     let id = response.get("jobid").and_then(Value::as_str).unwrap_or_default().to_owned();
     Ok((id, response))
 }

@@ -69,7 +69,7 @@ pub(super) struct Analysis<'a> {
     pub(super) checkpoint: Option<&'a Manifest>,
     /// Reads the progress of the sources from the latest checkpoint.
     pub(super) read_progress: &'a dyn Fn() -> Result<Vec<SourceProgress>, String>,
-    /// The targets that a failed takeover has written.
+    /// The targets that a failed takeover has written, or a restore has not reverted.
     pub(super) mixed_targets: &'a BTreeSet<String>,
     /// The ids of the other running jobs, by the address of each table that they write.
     pub(super) other_writers: BTreeMap<String, String>,
@@ -180,7 +180,9 @@ impl Analysis<'_> {
             sinks.iter().zip(changes).filter(|(_, change)| change.action == SinkAction::Keep)
         {
             let generation = change.previous.as_ref().map(|name| old.of_sink(name));
-            if self.mixed_targets.contains(&sink.target) || generation == unpublished {
+            if self.mixed_targets.contains(&sink.target) {
+                change.invalidate(sink, "it may hold rows of another version or run");
+            } else if generation == unpublished {
                 change.invalidate(sink, "an earlier backfill did not complete");
             } else if sink.calls_udf && has_other_udfs {
                 change.invalidate(sink, "the files or parameters of the job's UDFs have changed");

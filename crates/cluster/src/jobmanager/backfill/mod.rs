@@ -9,6 +9,7 @@
 //! - `phases`: the state machine; `record`: its document in ZooKeeper
 //! - `requests`: starts, cancels and reports backfills; `supervisor`: executes their steps
 //! - `inheritance`: passes the repair of a failed takeover on to the job that resumes an ended one
+//! - `restores`: backfills the sinks that a restored job cannot revert to its savepoint
 //! - `tables`: the takeover of a materialized table; `progress`: follows the backfill of a shared reader
 
 mod analysis;
@@ -17,6 +18,7 @@ mod phases;
 mod progress;
 mod record;
 mod requests;
+mod restores;
 mod supervisor;
 mod tables;
 

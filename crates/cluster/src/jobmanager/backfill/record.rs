@@ -33,11 +33,14 @@ pub(super) struct BackfillRecord {
     pub(super) resumes_job: bool,
     /// Counts the attempts to restore the old version's rows after a rollback. It is 0 for a user's upgrade.
     pub(super) repair_attempt: u32,
+    /// Whether the backfill of `mixed_targets` has yet to be planned, once the job has restored its savepoint.
+    #[serde(default)]
+    pub(super) awaits_restore: bool,
     /// Whether a later upgrade of the job has been requested.
     pub(super) is_superseded: bool,
     /// The targets of the backfilled sinks.
     pub(super) targets: BTreeSet<String>,
-    /// The targets that a failed takeover may have left with a mix of two versions' rows.
+    /// The targets that a failed takeover or a restore may have left with a mix of two versions' rows.
     pub(super) mixed_targets: BTreeSet<String>,
     /// The addresses of the sinks that the job had written before. A repair must not delete rows from any other.
     #[serde(default)]

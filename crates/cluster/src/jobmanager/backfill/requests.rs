@@ -189,7 +189,6 @@ impl JobManagerHandle {
             }
         };
 
-        let members = block_on(self.cluster().member_details())?;
         let is_table = TableMarker::of(current).is_some();
         let analysis = Analysis {
             planner: self.planner(),
@@ -198,10 +197,7 @@ impl JobManagerHandle {
             read_progress: &|| self.read_source_progress(&store, &id, &old.graph),
             mixed_targets: &planned.mixed_targets,
             other_writers: if is_table { BTreeMap::new() } else { self.other_writers(&id)? },
-            is_supported: is_table
-                || members
-                    .iter()
-                    .all(|member| plan_version::max_supported_version(member) >= BACKFILL_VERSION),
+            is_supported: is_table || self.supports_backfills()?,
             scope,
             generation: generation::random_id(),
         };
@@ -249,7 +245,12 @@ impl JobManagerHandle {
         }
     }
 
-    fn other_writers(&self, job: &str) -> Result<BTreeMap<String, String>> {
+    pub(super) fn supports_backfills(&self) -> Result<bool> {
+        let members = block_on(self.cluster().member_details())?;
+        Ok(members.iter().all(|member| plan_version::max_supported_version(member) >= BACKFILL_VERSION))
+    }
+
+    pub(super) fn other_writers(&self, job: &str) -> Result<BTreeMap<String, String>> {
         let mut writers = BTreeMap::new();
         for other in self.view()?.jobs.iter().filter(|other| other.id != job && !other.state.is_terminal()) {
             if let Some(plan) = &other.notices.plan
@@ -377,6 +378,7 @@ impl JobManagerHandle {
             parallelism: 0,
             resumes_job: documents.is_some_and(|documents| documents.result.is_some()),
             repair_attempt: 0,
+            awaits_restore: false,
             is_superseded: false,
             targets: BTreeSet::new(),
             mixed_targets: BTreeSet::new(),

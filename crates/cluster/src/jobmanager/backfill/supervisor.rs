@@ -103,6 +103,12 @@ impl JobManagerHandle {
     fn step_backfill(&self, record: &mut BackfillRecord, version: i32) -> Result<()> {
         let shadow = self.read_job_documents(record.shadow)?;
         let (job, documents) = self.upgraded_job(record)?;
+        if record.awaits_restore && record.phase == Phase::Filling {
+            let Some(next) = self.plan_restore_backfill(record, documents.as_ref())? else { return Ok(()) };
+            *record = next;
+            return self.store_backfill(record, Some(version));
+        }
+
         let (replaced_job, progress, target) = match &record.table {
             Some(table) => self.observe_table(record, table, shadow.as_ref())?,
             None => (

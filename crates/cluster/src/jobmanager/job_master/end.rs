@@ -406,11 +406,13 @@ impl RemainingCheckpoints {
             Ok(owner) => owner,
             Err(error) => return failed(&error),
         };
+        let latest = retained.iter().copied().max();
         let (to_keep, to_delete): (Vec<CheckpointId>, Vec<CheckpointId>) =
             retained.into_iter().partition(|id| is_retained || kept.contains(id));
-        if to_keep.is_empty() && context.services.may_exist(&location) {
+        if context.services.may_exist(&location) {
             let storage = context.services.storage(&location);
-            if let Err(error) = storage.and_then(|storage| storage.complete_undo_histories(&location.lineage))
+            if let Err(error) =
+                storage.and_then(|storage| storage.complete_history(&location.lineage, latest))
             {
                 failed(&error);
             }

@@ -30,8 +30,8 @@ pub(super) struct Writer {
 impl Writer {
     /// The writer of a segment that is imported from a savepoint's history. Its target stands for its operator,
     /// whose uid may have changed several times since the savepoint.
-    pub(super) fn in_history(self) -> Option<Self> {
-        self.target.map(|target| Self { operator: target, restored_operator: target, ..self })
+    pub(super) fn in_history(self, target: u64) -> Self {
+        Self { operator: target, restored_operator: target, target: Some(target), ..self }
     }
 
     pub(super) fn is_from_history(&self) -> bool {

@@ -233,11 +233,11 @@ impl Master {
         let storage = self.storage.clone();
         let handover = self.handover.clone();
         let events = self.events.clone();
-        let histories = self.histories.clone();
+        let history = self.history.clone();
         let latest = self.latest;
         let write = move || {
-            if let Some(histories) = histories
-                && let Err(error) = lock(&histories).on_checkpoint(&mut manifest, latest)
+            if let Some(history) = history
+                && let Err(error) = lock(&history).on_checkpoint(&mut manifest, latest)
             {
                 tracing::warn!("cannot retain the undo log that follows the job's savepoints: {error}");
             }

@@ -20,6 +20,7 @@ use crate::base::ids::{Subtask, VertexId, WorkerId};
 use crate::base::notice;
 use crate::base::sync::lock;
 use crate::checkpoint::storage::RestoredCheckpoint;
+use crate::checkpoint::undo_log::{StaleCause, StaleSink};
 use crate::data::live_config::ConfigSnapshot;
 use crate::executor::order::{Deployment, Order, Worker};
 use crate::graph::Vertex;
@@ -134,7 +135,7 @@ impl Master {
                 self.coordinator.start_replay(config, self.clock.steady_ms());
             }
         }
-        self.restore_histories(latest.as_ref().map(|latest| &latest.manifest));
+        self.restore_history(latest.as_ref().map(|latest| &latest.manifest));
         let splits = self.track_lost_commits(|master| master.prepare_all(vertices, latest.as_ref()))?;
 
         let mut limits = BTreeMap::new();
@@ -193,14 +194,26 @@ impl Master {
     }
 
     /// A savepoint is complete without its history, so a failure does not prevent the restore.
-    fn restore_histories(&self, restored: Option<&Manifest>) {
-        if let Some(histories) = &self.histories
-            && let Err(error) = lock(histories).on_restore(restored, self.clock.now_ms())
-        {
+    fn restore_history(&self, restored: Option<&Manifest>) {
+        let Some(history) = &self.history else { return };
+        let warn = |sink: StaleSink| {
+            if sink.cause == StaleCause::Replaced && sink.obstacle.is_none() && !self.workers.is_in_process()
+            {
+                self.notices
+                    .warn(format_args!("{sink}. This applies until the job has completed a backfill"));
+            } else {
+                self.notices.warn(sink.warning());
+            }
+        };
+
+        let Err(error) = lock(history).on_restore(restored, self.clock.now_ms(), warn) else { return };
+        if restored.is_some() {
             self.notices.warn(format_args!(
-                "cannot copy the undo log that follows the savepoint, so upsert sinks can retain later rows: \
-                 {error}. To remove them, run `streamkeeper upgrade JOB -f FILE --reread`"
+                "cannot access the history of the job's keyed sinks, so a restored savepoint can leave later rows \
+                 in them: {error}. To remove those, run `streamkeeper upgrade JOB -f FILE --reread`"
             ));
+        } else {
+            tracing::warn!("cannot access the history of the job's keyed sinks: {error}");
         }
     }
 

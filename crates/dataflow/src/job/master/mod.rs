@@ -47,7 +47,7 @@ use crate::base::time::{Clock, Timestamp};
 use crate::checkpoint::cleaner::CheckpointCleaner;
 use crate::checkpoint::coordinator::{CheckpointCoordinator, Event};
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
-use crate::checkpoint::undo_log::SavepointHistories;
+use crate::checkpoint::undo_log::HistoryRecorder;
 use crate::data::element::Barrier;
 use crate::data::live_config::ConfigSnapshot;
 use crate::executor::order::{Order, Report, Worker};
@@ -131,8 +131,8 @@ pub(super) struct Master {
     /// The checkpoints that are exempt from retention because rows were lost after them.
     pinned_checkpoints: Vec<CheckpointId>,
     cleaner: Arc<CheckpointCleaner>,
-    /// Shared with the thread that writes a checkpoint. `None` if the job has no undo log.
-    histories: Option<Arc<Mutex<SavepointHistories>>>,
+    /// Shared with the thread that writes a checkpoint. `None` if the job has no keyed sink.
+    history: Option<Arc<Mutex<HistoryRecorder>>>,
     restored_config: RestoredConfig,
     rescue: Rescue,
     /// Whether the next checkpoint must be a full one, because the files of `latest` are lost or hold too
@@ -277,17 +277,22 @@ impl Master {
         let regions = graph.regions();
         let start = PendingRestart { restart_at: now, waits_for_slots: false };
         let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
-        // Without periodic checkpoints, the sinks log nothing.
-        let histories = job.checkpointing.interval_ms.and_then(|_| SavepointHistories::new(&graph, &storage));
+        let is_periodic = job.checkpointing.interval_ms.is_some();
+        let history = graph
+            .plan_info()
+            .and_then(|plan| HistoryRecorder::new(plan, &storage, &job.lineage, is_periodic));
         Ok(Self {
             coordinator: CheckpointCoordinator::new(job.checkpointing.clone(), subtasks, first, now, config)
                 .staying(graph.stays)
+                .with_checkpoint_after_savepoint(
+                    history.as_ref().is_some_and(HistoryRecorder::wants_checkpoint_after_savepoint),
+                )
                 .with_first_checkpoint_within(workers.max_first_checkpoint_delay_ms()),
             handover,
             retained,
             pinned_checkpoints: pinned,
             cleaner: CheckpointCleaner::new(storage.clone(), has_threads, first_known),
-            histories: histories.map(|histories| Arc::new(Mutex::new(histories))),
+            history: history.map(|history| Arc::new(Mutex::new(history))),
             restored_config: RestoredConfig::Newest,
             rescue: Rescue::default(),
             needs_full_checkpoint: false,
