@@ -6,6 +6,7 @@ import json
 import random
 import re
 import shlex
+import shutil
 import subprocess
 import time
 from pathlib import Path
@@ -359,24 +360,32 @@ def test_backfill_is_refused_while_a_consumed_file_is_missing(shop, options):
     assert shop.holds("a", "SELECT 3, -3")
 
 
-@pytest.mark.parametrize(("options", "rows"), [
-    ({"source.monitor-interval": "100 ms"}, 401),
-    pytest.param({"source.monitor-interval": "100 ms"}, 400, marks=pytest.mark.nightly),
-    pytest.param({}, 400, marks=pytest.mark.nightly),
-], ids=["longer", "same length", "bounded"])
-def test_backfill_is_refused_if_an_overwritten_file_has_the_same_first_rows(shop, options, rows):
-    def export(ids):
-        Path(shop.directory, "new").write_text("".join(f"{n},1\n" for n in ids))
-        Path(shop.directory, "new").rename(Path(shop.directory, "export"))
+@pytest.mark.parametrize(("options", "padding", "rows"), [
+    ({"source.monitor-interval": "100 ms"}, 100, 401),
+    pytest.param({"source.monitor-interval": "100 ms"}, 4000, 400, marks=pytest.mark.nightly),
+    pytest.param({}, 100, 400, marks=pytest.mark.nightly),
+    pytest.param({}, 4000, 400, marks=pytest.mark.nightly),
+], ids=["longer", "same length", "bounded", "bounded and large"])
+def test_backfill_is_refused_if_a_file_was_edited_in_the_middle(shop, options, padding, rows):
+    file = Path(shop.directory, "export")
+    staged = Path(shop.directory, "new")
 
-    export(range(1, 401))
-    shop.declare("files", "v INT", {"connector": "filesystem", "path": f"{shop.directory}/export", "format": "csv"} | options)
-    shop.run(a="SELECT * FROM files", b=COPY)
+    def export(ids):
+        staged.write_text("".join(f"{n},1,{'x' * padding}\n" for n in ids))
+        staged.rename(file)
+
+    export(range(1, 301 if options else 401))
+    shop.declare("files", "v INT, padding STRING", {"connector": "filesystem", "path": file, "format": "csv"} | options)
+    shop.run(a="SELECT id, v FROM files", b=COPY)
+    if options:
+        shop.follows(a="SELECT generate_series(1, 300), 1")
+        export(range(1, 401))
     shop.follows(a="SELECT generate_series(1, 400), 1")
     shop.command("checkpoint", shop.job)
+    shutil.copy2(file, staged).rename(file)
     assert "a: is backfilled" in shop.upgrade("--dry-run", a="SELECT id, -v FROM files", b=COPY).stdout
 
-    export(999 if n == 399 else n for n in range(1, rows + 1))
+    export(999 if n == 200 else n for n in range(1, rows + 1))
     shop.follows(a=f"SELECT generate_series(1, {rows}), 1")
     shop.command("checkpoint", shop.job)
     assert "overwritten" in shop.upgrade(a="SELECT id, -v FROM files", b=COPY, code=2).stderr

@@ -13,20 +13,18 @@ use streamkeeper_files::disk;
 use streamkeeper_formats::file::files::{self, InputFile};
 use streamkeeper_types::ConnectorError;
 
+use super::digest::FileDigest;
 use super::relocation::{ListedObject, root};
 use super::shares::{FileNameHash, FileShare, name_hash};
 use super::source::{FileEnumeratorState, decode_split};
-use super::version::{Ending, Version};
-
-/// How far an object store's clock may be ahead of the job's.
-const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
+use super::version::Version;
 
 /// What a checkpoint records about the contents of a file.
 #[derive(Default)]
 struct KnownFile {
     version: Option<Version>,
     min_length: u64,
-    ending: Option<Ending>,
+    digest: Option<FileDigest>,
     /// The location and the listing of a bounded table's object. A copy at another location is newer.
     object: Option<(PathBuf, ListedObject)>,
 }
@@ -37,8 +35,8 @@ impl KnownFile {
             return Ok(false);
         }
 
-        if let Some(ending) = self.ending
-            && !ending.matches_file(&file.path)?
+        if let Some(digest) = self.digest
+            && !digest.matches_file(&file.path)?
         {
             return Ok(false);
         }
@@ -53,7 +51,7 @@ impl KnownFile {
 
 fn is_modified_since(path: &Path, listed: &ListedObject) -> std::io::Result<bool> {
     let listed_at = UNIX_EPOCH + Duration::from_millis(listed.listed_ms.unsigned_abs());
-    Ok(disk::about(path)?.modified > Some(listed_at + MAX_CLOCK_SKEW))
+    Ok(disk::about(path)?.modified > Some(listed_at))
 }
 
 type KnownFiles = HashMap<FileNameHash, KnownFile>;
@@ -100,7 +98,7 @@ fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, Know
                 let file = KnownFile {
                     version: Some(Version::Begins(bytes, checksum)),
                     min_length: 0,
-                    ending: known.endings.get(&name).copied(),
+                    digest: known.digests.get(&name).copied(),
                     object: known.objects.get(&name).map(|listed| (path.clone(), *listed)),
                 };
                 of_root.insert(name_hash(&known.root, &path), file);
@@ -113,7 +111,12 @@ fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, Know
     for split in source.splits.iter().chain(&unassigned) {
         if let Some(share) = FileShare::of(split)? {
             let of_root = files.entry(share.root.clone()).or_default();
-            of_root.extend(share.known.into_iter().map(|name| (name, KnownFile::default())));
+            for name in share.known {
+                of_root.insert(
+                    name,
+                    KnownFile { digest: share.digests.get(&name).copied(), ..KnownFile::default() },
+                );
+            }
             for payload in share.open {
                 let range =
                     decode_split(&Split { id: split.id.clone(), payload, watermark: split.watermark })?;
@@ -123,8 +126,8 @@ fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, Know
             }
             for (name, tail) in share.tails {
                 let min_length = tail.position.unwrap_or(0);
-                let ending = share.endings.get(&name).copied();
-                of_root.insert(name, KnownFile { version: tail.version, min_length, ending, object: None });
+                let digest = share.digests.get(&name).copied();
+                of_root.insert(name, KnownFile { version: tail.version, min_length, digest, object: None });
             }
         }
     }

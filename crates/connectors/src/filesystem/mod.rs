@@ -28,6 +28,7 @@ mod commit;
 mod contents;
 mod dead_letters;
 mod deleted_files;
+mod digest;
 pub(crate) mod file_columns;
 mod inference;
 pub(crate) mod lines;

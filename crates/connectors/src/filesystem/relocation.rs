@@ -14,8 +14,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::file::files::{InputFile, is_glob};
 
+use super::digest::{CHECKSUM_BUDGET_BYTES, FileDigest};
 use super::source::{FileRange, decode_split, encode_split};
-use super::version::{Ending, FINGERPRINT_BYTES, PrefixChecksum, prefix_checksum};
+use super::version::{FINGERPRINT_BYTES, PrefixChecksum, prefix_checksum};
 
 /// Fingerprints of files, by name relative to a root directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,9 +25,9 @@ pub(super) struct FileFingerprints {
     path: PathBuf,
     pub(super) root: PathBuf,
     pub(super) files: BTreeMap<PathBuf, PrefixChecksum>,
-    /// The endings of the local files that are longer than their fingerprints.
+    /// The digests of the local files that are longer than their fingerprints.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) endings: BTreeMap<PathBuf, Ending>,
+    pub(super) digests: BTreeMap<PathBuf, FileDigest>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) objects: BTreeMap<PathBuf, ListedObject>,
 }
@@ -53,7 +54,7 @@ impl FileFingerprints {
     /// Fingerprints the files of the table at `path`.
     pub(super) fn compute(path: &Path, files: &[InputFile]) -> OperatorResult<Self> {
         let mut fingerprints = Self { path: path.to_owned(), root: root(path), ..Self::default() };
-        files.iter().try_for_each(|file| fingerprints.add(file))?;
+        fingerprints.add_all(files)?;
         Ok(fingerprints)
     }
 
@@ -67,21 +68,26 @@ impl FileFingerprints {
         self.path == path
     }
 
-    fn add(&mut self, file: &InputFile) -> OperatorResult<()> {
+    fn add_all(&mut self, files: &[InputFile]) -> OperatorResult<()> {
+        let mut budget_bytes = CHECKSUM_BUDGET_BYTES;
+        files.iter().try_for_each(|file| self.add(file, &mut budget_bytes))
+    }
+
+    fn add(&mut self, file: &InputFile, budget_bytes: &mut u64) -> OperatorResult<()> {
         let path = &file.path;
         let read_error =
             |error| OperatorError::recoverable(format!("cannot read {}: {error}", path.display()));
         let name = path.strip_prefix(&self.root).unwrap_or(path).to_owned();
 
-        self.endings.remove(&name);
+        self.digests.remove(&name);
         self.objects.remove(&name);
         if is_remote(path) {
             self.objects
                 .insert(name.clone(), ListedObject { length: file.length, listed_ms: SystemClock.now_ms() });
         } else if file.length > FINGERPRINT_BYTES
-            && let Some(ending) = Ending::of_file(path, None).map_err(read_error)?
+            && let Some(digest) = FileDigest::of_file(path, budget_bytes).map_err(read_error)?
         {
-            self.endings.insert(name.clone(), ending);
+            self.digests.insert(name.clone(), digest);
         }
         self.files.insert(name, prefix_checksum(path, FINGERPRINT_BYTES).map_err(read_error)?);
         Ok(())
@@ -103,7 +109,7 @@ impl FileFingerprints {
         };
         let new: Vec<InputFile> = files.into_iter().filter(is_new).collect();
         (self.path, self.root) = (path.to_owned(), root);
-        new.iter().try_for_each(|file| self.add(file))?;
+        self.add_all(&new)?;
         Ok(new)
     }
 

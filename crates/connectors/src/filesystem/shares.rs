@@ -10,15 +10,17 @@ use streamkeeper_dataflow::time::MIN_WATERMARK;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::digest::FileDigest;
 use super::relocation::root;
 use super::source::{FileRange, encode_split};
 use super::tail::Tail;
-use super::version::Ending;
 
 /// The magic bytes at the start of a share's payload.
 const MAGIC: &[u8] = b"share2";
 /// The magic bytes of earlier builds, which did not tail files.
 const MAGIC_V1: &[u8] = b"share1";
+/// The magic bytes before the digests of a share.
+const DIGESTS_MAGIC: [u8; 8] = *b"digests1";
 
 /// Identifies a file by a hash of its name.
 pub(super) type FileNameHash = [u8; 16];
@@ -38,10 +40,10 @@ pub(super) struct FileShare {
     pub(super) open: Vec<Vec<u8>>,
     /// The files that were read to their end.
     pub(super) tails: Vec<(FileNameHash, Tail)>,
-    /// The endings of the files in `tails`. They follow the other fields in a payload, where earlier releases
+    /// The digests of the files in `open` and `tails`. They follow the other fields in a payload, where earlier releases
     /// ignore them.
     #[serde(skip)]
-    pub(super) endings: HashMap<FileNameHash, Ending>,
+    pub(super) digests: HashMap<FileNameHash, FileDigest>,
 }
 
 /// The state of a share, as stored by earlier builds.
@@ -70,7 +72,7 @@ impl FileShareV1 {
             encode_split(&range).map(|split| split.payload)
         };
         let open = open.into_iter().map(range).collect::<OperatorResult<_>>()?;
-        Ok(FileShare { number, of, root, known, open, tails: Vec::new(), endings: HashMap::new() })
+        Ok(FileShare { number, of, root, known, open, tails: Vec::new(), digests: HashMap::new() })
     }
 }
 
@@ -104,7 +106,7 @@ impl FileShare {
                 known: known_names,
                 open,
                 tails,
-                endings: HashMap::new(),
+                digests: HashMap::new(),
             };
             share.known =
                 known.iter().map(|path| name_hash(&root, path)).filter(|name| share.owns(name)).collect();
@@ -122,9 +124,10 @@ impl FileShare {
     }
 
     pub(super) fn to_split(&self) -> OperatorResult<Split> {
-        let payload = postcard::to_extend(&(self, &self.endings), MAGIC.to_vec()).map_err(|e| {
-            OperatorError::fatal(format!("cannot serialize the list of processed files: {e}"))
-        })?;
+        let payload =
+            postcard::to_extend(&(self, DIGESTS_MAGIC, &self.digests), MAGIC.to_vec()).map_err(|e| {
+                OperatorError::fatal(format!("cannot serialize the list of processed files: {e}"))
+            })?;
         Ok(Split { id: self.id(), payload, watermark: MIN_WATERMARK })
     }
 
@@ -137,8 +140,8 @@ impl FileShare {
         }
         let Some(payload) = split.payload.strip_prefix(MAGIC) else { return Ok(None) };
         let (mut share, rest): (Self, _) = postcard::take_from_bytes(payload).map_err(corrupt)?;
-        if !rest.is_empty() {
-            share.endings = postcard::from_bytes(rest).map_err(corrupt)?;
+        if let Some(rest) = rest.strip_prefix(&DIGESTS_MAGIC) {
+            share.digests = postcard::from_bytes(rest).map_err(corrupt)?;
         }
         Ok(Some(share))
     }

@@ -1,7 +1,7 @@
-//! Detects that a file was replaced under the same name, from its first and last bytes or from an object's ETag.
+//! Detects that a file was replaced under the same name, from its first bytes or from an object's ETag.
 
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -27,44 +27,6 @@ pub(super) fn prefix_checksum(path: &Path, bytes: u64) -> io::Result<PrefixCheck
         File::open(path)?.take(bytes).read_to_end(&mut read)?;
     }
     Ok((read.len() as u64, crc32fast::hash(&read)))
-}
-
-/// The number of bytes that an [`Ending`] covers.
-const ENDING_BYTES: u64 = 4096;
-
-/// The end of the part of a local file that a job has read. It distinguishes files with the same leading bytes,
-/// such as two exports of one table. Appending to the file preserves it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Ending {
-    offset: u64,
-    /// The CRC-32 of the bytes just before `offset`.
-    crc: u32,
-}
-
-impl Ending {
-    /// The ending at `offset`, or else at the end of the file. An object, a pipe and a shorter file have none.
-    pub(super) fn of_file(path: &Path, offset: Option<u64>) -> io::Result<Option<Self>> {
-        if is_remote(path) {
-            return Ok(None);
-        }
-        let path = zip::stored_at(path);
-        let metadata = std::fs::metadata(path)?;
-        let offset = offset.unwrap_or(metadata.len());
-        if !metadata.is_file() || metadata.len() < offset {
-            return Ok(None);
-        }
-
-        let mut file = File::open(path)?;
-        let start = file.seek(SeekFrom::Start(offset.saturating_sub(ENDING_BYTES)))?;
-        let mut bytes = Vec::with_capacity(ENDING_BYTES as usize);
-        file.take(offset - start).read_to_end(&mut bytes)?;
-        Ok(Some(Self { offset, crc: crc32fast::hash(&bytes) }))
-    }
-
-    /// Whether the file still has these bytes. A file that has moved to an object store is not verified.
-    pub(super) fn matches_file(self, path: &Path) -> io::Result<bool> {
-        Ok(is_remote(path) || Self::of_file(path, Some(self.offset))? == Some(self))
-    }
 }
 
 /// The identity of a file that has been partly read.

@@ -18,14 +18,15 @@ use streamkeeper_dataflow::source::{Poll, SourceReader, Split};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_formats::file::files::InputFile;
+use streamkeeper_formats::file::zip;
 use streamkeeper_types::ConnectorError;
 
+use super::digest::{CHECKSUM_BUDGET_BYTES, FileDigest};
 use super::reader::{FileReader, FinishedFile};
 use super::relocation::root;
 use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, name_hash, replaced_hash};
 use super::source::{FileRange, FileSource, decode_split, encode_split};
 use super::tail::{Change, Tail};
-use super::version::Ending;
 use crate::rate_limit::MonotonicTime;
 
 /// Maximum number of files per share. That many name hashes take 160 MB in each checkpoint.
@@ -39,6 +40,8 @@ struct MonitoredShare {
     /// The name hashes of all files seen so far.
     known: HashSet<FileNameHash>,
     files: FileReader,
+    /// Whether the files are read from start to end, so that their checksums need no further disk access.
+    has_record_format: bool,
     /// The files that are being read.
     open: HashMap<FileNameHash, ObservedLength>,
     /// The files that were read to their end, each with the time of its last length change.
@@ -222,10 +225,7 @@ impl MonitoredShare {
     fn on_file_finished(&mut self, FinishedFile { path, tail }: FinishedFile) {
         let name = name_hash(&self.share.root, &path);
         let Some(ObservedLength { length, since_ms }) = self.open.remove(&name) else { return };
-        if let Err(error) = self.update_ending(name, &path, tail.position) {
-            // The file may have just been deleted, which a backfill notices too.
-            tracing::debug!("cannot read the end of {}: {error}", path.display());
-        }
+        self.update_digest(&path, tail.position.unwrap_or(u64::MAX));
 
         self.tails.insert(name, (Tail { length, ..tail }, since_ms));
         if self.tails.len() > 2 * MAX_TAILS {
@@ -233,26 +233,45 @@ impl MonitoredShare {
             tails.sort_by_key(|(_, (_, since_ms))| std::cmp::Reverse(*since_ms));
             tails.truncate(MAX_TAILS);
             self.tails = tails.into_iter().collect();
-            self.share.endings.retain(|name, _| self.tails.contains_key(name));
+            self.share
+                .digests
+                .retain(|name, _| self.tails.contains_key(name) || self.open.contains_key(name));
         }
     }
 
-    /// Moves a file's ending to `position`. A file that has lost its previous ending only seemed to grow.
-    fn update_ending(
-        &mut self,
-        name: FileNameHash,
-        path: &Path,
-        position: Option<u64>,
-    ) -> std::io::Result<()> {
-        if let Some(previous) = self.share.endings.get(&name)
-            && !previous.matches_file(path)?
-        {
-            self.known.insert(replaced_hash(name));
+    /// Records the contents of a file that has been read up to `position`.
+    fn update_digest(&mut self, path: &Path, position: u64) {
+        let name = name_hash(&self.share.root, path);
+        let previous = self.share.digests.get(&name).copied();
+        let mut budget_bytes = CHECKSUM_BUDGET_BYTES;
+        // An archive has many members, each of which would read all of it.
+        let digest = match previous {
+            _ if self.has_record_format && zip::stored_at(path) == path => {
+                FileDigest::extend(previous, path, position)
+            }
+            None => FileDigest::of_file(path, &mut budget_bytes),
+            Some(_) => return,
+        };
+        match digest {
+            Ok(digest) => self.share.digests.extend(digest.map(|digest| (name, digest))),
+            // The file may have just been deleted, which a backfill notices too.
+            Err(error) => tracing::debug!("cannot compute the checksum of {}: {error}", path.display()),
         }
-        if let Some(ending) = Ending::of_file(path, position)? {
-            self.share.endings.insert(name, ending);
+    }
+
+    fn snapshot(&mut self) -> OperatorResult<Split> {
+        let mut open = Vec::new();
+        for split in self.files.snapshot()? {
+            let range = decode_split(&split)?;
+            if let Some(position @ 1..) = range.position {
+                self.update_digest(&range.path, position);
+            }
+            open.push(split.payload);
         }
-        Ok(())
+
+        let tails = self.tails.iter().map(|(name, (tail, _))| (*name, tail.clone())).collect();
+        FileShare { known: self.known.iter().copied().collect(), open, tails, ..self.share.clone() }
+            .to_split()
     }
 }
 
@@ -294,7 +313,14 @@ impl SourceReader<RecordBatch> for WatchingReader {
         let known = std::mem::take(&mut share.known).into_iter().collect();
         let tails = std::mem::take(&mut share.tails).into_iter();
         let tails = tails.map(|(name, tail)| (name, (tail, Timestamp::MIN))).collect();
-        self.shares.push(MonitoredShare { share: FileShare { root, ..share }, known, files, open, tails });
+        self.shares.push(MonitoredShare {
+            share: FileShare { root, ..share },
+            known,
+            files,
+            has_record_format: self.source.scan_config().is_none(),
+            open,
+            tails,
+        });
         self.next_discovery = Timestamp::MIN;
         Ok(())
     }
@@ -354,11 +380,8 @@ impl SourceReader<RecordBatch> for WatchingReader {
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
         let mut splits = self.restored_ranges.snapshot()?;
         splits.extend(self.bundle.iter().flat_map(|(_, remaining)| remaining).cloned());
-        for MonitoredShare { share, known, files, tails, .. } in &mut self.shares {
-            let open = files.snapshot()?.into_iter().map(|split| split.payload).collect();
-            let tails = tails.iter().map(|(name, (tail, _))| (*name, tail.clone())).collect();
-            let share = FileShare { known: known.iter().copied().collect(), open, tails, ..share.clone() };
-            splits.push(share.to_split()?);
+        for share in &mut self.shares {
+            splits.push(share.snapshot()?);
         }
         Ok(splits)
     }
