@@ -13,6 +13,7 @@ from harness.binlog_server import MYSQL, BinlogServer
 from harness.checks import until
 from harness.constrained_mirror import ConstrainedMirror, jdbc_options
 from harness.job import Job, wait_for
+from harness.lagging_tables import LaggingTables
 from harness.local_sql import run_sql, sql_error, sql_rows
 from harness.pipelines.rounds import Round
 from harness.pipelines.targets import ConstrainedSink
@@ -21,6 +22,7 @@ from processes import Cluster
 
 NAMES = (f"t{n}" for n in itertools.count())
 KEY = "PRIMARY KEY (id) NOT ENFORCED"
+DROP_SLOTS = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active"
 CHECKPOINTS = "SET 'execution.checkpointing.interval' = '300 ms'; SET 'restart-strategy.type' = 'none';"
 
 
@@ -113,16 +115,33 @@ def test_delete_compares_in_the_types_of_the_table_and_uses_its_index(binary, di
     assert server.ask(f"SELECT COUNT(*) FROM {name}") == ["2990"]
 
 
-@pytest.mark.parametrize(("action", "orphans"), [("CASCADE", []), ("SET NULL", ["1,0,7", "3,0,0"])])
-def test_delete_cascades_if_the_input_omits_the_children(binary, directory, server, action, orphans):
+@pytest.mark.parametrize(("action", "orphans"), [("CASCADE", []), ("SET NULL", ["1,0,7"])])
+def test_delete_cascades_at_the_end_if_the_input_omits_the_children(binary, directory, server, action, orphans):
     parent, child = next(NAMES), next(NAMES)
     server.ask(f"""CREATE TABLE {parent} (id int PRIMARY KEY); INSERT INTO {parent} VALUES (1), (2);
         CREATE TABLE {child} (id int PRIMARY KEY, p int, note int DEFAULT 0, FOREIGN KEY (p) REFERENCES {parent} (id) ON DELETE {action});
         INSERT INTO {child} VALUES (1, 1, 7), (2, 1, 7)""")
-    script = (table(server, parent) + changes(directory, parent, [("d", {"id": 1}), ("c", {"id": 3}), ("d", {"id": 3})])
-              + table(server, child, f"(id INT, p INT, {KEY})") + changes(directory, child, [("c", {"id": 2, "p": 2}), ("c", {"id": 3, "p": 3})]))
+    script = (table(server, parent) + changes(directory, parent, [("d", {"id": 1})])
+              + table(server, child, f"(id INT, p INT, {KEY})") + changes(directory, child, [("c", {"id": 2, "p": 2})]))
     sql_rows(binary, f"{script} EXECUTE STATEMENT SET BEGIN INSERT INTO {parent} TABLE {parent}_log; INSERT INTO {child} TABLE {child}_log; END")
     assert server.ask(f"SELECT id, COALESCE(p, 0), note FROM {child} ORDER BY id") == sorted(["2,2,7", *orphans])
+
+
+def test_delete_does_not_cascade_if_its_children_cannot_be_read(binary, directory, postgres):
+    parent, child = next(NAMES), next(NAMES)
+    postgres.ask(f"""CREATE TABLE {parent} (id int PRIMARY KEY); INSERT INTO {parent} VALUES (1);
+        CREATE TABLE {child} (p int REFERENCES {parent} ON DELETE CASCADE); INSERT INTO {child} VALUES (1);
+        CREATE USER {parent} PASSWORD 'secret'; GRANT ALL ON {parent} TO {parent}""")
+    script = table(postgres, parent) + changes(directory, parent, [("d", {"id": 1})])
+    script += f"INSERT INTO {parent} /*+ OPTIONS('username' = '{parent}', 'sink.related-tables' = '{child}') */ TABLE {parent}_log"
+    assert "Grant SELECT" in sql_error(binary, script)
+    assert postgres.ask(f"TABLE {child}") == ["1"]
+
+
+def test_update_action_on_a_written_column_gets_a_warning(binary, server):
+    name = next(NAMES)
+    server.ask(f"CREATE TABLE {name} (id int PRIMARY KEY, u int UNIQUE, p int, FOREIGN KEY (p) REFERENCES {name} (u) ON UPDATE CASCADE)")
+    assert "ON UPDATE" in run_sql(binary, f"{table(server, name)} INSERT INTO {name} VALUES (1, 1, 1)").stderr
 
 
 @pytest.mark.parametrize("source", [pytest.param(table, marks=pytest.mark.nightly), cdc])
@@ -175,7 +194,10 @@ class Hierarchy:
         for at in range(0 if is_cyclic else 1, 3):
             target.ask(f"ALTER TABLE {self.copies[at]} ADD FOREIGN KEY (p) REFERENCES {self.copies[at - 1]} (id) ON DELETE {action}")
         self.script += f"EXECUTE STATEMENT SET BEGIN {' '.join(f'INSERT INTO {name}_copy TABLE {name};' for name in self.sources)} END;"
-        cleanup.callback(source.ask_anyway, "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active")
+        cleanup.callback(source.ask_anyway, DROP_SLOTS)
+
+    def script_with(self, option, value):
+        return self.script.replace("'connector' = 'jdbc'", f"'connector' = 'jdbc', '{option}' = '{value}'")
 
     def counts(self):
         counts = ", ".join(f"(SELECT COUNT(p) FROM {copy})" for copy in self.copies)
@@ -195,7 +217,7 @@ def test_late_changes_lose_no_row_to_a_cascade(binary, directory, cleanup, postg
     tables.wait_for_counts(20, 20, 20)
 
     postgres.ask(f"DELETE FROM {parent} WHERE id < 2; INSERT INTO {child} VALUES (20, 0)")
-    wait_for(lambda: "cascading delete waits" in Path(job.log).read_text() or tables.counts()[0] < 20, "the deletes have waited", job)
+    wait_for(lambda: "waits for related tables" in Path(job.log).read_text() or tables.counts()[0] < 20, "the deletes have waited", job)
     assert tables.counts()[2] == 20
 
     # One parent's key is reused, and the other's child moves.
@@ -203,43 +225,68 @@ def test_late_changes_lose_no_row_to_a_cascade(binary, directory, cleanup, postg
     tables.wait_for_counts(19, 21, 20)
 
 
-@pytest.mark.nightly
-def test_delete_cascades_in_a_job_without_checkpoints(binary, directory, cleanup, postgres):
-    tables = Hierarchy(postgres, postgres, cleanup)
-    job = Job(binary, tables.script, directory)
+def start_job(binary, directory, cleanup, script):
+    job = Job(binary, f"{CHECKPOINTS} SET 'execution.checkpointing.dir' = '{directory}/checkpoints'; {script}", directory)
     cleanup.callback(job.kill)
     job.start()
+    wait_for(job.has_checkpoint, "a checkpoint completes", job)
+    return job
+
+
+@pytest.mark.nightly
+def test_omitted_cascade_fails_before_any_harm_and_its_remedy_works(binary, directory, cleanup, postgres, server):
+    tables = Hierarchy(postgres, server, cleanup)
+    job = start_job(binary, directory, cleanup, tables.script_with("sink.related-tables.timeout", "2 s"))
     tables.wait_for_counts(20, 20, 20)
+    await_checkpoint(job.checkpoints, job.check)
 
     postgres.ask(f"DELETE FROM {tables.sources[0]} WHERE id >= 15")
+    assert job.process.wait(200)
+    assert "'sink.related-tables' = ''" in Path(job.log).read_text()
+    assert tables.counts() == [20, 20, 20]
+
+    start_job(binary, directory, cleanup, tables.script_with("sink.related-tables", ""))
     tables.wait_for_counts(15, 15, 15)
 
 
 @pytest.mark.nightly
-def test_delete_cascades_at_a_checkpoint_also_after_a_restore(binary, directory, cleanup, postgres, server):
-    tables = Hierarchy(postgres, server, cleanup)
-    settings = f"{CHECKPOINTS} SET 'parallelism.default' = '2'; SET 'execution.checkpointing.dir' = '{directory}/checkpoints';"
-    job = Job(binary, settings + tables.script, directory)
-    cleanup.callback(job.kill)
-    for count in 20, 15:
-        job.start()
-        wait_for(job.has_checkpoint, "a checkpoint completes", job)
-        tables.wait_for_counts(count, count, count)
-        postgres.ask(f"DELETE FROM {tables.sources[0]} WHERE id >= {count - 5}")
-        tables.wait_for_counts(count - 5, count - 5, count - 5)
-        job.kill()
+def test_delete_cascades_at_a_released_plan_version(binary, directory, cleanup, postgres):
+    tables = Hierarchy(postgres, postgres, cleanup)
+    postgres.ask(";".join(f"INSERT INTO {name}_copy TABLE {name}" for name in tables.sources))
+    job = start_job(binary, directory, cleanup, f"SET 'table.plan.version' = '3'; {tables.script}")
+    postgres.ask(";".join(f"INSERT INTO {name} VALUES (20, 0)" for name in tables.sources))
+    tables.wait_for_counts(21, 21, 21)
+
+    postgres.ask(f"DELETE FROM {tables.sources[0]} WHERE id BETWEEN 15 AND 19")
+    tables.wait_for_counts(16, 16, 16)
+    job.check()
 
 
 @pytest.mark.nightly
-def test_cascade_across_processes_spares_the_rows_that_move(binary, directory, cleanup, postgres, server):
-    tables = Hierarchy(postgres, server, cleanup)
-    parent, child, _ = tables.sources
-    start_cluster(binary, directory, cleanup).submit(CHECKPOINTS + tables.script, "-p", "3")
+def test_rows_with_mandatory_mutual_references_are_deleted_together(binary, directory, cleanup, postgres):
+    tables = Hierarchy(postgres, postgres, cleanup, "CASCADE DEFERRABLE INITIALLY DEFERRED", is_cyclic=True)
+    postgres.ask(";".join(f"ALTER TABLE {copy} ALTER p SET NOT NULL" for copy in tables.copies))
+    start_job(binary, directory, cleanup, tables.script)
     tables.wait_for_counts(20, 20, 20)
 
-    postgres.ask(f"UPDATE {child} SET p = 0 WHERE id < 15; DELETE FROM {parent} WHERE id > 0")
-    until("the parents are deleted", lambda: tables.counts()[:2] == [1, 16], 90)
-    assert tables.counts() == [1, 16, 16]
+    postgres.ask(";".join(f"DELETE FROM {name}" for name in tables.sources))
+    tables.wait_for_counts(0, 0, 0)
+
+
+@pytest.mark.nightly
+def test_checkpoints_complete_while_the_parents_always_lag(binary, directory, cleanup, postgres):
+    def append_rows():
+        key = next(keys)
+        for table, row in (1, {"id": key, "parent": key + 10}), (0, {"id": key}):
+            with (tables.home / tables.names[table] / "changes.json").open("a") as file:
+                print(json.dumps({"op": "c", "after": row}), file=file)
+        job.check()
+
+    keys = itertools.count(100)
+    tables = LaggingTables(0, directory, postgres, postgres, kinds=["file"] * 3)
+    job = start_job(binary, directory, cleanup, tables.script())
+    for _ in range(6):
+        await_checkpoint(job.checkpoints, append_rows)
 
 
 @pytest.mark.nightly
@@ -256,7 +303,76 @@ def converge(mirror, check_job):
     try:
         until("the copy equals its source", lambda: check_job() or not mirror.difference(), 90)
     finally:
-        print(mirror.name, mirror.difference())
+        print(mirror.difference())
+
+
+def await_checkpoint(directory, check_job):
+    def completed():
+        return {checkpoint for pointer in Path(directory).glob("*/_latest") for checkpoint in json.loads(pointer.read_text())["retained"]}
+
+    known = completed()
+    until("a checkpoint completes", lambda: check_job() or completed() - known, 90)
+
+
+def check_lagging_tables(tables, args, check_job, crash):
+    converge(tables, check_job)
+    for _ in range(args.rounds):
+        for _ in range(3):
+            tables.diverge()
+            time.sleep(tables.rng.choice([0, 0.1, 0.7, 0.7, args.longest_lag_s]))
+            check_job()
+            if tables.rng.random() < 0.25:
+                crash()
+        tables.catch_up()
+        converge(tables, check_job)
+
+
+def check_lagging_tables_locally(tables, args, cleanup):
+    def restart():
+        job.kill()
+        job.command[-1] = str(tables.rng.choice([1, 2, 4]))
+        job.start()
+
+    job = Job(args.binary, f"{CHECKPOINTS} SET 'execution.checkpointing.dir' = '{tables.home}/checkpoints'; {tables.script()}", str(tables.home))
+    job.command += ["-p", "1"]
+    cleanup.callback(job.kill)
+    restart()
+    wait_for(job.has_checkpoint, "a checkpoint completes", job)
+    check_lagging_tables(tables, args, job.check, restart)
+    await_checkpoint(job.checkpoints, job.check)
+    converge(tables, job.check)
+
+
+def test_lagging_tables_converge_after_crashes(parameters, directory, postgres, server):
+    args = parameters(seeds=("6..7", "0..30"), rounds=(1, 3), longest_lag_s=(1, 7))
+    for seed in range(*map(int, args.seeds.split(".."))):
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(postgres.ask_anyway, DROP_SLOTS)
+            check_lagging_tables_locally(LaggingTables(seed, directory, postgres, server), args, cleanup)
+
+
+@pytest.mark.nightly
+def test_lagging_tables_converge_across_processes(parameters, directory, cleanup, postgres, server):
+    def crash():
+        worker = tables.rng.choice(cluster.workers)
+        cluster.kill(worker)
+        cluster.start(worker)
+
+    def check_job():
+        cluster.wait_running(job, 120)
+
+    args = parameters(seeds=("5..7", "0..10"), rounds=(2, 3), longest_lag_s=(1, 7))
+    cluster = start_cluster(args.binary, directory, cleanup)
+    for seed in range(*map(int, args.seeds.split(".."))):
+        tables = LaggingTables(seed, directory, postgres, server)
+        job = cluster.submit(f"SET 'execution.checkpointing.interval' = '300 ms'; {tables.script()}", "-p", "3")
+        check_job()
+        print("parallelism", [len(vertex["subtasks"]) for vertex in cluster.job(job)["vertices"]])
+        check_lagging_tables(tables, args, check_job, crash)
+
+        cluster.ask(f"/jobs/{job}", "PATCH")
+        until("the job is canceled", lambda job=job: cluster.job(job)["state"] == "CANCELED", 90)
+        postgres.ask_anyway(DROP_SLOTS)
 
 
 def check_mirror(binary, directory, mirror, cleanup):

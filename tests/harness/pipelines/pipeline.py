@@ -72,6 +72,13 @@ class Pipeline:
     def columns(self) -> list[str]:
         return self.key + self.values + self.tags
 
+    @property
+    def pauses(self) -> list[float]:
+        """The fractions of the histories at which the input pauses. The job starts at the first."""
+        if not self.schedule:
+            return [1]
+        return [self.schedule[0].progress / 2, *(step.progress for step in self.schedule)]
+
     def query(self, select: str | None = None) -> str:
         return "WITH " + ",\n  ".join(self.definitions) + "\n" + (select or self.select)
 

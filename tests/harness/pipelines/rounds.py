@@ -36,7 +36,7 @@ CONVERGENCE_TIMEOUT_S = 30
 
 def follow_schedule(pipeline: Pipeline, sources: list[Source], job: Job) -> None:
     for source in sources:
-        source.advance(pipeline.schedule[0].progress / 2 if pipeline.schedule else 1)
+        source.advance(pipeline.pauses[0])
     job.start(pipeline.parallelism)
 
     restore_parallelism = None
