@@ -422,7 +422,7 @@ def test_takeover_is_refused_if_a_file_is_lost_during_the_backfill(shop, loss):
     (None, "orders o", True),
     ("true", "orders o", False),
     ("true", "orders /*+ OPTIONS('scan.transaction.max-checkpoint-delay' = '1 min') */ o", True),
-    (None, LOOKUP, False),
+    (None, LOOKUP, True),
     ("false", LOOKUP, True),
     (None, LOOKUP + " JOIN customers c ON c.id = o.customer", True),
 ])

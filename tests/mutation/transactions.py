@@ -3,13 +3,14 @@
 from mutate import main
 
 GATE = "dataflow/src/processing/gate.rs"
-BUFFER = "sql-operators/src/transaction_buffer.rs"
+BOUNDARIES = "dataflow/src/processing/gate/boundaries.rs"
+BUFFER = "sql-operators/src/transaction_buffer/netting.rs"
 
 # name, file, text, replacement
 MUTATIONS = [
-    ("a channel is read after its boundary", GATE, "self.is_blocked_by_barrier || self.is_at_boundary", "self.is_blocked_by_barrier"),
-    ("a boundary passes before all channels have it", GATE, "all(|c| c.is_at_boundary)", "any(|c| c.is_at_boundary)"),
-    ("a dropped barrier blocks a boundary", GATE, "any(|c| c.is_at_boundary)", "any(|_| false)"),
+    ("a channel is read after its boundary", GATE, "self.is_blocked_by_barrier || self.boundary.is_some()", "self.is_blocked_by_barrier"),
+    ("a boundary passes before all channels have it", BOUNDARIES, "c.boundary?", "c.boundary.unwrap_or(latest)"),
+    ("a barrier and a boundary block each other", BOUNDARIES, "any(|c| c.is_blocked_by_barrier)", "any(|_| false)"),
     ("a replaced row reaches the sink", BUFFER, "is_needed[replaced] = false;", "is_needed[replaced] = true;"),
     ("a keyed sink misses the last change", BUFFER, "is_needed[change] = self != Self::Pairs;", "is_needed[change] = false;"),
 ]

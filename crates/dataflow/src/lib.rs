@@ -42,7 +42,7 @@ mod transport;
 pub use self::api::bad_rows;
 pub use self::api::{operator, results, side_output, sink, source};
 #[doc(hidden)]
-pub use self::backend::{keyed_state, timers};
+pub use self::backend::{byte_state, keyed_state, timers};
 pub use self::backend::{queryable, store};
 pub use self::base::error::{Error, OperatorError, OperatorResult};
 pub use self::base::{error, fault, job_id, notice, print, read_ahead, renumbering, time};

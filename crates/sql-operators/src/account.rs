@@ -248,6 +248,14 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         self.call_inner(out, |inner, out| inner.flush(out))
     }
 
+    fn waits_for_cuts(&self) -> bool {
+        self.inner.waits_for_cuts()
+    }
+
+    fn on_consistent_cut(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.call_inner(out, |inner, out| inner.on_consistent_cut(out))
+    }
+
     fn before_stop(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         self.call_inner(out, |inner, out| inner.before_stop(out))
     }

@@ -311,6 +311,23 @@ pub trait Operator<I, O> {
         Ok(())
     }
 
+    /// Whether the operator holds its output until [`Operator::on_consistent_cut`]. The operators that are chained
+    /// after it are flushed only at barriers.
+    #[doc(hidden)]
+    fn waits_for_cuts(&self) -> bool {
+        false
+    }
+
+    /// Called after `flush` if the input so far reflects only whole transactions of the job's databases.
+    ///
+    /// # Errors
+    /// When the held rows cannot be emitted.
+    #[doc(hidden)]
+    fn on_consistent_cut(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
+        let _ = out;
+        Ok(())
+    }
+
     /// Whether the output so far is incomplete, so that the current checkpoint must not complete. Called at
     /// each barrier after `snapshot`. A declined checkpoint is aborted without a restart, so the operator must
     /// bound how long it declines.

@@ -11,6 +11,7 @@ use super::operator::OperatorContext;
 use crate::base::error::OperatorResult;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
+use crate::snapshot::state::SnapshotFn;
 
 /// The name of the metric that shows [`SourceReader::pending_records`].
 #[doc(hidden)]
@@ -139,6 +140,12 @@ pub trait SourceReader<B> {
     #[doc(hidden)]
     fn snapshot_tables(&mut self) -> OperatorResult<Vec<(String, Split)>> {
         Ok(Vec::new())
+    }
+
+    /// Captures the reader's state other than splits, by uid. Called at each barrier, after `snapshot`.
+    #[doc(hidden)]
+    fn snapshot_state(&mut self) -> Vec<(String, SnapshotFn)> {
+        Vec::new()
     }
 
     /// The reader's backlog: how many records of its splits exist that `poll` has not returned, or `None` if

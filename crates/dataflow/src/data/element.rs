@@ -70,15 +70,6 @@ impl Barrier {
     pub(crate) fn shared_files_base(&self) -> Option<CheckpointId> {
         self.builds_on?.checked_sub(SHARED_FILES_BIT)
     }
-
-    /// A *transaction boundary*: a barrier of no checkpoint, at which operators only flush.
-    pub(crate) fn transaction_boundary(config: Arc<ConfigSnapshot>) -> Self {
-        Self { checkpoint: 0, kind: BarrierKind::Checkpoint, config, savepoint: None, builds_on: None }
-    }
-
-    pub(crate) fn is_transaction_boundary(&self) -> bool {
-        self.checkpoint == 0
-    }
 }
 
 /// One message on a channel.

@@ -2,6 +2,7 @@
 //!
 //! - [`batch`]: typed records, which [`codec`] serializes; [`arrow_batch`], [`arrow_codec`]: Arrow's batches
 //! - [`element`]: the messages on a channel; [`live_config`]: the configuration that a barrier carries
+//! - `transaction_marker`: where a channel is between two transactions of a database
 //! - [`key_group`]: assignment of keys to subtasks, stable across rescaling
 
 #[doc(hidden)]
@@ -13,3 +14,4 @@ pub mod codec;
 pub mod element;
 pub mod key_group;
 pub mod live_config;
+pub(crate) mod transaction_marker;

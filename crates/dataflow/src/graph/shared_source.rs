@@ -56,12 +56,23 @@ impl JobGraph {
         self.add_operator(1, vec![input], OperatorNode::new(uid, name, factory), rest)
     }
 
-    /// Makes a vertex, and all vertices upstream, flush their operators at the same points between transactions.
-    /// They must have a single unbounded source subtask, and the job's checkpoints must be aligned.
+    /// Sends [transaction markers](crate::data::transaction_marker) along all paths from `readers` to `vertex`.
     #[doc(hidden)]
-    pub fn align_transactions(&mut self, vertex: VertexId) {
-        for upstream in self.with_upstream(vec![vertex]) {
-            self.vertices[upstream].aligns_transactions = true;
+    pub fn align_transactions(&mut self, readers: &[VertexId], vertex: VertexId) {
+        // A producer has a lower id than its consumers.
+        for id in self.with_upstream(vec![vertex]) {
+            let has_marked_input =
+                self.vertices[id].inputs.iter().any(|edge| self.vertices[edge.from].aligns_transactions);
+            self.vertices[id].aligns_transactions |= has_marked_input || readers.contains(&id);
         }
+    }
+
+    /// The producers whose transaction markers a vertex aligns.
+    pub(crate) fn marked_producers(&self, vertex: VertexId) -> Vec<VertexId> {
+        if !self.vertices[vertex].aligns_transactions {
+            return Vec::new();
+        }
+        let producers = self.vertices[vertex].inputs.iter().map(|edge| edge.from);
+        producers.filter(|producer| self.vertices[*producer].aligns_transactions).collect()
     }
 }

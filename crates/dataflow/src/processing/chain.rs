@@ -232,11 +232,18 @@ impl<I: QueuedRows, O: Batch> ChainLink<I, O> {
         result.map(|()| true)
     }
 
-    /// Emits all buffered output, before a barrier.
-    pub(crate) fn flush(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
+    /// Emits all buffered output. `is_cut` says whether the input is a consistent cut, and the result whether the
+    /// output is.
+    pub(crate) fn flush(&mut self, is_cut: bool, out: &mut dyn Output<O>) -> OperatorResult<bool> {
         self.enter(CallPurpose::Checkpoint);
         self.partial_output.release(out)?;
-        self.operator.flush(out)
+        self.operator.flush(out)?;
+
+        let is_cut = is_cut && !self.has_queued_input();
+        if is_cut && self.operator.waits_for_cuts() {
+            self.operator.on_consistent_cut(out)?;
+        }
+        Ok(is_cut)
     }
 }
 
@@ -314,18 +321,35 @@ impl<O: Batch> Chain<O> {
     }
 
     /// Flushes all operators. An operator whose index is at least `first_served` processes its queue before
-    /// the flush, until the deadline.
+    /// the flush, until the deadline. Returns whether the output is a consistent cut.
     pub(crate) fn flush(
         &mut self,
         first_served: usize,
         deadline: Option<Instant>,
+        mut is_cut: bool,
         out: &mut dyn Output<O>,
-    ) -> OperatorResult<()> {
+    ) -> OperatorResult<bool> {
         self.for_each_operator(out, |index, link, tail| {
             if index >= first_served {
                 link.drain_queue(deadline, tail)?;
             }
-            link.flush(tail)
+            is_cut = link.flush(is_cut, tail)?;
+            Ok(())
+        })?;
+        Ok(is_cut)
+    }
+
+    /// Flushes the operators at a transaction boundary, up to one that waits for it. A sink's writer would
+    /// otherwise start a new file each time.
+    pub(crate) fn flush_at_boundary(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
+        let mut is_delivered = false;
+        self.for_each_operator(out, |_, link, tail| {
+            if !is_delivered {
+                link.drain_queue(None, tail)?;
+                link.flush(true, tail)?;
+                is_delivered = link.operator.waits_for_cuts();
+            }
+            Ok(())
         })
     }
 

@@ -21,8 +21,7 @@
 //!
 //! Checkpoint 7 reflects a1, b1, b2 and b3. After a restore from it, only a2 is replayed.
 //!
-//! A gate whose channels all descend from one source subtask can align that source's transaction boundaries in
-//! the same way. All its channels then carry boundaries and barriers in the same order. Other gates ignore them.
+//! The transaction [`boundaries`] of databases are aligned in a similar way.
 //!
 //! # Invariants
 //!
@@ -57,6 +56,8 @@
 //! A gate with a [first input](crate::graph::input_order) blocks the other inputs until that one has ended.
 //! It reads ahead for a checkpoint in the same way.
 
+mod boundaries;
+
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -65,6 +66,7 @@ use crate::base::ids::CheckpointId;
 use crate::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use crate::data::batch::Rows;
 use crate::data::element::{Barrier, Control, Element};
+use crate::data::transaction_marker::TransactionMarker;
 use crate::monitoring::stall::WaitReason;
 use crate::transport::channel::Receiver;
 
@@ -86,14 +88,16 @@ struct InputChannel<B> {
     ended: bool,
     /// The channel has delivered the current barrier, and is blocked.
     is_blocked_by_barrier: bool,
-    /// The channel has delivered a transaction boundary that another has not, and is blocked.
-    is_at_boundary: bool,
+    /// Whether the channel's transaction markers are aligned.
+    has_markers: bool,
+    /// The tick of the transaction boundary at which the channel is blocked.
+    boundary: Option<u64>,
     has_begun: bool,
 }
 
 impl<B> InputChannel<B> {
     fn is_blocked(&self) -> bool {
-        self.is_blocked_by_barrier || self.is_at_boundary
+        self.is_blocked_by_barrier || self.boundary.is_some()
     }
 
     fn advance_to(&mut self, watermark: Timestamp) {
@@ -140,6 +144,8 @@ pub(crate) enum GateEvent<B> {
     Idle(bool),
     /// The barrier has arrived on every channel, and the channels are unblocked.
     Aligned(Barrier),
+    /// A transaction boundary was aligned or skipped.
+    Marker(TransactionMarker),
     /// Every channel has ended.
     End,
     /// An element was consumed that requires no action from the task.
@@ -158,7 +164,10 @@ pub(crate) struct Gate<B> {
     reads_in_watermark_order: bool,
     /// The input that is read first. The other inputs are blocked until it has ended.
     first_input: Option<usize>,
-    aligns_transactions: bool,
+    /// The latest tick whose transaction boundary was aligned or skipped.
+    closed_tick: u64,
+    /// The latest checkpoint whose barrier falls within a transaction on some channel.
+    torn_checkpoint: CheckpointId,
     /// The input whose last channel has just ended.
     ended_input: Option<usize>,
     watermark: Timestamp,
@@ -193,7 +202,8 @@ impl<B: Rows> Gate<B> {
                 idle: false,
                 ended: false,
                 is_blocked_by_barrier: false,
-                is_at_boundary: false,
+                has_markers: false,
+                boundary: None,
                 has_begun: false,
             })
             .collect();
@@ -205,7 +215,8 @@ impl<B: Rows> Gate<B> {
             received: VecDeque::new(),
             reads_in_watermark_order: in_order,
             first_input: None,
-            aligns_transactions: false,
+            closed_tick: 0,
+            torn_checkpoint: 0,
             ended_input: None,
             watermark: MIN_WATERMARK,
             input_watermarks: inputs,
@@ -222,11 +233,6 @@ impl<B: Rows> Gate<B> {
     /// Sets the input that is read to its end before the others.
     pub(crate) fn with_first_input(self, first_input: Option<usize>) -> Self {
         Self { first_input, ..self }
-    }
-
-    /// Sets whether the gate aligns transaction boundaries.
-    pub(crate) fn with_transaction_alignment(self, aligns_transactions: bool) -> Self {
-        Self { aligns_transactions, ..self }
     }
 
     /// Returns the input that has just ended, unless all inputs have ended.
@@ -288,7 +294,7 @@ impl<B: Rows> Gate<B> {
 
     /// The watermark above which a channel is blocked, if the gate reads in watermark order.
     fn watermark_limit(&self) -> Timestamp {
-        if !self.reads_in_watermark_order || self.is_aligning() {
+        if !self.reads_in_watermark_order || self.channels.iter().any(InputChannel::is_blocked) {
             return MAX_WATERMARK;
         }
         slowest_watermark(self.channels.iter()).unwrap_or(MAX_WATERMARK)
@@ -304,7 +310,7 @@ impl<B: Rows> Gate<B> {
         };
         let limit = self.watermark_limit();
         let is_awaited = move |channel: &InputChannel<B>| match reason {
-            _ if channel.is_at_boundary => false,
+            _ if channel.boundary.is_some() => false,
             WaitReason::FirstElement => !channel.has_begun,
             WaitReason::Barrier => !channel.is_blocked_by_barrier,
             WaitReason::Watermark => channel.is_active() && channel.watermark <= limit,
@@ -474,13 +480,9 @@ impl<B: Rows> Gate<B> {
                 }
                 self.advance_watermark()
             }
-            Control::Barrier(barrier) if barrier.is_transaction_boundary() => {
-                self.on_boundary(channel_index, barrier)
-            }
             Control::Barrier(barrier) => {
-                // A channel that has reached the next boundary without this barrier will never deliver it.
-                if self.channels.iter().any(|c| c.is_at_boundary) {
-                    self.abort(barrier.checkpoint);
+                if let Some(marker) = TransactionMarker::from_barrier(&barrier) {
+                    return self.on_marker(channel_index, marker);
                 }
                 if barrier.checkpoint <= self.closed_checkpoint {
                     return GateEvent::Nothing;
@@ -499,30 +501,13 @@ impl<B: Rows> Gate<B> {
                 }
                 self.barrier = Some(barrier.clone());
                 if self.channels.iter().any(|c| !c.is_blocked_by_barrier) {
-                    return GateEvent::Nothing;
+                    return self.align_boundaries();
                 }
 
                 self.unblock_channels(barrier.checkpoint);
                 GateEvent::Aligned(barrier)
             }
         }
-    }
-
-    fn on_boundary(&mut self, channel_index: usize, boundary: Barrier) -> GateEvent<B> {
-        if !self.aligns_transactions {
-            return GateEvent::Nothing;
-        }
-        // The producer has dropped the barrier that is being aligned, so its checkpoint was aborted.
-        if let Some(barrier) = &self.barrier {
-            self.abort(barrier.checkpoint);
-        }
-
-        self.channels[channel_index].is_at_boundary = true;
-        if !self.channels.iter().all(|c| c.is_at_boundary) {
-            return GateEvent::Nothing;
-        }
-        self.channels.iter_mut().for_each(|c| c.is_at_boundary = false);
-        GateEvent::Aligned(boundary)
     }
 
     /// Reports a change of idleness or of the watermark. If both have changed, the watermark is reported while

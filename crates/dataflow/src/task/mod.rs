@@ -37,7 +37,7 @@ use crate::api::node::OperatorNode;
 use crate::api::operator::OperatorContext;
 use crate::api::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::base::ids::CheckpointId;
+use crate::base::ids::{CheckpointId, VertexId};
 pub use crate::base::ids::TaskId;
 use crate::base::shared_file::Uploader;
 use crate::base::time::{Clock, Timestamp};
@@ -128,6 +128,8 @@ pub(crate) struct TaskSetup {
     pub(crate) first_input: Option<usize>,
     /// Whether the task emits or forwards transaction boundaries.
     pub(crate) aligns_transactions: bool,
+    /// The vertices whose transaction boundaries the task aligns.
+    pub(crate) marked_producers: Vec<VertexId>,
     /// Whether the task reports changes and backlog, so that its job can skip checkpoints while it is idle.
     pub(crate) tracks_activity: bool,
     pub(crate) pacing: PacingSetup,

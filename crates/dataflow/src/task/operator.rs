@@ -66,7 +66,7 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
 
     let gate = Gate::new(receivers, setup.reads_in_order)
         .with_first_input(setup.first_input)
-        .with_transaction_alignment(setup.aligns_transactions);
+        .with_marked_channels(|channel| setup.marked_producers.contains(&producers[channel].0));
     Ok(Box::new(OperatorTask {
         shared,
         gate,
@@ -125,6 +125,7 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
             if self.is_paused_for_rescale { self.shared.reusable_uids() } else { Default::default() };
         let alignment_duration = self.gate.alignment_duration();
         self.shared.on_barrier(ArrivedBarrier {
+            is_torn: self.gate.is_torn(barrier.checkpoint),
             barrier,
             alignment_duration,
             state: Vec::new(),
@@ -160,9 +161,7 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
             GateEvent::Aligned(barrier) if barrier.kind == (BarrierKind::Stop { drain: true }) => {
                 self.drain_barrier = Some(barrier);
             }
-            GateEvent::Aligned(barrier) if barrier.is_transaction_boundary() => {
-                self.shared.pass_transaction_boundary()?
-            }
+            GateEvent::Marker(marker) => self.shared.pass_marker(marker)?,
             GateEvent::Aligned(barrier) => self.on_barrier(barrier)?,
             GateEvent::End => self.draining = true,
             GateEvent::Nothing => {

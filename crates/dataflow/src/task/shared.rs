@@ -23,8 +23,9 @@ use crate::base::ids::TaskId;
 use crate::base::monotonic;
 use crate::base::time::{Clock, Timestamp};
 use crate::data::batch::Batch;
-use crate::data::element::{Barrier, BarrierKind, Control};
+use crate::data::element::{BarrierKind, Control};
 use crate::data::live_config::ConfigSnapshot;
+use crate::data::transaction_marker::TransactionMarker;
 use crate::monitoring::calls::CallPurpose;
 use crate::monitoring::idle_time::MeteredTask;
 use crate::monitoring::metrics::{TaskActivity, TaskMetrics};
@@ -91,6 +92,7 @@ pub(super) struct TaskCore<I, O> {
     /// snapshot.
     pub(super) has_backlog: bool,
     tracks_activity: bool,
+    aligns_transactions: bool,
     /// Whether the task's state is unchanged since its last barrier, so that the next change must be reported
     /// to the executor.
     is_unchanged: bool,
@@ -157,6 +159,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             wait_tracker: WaitTracker::default(),
             has_backlog: false,
             tracks_activity: setup.tracks_activity,
+            aligns_transactions: setup.aligns_transactions,
             is_unchanged: false,
             is_idle: false,
             is_idle_deferred: false,
@@ -420,18 +423,28 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.out.broadcast(if idle { &Control::Idle } else { &Control::Active })
     }
 
-    /// Flushes the operators, and forwards a transaction boundary.
-    pub(super) fn pass_transaction_boundary(&mut self) -> OperatorResult<()> {
-        debug_assert!(!self.has_queued_work(), "a transaction boundary overtakes no rows or barriers");
-        self.head.flush(&mut self.chain.tail(&mut self.out))?;
-        self.chain.flush(0, None, &mut self.out)?;
-        self.out.broadcast(&Control::Barrier(Barrier::transaction_boundary(self.config.clone())))
+    /// Forwards a transaction marker. At a boundary, the operators are flushed first.
+    pub(super) fn pass_marker(&mut self, mut marker: TransactionMarker) -> OperatorResult<()> {
+        match marker {
+            // The task is reading ahead to a barrier, which must not wait for the queued rows.
+            TransactionMarker::Boundary(tick) if self.has_queued_work() => {
+                marker = TransactionMarker::Skipped(tick)
+            }
+            TransactionMarker::Boundary(_) => {
+                self.head.flush(true, &mut self.chain.tail(&mut self.out))?;
+                if !self.head.operator.waits_for_cuts() {
+                    self.chain.flush_at_boundary(&mut self.out)?;
+                }
+            }
+            TransactionMarker::Skipped(_) | TransactionMarker::Torn(_) => {}
+        }
+        self.out.broadcast(&marker.into_control(self.config.clone()))
     }
 
     /// Flushes and snapshots the operators, forwards the barrier, and then applies the barrier's
     /// configuration. A stop with drain finishes the operators first.
     fn pass_barrier(&mut self, arrived: ArrivedBarrier) -> OperatorResult<()> {
-        let ArrivedBarrier { barrier, alignment_duration, mut state, reusable_uids } = arrived;
+        let ArrivedBarrier { barrier, alignment_duration, is_torn, mut state, reusable_uids } = arrived;
         let may_overtake = self.may_overtake(&barrier);
         let first_served = self
             .last_operator_with_queued_input()
@@ -445,11 +458,14 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.chain.finish(&mut self.out)?;
         }
 
-        self.head.flush(&mut self.chain.tail(&mut self.out))?;
+        let is_cut = self.head.flush(!is_torn, &mut self.chain.tail(&mut self.out))?;
         // Give operators without a backlog time to process the flushed rows, so that this checkpoint commits
         // them.
         let deadline = may_overtake.then(|| monotonic::now() + SLICE_TARGET);
-        self.chain.flush(first_served, deadline, &mut self.out)?;
+        let is_cut = self.chain.flush(first_served, deadline, is_cut, &mut self.out)?;
+        if self.aligns_transactions && !is_cut {
+            self.pass_marker(TransactionMarker::Torn(barrier.checkpoint))?;
+        }
 
         if matches!(barrier.kind, BarrierKind::Stop { .. }) {
             self.head.operator.before_stop(&mut self.chain.tail(&mut self.out))?;

@@ -19,6 +19,7 @@ use crate::base::notice;
 use crate::base::time::Timestamp;
 use crate::data::batch::Batch;
 use crate::data::element::{Barrier, BarrierKind};
+use crate::data::transaction_marker::TransactionMarker;
 use crate::monitoring::calls::CallPurpose;
 use crate::processing::chain::ChainLink;
 use crate::processing::pacing::replay::InputDecoder;
@@ -34,9 +35,9 @@ use crate::task::{BACKLOG, SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
 /// How often a task that defers a barrier restarts the checkpoint's timeout.
 const DEFERRAL_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The minimum interval between transaction boundaries. An idle source emits them too, because they release the
-/// rows that timers emit.
-const BOUNDARY_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval between transaction boundaries. An idle source emits them too, because they release the rows of
+/// timers and of other sources.
+const TICK_MS: u64 = 200;
 
 struct SourceTask<S, B> {
     shared: TaskCore<S, B>,
@@ -67,6 +68,8 @@ struct SourceTask<S, B> {
     report_deferral_at: Option<Instant>,
     /// When the next transaction boundary is due, if the task emits any.
     boundary_at: Option<Instant>,
+    /// The tick of the last transaction boundary.
+    tick: u64,
     is_split_requested: bool,
     no_more_splits: bool,
     /// Whether the master has paused the source.
@@ -125,6 +128,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         deferred_barriers: Vec::new(),
         report_deferral_at: None,
         boundary_at: setup.aligns_transactions.then(monotonic::now),
+        tick: 0,
         is_split_requested: false,
         no_more_splits: false,
         paused: false,
@@ -298,6 +302,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         });
 
         let mut state = vec![(self.uid.clone(), write)];
+        state.extend(self.reader.snapshot_state());
         for (uid, split) in tables {
             let write: SnapshotFn = Box::new(move |writer| {
                 writer.list(SPLITS.0, SPLITS.1, encode_split(&split)?);
@@ -318,6 +323,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.shared.on_barrier(ArrivedBarrier {
             barrier,
             alignment_duration: Duration::ZERO,
+            is_torn: self.reader.is_in_transaction(),
             state,
             // A rescale reuses nothing here, because source readers are recreated from their splits.
             reusable_uids: BTreeSet::new(),
@@ -492,6 +498,14 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         (self.has_begun && !self.reader.is_in_transaction()).then_some(due)
     }
 
+    /// Emits a transaction boundary. The next one is due when the clock's next tick starts, as in all readers.
+    fn emit_boundary(&mut self) -> OperatorResult<()> {
+        let now_ms = self.shared.clock.now_ms().unsigned_abs();
+        self.tick = (now_ms / TICK_MS).max(self.tick + 1);
+        self.boundary_at = Some(monotonic::now() + Duration::from_millis(TICK_MS - now_ms % TICK_MS + 1));
+        self.shared.pass_marker(TransactionMarker::Boundary(self.tick))
+    }
+
     /// Converts a future instant to processing time, rounding up.
     fn processing_time_at(&self, instant: Instant) -> Timestamp {
         let left = instant.saturating_duration_since(monotonic::now());
@@ -640,8 +654,7 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
         }
 
         if self.next_boundary_at().is_some_and(|due| due <= monotonic::now()) {
-            self.boundary_at = Some(monotonic::now() + BOUNDARY_INTERVAL);
-            self.shared.pass_transaction_boundary()?;
+            self.emit_boundary()?;
         }
         if let Some(split) = self.reader.found() {
             self.add_split(split)?;

@@ -54,6 +54,7 @@ pub(crate) use self::panes::{PaneId, Panes};
 pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
 #[doc(hidden)]
 pub use self::runs::StoredRuns;
+pub(crate) use self::runs::{EncodedKeys, RowDecoder, RowEncoder};
 pub(crate) use self::tiered::TieredState;
 pub(crate) use self::wide_source::EntryRun;
 #[doc(hidden)]

@@ -111,18 +111,13 @@ fn declared_slot(table: &Table) -> Option<&String> {
     table.options.get(table.capabilities().sharing?.slot_option?)
 }
 
-/// Whether the user wants checkpoints to fall between the table's transactions. `None` if the user has not chosen.
-/// The table's option overrides the job's setting.
-fn wants_whole_transactions(table: &Table, config: &PlannerConfig) -> Option<bool> {
-    match table.options.get(MAX_CHECKPOINT_DELAY) {
-        Some(delay) => Some(!parse_duration(delay).is_ok_and(|delay| delay.is_zero())),
-        None => config.pacing.is_unaligned.map(|is_unaligned| !is_unaligned),
-    }
-}
-
-/// Whether the user lets checkpoints fall within the table's transactions.
+/// Whether the user lets checkpoints fall within the table's transactions. The table's option overrides the job's
+/// setting.
 pub(crate) fn tears_transactions(table: &Table, config: &PlannerConfig) -> bool {
-    wants_whole_transactions(table, config) == Some(false)
+    match table.options.get(MAX_CHECKPOINT_DELAY) {
+        Some(delay) => parse_duration(delay).is_ok_and(|delay| delay.is_zero()),
+        None => config.pacing.is_unaligned == Some(true),
+    }
 }
 
 fn is_remote_lookup(plan: &Plan) -> bool {
@@ -173,38 +168,42 @@ impl Readers {
         delivery: &Delivery,
         config: &PlannerConfig,
     ) -> bool {
-        if sink.is_query() || delivery.kind == SinkKind::Table || !is_changelog(&sink.plan) {
+        if delivery.kind == SinkKind::Table || !is_changelog(&sink.plan) {
             return false;
         }
 
-        let mut keys = BTreeSet::new();
+        let mut has_reader = false;
         let mut combines_rows = false;
         for plan in sink.plan.nodes() {
             match &plan.node {
-                Node::Scan { table, .. }
-                    if tears_transactions(table, config) || watermark_options::is_aligned(table) =>
-                {
-                    return false;
+                Node::Scan { table, .. } if self.key(table, config).is_some() => {
+                    if tears_transactions(table, config) || watermark_options::is_aligned(table) {
+                        return false;
+                    }
+                    has_reader = true;
                 }
-                Node::Scan { table, .. } => keys.extend([self.key(table, config)]),
-                _ if plan.inputs().is_empty() => return false,
-                Node::Join { .. } | Node::MultiJoin { .. } | Node::Aggregate { .. } | Node::Rank { .. } => {
-                    combines_rows = true
-                }
+                Node::Join { .. }
+                | Node::MultiJoin { .. }
+                | Node::Aggregate { .. }
+                | Node::Rank { .. }
+                | Node::RowNumber { .. }
+                | Node::Over { .. }
+                | Node::Deduplicate { .. }
+                | Node::Sort { .. } => combines_rows = true,
                 _ => {}
             }
         }
+        has_reader && combines_rows
+    }
 
-        // The changelog of a query on one table is deterministic, and its readers may rely on each change.
-        let shows_history = delivery.kind != SinkKind::Upsert || sink.table.capabilities().needs_every_change;
-        // A lookup reads outside the table's transactions, so no boundary makes its rows consistent. It is also
-        // slow, and aligned checkpoints would wait for its whole backlog.
-        let prefers_unaligned = sink.plan.nodes().into_iter().any(is_remote_lookup)
-            && tables(&sink.plan).into_iter().all(|table| wants_whole_transactions(table, config).is_none());
-
-        let has_one_reader = keys.len() == 1 && !keys.contains(&None);
-        let names = BTreeSet::from_iter(tables(&sink.plan).into_iter().map(Table::name));
-        combines_rows && has_one_reader && (names.len() > 1 || !(shows_history || prefers_unaligned))
+    /// Whether each checkpoint should reflect whole transactions, so that the sink's buffer is empty at it. Otherwise
+    /// checkpoints need not wait for the backlog of another source or of a slow lookup.
+    pub(crate) fn prefers_aligned_checkpoints(&self, sink: &SinkPlan, config: &PlannerConfig) -> bool {
+        let has_own_backlog = |plan: &Plan| match &plan.node {
+            Node::Scan { table, .. } => self.key(table, config).is_none(),
+            _ => is_remote_lookup(plan),
+        };
+        !sink.plan.nodes().into_iter().any(has_own_backlog)
     }
 
     /// Adds the tables that a sink reads.

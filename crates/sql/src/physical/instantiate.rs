@@ -47,6 +47,8 @@ impl PhysicalPlan {
         }
 
         let scans = self.add_readers(graph);
+        let readers =
+            Vec::from_iter(self.readers.iter().map(|reader| scans[&reader.scans[0]].reader.vertex()));
         let mut first_inputs = Vec::new();
         let mut dead_letters = Vec::new();
         for task in &self.tasks {
@@ -56,7 +58,7 @@ impl PhysicalPlan {
                 self.add_vertex(task, &ports, &dead_letters, graph)
             };
             if task.nodes.iter().any(|id| self.nodes[*id].kind == OperatorKind::TransactionBuffer) {
-                graph.align_transactions(port.vertex());
+                graph.align_transactions(&readers, port.vertex());
             }
 
             let nodes = task.nodes.iter().map(|id| &self.nodes[*id]);

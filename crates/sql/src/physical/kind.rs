@@ -181,7 +181,7 @@ impl OperatorKind {
             Self::BackfillStage => ("BackfillStage", Checkpointed, Neutral, Forwarded),
             Self::Upserts => ("Upserts", Transient, Neutral, Own),
             Self::WriteAhead => ("WriteAhead", Checkpointed, Neutral, Forwarded),
-            Self::TransactionBuffer => ("TransactionBuffer", Transient, Neutral, Forwarded),
+            Self::TransactionBuffer => ("TransactionBuffer", Checkpointed, Neutral, Forwarded),
             Self::Writer => ("Writer", Checkpointed, Neutral, Forwarded),
             Self::Sink => ("Sink", Checkpointed, Neutral, Forwarded),
             Self::MaterializedTable => ("MaterializedTable", Checkpointed, Neutral, Forwarded),

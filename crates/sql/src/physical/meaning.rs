@@ -247,16 +247,17 @@ pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
     StateSemantics { ids, what: format!("Sink(table=[{}])", table.name()), ..StateSemantics::default() }
 }
 
-/// The semantics of a sink's write-ahead operator. Its repairs can be restored with different columns, as
-/// long as the primary key is the same.
-pub(super) fn of_write_ahead(sink: &SinkPlan, key_text: &str) -> StateSemantics {
+/// The semantics of an operator that holds changes for a sink. They can be restored with another query, as long as
+/// `key_text`, which describes their keys, is the same.
+pub(super) fn of_pending_changes(operator: OperatorKind, sink: &SinkPlan, key_text: &str) -> StateSemantics {
+    let label = operator.traits().label;
     let Relation { exact, coarse, .. } = relation(&sink.plan);
     let name = quoted(&sink.table.name());
     let scopes = [format!("{name} {exact}"), format!("{name} {coarse}"), name, coarse];
-    let ids = scopes.map(|scope| hash("WriteAhead", &[key_text.to_owned(), scope])).into();
+    let ids = scopes.map(|scope| hash(label, &[key_text.to_owned(), scope])).into();
     StateSemantics {
         ids,
-        what: format!("WriteAhead(table=[{}])", sink.table.name()),
+        what: format!("{label}(table=[{}])", sink.table.name()),
         ..StateSemantics::default()
     }
 }

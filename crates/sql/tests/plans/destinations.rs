@@ -75,8 +75,8 @@ fn stream_has_the_operators_of_an_insert() {
                 graph.vertices.into_iter().flat_map(|vertex| vertex.chain).map(|operator| operator.name),
             );
             operators.pop();
-            // An INSERT casts its columns to those of the table, and only a table waits for whole transactions.
-            operators.retain(|name| name != "Calc" && name != "TransactionBuffer");
+            // An INSERT casts its columns to those of the table.
+            operators.retain(|name| name != "Calc");
             operators
         });
         assert_eq!(sink, stream, "{}", case.name);

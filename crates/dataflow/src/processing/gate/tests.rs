@@ -340,25 +340,37 @@ fn coalescing_moves_no_row_past_a_watermark_or_barrier_of_its_channel() {
     }
 }
 
-#[test]
-fn transaction_boundaries_are_aligned_only_on_request() {
-    let channels = || {
-        vec![
-            vec![barrier(0), Element::Batch("a")],
-            vec![Element::Batch("b"), Element::Batch("c"), barrier(0)],
-        ]
-    };
-    assert_eq!(run(channels()), ["1:b", "0:a", "1:c"]);
-    let mut aligning = gate(channels(), false).with_transaction_alignment(true);
-    assert_eq!(drain_events(&mut aligning), ["1:b", "1:c", "barrier 0", "0:a"]);
+fn boundary<B>(tick: u64) -> Element<B> {
+    Element::Control(TransactionMarker::Boundary(tick).into_control(Default::default()))
 }
 
 #[test]
-fn barrier_that_one_producer_has_dropped_does_not_block_a_transaction_boundary() {
-    let mut channels = vec![vec![barrier(1), barrier(0), barrier(2)], vec![barrier(0), barrier(2)]];
+fn transaction_boundaries_are_aligned_only_on_marked_channels() {
+    let channels = vec![
+        vec![boundary(1), Element::Batch("a")],
+        vec![Element::Batch("b"), Element::Batch("c"), boundary(1)],
+        vec![boundary(1), barrier(1)],
+    ];
+    assert_eq!(run(channels.clone()), ["1:b", "0:a", "1:c"]);
+    let mut aligning = gate(channels, false).with_marked_channels(|channel| channel < 2);
+    assert_eq!(drain_events(&mut aligning), ["1:b", "1:c", "Marker(Boundary(1))", "0:a"]);
+}
+
+#[test]
+fn late_transaction_boundary_stands_for_the_ticks_that_it_has_missed() {
+    let channels =
+        vec![vec![boundary(1), Element::Batch("a"), boundary(2)], vec![boundary(2), Element::Batch("b")]];
+    let mut aligning = gate(channels, false).with_marked_channels(|_| true);
+    assert_eq!(drain_events(&mut aligning), ["Marker(Boundary(1))", "0:a", "Marker(Boundary(2))", "1:b"]);
+}
+
+#[test]
+fn transaction_boundary_that_crosses_a_barrier_is_skipped() {
+    let mut channels =
+        vec![vec![barrier(1), boundary(1), boundary(2)], vec![boundary(1), barrier(1), boundary(2)]];
     for _ in 0..2 {
-        let mut aligning = gate(channels.clone(), false).with_transaction_alignment(true);
-        assert_eq!(drain_events(&mut aligning), ["barrier 0", "barrier 2"]);
+        let mut aligning = gate(channels.clone(), false).with_marked_channels(|_| true);
+        assert_eq!(drain_events(&mut aligning), ["Marker(Skipped(1))", "barrier 1", "Marker(Boundary(2))"]);
         channels.reverse();
     }
 }

@@ -32,6 +32,8 @@ const READ_AHEAD_EXTENSION: Duration = Duration::from_millis(100);
 pub(in crate::task) struct ArrivedBarrier {
     pub(in crate::task) barrier: Barrier,
     pub(in crate::task) alignment_duration: Duration,
+    /// Whether the barrier falls within a transaction or snapshot of a database.
+    pub(in crate::task) is_torn: bool,
     /// The task's own state, such as its splits.
     pub(in crate::task) state: Vec<(String, SnapshotFn)>,
     /// Reported only for a rescale barrier.

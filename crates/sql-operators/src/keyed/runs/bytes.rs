@@ -4,7 +4,7 @@ use streamkeeper_dataflow::OperatorError;
 
 /// Stored bytes that no writer produces.
 #[derive(Debug)]
-pub(super) struct Corrupt;
+pub(crate) struct Corrupt;
 
 impl From<Corrupt> for OperatorError {
     fn from(_: Corrupt) -> Self {

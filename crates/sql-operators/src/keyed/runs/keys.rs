@@ -22,17 +22,13 @@ pub(super) const PART_MARKER: u8 = 0x80;
 
 /// A list of stored keys.
 #[derive(Default)]
-pub(in crate::keyed) struct EncodedKeys {
+pub(crate) struct EncodedKeys {
     positions: Vec<u64>,
     suffixes: ByteStrings,
 }
 
 impl EncodedKeys {
-    pub(in crate::keyed) fn new(
-        keys: &[ArrayRef],
-        count: usize,
-        max_parallelism: u16,
-    ) -> OperatorResult<Self> {
+    pub(crate) fn new(keys: &[ArrayRef], count: usize, max_parallelism: u16) -> OperatorResult<Self> {
         let mut positions = Vec::new();
         hash_columns(keys, count, &mut positions)?;
         positions.iter_mut().for_each(|hash| *hash = place(*hash, max_parallelism));
@@ -54,7 +50,7 @@ impl EncodedKeys {
         self.positions.is_empty()
     }
 
-    pub(in crate::keyed) fn get(&self, index: usize) -> Key<'_> {
+    pub(crate) fn get(&self, index: usize) -> Key<'_> {
         Key { position: self.positions[index], suffix: self.suffixes.get(index) }
     }
 

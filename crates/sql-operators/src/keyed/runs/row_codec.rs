@@ -39,7 +39,7 @@ fn fixed_width(data_type: &ArrowType) -> OperatorResult<usize> {
 }
 
 /// Encodes the rows of some columns.
-pub(super) struct RowEncoder<'a> {
+pub(crate) struct RowEncoder<'a> {
     columns: Vec<(Option<NullBuffer>, Source<'a>)>,
 }
 
@@ -113,13 +113,13 @@ impl<'a> Source<'a> {
 }
 
 impl<'a> RowEncoder<'a> {
-    pub(super) fn new(columns: &'a [ArrayRef]) -> OperatorResult<Self> {
+    pub(crate) fn new(columns: &'a [ArrayRef]) -> OperatorResult<Self> {
         let columns = columns.iter().map(|column| Ok((column.logical_nulls(), Source::new(column)?)));
         Ok(Self { columns: columns.collect::<OperatorResult<_>>()? })
     }
 
     /// Appends one row to `out`.
-    pub(super) fn write(&self, row: usize, out: &mut Vec<u8>) {
+    pub(crate) fn write(&self, row: usize, out: &mut Vec<u8>) {
         let bitmap = out.len();
         out.push(0);
         if self.columns.len() > 8 {
@@ -144,7 +144,7 @@ impl<'a> RowEncoder<'a> {
 }
 
 /// Decodes rows, and collects them as columns.
-pub(super) struct RowDecoder {
+pub(crate) struct RowDecoder {
     columns: Vec<ColumnBuilder>,
     row_count: usize,
 }
@@ -279,13 +279,13 @@ fn offsets(lengths: Vec<usize>) -> OperatorResult<OffsetBuffer<i32>> {
 }
 
 impl RowDecoder {
-    pub(super) fn new<'a>(types: impl IntoIterator<Item = &'a ArrowType>) -> OperatorResult<Self> {
+    pub(crate) fn new<'a>(types: impl IntoIterator<Item = &'a ArrowType>) -> OperatorResult<Self> {
         let columns = types.into_iter().map(ColumnBuilder::new).collect::<OperatorResult<_>>()?;
         Ok(Self { columns, row_count: 0 })
     }
 
     /// Decodes the row at the start of `input`, and advances `input` past it.
-    pub(super) fn read(&mut self, input: &mut &[u8]) -> Result<(), Corrupt> {
+    pub(crate) fn read(&mut self, input: &mut &[u8]) -> Result<(), Corrupt> {
         let bitmap = read_bytes(input, bitmap_bytes(self.columns.len()))?;
         for (index, column) in self.columns.iter_mut().enumerate() {
             if bitmap[index / 8] & (1 << (index % 8)) == 0 {
@@ -307,7 +307,7 @@ impl RowDecoder {
         Ok(count)
     }
 
-    pub(super) fn finish(self) -> OperatorResult<Vec<ArrayRef>> {
+    pub(crate) fn finish(self) -> OperatorResult<Vec<ArrayRef>> {
         self.columns.into_iter().map(|column| column.finish(self.row_count)).collect()
     }
 

@@ -35,6 +35,7 @@ mod star_join;
 mod stream;
 mod subscriptions;
 mod temporal;
+mod transactions;
 mod unnest;
 mod values;
 mod window_aggregate;

@@ -1,4 +1,4 @@
-//! Plans the [readers](crate::analysis::readers) of databases, and the buffers that hide torn transactions.
+//! Plans the [readers](crate::analysis::readers) of databases.
 //!
 //! Invariant: a table's uid and state depend neither on its reader's other tables, nor on its task.
 
@@ -13,14 +13,11 @@ use streamkeeper_dataflow::shared_source::TableRouter;
 
 use super::Lowering;
 use super::stream::Stream;
-use crate::analysis::delivery::{Delivery, SinkKind};
-use crate::analysis::readers::{ReaderGroup, tears_transactions};
-use crate::analysis::tables::tables;
+use crate::analysis::readers::ReaderGroup;
 use crate::error::{ErrorKind, SqlError};
-use crate::operators::transaction_buffer::{Netting, TransactionBuffer};
 use crate::physical::dag::{PhysicalPlan, ReaderTask, Task};
 use crate::physical::kind::OperatorKind;
-use crate::physical::node::{Distribution, Implementation, NodeId, PhysicalNode};
+use crate::physical::node::{Distribution, Implementation, NodeId};
 use crate::plan::changelog::is_changelog;
 use crate::plan::digest::fields_text;
 use crate::plan::sink::{ResultDestination, SinkPlan};
@@ -228,44 +225,6 @@ impl Lowering<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Keeps parts of transactions from the sink's readers. Returns the operator to put before its writer, if it
-    /// needs one. `has_undo_log` is set if a write-ahead operator precedes it.
-    pub(super) fn hide_torn_rows(
-        &mut self,
-        sink: &SinkPlan,
-        delivery: &Delivery,
-        has_committer: bool,
-        has_undo_log: bool,
-    ) -> Option<PhysicalNode> {
-        if has_committer {
-            let is_aligned =
-                |table: &Table| self.reader_of(table).is_some() && !tears_transactions(table, self.config);
-            let reads_transactions = tables(&sink.plan).into_iter().any(is_aligned);
-            self.plan.requires_alignment |= reads_transactions;
-            return None;
-        }
-        if !self.readers.can_hide_torn_rows(sink, delivery, self.config) {
-            return None;
-        }
-
-        let (netting, key) = match delivery.kind {
-            SinkKind::Upsert if !delivery.key.is_empty() => (Netting::Upserts, delivery.key.clone()),
-            SinkKind::KeyedRetract if has_undo_log => (Netting::KeyedRows, delivery.key.clone()),
-            // Without old rows, a removed pair would leave the row that it has replaced.
-            _ if !delivery.needs_before
-                || (delivery.kind == SinkKind::Changelog && delivery.materializer.is_some()) =>
-            {
-                return None;
-            }
-            _ => (Netting::Pairs, Vec::from_iter(0..sink.plan.schema.len())),
-        };
-        self.plan.requires_alignment = true;
-        let uid = self.uid(OperatorKind::TransactionBuffer, &sink.table.name(), &[]);
-        Some(PhysicalNode::operator(OperatorKind::TransactionBuffer, uid, move |_| {
-            Box::new(TransactionBuffer::new(key.clone(), netting))
-        }))
     }
 }
 

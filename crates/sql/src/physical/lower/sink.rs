@@ -253,7 +253,8 @@ impl Lowering<'_> {
                 return Err(unsupported_updates_error("An insert-only stream", &sink.plan, sink.span));
             }
             // The program adds the consumers.
-            return self.build(&sink.plan, true).map_err(|e| e.at(sink.span));
+            let stream = self.build(&sink.plan, true).map_err(|e| e.at(sink.span))?;
+            return Ok(self.hide_torn_rows(sink, delivery, stream, &mut None));
         }
 
         if sink.overwrites && !self.config.batch {
@@ -386,6 +387,7 @@ impl Lowering<'_> {
         }
         if let Some(ResultDestination::Client(results)) = &sink.collect {
             self.plan.results = Some(results.clone());
+            let stream = self.hide_torn_rows(sink, delivery, stream, &mut None);
             return Ok(self.gather(stream, node));
         }
 

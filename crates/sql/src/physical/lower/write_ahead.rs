@@ -61,9 +61,10 @@ impl Lowering<'_> {
         has_committer: bool,
     ) -> Stream {
         let mut is_reverted = has_committer;
-        let spec = self.write_ahead_spec(sink, delivery, has_committer);
-        let buffer = self.hide_torn_rows(sink, delivery, has_committer, spec.is_some());
-        if let Some(spec) = spec {
+        if has_committer {
+            self.align_commits(sink);
+        }
+        if let Some(spec) = self.write_ahead_spec(sink, delivery, has_committer) {
             let scope = self.undo_scope(sink, delivery);
             is_reverted = scope.is_some();
             if self.config.features.has(Feature::UpsertWriteAhead) {
@@ -78,13 +79,11 @@ impl Lowering<'_> {
         }
         self.plan.has_early_writes |= !is_reverted;
 
-        for node in buffer.into_iter().chain([writer]) {
-            stream = match writer_keys.take() {
-                Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], node),
-                None => self.chain(stream, node),
-            };
+        stream = self.hide_torn_rows(sink, delivery, stream, &mut writer_keys);
+        match writer_keys {
+            Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], writer),
+            None => self.chain(stream, writer),
         }
-        stream
     }
 
     /// Enables the undo logs if the job takes periodic checkpoints. That is known only after all sinks are
@@ -188,7 +187,7 @@ impl Lowering<'_> {
 
         let key_text = spec.key_text();
         let uid = self.uid(OperatorKind::WriteAhead, &format!("{} {key_text}", spec.table), &[&stream.uid]);
-        let semantics = meaning::of_write_ahead(sink, &key_text);
+        let semantics = meaning::of_pending_changes(OperatorKind::WriteAhead, sink, &key_text);
 
         let partitioning = HashPartitioning(spec.primary_key.clone());
         let is_resnapshot = self.replaces_contents(sink);
