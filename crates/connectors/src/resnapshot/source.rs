@@ -6,6 +6,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -101,6 +102,10 @@ impl SourceReader<RecordBatch> for ResnapshotReader {
             ));
         }
         self.inner.snapshot()
+    }
+
+    fn snapshot_state(&mut self) -> Vec<(String, SnapshotFn)> {
+        self.inner.snapshot_state()
     }
 
     fn needs_idle_checkpoint(&self) -> bool {

@@ -30,10 +30,14 @@ pub trait SharedSource: Send + Sync {
     /// with its payload, which may be empty.
     fn enumerator(&self, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>>;
 
-    /// Creates a reader, given the restored split of each table. Its snapshots have one split per table, in
-    /// order. The tables' watermarks wait while it [has unread records](SourceReader::has_unread).
-    fn reader(&self, context: &OperatorContext, restored: Vec<Option<Split>>)
-    -> OperatorResult<SharedReader>;
+    /// Creates a reader, given the uid and restored split of each table. Its snapshots have one split per table,
+    /// in order. The tables' watermarks wait while it [has unread records](SourceReader::has_unread).
+    fn reader(
+        &self,
+        context: &OperatorContext,
+        uids: &[&str],
+        restored: Vec<Option<Split>>,
+    ) -> OperatorResult<SharedReader>;
 
     /// Reports the bad rows of a batch, and returns the others. It runs in the task that consumes the table.
     fn screen(&self, batch: TableBatch, bad_rows: &BadRows) -> OperatorResult<RecordBatch>;

@@ -19,7 +19,7 @@ use crate::base::monotonic;
 use crate::base::time::Timestamp;
 use crate::data::batch::{Batch, Rows};
 use crate::monitoring::metrics::TaskMetrics;
-use crate::snapshot::state::items;
+use crate::snapshot::state::{SnapshotFn, items};
 
 /// How often idle timeouts are checked. A longer pause between two polls is backpressure, and does not count.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,17 +65,15 @@ impl Source<RecordBatch> for TableRouter {
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
-        let mut restored = Vec::new();
-        for table in &self.tables {
-            restored.push(restored_split(context, &table.uid)?);
+        let mut uids = Vec::from_iter(self.tables.iter().map(|table| table.uid.as_str()));
+        if uids.is_empty() {
+            uids.push(&context.uid);
         }
-        if self.tables.is_empty() {
-            restored.push(restored_split(context, &context.uid)?);
-        }
+        let restored = uids.iter().map(|uid| restored_split(context, uid)).collect::<OperatorResult<_>>()?;
 
         Ok(Box::new(RoutingReader {
             source: Arc::clone(&self.source),
-            inner: self.source.reader(context, restored)?,
+            inner: self.source.reader(context, &uids, restored)?,
             routes: self.tables.iter().map(Route::new).collect(),
             context: context.without_state(),
             bad_rows: context.bad_rows(),
@@ -250,6 +248,10 @@ impl SourceReader<RecordBatch> for RoutingReader {
             ));
         }
         Ok(self.routes.iter().map(|route| route.table.uid.clone()).zip(splits).collect())
+    }
+
+    fn snapshot_state(&mut self) -> Vec<(String, SnapshotFn)> {
+        self.inner.snapshot_state()
     }
 
     fn needs_idle_checkpoint(&self) -> bool {

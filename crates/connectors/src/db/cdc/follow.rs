@@ -17,6 +17,7 @@ use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
 use super::rows::CdcProjection;
+use super::table_store::TableStore;
 use crate::api::connector::OptionMap;
 use crate::api::table::{ScanRequest, TableDescriptor};
 
@@ -35,6 +36,9 @@ pub(crate) trait ChangeLogReader: Sized + Send + Sync + 'static {
 
     /// The name of the reader thread.
     const NAME: &str;
+
+    /// Whether the reader uses [`ChangeSender::stores`].
+    const STORES_ROWS: bool = false;
 
     /// Parses a table's options, and rejects unknown ones.
     fn parse(
@@ -118,6 +122,8 @@ pub(crate) struct Event<P> {
     /// The latest commit time that was decoded, in epoch milliseconds, or 0.
     pub(crate) commit_time: i64,
     pub(crate) progress: P,
+    /// The stores whose next staged writes belong to `progress`.
+    pub(crate) staged: Vec<TableStore>,
 }
 
 /// The signals between the source reader and its background thread.
@@ -155,6 +161,8 @@ pub(crate) struct ChangeSender<P> {
     pub(crate) parallelism: usize,
     /// Whether a later run can continue from this job's position.
     pub(crate) can_resume: bool,
+    /// Each table's keyed state. Empty in a plan without shared readers.
+    pub(crate) stores: Vec<TableStore>,
 }
 
 impl<P: Clone> ChangeSender<P> {
@@ -173,12 +181,23 @@ impl<P: Clone> ChangeSender<P> {
             batches,
             commit_time: self.signals.commit_time.load(Ordering::Relaxed),
             progress: progress.clone(),
+            staged: Vec::new(),
         }
     }
 
     /// Sends batches, blocking while the channel is full. Returns false if the reader was closed.
     pub(crate) fn send(&self, batches: Vec<(usize, RecordBatch)>, progress: &P) -> bool {
-        let is_sent = self.events.send(Ok(self.event(batches, progress))).is_ok();
+        self.send_with_writes(batches, Vec::new(), progress)
+    }
+
+    /// Like [`Self::send`], for progress that includes the writes which were just staged in these stores.
+    pub(crate) fn send_with_writes(
+        &self,
+        batches: Vec<(usize, RecordBatch)>,
+        staged: Vec<TableStore>,
+        progress: &P,
+    ) -> bool {
+        let is_sent = self.events.send(Ok(Event { staged, ..self.event(batches, progress) })).is_ok();
         self.waker.notify();
         is_sent
     }

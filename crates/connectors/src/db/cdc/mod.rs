@@ -6,6 +6,7 @@
 //! - `alignment`: delays checkpoints until a transaction boundary
 //! - `divergence`: reports changes missing from the log; `shared`: serializes the `Arc` fields of progress
 //! - `rows`: buffers changes with their metadata; `copies`: the options of the reader that materialized tables share
+//! - `table_store`: a table's keyed state
 
 mod alignment;
 mod bad_rows;
@@ -18,6 +19,7 @@ pub(crate) mod shared;
 mod source;
 mod stages;
 mod status;
+mod table_store;
 
 use streamkeeper_formats::declared::{OptionSpec, flag, text};
 
@@ -27,6 +29,7 @@ pub(crate) use divergence::{DIVERGENCE_MODE, DivergenceMode, RESNAPSHOT};
 pub(crate) use follow::{ChangeLogReader, ChangeSender, ReaderSignals};
 pub(crate) use rows::{CdcProjection, ChangeBatchBuilder, metadata_type};
 pub(crate) use source::{shared_source, table_source};
+pub(crate) use table_store::{StoreWriter, TableStore};
 
 /// The append-only option, shared by both CDC connectors.
 pub(crate) const APPEND_ONLY: OptionSpec = flag(
@@ -38,7 +41,7 @@ pub(crate) const APPEND_ONLY: OptionSpec = flag(
 /// The option that aligns checkpoints with transactions, shared by both CDC connectors.
 pub(crate) const MAX_CHECKPOINT_DELAY: OptionSpec = text(
     sharing::MAX_CHECKPOINT_DELAY,
-    "5 min",
+    "1 d",
     "how long a checkpoint waits for the end of the current transaction. If it is set, and in a materialized \
      table, checkpoints also wait for the snapshot",
 );
@@ -78,7 +81,7 @@ pub(crate) fn observe(options: &mut OptionMap) {
 /// Aligns the checkpoints of a CDC table with its transactions, unless its options say otherwise.
 pub(crate) fn align_checkpoints(options: &mut OptionMap) {
     if options.get("connector").is_some_and(|name| matches!(name.as_str(), "postgres-cdc" | "mysql-cdc")) {
-        options.entry(MAX_CHECKPOINT_DELAY.name.to_owned()).or_insert_with(|| "5 min".to_owned());
+        options.entry(MAX_CHECKPOINT_DELAY.name.to_owned()).or_insert_with(|| "1 d".to_owned());
     }
 }
 

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::notice::{self, Notices};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::shared_source::TableBatch;
 use streamkeeper_dataflow::source::{Poll, SourceReader, Split};
+use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -20,6 +21,7 @@ use super::alignment::{CheckpointAlignment, Phase};
 use super::follow::{ChangeLogReader, ChangeSender, Event, ReaderSignals, run};
 use super::stages::{CapturedTable, Stage, StoredProgress};
 use super::status::StatusPublisher;
+use super::table_store::TableStore;
 use crate::api::connector::OptionMap;
 use crate::api::sharing::ReaderObserver;
 
@@ -36,6 +38,8 @@ pub(super) struct ReaderSpec<L: ChangeLogReader> {
     pub(super) default_checkpoint_delay: Duration,
     pub(super) snapshot_parallelism: usize,
     pub(super) can_resume: bool,
+    /// Whether the tables have keyed state.
+    pub(super) has_stores: bool,
     /// The options of the slot to drop once the joining tables have left it.
     pub(super) former_slot: Option<OptionMap>,
     pub(super) observer: Option<Arc<dyn ReaderObserver>>,
@@ -48,6 +52,8 @@ pub(super) struct Reader<L: ChangeLogReader> {
     restored: Vec<Option<Split>>,
     /// The progress as of the last checkpoint or stage. Empty while the reader has no split.
     stored: StoredProgress,
+    /// The uid and keyed state of each table, if they have any.
+    stores: Vec<(String, TableStore)>,
     thread: Option<ReaderThread<L>>,
     /// Whether a snapshot is incomplete, or some tables are catching up with the others.
     has_unread: bool,
@@ -102,6 +108,7 @@ impl<L: ChangeLogReader> Reader<L> {
             context: context.without_state(),
             restored,
             stored: StoredProgress::default(),
+            stores: Vec::new(),
             thread: None,
             has_unread: false,
             awaited_tables: BTreeSet::new(),
@@ -114,6 +121,15 @@ impl<L: ChangeLogReader> Reader<L> {
             completed_positions: VecDeque::new(),
             spec,
         }
+    }
+
+    pub(super) fn open_stores(&mut self, context: &OperatorContext, uids: &[&str]) -> OperatorResult<()> {
+        for (uid, split) in uids.iter().zip(&self.restored) {
+            let context =
+                if split.is_some() { context.part(uid, &context.name)? } else { context.without_state() };
+            self.stores.push(((*uid).to_owned(), TableStore::open(&context)?));
+        }
+        Ok(())
     }
 
     fn stage(&self) -> Option<&Stage<L>> {
@@ -169,6 +185,11 @@ impl<L: ChangeLogReader> Reader<L> {
                 is_first_attempt,
                 parallelism: self.spec.snapshot_parallelism,
                 can_resume: self.spec.can_resume,
+                stores: stage
+                    .tables
+                    .iter()
+                    .filter_map(|table| Some(self.stores.get(*table)?.1.clone()))
+                    .collect(),
             };
 
             let log = Arc::clone(&stage.log);
@@ -204,7 +225,7 @@ impl<L: ChangeLogReader> Reader<L> {
     /// Takes one event of the thread.
     fn receive(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Vec<TableBatch>>> {
         let Some(thread) = &mut self.thread else { return Ok(Poll::WaitUntil(Timestamp::MAX)) };
-        let Event { batches, commit_time, progress } = match thread.events.try_recv() {
+        let Event { batches, commit_time, progress, staged } = match thread.events.try_recv() {
             Ok(event) => event?,
             Err(TryRecvError::Empty) => return Ok(Poll::WaitUntil(Timestamp::MAX)),
             Err(TryRecvError::Disconnected) => return self.on_thread_end(now_ms),
@@ -229,6 +250,7 @@ impl<L: ChangeLogReader> Reader<L> {
             emitted.push(TableBatch { table, rows, position: position.clone() });
         }
 
+        staged.iter().try_for_each(TableStore::commit)?;
         thread.stage.progress = progress;
         if thread.stage.has_ended() || has_bad_rows {
             self.start_next_stage()?;
@@ -344,6 +366,10 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
             self.stored.update(&thread.stage)?;
         }
         Ok(self.stored.0.iter().cloned().map(log_split).collect())
+    }
+
+    fn snapshot_state(&mut self) -> Vec<(String, SnapshotFn)> {
+        self.stores.iter().filter_map(|(uid, store)| Some((uid.clone(), store.snapshot()?))).collect()
     }
 
     fn needs_idle_checkpoint(&self) -> bool {

@@ -125,6 +125,17 @@ impl CdcProjection {
         })
     }
 
+    /// A projection that only counts rows.
+    pub(crate) fn without_columns(&self) -> Self {
+        Self {
+            columns: Vec::new(),
+            metadata: Vec::new(),
+            output: Vec::new(),
+            key: Vec::new(),
+            ..self.clone()
+        }
+    }
+
     /// The share of a value in the id of its row's key. It is 0 unless the column is in the key of an upsert.
     #[inline]
     pub(crate) fn key_hash(&self, column: usize, text: &[u8]) -> u64 {

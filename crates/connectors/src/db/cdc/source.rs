@@ -24,7 +24,8 @@ use crate::api::sharing::ReaderRequest;
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::split_queue::SplitQueue;
 
-const DEFAULT_CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
+/// A transaction is read only once it has committed, so the wait for its end is bounded by its size.
+const DEFAULT_CHECKPOINT_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 struct CdcSource<L: ChangeLogReader> {
     spec: Arc<ReaderSpec<L>>,
@@ -63,6 +64,7 @@ pub(crate) fn table_source<L: ChangeLogReader>(
         default_checkpoint_delay: Duration::ZERO,
         snapshot_parallelism: 1,
         can_resume: true,
+        has_stores: false,
         former_slot: None,
         observer: None,
     };
@@ -94,6 +96,7 @@ pub(crate) fn shared_source<L: ChangeLogReader>(
         default_checkpoint_delay: DEFAULT_CHECKPOINT_DELAY,
         snapshot_parallelism: request.parallelism,
         can_resume: request.can_resume,
+        has_stores: L::STORES_ROWS,
         former_slot: request.former_slot,
         observer: request.observer,
     };
@@ -124,6 +127,7 @@ impl<L: ChangeLogReader> SharedSource for CdcSource<L> {
     fn reader(
         &self,
         context: &OperatorContext,
+        uids: &[&str],
         restored: Vec<Option<Split>>,
     ) -> OperatorResult<SharedReader> {
         // Subtask 0 receives the only split when it is deployed.
@@ -132,7 +136,11 @@ impl<L: ChangeLogReader> SharedSource for CdcSource<L> {
                 (self.reset_position)(options, context.attempt == 0)?;
             }
         }
-        Ok(Box::new(Reader::new(Arc::clone(&self.spec), context, restored)))
+        let mut reader = Reader::new(Arc::clone(&self.spec), context, restored);
+        if self.spec.has_stores {
+            reader.open_stores(context, uids)?;
+        }
+        Ok(Box::new(reader))
     }
 
     fn screen(&self, batch: TableBatch, bad_rows: &BadRows) -> OperatorResult<RecordBatch> {

@@ -44,6 +44,10 @@ pub(crate) struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
+    pub(crate) fn value(self, index: usize) -> Option<&'a [u8]> {
+        self.values[index].clone().map(|range| &self.bytes[range])
+    }
+
     /// The values from index `first` onward.
     pub(crate) fn values(self, first: usize) -> impl Iterator<Item = Option<&'a [u8]>> {
         self.values[first..].iter().map(|value| value.clone().map(|range| &self.bytes[range]))

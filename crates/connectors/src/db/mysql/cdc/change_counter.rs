@@ -36,6 +36,11 @@ impl ChangeCounter {
         (self.gtid, self.seen) = (gtid, 0);
     }
 
+    /// The result that [`Self::count_change`] will have.
+    pub(super) fn is_next_change_new(&self) -> bool {
+        self.seen >= self.emitted
+    }
+
     /// Counts a change. Returns false if an earlier reader has emitted it.
     pub(super) fn count_change(&mut self) -> bool {
         self.seen += 1;

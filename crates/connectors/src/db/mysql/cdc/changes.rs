@@ -13,7 +13,7 @@ use streamkeeper_formats::codec::BATCH_ROWS;
 
 use super::binlog_position::{Gtid, Offset};
 use super::emitter::ChangeEmitter;
-use super::events::{Body, Query, RowsEvent};
+use super::events::{Body, Query};
 use super::failure::{ReadResult, for_each_output};
 use super::pattern::TableRouter;
 use super::progress::{BinlogPosition, Progress};
@@ -22,6 +22,7 @@ use super::statements::{Catalog, Statement};
 use super::tokenizer::{Syntax, Token, tokenize};
 use super::transactions::{Step, Transactions};
 use super::window::KeyComparator;
+use crate::db::cdc::TableStore;
 use crate::db::mysql::values::Charset;
 
 /// Maximum size of the row events that are buffered for all outputs together.
@@ -32,6 +33,8 @@ pub(super) struct Changes {
     pub(super) log: Transactions,
     pub(super) router: TableRouter,
     pub(super) outputs: Vec<ChangeEmitter>,
+    /// The outputs whose cascades must run before the next step.
+    pub(super) busy_outputs: Vec<usize>,
     ahead: PositionsAhead,
     transaction: Transaction,
     pub(super) fill: BufferFill,
@@ -73,8 +76,8 @@ pub(super) struct BufferFill {
 }
 
 impl BufferFill {
-    fn add(&mut self, event: &RowsEvent<'_>, emitter: &ChangeEmitter) {
-        self.bytes += event.rows.map_or(0, |rows| rows.0.len());
+    pub(super) fn add(&mut self, bytes: usize, emitter: &ChangeEmitter) {
+        self.bytes += bytes;
         self.max_rows = self.max_rows.max(emitter.rows.len());
         self.has_full_output |= emitter.rows.is_full() || emitter.window.is_full();
     }
@@ -112,6 +115,7 @@ impl Changes {
         Ok(Self {
             log: Transactions::new(start, router.clone(), memory),
             router,
+            busy_outputs: Vec::from_iter(0..outputs.len()),
             outputs,
             ahead,
             transaction: Transaction::default(),
@@ -122,7 +126,7 @@ impl Changes {
 
     /// Converts one event to rows. Returns false if the caller must first pass another binlog event to `log`.
     pub(super) fn step(&mut self, server: &mut (impl Catalog + KeyComparator)) -> ReadResult<bool> {
-        let Self { log, router, outputs, ahead, transaction, fill, event_time } = self;
+        let Self { log, router, outputs, busy_outputs, ahead, transaction, fill, event_time } = self;
         let (event, file) = match log.next()? {
             None => {
                 ahead.remove_reached(&log.at);
@@ -173,8 +177,13 @@ impl Changes {
                 let readers =
                     route.iter().copied().filter(|output| transaction.outputs.binary_search(output).is_ok());
                 for_each_output(readers, |output| {
-                    outputs[output].apply_rows_event(&rows, time)?;
-                    fill.add(&rows, &outputs[output]);
+                    let emitter = &mut outputs[output];
+                    if emitter.cascades.as_mut().is_some_and(|cascades| cascades.queue(&rows, time)) {
+                        busy_outputs.push(output);
+                    } else {
+                        emitter.apply_rows(&rows, time, false)?;
+                    }
+                    fill.add(rows.rows.map_or(0, |rows| rows.0.len()), emitter);
                     Ok(())
                 })?;
             }
@@ -203,13 +212,21 @@ impl Changes {
         Ok(batches)
     }
 
+    /// Stages the index writes that belong to the stored progress.
+    pub(super) fn stage_writes(&mut self) -> Vec<TableStore> {
+        self.outputs.iter_mut().filter_map(|output| output.cascades.as_mut()?.index.store.stage()).collect()
+    }
+
     /// Stores the position after the rows of [`Self::take_batches`] in `reader`.
     pub(super) fn store_progress(&self, reader: &mut ReaderProgress) {
         reader.at.clone_from(&self.log.at);
         reader.is_in_transaction = !self.is_at_boundary();
         for (output, emitter) in self.outputs.iter().enumerate() {
             let stored = &reader.outputs[output];
+            let cascades =
+                emitter.cascades.as_ref().map_or(&stored.progress.cascades, |cascades| &cascades.graph);
             if stored.follows_reader
+                && Arc::ptr_eq(&stored.progress.cascades, cascades)
                 && stored.progress.within == 0
                 && emitter.counter.is_at_boundary()
                 && Arc::ptr_eq(&stored.progress.tables, &emitter.tables)
@@ -219,8 +236,12 @@ impl Changes {
 
             let ahead = self.ahead.of_output(output);
             let at = ahead.map_or_else(BinlogPosition::default, Clone::clone);
-            let mut progress =
-                Progress { at, tables: Arc::clone(&emitter.tables), ..stored.progress.clone() };
+            let mut progress = Progress {
+                at,
+                tables: Arc::clone(&emitter.tables),
+                cascades: Arc::clone(cascades),
+                ..stored.progress.clone()
+            };
             emitter.counter.store_progress(&mut progress);
             Arc::make_mut(&mut reader.outputs)[output] =
                 Arc::new(OutputProgress { progress, follows_reader: ahead.is_none() });

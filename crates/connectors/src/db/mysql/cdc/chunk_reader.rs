@@ -86,6 +86,15 @@ fn join_adjacent_chunks(threads: Vec<OperatorResult<ChunkThread<'_>>>) -> Operat
     Ok(chunks)
 }
 
+impl Chunk {
+    /// The size for the next chunks. It aims below the limit, because the chunks after a truncated one are read in
+    /// vain.
+    pub(super) fn fitting_rows(&self, max_rows: usize) -> usize {
+        let row_bytes = self.text.num_bytes() / self.batch.num_rows().max(1);
+        (MAX_CHUNK_BYTES / 2 / row_bytes.max(1)).clamp(1, max_rows)
+    }
+}
+
 impl TableScan {
     /// The last key of the chunk that follows `after`. `None` if fewer rows remain.
     fn query_chunk_end(&self, after: &[Vec<u8>], server: &mut Server) -> OperatorResult<Option<Key>> {

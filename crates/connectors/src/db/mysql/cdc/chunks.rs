@@ -16,10 +16,12 @@ use streamkeeper_dataflow::{OperatorResult, notice};
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::row_kind::INSERT;
 
+use super::cascade_graph::{NodeId, ScanPass, ScanProgress};
+use super::cascade_scan::ScanTarget;
 use super::chunk_reader::{Chunk, MAX_CHUNK_BYTES, TableScan, fetch_chunks};
 use super::failure::{ReadFailure, ReadResult};
 use super::follow::{Session, reader_closed_error};
-use super::progress::{KeyColumn, SnapshotProgress};
+use super::progress::{KeyColumn, Name, SnapshotProgress};
 use super::server::Server;
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::references::References;
@@ -32,17 +34,30 @@ const WARN_AFTER_ATTEMPTS: u32 = 100;
 /// An output whose snapshot is being read.
 struct Cursor {
     output: usize,
-    /// The index of the table among the output's tables. DDL invalidates it together with the window.
-    table: usize,
+    /// DDL invalidates the target together with the window.
+    target: ScanTarget,
     /// `None` until the table's definition has been checked.
     scan: Option<TableScan>,
     /// The number of rounds since rows were last emitted.
     attempts: u32,
 }
 
+impl Cursor {
+    fn count_attempt(&mut self, table: &Name) {
+        self.attempts += 1;
+        if self.attempts == WARN_AFTER_ATTEMPTS {
+            notice::warn(format_args!(
+                "the snapshot of table {table} is waiting for a moment without concurrent changes. A PRIMARY KEY \
+                 would avoid this wait"
+            ));
+        }
+    }
+}
+
 impl Session<'_> {
     pub(super) fn read_tables(&mut self) -> ReadResult<()> {
-        if self.changes.outputs.iter().all(|output| output.tables.next_unread().is_none()) {
+        self.confirm_definitions()?;
+        if self.changes.outputs.iter().all(|output| output.next_scan().is_none()) {
             return Ok(());
         }
 
@@ -88,7 +103,8 @@ impl Session<'_> {
     }
 
     fn read_outputs(&mut self, outputs: Vec<usize>, workers: &mut [Server]) -> ReadResult<()> {
-        let new_cursor = |output: usize| Cursor { output, table: 0, scan: None, attempts: 0 };
+        let new_cursor =
+            |output: usize| Cursor { output, target: ScanTarget::Table(0), scan: None, attempts: 0 };
         let mut waiting: VecDeque<Cursor> = outputs.into_iter().map(new_cursor).collect();
         let mut cursors: Vec<Cursor> = Vec::new();
         loop {
@@ -97,7 +113,7 @@ impl Session<'_> {
             while cursors.len() < workers.len().max(1)
                 && let Some(cursor) = waiting.pop_front()
             {
-                if self.changes.outputs[cursor.output].tables.next_unread().is_some() {
+                if self.changes.outputs[cursor.output].next_scan().is_some() {
                     cursors.push(cursor);
                 }
             }
@@ -124,10 +140,12 @@ impl Session<'_> {
 
         let mut batches = Vec::new();
         for (cursor, chunks) in cursors.iter_mut().filter(|cursor| cursor.scan.is_some()).zip(results) {
-            if let Some(chunks) = self.unless_invalidated(cursor.output, chunks)? {
-                self.emit_chunks(cursor, chunks, &mut batches)
-                    .map_err(ReadFailure::of_output(cursor.output))?;
-            }
+            let Some(chunks) = self.unless_invalidated(cursor, chunks)? else { continue };
+            let emitted = match cursor.target {
+                ScanTarget::Table(table) => self.emit_chunks(cursor, table, chunks, &mut batches),
+                ScanTarget::Node(node) => self.index_chunks(cursor, node, chunks, &mut batches),
+            };
+            emitted.map_err(ReadFailure::of_output(cursor.output))?;
         }
         self.send_after(batches)
     }
@@ -139,44 +157,61 @@ impl Session<'_> {
         if std::mem::take(&mut emitter.window).is_invalidated {
             cursor.scan = None;
         }
-        let (None, Some(table)) = (&cursor.scan, emitter.tables.next_unread()) else { return Ok(()) };
-
-        let name = &emitter.tables.read[table].name;
-        cursor.table = table;
-        cursor.attempts += 1;
-        if cursor.attempts == WARN_AFTER_ATTEMPTS {
-            notice::warn(format_args!(
-                "the snapshot of table {name} is waiting for a moment without concurrent \
-                 changes. A PRIMARY KEY would avoid this wait"
-            ));
+        if cursor.scan.is_some() && matches!(cursor.target, ScanTarget::Table(_)) {
+            return Ok(());
         }
 
-        let key = self.server.query_key_columns(name);
-        if key.as_ref().is_err_and(|error| !error.is_recoverable()) {
-            self.catch_up()?;
-        }
-        let Some(key) = self.unless_invalidated(cursor.output, key)? else { return Ok(()) };
-        let scan = self.plan_scan(cursor, &key).map_err(ReadFailure::of_output(cursor.output))?;
-        if key.is_empty() {
+        // The query of a node changes with each pass, so it is planned for each round.
+        let chunk_rows =
+            cursor.scan.take().map_or(self.outputs[cursor.output].chunk_rows, |scan| scan.chunk_rows);
+        let Some(target) = emitter.next_scan() else { return Ok(()) };
+        cursor.target = target;
+        let scan = match target {
+            ScanTarget::Table(table) => self.open_table(cursor, table)?,
+            ScanTarget::Node(node) => {
+                let scan = emitter.plan_node_scan(node, chunk_rows, &mut self.server);
+                Some(scan.map_err(ReadFailure::of_output(cursor.output))?)
+            }
+        };
+
+        let Some(scan) = scan else { return Ok(()) };
+        cursor.count_attempt(&scan.projection.name);
+        if scan.projection.order.is_empty() {
             return self.read_keyless_table(cursor, &scan);
         }
         cursor.scan = Some(scan);
         Ok(())
     }
 
+    /// Prepares a table's scan, unless DDL intervenes.
+    fn open_table(&mut self, cursor: &Cursor, table: usize) -> ReadResult<Option<TableScan>> {
+        let name = &self.changes.outputs[cursor.output].tables.read[table].name;
+        let key = self.server.query_key_columns(name);
+        if key.as_ref().is_err_and(|error| !error.is_recoverable()) {
+            self.catch_up()?;
+        }
+        let Some(key) = self.unless_invalidated(cursor, key)? else { return Ok(None) };
+        self.plan_scan(cursor, table, &key).map(Some).map_err(ReadFailure::of_output(cursor.output))
+    }
+
     /// Discards a query's result, or its permanent error, if the table was altered or dropped meanwhile.
-    fn unless_invalidated<T>(&self, output: usize, result: OperatorResult<T>) -> ReadResult<Option<T>> {
+    fn unless_invalidated<T>(&self, cursor: &Cursor, result: OperatorResult<T>) -> ReadResult<Option<T>> {
+        let emitter = &self.changes.outputs[cursor.output];
+        let is_invalidated = match cursor.target {
+            ScanTarget::Table(_) => emitter.window.is_invalidated,
+            ScanTarget::Node(_) => emitter.cascades.as_ref().is_none_or(|cascades| cascades.window.is_none()),
+        };
         match result {
             Err(error) if error.is_recoverable() => Err(error.into()),
-            _ if self.changes.outputs[output].window.is_invalidated => Ok(None),
-            result => result.map(Some).map_err(ReadFailure::of_output(output)),
+            _ if is_invalidated => Ok(None),
+            result => result.map(Some).map_err(ReadFailure::of_output(cursor.output)),
         }
     }
 
     /// Prepares a table to be read in the order of `key`.
-    fn plan_scan(&mut self, cursor: &Cursor, key: &[KeyColumn]) -> OperatorResult<TableScan> {
+    fn plan_scan(&mut self, cursor: &Cursor, index: usize, key: &[KeyColumn]) -> OperatorResult<TableScan> {
         let emitter = &mut self.changes.outputs[cursor.output];
-        let table = &emitter.tables.read[cursor.table];
+        let table = &emitter.tables.read[index];
         let mut after = Vec::new();
         match &table.read {
             SnapshotProgress::UpTo { key: snapshot_key, last } if snapshot_key == key => {
@@ -188,15 +223,13 @@ impl Session<'_> {
                     table.name
                 )));
             }
-            _ if key.is_empty() => emitter.set_snapshot_progress(cursor.table, SnapshotProgress::Nothing),
-            _ => emitter.set_snapshot_progress(
-                cursor.table,
-                SnapshotProgress::UpTo { key: key.to_vec(), last: Vec::new() },
-            ),
+            _ if key.is_empty() => emitter.set_snapshot_progress(index, SnapshotProgress::Nothing),
+            _ => emitter
+                .set_snapshot_progress(index, SnapshotProgress::UpTo { key: key.to_vec(), last: Vec::new() }),
         }
 
         Ok(TableScan {
-            projection: emitter.projection(&emitter.tables.read[cursor.table], &mut self.server)?,
+            projection: emitter.projection(&emitter.tables.read[index], &mut self.server)?,
             output: Arc::clone(&emitter.spec.projection),
             after,
             chunk_rows: self.outputs[cursor.output].chunk_rows,
@@ -226,6 +259,7 @@ impl Session<'_> {
     fn emit_chunks(
         &mut self,
         cursor: &mut Cursor,
+        index: usize,
         chunks: Vec<Chunk>,
         batches: &mut Vec<(usize, RecordBatch)>,
     ) -> OperatorResult<()> {
@@ -235,10 +269,7 @@ impl Session<'_> {
 
         let mut end = None;
         for chunk in chunks {
-            // Aim below the size limit, because the chunks after a truncated one are read in vain.
-            let row_bytes = chunk.text.num_bytes() / chunk.batch.num_rows().max(1);
-            let fitting_rows = MAX_CHUNK_BYTES / 2 / row_bytes.max(1);
-            scan.chunk_rows = fitting_rows.clamp(1, self.outputs[cursor.output].chunk_rows);
+            scan.chunk_rows = chunk.fitting_rows(self.outputs[cursor.output].chunk_rows);
 
             let batch = window.unchanged_rows(&scan.projection, &chunk.text, chunk.batch)?;
             if batch.num_rows() > 0 {
@@ -255,8 +286,43 @@ impl Session<'_> {
             read = SnapshotProgress::UpTo { key: scan.projection.order.clone(), last: after.clone() };
             cursor.scan = Some(TableScan { after, ..scan });
         }
-        emitter.set_snapshot_progress(cursor.table, read);
+        emitter.set_snapshot_progress(index, read);
         cursor.attempts = 0;
+        Ok(())
+    }
+
+    /// Adds adjacent chunks to a node's index, up to one that must be read again.
+    fn index_chunks(
+        &mut self,
+        cursor: &mut Cursor,
+        node: NodeId,
+        chunks: Vec<Chunk>,
+        batches: &mut Vec<(usize, RecordBatch)>,
+    ) -> OperatorResult<()> {
+        let emitter = &mut self.changes.outputs[cursor.output];
+        let Some(window) = emitter.cascades.as_mut().and_then(|cascades| cascades.window.take()) else {
+            return Ok(());
+        };
+        cursor.attempts = 0;
+
+        for chunk in chunks {
+            let Some((cascades, mut output)) = emitter.cascade_parts(&mut self.server) else { break };
+            let is_complete = cascades.add_chunk(&window, &chunk, &mut output)?;
+            if emitter.rows.len() > 0 {
+                batches.push((cursor.output, emitter.take_batch()?));
+            }
+            if !is_complete {
+                break;
+            }
+
+            match &mut cursor.scan {
+                Some(scan) if chunk.end.is_some() => {
+                    scan.chunk_rows = chunk.fitting_rows(self.outputs[cursor.output].chunk_rows)
+                }
+                _ => cursor.scan = None,
+            }
+            emitter.advance_node_scan(node, chunk.end);
+        }
         Ok(())
     }
 
@@ -267,14 +333,16 @@ impl Session<'_> {
         let has_log = self.stream.is_some();
         let mut is_unchanged = true;
         if has_log {
-            self.changes.outputs[cursor.output].window.keyless_table = Some(cursor.table);
+            if let ScanTarget::Table(table) = cursor.target {
+                self.changes.outputs[cursor.output].window.keyless_table = Some(table);
+            }
             self.wait_for_visibility()?;
             self.server.execute(&what, "START TRANSACTION WITH CONSISTENT SNAPSHOT")?;
             // Read one row to take the metadata lock, which blocks DDL on the table until the transaction
             // ends.
             let locked = self.server.execute(&what, &format!("SELECT 1 FROM {} LIMIT 1", name.quoted()));
             self.catch_up()?;
-            is_unchanged = self.unless_invalidated(cursor.output, locked)?.is_some();
+            is_unchanged = self.unless_invalidated(cursor, locked)?.is_some();
         }
 
         if is_unchanged {
@@ -292,18 +360,32 @@ impl Session<'_> {
         let Self { server, changes, emitted, sender, .. } = self;
         let projection = &scan.projection;
         debug_assert!(changes.fill.is_empty());
-        changes.outputs[cursor.output].set_snapshot_progress(cursor.table, SnapshotProgress::Some);
+        let emitter = &mut changes.outputs[cursor.output];
+        match cursor.target {
+            ScanTarget::Table(table) => emitter.set_snapshot_progress(table, SnapshotProgress::Some),
+            ScanTarget::Node(node) => {
+                emitter.set_node_progress(node, ScanProgress::Reading(ScanPass::default()))
+            }
+        }
+        // The query occupies its connection, while an index may have to look up collations.
+        let mut catalog = server.with_new_connection();
 
         let mut emit_row = |row: &mut TextRows| {
             let emitter = &mut changes.outputs[cursor.output];
-            projection.emit(row.row(), INSERT, 0, &mut emitter.rows, &mut emitter.scratch)?;
+            if let ScanTarget::Node(node) = cursor.target
+                && let Some((cascades, mut output)) = emitter.cascade_parts(&mut catalog)
+            {
+                cascades.add_scanned_row(node, row.row(), &mut output)?;
+            } else {
+                projection.emit(row.row(), INSERT, 0, &mut emitter.rows, &mut emitter.scratch)?;
+            }
             row.clear();
-            if emitter.rows.is_full() {
+            if emitter.rows.is_full() || emitter.unstaged_bytes() > MAX_CHUNK_BYTES {
                 let batch = emitter.rows.finish()?;
                 changes.store_progress(emitted);
                 // A checkpoint should wait, because this query cannot be resumed.
                 emitted.is_in_transaction = true;
-                if !sender.send(vec![(cursor.output, batch)], emitted) {
+                if !sender.send_with_writes(vec![(cursor.output, batch)], changes.stage_writes(), emitted) {
                     return Err(reader_closed_error());
                 }
             }
@@ -319,7 +401,11 @@ impl Session<'_> {
         })?;
         result?;
 
-        changes.outputs[cursor.output].set_snapshot_progress(cursor.table, SnapshotProgress::All);
+        let emitter = &mut changes.outputs[cursor.output];
+        match cursor.target {
+            ScanTarget::Table(table) => emitter.set_snapshot_progress(table, SnapshotProgress::All),
+            ScanTarget::Node(node) => emitter.set_node_progress(node, ScanProgress::Complete),
+        }
         Ok(())
     }
 }

@@ -15,12 +15,14 @@ use streamkeeper_types::zone::Zone;
 
 use super::binlog_position::Offset;
 use super::binlog_values::BinlogColumnType;
+use super::cascades::{CascadeOutput, Cascades};
 use super::change_counter::ChangeCounter;
 use super::events::{RowsEvent, TableMap};
 use super::layout::{Kind, TableLayout};
 use super::pattern::Pattern;
 use super::progress::{Name, Progress, SnapshotProgress, Table, Tables};
 use super::projection::TableProjection;
+use super::server::Server;
 use super::statements::{Catalog, DdlApplier, Statement};
 use super::table_map::{self, LoggedColumn};
 use super::window::{Change, ChunkWindow, KeyComparator};
@@ -44,8 +46,21 @@ pub(super) struct BinlogCaptureSpec {
     pub(super) ddl_divergence: DivergenceMode,
 }
 
+impl BinlogCaptureSpec {
+    /// The response to changes of these tables that the binlog lacks.
+    pub(super) fn divergence_of(&self, tables: &Tables) -> DivergenceMode {
+        if tables.is_strict { self.divergence } else { self.ddl_divergence }
+    }
+
+    /// The projected columns and then the declared key, in lower case.
+    pub(super) fn column_names(&self) -> Vec<String> {
+        let projected = self.projection.columns.iter().map(|field| &field.name);
+        projected.chain(&self.key).map(|name| name.to_lowercase()).collect()
+    }
+}
+
 /// Decodes a table's rows from row events, based on its table map event.
-struct TableMapDecoder {
+pub(super) struct TableMapDecoder {
     /// The raw table map event, for detecting a changed definition.
     event: Vec<u8>,
     /// The table's index among the captured tables.
@@ -69,6 +84,8 @@ pub(super) struct ChangeEmitter {
     pub(super) rows: ChangeBatchBuilder,
     pub(super) window: ChunkWindow,
     pub(super) counter: ChangeCounter,
+    /// `None` in a plan without keyed state for sources.
+    pub(super) cascades: Option<Cascades>,
     table_maps: HashMap<u64, TableMapDecoder>,
     /// Reused buffers for a row's before and after images.
     row_images: [TextRows; 2],
@@ -88,6 +105,7 @@ impl ChangeEmitter {
             rows: ChangeBatchBuilder::new(spec.projection.clone()),
             window: ChunkWindow::default(),
             counter: ChangeCounter::new(progress),
+            cascades: None,
             table_maps: HashMap::new(),
             row_images: Default::default(),
             value_ranges: Vec::new(),
@@ -95,7 +113,28 @@ impl ChangeEmitter {
         }
     }
 
+    pub(super) fn cascade_parts<'a>(
+        &'a mut self,
+        server: &'a mut Server,
+    ) -> Option<(&'a mut Cascades, CascadeOutput<'a>)> {
+        let Self { cascades, spec, tables, zone, rows, scratch, .. } = self;
+        Some((cascades.as_mut()?, CascadeOutput { spec, tables, zone: *zone, rows, scratch, server }))
+    }
+
+    /// The size of the index writes that have not been sent.
+    pub(super) fn unstaged_bytes(&self) -> usize {
+        self.cascades.as_ref().map_or(0, |cascades| cascades.index.store.unstaged_bytes())
+    }
+
+    /// Whether the table with this id matches the output's pattern.
+    pub(super) fn captures(&self, table: u64) -> bool {
+        self.table_maps.contains_key(&table)
+    }
+
     pub(super) fn end_transaction(&mut self) -> OperatorResult<()> {
+        if let Some(cascades) = &mut self.cascades {
+            cascades.evict_table_maps(self.tables.read.len() + MAX_STALE_TABLE_MAPS);
+        }
         if self.table_maps.len() > self.tables.read.len() + MAX_STALE_TABLE_MAPS {
             self.table_maps.clear();
         }
@@ -116,6 +155,11 @@ impl ChangeEmitter {
             || ["DATABASE", "SCHEMA"].iter().any(|keyword| keyword.eq_ignore_ascii_case(word))
             || self.tables.others.iter().any(|(name, _)| name.table == word)
             || self.spec.pattern.identical_copies.is_match(word)
+            || self
+                .cascades
+                .iter()
+                .flat_map(|cascades| &cascades.graph.nodes)
+                .any(|node| node.table.table == word)
     }
 
     pub(super) fn projection(
@@ -165,7 +209,7 @@ impl ChangeEmitter {
         statement: &Statement<'_>,
         catalog: &mut dyn Catalog,
     ) -> OperatorResult<()> {
-        let divergence = if self.tables.is_strict { self.spec.divergence } else { self.spec.ddl_divergence };
+        let divergence = self.spec.divergence_of(&self.tables);
         let before = Arc::clone(&self.tables);
         let pattern = &self.spec.pattern;
         let tables = &mut self.tables;
@@ -177,9 +221,17 @@ impl ChangeEmitter {
             divergence,
             columns: &self.spec.projection.columns,
             affected_tables: Vec::new(),
+            changes: Vec::new(),
         };
         applier.apply()?;
-        if !applier.affected_tables.is_empty() {
+
+        let DdlApplier { affected_tables, changes, .. } = applier;
+        if let Some(cascades) = &mut self.cascades {
+            for change in &changes {
+                cascades.apply_ddl(change, &self.tables, divergence, catalog)?;
+            }
+        }
+        if !affected_tables.is_empty() {
             self.spec.track_added_columns(statement, &before, &mut self.tables)?;
             self.window.is_invalidated = true;
             self.table_maps.clear();
@@ -192,14 +244,20 @@ impl ChangeEmitter {
         map: &TableMap<'_>,
         catalog: &mut dyn Catalog,
     ) -> OperatorResult<()> {
+        if let Some(cascades) = &mut self.cascades {
+            cascades.apply_table_map(map, catalog)?;
+        }
         if self.table_maps.get(&map.id).is_some_and(|cached| cached.event == map.raw_body) {
             return Ok(());
         }
-        let is_mapped_table = |table: &Table| {
-            table.name.database.as_bytes() == map.database && table.name.table.as_bytes() == map.table
-        };
-        let table = self.tables.read.iter().position(is_mapped_table);
-        let name = || [map.database, map.table].map(String::from_utf8_lossy).join(".");
+        let names = [map.database, map.table].map(String::from_utf8_lossy);
+        if !self.spec.pattern.matches_table(&names[0], &names[1]) {
+            self.table_maps.remove(&map.id);
+            return Ok(());
+        }
+
+        let table = self.tables.read.iter().position(|table| map.is_of(&table.name));
+        let name = || names.join(".");
         let logged = table_map::parse_columns(map.columns, catalog.is_mariadb()).ok_or_else(|| {
             OperatorError::fatal(format!(
                 "table {} has a column with an unknown storage format. If it is a temporal column \
@@ -224,12 +282,6 @@ impl ChangeEmitter {
             Some(at) => Some(Arc::new(self.projection_for_logged_columns(at, &logged, catalog)?)),
             None => None,
         };
-        let mut columns: Vec<_> = logged.iter().map(|column| (column.stored, None)).collect();
-        for source in projection.iter().flat_map(|projection| &projection.source_columns) {
-            if let Some(at) = source.at {
-                columns[at].1 = Some(source.reader.kind.clone());
-            }
-        }
 
         let mut null_columns = Vec::new();
         if let Some(table) = table.map(|at| &self.tables.read[at]) {
@@ -240,7 +292,12 @@ impl ChangeEmitter {
 
         self.table_maps.insert(
             map.id,
-            TableMapDecoder { event: map.raw_body.to_vec(), table, columns, projection, null_columns },
+            TableMapDecoder {
+                event: map.raw_body.to_vec(),
+                table,
+                null_columns,
+                ..TableMapDecoder::new(&logged, projection)
+            },
         );
         Ok(())
     }
@@ -264,7 +321,13 @@ impl ChangeEmitter {
         self.projection(&Table { layout, ..table.clone() }, catalog)
     }
 
-    pub(super) fn apply_rows_event(&mut self, event: &RowsEvent<'_>, time: i64) -> OperatorResult<()> {
+    /// Counts an event's changes, and emits them unless the caller [has](Self::step_cascades).
+    pub(super) fn apply_rows(
+        &mut self,
+        event: &RowsEvent<'_>,
+        time: i64,
+        is_emitted: bool,
+    ) -> OperatorResult<()> {
         let Some(map) = self.table_maps.get_mut(&event.table) else { return Ok(()) };
         let table = map.table.map(|at| &self.tables.read[at]);
         let table_label =
@@ -289,7 +352,7 @@ impl ChangeEmitter {
 
             no_longer_null
                 .extend(map.null_columns.extract_if(.., |(at, _)| self.value_ranges.get(*at) != Some(&None)));
-            let is_new = self.counter.count_change();
+            let is_new = self.counter.count_change() && !is_emitted;
             let (true, Some(projection), Some(table)) = (is_new, &map.projection, table) else { continue };
             // An update that changes the key is emitted as a delete and an insert.
             let [old, new] = self.row_images.each_ref().map(TextRows::row);
@@ -377,8 +440,18 @@ fn check_tracked_layout(
 }
 
 impl TableMapDecoder {
+    pub(super) fn new(logged: &[LoggedColumn<'_>], projection: Option<Arc<TableProjection>>) -> Self {
+        let mut columns: Vec<_> = logged.iter().map(|column| (column.stored, None)).collect();
+        for source in projection.iter().flat_map(|projection| &projection.source_columns) {
+            if let Some(at) = source.at {
+                columns[at].1 = Some(source.reader.kind.clone());
+            }
+        }
+        Self { event: Vec::new(), table: None, columns, projection, null_columns: Vec::new() }
+    }
+
     /// Consumes one row, and writes the text of its projected columns to `image`.
-    fn decode(
+    pub(super) fn decode(
         &self,
         rest: &mut Reader<'_>,
         image: &mut TextRows,

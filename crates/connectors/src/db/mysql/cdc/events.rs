@@ -1,6 +1,7 @@
 //! Decodes the transaction, statement and row events of the MySQL and MariaDB binlog (version 4).
 
 use super::binlog_position::{Gtid, parse_tag};
+use super::progress::Name;
 use crate::db::mysql::client::Reader;
 
 pub(super) const HEADER_BYTES: usize = 19;
@@ -13,6 +14,8 @@ const HAS_COMMIT_ID: u64 = 2;
 const HAS_XID: u64 = 64 | 128;
 /// The extra flags of MariaDB's GTID event that mark the start or the rollback of a two-phase ALTER TABLE.
 const UNCOMMITTED_ALTER: u64 = 2 | 8;
+/// Flag of a rows event from a session with `foreign_key_checks = 0`.
+const NO_FOREIGN_KEY_CHECKS: u64 = 2;
 
 pub(super) struct Event<'a> {
     /// The event's timestamp, in epoch seconds.
@@ -68,12 +71,27 @@ pub(super) struct TableMap<'a> {
     pub(super) columns: Reader<'a>,
 }
 
+impl TableMap<'_> {
+    pub(super) fn is_of(&self, name: &Name) -> bool {
+        name.table.as_bytes() == self.table && name.database.as_bytes() == self.database
+    }
+}
+
 pub(super) struct RowsEvent<'a> {
     pub(super) table: u64,
     pub(super) has_old: bool,
     pub(super) has_new: bool,
+    /// Whether the changes have cascaded.
+    pub(super) checks_foreign_keys: bool,
     /// The encoded rows. If they are not full row images, `Err` with the server setting that is required.
     pub(super) rows: Result<Reader<'a>, &'static str>,
+}
+
+impl RowsEvent<'_> {
+    pub(super) fn with_rows<'a>(&self, rows: &'a [u8]) -> RowsEvent<'a> {
+        let Self { table, has_old, has_new, checks_foreign_keys, .. } = *self;
+        RowsEvent { table, has_old, has_new, checks_foreign_keys, rows: self.rows.map(|_| Reader(rows)) }
+    }
 }
 
 /// Verifies and strips an event's checksum. Updates `has_checksums` from each file's format description
@@ -243,13 +261,19 @@ fn decode_query(mut body: Reader<'_>) -> Option<Query<'_>> {
 }
 
 fn unreadable_rows<'a>(mut body: Reader<'a>, setting: &'static str) -> Option<Body<'a>> {
-    Some(Body::Rows(RowsEvent { table: body.number(6)?, has_old: true, has_new: true, rows: Err(setting) }))
+    Some(Body::Rows(RowsEvent {
+        table: body.number(6)?,
+        has_old: true,
+        has_new: true,
+        checks_foreign_keys: true,
+        rows: Err(setting),
+    }))
 }
 
 /// Decodes a rows event. `operation` is 0 for inserts, 1 for updates and 2 for deletes.
 fn decode_rows(mut body: Reader<'_>, operation: u8, has_extra: bool) -> Option<RowsEvent<'_>> {
     let table = body.number(6)?;
-    body.take(2)?;
+    let checks_foreign_keys = body.number(2)? & NO_FOREIGN_KEY_CHECKS == 0;
     if has_extra {
         let length = body.number(2)? as usize;
         body.take(length.checked_sub(2)?)?;
@@ -261,5 +285,5 @@ fn decode_rows(mut body: Reader<'_>, operation: u8, has_extra: bool) -> Option<R
         is_full_image &= (0..count).all(|at| present[at / 8] >> (at % 8) & 1 == 1);
     }
     let rows = if is_full_image { Ok(body) } else { Err("binlog_row_image = FULL") };
-    Some(RowsEvent { table, has_old: operation > 0, has_new: operation < 2, rows })
+    Some(RowsEvent { table, has_old: operation > 0, has_new: operation < 2, checks_foreign_keys, rows })
 }

@@ -1,5 +1,6 @@
 //! Streams the binlog, and emits its rows together with the progress.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
@@ -7,13 +8,14 @@ use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_dataflow::{OperatorError, notice};
 
 use super::binlog_position::{Gtids, encode_gtid_set};
+use super::cascades::Cascades;
 use super::changes::Changes;
 use super::emitter::ChangeEmitter;
-use super::failure::ReadResult;
+use super::failure::{ReadFailure, ReadResult};
 use super::progress::{BinlogPosition, Progress};
 use super::reader_progress::ReaderProgress;
 use super::server::{Server, literal};
-use super::setup::{check_variables, prepare_outputs};
+use super::setup::{check_variables, prepare_outputs, warn_of_cascades};
 use super::{MySqlStartupMode, Settings};
 use crate::db::cdc::{ChangeSender, DivergenceMode, RESNAPSHOT};
 use crate::db::mysql::client::{Address, Connection};
@@ -35,6 +37,10 @@ pub(super) struct Session<'a> {
     pub(super) stream: Option<Connection>,
     pub(super) emitted: &'a mut ReaderProgress,
     pub(super) sender: &'a ChangeSender<ReaderProgress>,
+    /// Whether the cascade graph of some output may lack nodes.
+    pub(super) needs_discovery: bool,
+    /// Whether a cascade graph has definitions that await their confirmation.
+    pub(super) has_new_definitions: bool,
     sent_at: Instant,
 }
 
@@ -121,6 +127,17 @@ impl<'a> Session<'a> {
             })?;
             let mut emitter = ChangeEmitter::new(&settings.spec, zone, progress);
             emitter.is_restored = emitted.outputs[output].progress.has_started();
+            if let Some(store) = sender.stores.get(output) {
+                let cascades =
+                    emitter.cascades.insert(Cascades::new(Arc::clone(&progress.cascades), store.clone()));
+                cascades.resume(&settings.spec, &progress.tables).map_err(ReadFailure::of_output(output))?;
+            }
+
+            let has_cascades =
+                server.logs_cascades() || (settings.derives_cascades && emitter.cascades.is_some());
+            if has_log && !has_cascades && !emitter.is_restored {
+                warn_of_cascades(&progress.tables, &mut server)?;
+            }
             emitters.push(emitter);
         }
         let changes = Changes::new(emitters, &progress, sender.memory.clone())?;
@@ -129,12 +146,28 @@ impl<'a> Session<'a> {
 
         let stream = has_log.then(|| open(address, &changes.log.at)).transpose();
         let stream = stream.map_err(|failure| server.operation_error("cannot read the binlog", failure))?;
-        Ok(Self { outputs, server, changes, stream, emitted, sender, sent_at: Instant::now() })
+        Ok(Self {
+            outputs,
+            server,
+            changes,
+            stream,
+            emitted,
+            sender,
+            needs_discovery: true,
+            has_new_definitions: false,
+            sent_at: Instant::now(),
+        })
     }
 
     pub(super) fn run(&mut self) -> ReadResult<()> {
+        self.route_ancestors();
+        self.run_cascades()?;
+        self.discover_cascades()?;
         self.read_tables()?;
         while self.stream.is_some() {
+            while self.has_new_definitions {
+                self.read_tables()?;
+            }
             self.server.disconnect();
             self.read_event()?;
             let is_idle = self.stream.as_ref().is_some_and(|stream| !stream.has_more());
@@ -184,14 +217,23 @@ impl<'a> Session<'a> {
             let events = self.find_prepared(&xid, &commit)?;
             self.changes.log.resolve_commit(events);
         }
-        // A statement may suspend an output, which must not lose the rows before it.
-        if self.changes.log.has_pending_statements() && !self.changes.fill.is_empty() {
-            self.send()?;
+        if self.changes.log.has_pending_statements() {
+            self.expect_statements();
+            // A statement may suspend an output, which must not lose the rows before it.
+            if !self.changes.fill.is_empty() {
+                self.send()?;
+            }
         }
+
+        let transactions_before = self.changes.log.count;
         while self.changes.step(&mut self.server)? {
+            self.run_cascades()?;
             if self.changes.fill.is_full() {
                 self.send()?;
             }
+        }
+        if self.needs_discovery && self.changes.log.count > transactions_before {
+            self.discover_cascades()?;
         }
 
         // Send as soon as a partly emitted transaction ends, because a checkpoint may be waiting for that.
@@ -216,6 +258,7 @@ impl<'a> Session<'a> {
             self.sender.set_commit_time(time);
         }
         self.sent_at = Instant::now();
-        if self.sender.send(batches, self.emitted) { Ok(()) } else { Err(reader_closed_error().into()) }
+        let is_sent = self.sender.send_with_writes(batches, self.changes.stage_writes(), self.emitted);
+        if is_sent { Ok(()) } else { Err(reader_closed_error().into()) }
     }
 }

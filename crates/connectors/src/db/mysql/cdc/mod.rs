@@ -13,20 +13,32 @@
 //!   columns that DDL defines; `tokenizer`: the SQL tokenizer; `added_columns`: columns that a job starts to
 //!   read
 //! - `binlog_values`, `packed`, `json`: decode binlog values into text; `projection`: converts that to batches
+//! - `cascades`: derives the changes of `foreign_keys`, from the tables in `cascade_graph` and their rows in
+//!   `cascade_index`, compared by `collations`; `cascade_events`, `cascade_scan` and `cascade_ddl` feed it, and
+//!   `cascade_session` drives it
 //! - `offline`: decodes a binlog without a server
 
 mod added_columns;
 mod binlog_position;
 mod binlog_values;
+mod cascade_ddl;
+mod cascade_events;
+mod cascade_graph;
+mod cascade_index;
+mod cascade_scan;
+mod cascade_session;
+mod cascades;
 mod change_counter;
 mod changes;
 mod chunk_reader;
 mod chunks;
+mod collations;
 mod compression;
 mod emitter;
 mod events;
 mod failure;
 mod follow;
+mod foreign_keys;
 mod inference;
 mod json;
 mod layout;
@@ -105,6 +117,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         "jdbc.properties.*",
         "scan.incremental.snapshot.*",
         options::IDENTICAL_COPIES,
+        options::CASCADES,
     ];
     capabilities.rereading = Some(Rereading { is_possible: is_rereadable, ..Rereading::ALWAYS });
     capabilities.replays_changes = true;
@@ -147,6 +160,7 @@ struct Settings {
     chunk_rows: usize,
     /// Whether a restored job also captures tables that newly match the patterns.
     adds_tables: bool,
+    derives_cascades: bool,
     /// Maximum number of retries after a lost connection.
     retries: u32,
 }
@@ -197,10 +211,14 @@ fn parse_settings(
         options.warn_ignored(&format!("jdbc.properties.{name}"));
     }
 
+    let startup_mode = startup_mode(options)?;
+    let derives_cascades =
+        options.bool(options::CASCADES, has_kinds && startup_mode == MySqlStartupMode::Initial)?;
     let settings = Settings {
         address,
         names: format!("{}.{}", options.required("database-name")?, options.required("table-name")?),
-        startup_mode: startup_mode(options)?,
+        startup_mode,
+        derives_cascades,
         spec: BinlogCaptureSpec {
             pattern: table_pattern(options)?,
             projection: Arc::new(projection),

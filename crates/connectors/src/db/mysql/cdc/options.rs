@@ -11,6 +11,9 @@ pub(super) const IDENTICAL_COPIES: &str = "scan.table-swap.identical-copies";
 /// The default of [`IDENTICAL_COPIES`]: the names of the shadow tables of gh-ost and pt-online-schema-change.
 pub(super) const ONLINE_SCHEMA_CHANGE_COPIES: &str = "_.+_(gho|new)";
 
+/// The option that derives the changes of cascading foreign keys.
+pub(super) const CASCADES: &str = "scan.cascades.enabled";
+
 pub(super) const OPTIONS: &[OptionSpec] = &[
     text("hostname", "required", ""),
     text("port", "3306", ""),
@@ -69,6 +72,11 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         &["fail", "warn", "suspend"],
         "the response to [DDL that adds or removes rows](#schema-changes), and to a newly read column that \
          already has values",
+    ),
+    flag(
+        CASCADES,
+        "`true` with `initial`, unless append-only",
+        "captures [foreign key cascades](#foreign-key-cascades)",
     ),
     SNAPSHOT_ID,
     APPEND_ONLY,

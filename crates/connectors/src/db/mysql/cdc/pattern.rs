@@ -1,9 +1,11 @@
 //! Matches table names against the options of the SQL tables.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use regex::{Regex, RegexBuilder};
+
+use super::progress::Name;
 
 /// Maximum number of table names whose outputs are cached.
 const MAX_CACHED_NAMES: usize = 1 << 16;
@@ -60,6 +62,8 @@ impl Pattern {
 #[derive(Clone)]
 pub(super) struct TableRouter {
     patterns: Arc<[Pattern]>,
+    /// The outputs that need a table's changes because they cascade.
+    ancestors: BTreeMap<Name, BTreeSet<usize>>,
     /// The outputs by database and table name, which a zero byte separates.
     cache: HashMap<Vec<u8>, Arc<[usize]>>,
     key: Vec<u8>,
@@ -67,7 +71,22 @@ pub(super) struct TableRouter {
 
 impl TableRouter {
     pub(super) fn new(patterns: impl IntoIterator<Item = Pattern>) -> Self {
-        Self { patterns: patterns.into_iter().collect(), cache: HashMap::new(), key: Vec::new() }
+        Self {
+            patterns: patterns.into_iter().collect(),
+            ancestors: BTreeMap::new(),
+            cache: HashMap::new(),
+            key: Vec::new(),
+        }
+    }
+
+    /// Returns whether the ancestors have changed.
+    pub(super) fn set_ancestors(&mut self, ancestors: BTreeMap<Name, BTreeSet<usize>>) -> bool {
+        if self.ancestors == ancestors {
+            return false;
+        }
+        self.ancestors = ancestors;
+        self.cache.clear();
+        true
     }
 
     pub(super) fn outputs(&mut self, database: &[u8], table: &[u8]) -> Arc<[usize]> {
@@ -80,7 +99,12 @@ impl TableRouter {
         }
 
         let [database, table] = [database, table].map(String::from_utf8_lossy);
-        let is_match = |output: &usize| self.patterns[*output].matches_table(&database, &table);
+        let descendants =
+            self.ancestors.get(&Name { database: database.to_string(), table: table.to_string() });
+        let is_match = |output: &usize| {
+            self.patterns[*output].matches_table(&database, &table)
+                || descendants.is_some_and(|all| all.contains(output))
+        };
         let outputs: Arc<[usize]> = (0..self.patterns.len()).filter(is_match).collect();
         if self.cache.len() >= MAX_CACHED_NAMES {
             self.cache.clear();

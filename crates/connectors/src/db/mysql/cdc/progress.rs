@@ -10,6 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::binlog_position::{Gtid, Gtids, Offset};
+use super::cascade_graph::CascadeGraph;
 use super::layout::TableLayout;
 use crate::db::cdc::shared;
 
@@ -44,6 +45,8 @@ pub(super) struct Progress {
     pub(super) interrupted: Vec<(Option<Gtid>, u64)>,
     #[serde(with = "shared")]
     pub(super) tables: Arc<Tables>,
+    #[serde(default, with = "shared", skip_serializing_if = "CascadeGraph::is_unused")]
+    pub(super) cascades: Arc<CascadeGraph>,
 }
 
 impl Progress {
@@ -139,6 +142,19 @@ pub(super) struct Tables {
 }
 
 impl Tables {
+    /// The index of a captured table.
+    pub(super) fn position(&self, name: &Name) -> Option<usize> {
+        self.read.iter().position(|table| table.name == *name)
+    }
+
+    pub(super) fn has_emitted(&self) -> bool {
+        self.read.iter().any(|table| table.read != SnapshotProgress::Nothing)
+    }
+
+    pub(super) fn has_partial_snapshot(&self) -> bool {
+        self.read.iter().any(|table| !matches!(table.read, SnapshotProgress::Nothing | SnapshotProgress::All))
+    }
+
     /// The table whose snapshot is in progress, or else the first one that has not been started.
     pub(super) fn next_unread(&self) -> Option<usize> {
         let in_progress =

@@ -33,6 +33,8 @@ pub(super) struct TableProjection {
     /// The index in `source_columns` at which the snapshot's order key starts.
     pub(super) order_key_start: usize,
     pub(super) order: Vec<KeyColumn>,
+    /// If there are any, a query returns only the rows that meet one of these SQL conditions.
+    pub(super) conditions: Vec<String>,
 }
 
 impl TableProjection {
@@ -58,7 +60,14 @@ impl TableProjection {
 
         let key_start = fields.len();
         let order_key_start = fields.len() + key.len();
-        Ok(Self { name: table.name.clone(), source_columns, key_start, order_key_start, order })
+        Ok(Self {
+            name: table.name.clone(),
+            source_columns,
+            key_start,
+            order_key_start,
+            order,
+            conditions: Vec::new(),
+        })
     }
 
     /// Converts a row and appends it to `builder`. `time` is in milliseconds since the epoch.
@@ -124,12 +133,21 @@ impl TableProjection {
             });
             condition.unwrap_or_else(|| "TRUE".to_owned())
         };
+        let filter =
+            if self.conditions.is_empty() { "TRUE".to_owned() } else { self.conditions.join(" OR ") };
         format!(
-            "{query} WHERE {} AND {} ORDER BY {}",
+            "{query} WHERE {} AND {} AND ({filter}) ORDER BY {}",
             compare(after, ">", ">"),
             compare(end, "<", "<="),
             names.join(", ")
         )
+    }
+
+    /// The SQL condition that one column of the snapshot's key has this value.
+    pub(super) fn key_equals(&self, part: usize, text: &[u8]) -> String {
+        let KeyColumn { name, collation } = &self.order[part];
+        let value = self.source_columns[self.order_key_start + part].literal(text, collation.as_deref());
+        format!("{} = {value}", quoted(name))
     }
 
     /// A row's values of the key that orders the snapshot.

@@ -25,6 +25,7 @@ impl ChangeLogReader for BinlogReader {
     type Progress = ReaderProgress;
 
     const NAME: &str = "mysql-cdc";
+    const STORES_ROWS: bool = true;
 
     fn parse(
         table: &TableDescriptor,

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::binlog_position::Offset;
-use super::layout::TableLayout;
+use super::foreign_keys::{ForeignKey, parse_foreign_keys};
+use super::layout::{TableLayout, is_same_column_name};
 use super::progress::{KeyColumn, Name};
 use super::projection::ProjectedColumn;
 use super::statements::Catalog;
-use super::tokenizer::{Syntax, TokenCursor, tokenize};
+use super::tokenizer::{Syntax, Token, TokenCursor, tokenize};
 use super::window::KeyComparator;
 use crate::db::mysql::client::{Address, Connection, Value};
 use crate::db::mysql::values::{Charset, CodeTable};
@@ -19,15 +20,27 @@ use crate::db::{DatabaseError, TargetServerType};
 
 /// The SQLSTATE for a table that does not exist.
 const NO_SUCH_TABLE: &str = "42S02";
+/// The SQLSTATE for a missing privilege.
+const ACCESS_DENIED: &str = "42000";
 /// Approximate maximum size of a query that compares keys.
 const MAX_QUERY_BYTES: usize = 256 << 10;
 
 const VARIABLES: &str = "'binlog_format', 'binlog_row_image', 'binlog_row_value_options', 'gtid_mode', 'log_bin', \
     'log_slave_updates', 'log_replica_updates', 'lower_case_table_names', 'read_only', 'server_id', 'server_uuid', \
-    'version'";
+    'version', 'innodb_native_foreign_keys'";
 /// The server variable that makes SHOW CREATE TABLE include MySQL's generated invisible primary key, which
 /// the binlog always has.
 const SHOW_GENERATED_KEY: &str = "show_gipk_in_create_table_and_information_schema";
+
+/// A table's columns and cascading keys. It is empty for a table that does not exist.
+#[derive(Default)]
+pub(super) struct TableDefinition {
+    pub(super) layout: TableLayout,
+    pub(super) foreign_keys: Vec<ForeignKey>,
+    /// The [key](Server::query_key_columns) of a table with cascading keys.
+    pub(super) key: Vec<KeyColumn>,
+    pub(super) has_primary_key: bool,
+}
 
 pub(super) struct Server {
     address: Address,
@@ -240,8 +253,57 @@ impl Server {
         Ok(in_flight <= later)
     }
 
+    /// Whether the binlog has the changes of cascading keys, because the SQL layer makes them instead of InnoDB.
+    pub(super) fn logs_cascades(&self) -> bool {
+        self.variable("innodb_native_foreign_keys") == "OFF"
+    }
+
+    pub(super) fn may_read(&mut self, name: &Name) -> OperatorResult<bool> {
+        match self.try_query_rows::<0>(&format!("SHOW CREATE TABLE {}", name.quoted())) {
+            Err(failure) if failure.is(ACCESS_DENIED) && !failure.is_transient => Ok(false),
+            Err(failure) if !failure.is(NO_SUCH_TABLE) => {
+                Err(self.operation_error(&format!("cannot inspect table {name}"), failure))
+            }
+            _ => Ok(true),
+        }
+    }
+
+    pub(super) fn current_definition(&mut self, name: &Name) -> OperatorResult<TableDefinition> {
+        let Some(tokens) = self.show_create_table(name)? else { return Ok(TableDefinition::default()) };
+        let clauses =
+            TokenCursor(&tokens).take_parenthesized().map(TokenCursor::split_at_commas).unwrap_or_default();
+        let mut definition = TableDefinition {
+            layout: self.parse_layout(name, &tokens)?,
+            foreign_keys: parse_foreign_keys(&clauses, &name.database),
+            key: Vec::new(),
+            has_primary_key: TokenCursor(&tokens).after("PRIMARY KEY").is_some(),
+        };
+        if definition.foreign_keys.is_empty() {
+            return Ok(definition);
+        }
+
+        definition.key = self.query_key_columns(name)?;
+        let query = format!("SHOW FULL COLUMNS FROM {}", name.quoted());
+        for [column, data_type, collation] in
+            self.query_rows(&format!("cannot inspect table {name}"), &query)?
+        {
+            let parts = definition.foreign_keys.iter_mut().flat_map(|key| &mut key.columns);
+            let is_text =
+                !collation.is_empty() && !data_type.starts_with("enum") && !data_type.starts_with("set");
+            for part in parts.filter(|part| is_same_column_name(&part.name, &column)) {
+                part.collation = is_text.then(|| collation.clone());
+            }
+        }
+        Ok(definition)
+    }
+
     /// A table's current layout, or `None` if it does not exist.
     pub(super) fn current_layout(&mut self, name: &Name) -> OperatorResult<Option<TableLayout>> {
+        self.show_create_table(name)?.map(|tokens| self.parse_layout(name, &tokens)).transpose()
+    }
+
+    /// The tokens of a table's definition after its name, or `None` if it does not exist.
+    fn show_create_table(&mut self, name: &Name) -> OperatorResult<Option<Vec<Token>>> {
         // Query the table first, to wait for an ALTER TABLE that is already in the binlog but has not
         // finished.
         let probe = self.try_query_rows::<0>(&format!("SELECT 1 FROM {} LIMIT 0", name.quoted()));
@@ -256,10 +318,14 @@ impl Server {
         let tokens = tokenize(&text, Syntax { sql_mode: 0, is_mariadb: self.is_mariadb() }, usize::MAX);
         let mut words = TokenCursor(&tokens);
         while { words }.take_parenthesized().is_none() && words.skip() {}
-        let layout = TableLayout::parse_create_table(words);
+        Ok(Some(words.0.to_vec()))
+    }
+
+    fn parse_layout(&mut self, name: &Name, tokens: &[Token]) -> OperatorResult<TableLayout> {
+        let layout = TableLayout::parse_create_table(TokenCursor(tokens));
         let layout =
             layout.ok_or_else(|| self.fatal_error(format!("cannot parse the definition of table {name}")))?;
-        layout.with_resolved_charsets(|| self.charset_of_database(&name.database)).map(Some)
+        layout.with_resolved_charsets(|| self.charset_of_database(&name.database))
     }
 
     /// A table's primary key, or else a unique key of NOT NULL columns. Empty if it has neither.

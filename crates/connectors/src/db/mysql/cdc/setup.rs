@@ -12,6 +12,7 @@ use streamkeeper_types::zone::Zone;
 use super::binlog_position::{Gtid, Gtids, Offset};
 use super::failure::{ReadResult, for_each_output};
 use super::layout::Kind;
+use super::options::CASCADES;
 use super::progress::{AssumedLayout, BinlogPosition, Name, Progress, SnapshotProgress, Table, Tables};
 use super::projection::TableProjection;
 use super::server::{Server, literal};
@@ -313,7 +314,7 @@ pub(super) fn end_position(server: &mut Server) -> OperatorResult<BinlogPosition
     Ok(BinlogPosition { offset: server.binlog_end()?, gtids, ..BinlogPosition::default() })
 }
 
-/// Checks for settings and foreign keys that keep changes to these tables out of the binlog.
+/// Checks for settings that keep changes to these tables out of the binlog.
 fn check_logged(tables: &BTreeSet<&Name>, server: &mut Server) -> OperatorResult<()> {
     let (_, included_databases, excluded_databases) = server.binlog_status()?;
     for name in tables {
@@ -338,15 +339,17 @@ fn check_logged(tables: &BTreeSet<&Name>, server: &mut Server) -> OperatorResult
          start it with --log-slave-updates",
         ));
     }
+    Ok(())
+}
 
-    let query = "SELECT CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME FROM information_schema.REFERENTIAL_CONSTRAINTS \
-                 WHERE DELETE_RULE IN ('CASCADE', 'SET NULL') OR UPDATE_RULE IN ('CASCADE', 'SET NULL')";
-    for [database, table, key] in server.query_rows("cannot list foreign keys", query)? {
-        let name = Name { database, table };
-        if tables.contains(&name) {
+/// Warns of the cascading keys of an output that does not derive their changes.
+pub(super) fn warn_of_cascades(tables: &Tables, server: &mut Server) -> OperatorResult<()> {
+    for Table { name, .. } in &tables.read {
+        for key in server.current_definition(name)?.foreign_keys {
             notice::warn(format_args!(
-                "cascading deletes and updates by foreign key {key} in table {name} are not in the \
-                 binlog, so as in Flink they are not captured"
+                "cascading deletes and updates by foreign key {} in table {name} are not in the binlog, so as in \
+                 Flink they are not captured. A new job with '{CASCADES}' = 'true' derives them",
+                key.name
             ));
         }
     }

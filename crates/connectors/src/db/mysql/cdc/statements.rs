@@ -45,6 +45,20 @@ pub(super) struct Statement<'a> {
     pub(super) at: Offset,
 }
 
+/// What a statement does to a table, captured or not.
+pub(super) enum TableChange {
+    /// The table is created or dropped, or gains or loses rows.
+    Replaced(Name),
+    CreatedIfAbsent(Name),
+    /// The table no longer has this name.
+    Renamed(Name),
+    /// ALTER TABLE, with its clauses.
+    Altered(Name, Vec<Token>),
+    DatabaseDropped(String),
+    /// DML that is logged as a statement, with its first tokens.
+    RowsOmitted(Vec<Token>),
+}
+
 /// Applies one statement to the tracked tables.
 pub(super) struct DdlApplier<'a> {
     pub(super) statement: &'a Statement<'a>,
@@ -57,6 +71,7 @@ pub(super) struct DdlApplier<'a> {
     pub(super) columns: &'a [Field],
     /// The captured tables that the statement affected.
     pub(super) affected_tables: Vec<Name>,
+    pub(super) changes: Vec<TableChange>,
 }
 
 impl DdlApplier<'_> {
@@ -64,6 +79,7 @@ impl DdlApplier<'_> {
         let Statement { text, syntax, .. } = *self.statement;
         let head = tokenize(text, syntax, MAX_HEAD_TOKENS);
         if TokenCursor(&head).take_any(&["INSERT", "REPLACE", "UPDATE", "DELETE", "LOAD"]) {
+            self.changes.push(TableChange::RowsOmitted(head.clone()));
             return self.report_statement_based_dml(&head);
         }
 
@@ -101,11 +117,16 @@ impl DdlApplier<'_> {
             let names: Vec<Name> =
                 words.split_at_commas().iter_mut().filter_map(|name| self.parse_table_name(name)).collect();
             self.drop_tables(|name| names.contains(name))?;
+            self.changes.extend(names.into_iter().map(TableChange::Replaced));
+        } else if { words }.take("DROP INDEX") {
+            let name = words.after("ON").and_then(|mut rest| self.parse_table_name(&mut rest));
+            self.changes.extend(name.map(|name| TableChange::Altered(name, words.0.to_vec())));
         } else if words.take_any(&["DROP DATABASE", "DROP SCHEMA"]) {
             words.take("IF EXISTS");
             self.drop_database(words)?;
         } else if words.take_any(&["TRUNCATE TABLE", "TRUNCATE"]) {
             let name = self.parse_table_name(&mut words);
+            self.changes.extend(name.clone().map(TableChange::Replaced));
             if let Some(name) = name.filter(|name| self.find_captured_table(name).is_some()) {
                 self.report_unretracted(&name, "truncated")?;
                 self.affected_tables.push(name);
@@ -154,7 +175,7 @@ impl DdlApplier<'_> {
     }
 
     fn find_captured_table(&self, name: &Name) -> Option<usize> {
-        self.tables.read.iter().position(|table| table.name == *name)
+        self.tables.position(name)
     }
 
     /// Whether the table's layout is from a later position, so that it already reflects this statement.
@@ -238,6 +259,7 @@ impl DdlApplier<'_> {
     fn drop_database(&mut self, mut words: TokenCursor<'_>) -> OperatorResult<()> {
         let Some(database) = words.name().map(|name| self.fold_case(name)) else { return Ok(()) };
         Arc::make_mut(self.tables).database_charsets.remove(&database);
+        self.changes.push(TableChange::DatabaseDropped(database.clone()));
         self.drop_tables(|name| name.database == database)
     }
 
@@ -278,8 +300,11 @@ impl DdlApplier<'_> {
             && self.find_captured_table(&name).is_none()
             && !self.tables.uncaptured.contains(&name);
         if may_exist && !is_known_absent {
+            self.changes.push(TableChange::CreatedIfAbsent(name));
             return Ok(());
         }
+        self.changes.push(TableChange::Replaced(name.clone()));
+
         let mut inner = { words }.take_parenthesized().unwrap_or(words);
         let layout = match inner.take("LIKE") {
             true => self.parse_table_name(&mut inner).and_then(|like_table| self.layout(&like_table)),
@@ -299,6 +324,7 @@ impl DdlApplier<'_> {
             words.skip();
         }
         words.take("NOWAIT");
+        self.changes.push(TableChange::Altered(name.clone(), words.0.to_vec()));
         let clauses = words.split_at_commas();
         self.report_moved_rows(&name, &clauses, may_delete_rows)?;
         if let Some(at) = self.find_captured_table(&name) {
@@ -351,6 +377,7 @@ impl DdlApplier<'_> {
         });
         let altered = (moving.is_some() || may_delete_rows).then(|| name.clone());
         for name in altered.into_iter().chain(partner) {
+            self.changes.push(TableChange::Replaced(name.clone()));
             if self.pattern.matches_table(&name.database, &name.table) {
                 self.divergence.report(format_args!(
                     "ALTER TABLE may have added or removed rows of table {name}: as in Flink they are not \
@@ -419,6 +446,7 @@ impl DdlApplier<'_> {
     fn rename_tables(&mut self, pairs: Vec<(Name, Name)>) -> OperatorResult<()> {
         let mut renamed_away: Vec<Table> = Vec::new();
         for (from, to) in pairs {
+            self.changes.extend([TableChange::Renamed(from.clone()), TableChange::Replaced(to.clone())]);
             let layout = self.layout(&from);
             let moved = self.remove_table(&from)?;
             let original =
@@ -546,6 +574,7 @@ pub(super) mod tests {
                 divergence,
                 columns: &[Field::new("a", streamkeeper_types::schema::DataType::string())],
                 affected_tables: Vec::new(),
+                changes: Vec::new(),
             }
             .apply()?;
         }

@@ -115,6 +115,14 @@ impl<'a> TokenCursor<'a> {
         choices.iter().any(|keywords| self.take(keywords))
     }
 
+    /// The tokens after the first occurrence of these keywords.
+    pub(super) fn after(mut self, keywords: &str) -> Option<Self> {
+        while !self.take(keywords) {
+            self.0.split_off_first()?;
+        }
+        Some(self)
+    }
+
     pub(super) fn take_symbol(&mut self, symbol: char) -> bool {
         let is_next = self.0.first() == Some(&Token::Symbol(symbol));
         self.0 = &self.0[usize::from(is_next)..];

@@ -28,7 +28,9 @@ pub(super) struct Transactions {
     pub(super) at: BinlogPosition,
     /// The number of transactions that have ended.
     pub(super) count: u64,
-    router: TableRouter,
+    /// Whether any table has had an update or delete since the caller has reset this.
+    pub(super) has_seen_old_rows: bool,
+    pub(super) router: TableRouter,
     memory: Arc<StateMemory>,
     has_checksums: bool,
     open_transaction: Option<OpenTransaction>,
@@ -85,7 +87,16 @@ fn malformed_event_error(after: &Offset, reason: impl std::fmt::Display) -> Oper
 impl Transactions {
     pub(super) fn new(at: BinlogPosition, router: TableRouter, memory: Arc<StateMemory>) -> Self {
         let spool = Spool::new(memory.clone());
-        Self { at, count: 0, router, memory, has_checksums: false, open_transaction: None, spool }
+        Self {
+            at,
+            count: 0,
+            has_seen_old_rows: false,
+            router,
+            memory,
+            has_checksums: false,
+            open_transaction: None,
+            spool,
+        }
     }
 
     /// Processes the server's next event. [`Transactions::next`] must have nothing left to yield.
@@ -109,6 +120,7 @@ impl Transactions {
     }
 
     fn apply(&mut self, Event { time, end, body }: Event<'_>, bytes: &[u8]) -> OperatorResult<()> {
+        self.has_seen_old_rows |= matches!(&body, Body::Rows(rows) if rows.has_old);
         match body {
             Body::Rotate(file, offset) => {
                 self.discard();

@@ -1,0 +1,238 @@
+//! The checkpointed description of the tables through which cascades reach one output.
+//!
+//! A *leaf* is a captured table with cascading keys. A *link* is a list of referenced columns of any table, captured
+//! or not. Nodes with foreign keys have their rows in the [index](super::cascade_index). A table that refers to
+//! itself is both: its link is complete before its leaf emits a row, so no cascade passes through an unread row.
+//!
+//! Invariant: unless a table is assumed, its nodes describe it at the output's binlog position.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::{OperatorResult, notice};
+
+use super::foreign_keys::{ForeignKey, Rule};
+use super::layout::TableLayout;
+use super::progress::{KeyColumn, Name, SnapshotProgress, Tables};
+use super::server::{Server, TableDefinition};
+use crate::db::cdc::shared;
+
+pub(super) type NodeId = u16;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CascadeGraph {
+    /// Parents precede their children, except in a cycle.
+    pub(super) nodes: Vec<Node>,
+    /// The captured tables whose foreign keys are known.
+    pub(super) inspected: BTreeSet<Name>,
+    /// The tables whose definition was queried at a binlog position that the reader may not have reached.
+    pub(super) assumed: BTreeSet<Name>,
+    last_id: NodeId,
+    /// The stack of the unfinished cascades of the last counted change.
+    pub(super) actions: Vec<Action>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Node {
+    pub(super) id: NodeId,
+    pub(super) table: Name,
+    /// Empty if the table does not exist.
+    #[serde(with = "shared")]
+    pub(super) layout: Arc<TableLayout>,
+    /// The referenced columns of a link. Empty for a leaf.
+    pub(super) referenced: Vec<String>,
+    /// The columns of a stored row, in lower case, starting with `referenced`. Columns are only appended, and one
+    /// that is no longer needed has an empty name.
+    pub(super) columns: Vec<String>,
+    /// The key that identifies a row. Without one, equal rows are counted.
+    pub(super) key: Vec<KeyColumn>,
+    pub(super) has_primary_key: bool,
+    pub(super) foreign_keys: Vec<ForeignKey>,
+    pub(super) scan: ScanProgress,
+    /// Whether rows that depend on the node were emitted before it existed. They miss cascades until it is complete.
+    pub(super) is_late: bool,
+}
+
+/// How much of a node's table is in the index.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ScanProgress {
+    Waiting,
+    Reading(ScanPass),
+    Complete,
+}
+
+/// One pass over a table in key order. A cascade can move an unread row to a key that was already passed, so
+/// further passes read the rows with such keys.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ScanPass {
+    pub(super) last_key: Vec<Vec<u8>>,
+    /// SQL conditions, of which a row must meet one. Empty in the first pass.
+    pub(super) conditions: BTreeSet<String>,
+    pub(super) next_conditions: BTreeSet<String>,
+}
+
+/// The effect of one parent row's change on the rows that refer to it by one foreign key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Action {
+    pub(super) node: NodeId,
+    /// The index of the foreign key in the node.
+    pub(super) foreign_key: usize,
+    /// The parent's old key, [folded](super::cascade_index::RowIndex::reference).
+    pub(super) reference: Vec<u8>,
+    /// The new values, by index in the node's columns. Empty if the rows are deleted.
+    pub(super) assignments: Vec<(usize, Option<Vec<u8>>)>,
+    /// Where the search for rows continues.
+    pub(super) cursor: Vec<u8>,
+    pub(super) time: i64,
+}
+
+impl Node {
+    pub(super) fn is_leaf(&self) -> bool {
+        self.referenced.is_empty()
+    }
+
+    pub(super) fn is_indexed(&self) -> bool {
+        self.is_leaf() || !self.foreign_keys.is_empty()
+    }
+
+    pub(super) fn is_parent_of(&self, key: &ForeignKey) -> bool {
+        self.table == key.parent && self.referenced == key.referenced
+    }
+
+    /// Whether the node's scan is its table's snapshot. A row has then been emitted exactly if it is in the index.
+    pub(super) fn is_taking_snapshot(&self) -> bool {
+        self.is_leaf() && !self.is_late && matches!(self.scan, ScanProgress::Reading(_))
+    }
+
+    /// The columns by which rows are found.
+    pub(super) fn key_columns(&self) -> Vec<String> {
+        let keys = self.key.iter().chain(self.foreign_keys.iter().flat_map(|key| &key.columns));
+        self.referenced.iter().cloned().chain(keys.map(|column| column.name.to_lowercase())).collect()
+    }
+
+    /// Stores the key columns from now on, and in a leaf those that the output reads.
+    pub(super) fn select_columns(&mut self, output_columns: &[String]) {
+        let mut needed = self.key_columns();
+        if self.is_leaf() {
+            needed.extend_from_slice(output_columns);
+        }
+
+        if !self.key.is_empty() {
+            self.columns.iter_mut().filter(|name| !needed.contains(name)).for_each(String::clear);
+        }
+        for name in needed {
+            if !self.columns.contains(&name) {
+                self.columns.push(name);
+            }
+        }
+    }
+}
+
+impl CascadeGraph {
+    pub(super) fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    fn position(&self, id: NodeId) -> usize {
+        self.nodes.iter().position(|node| node.id == id).expect("no id outlives its node")
+    }
+
+    pub(super) fn node(&self, id: NodeId) -> &Node {
+        &self.nodes[self.position(id)]
+    }
+
+    pub(super) fn node_mut(&mut self, id: NodeId) -> &mut Node {
+        let position = self.position(id);
+        &mut self.nodes[position]
+    }
+
+    /// Adds the missing nodes, from the server's current definitions.
+    pub(super) fn discover(&mut self, tables: &Tables, server: &mut Server) -> OperatorResult<()> {
+        for table in &tables.read {
+            if self.inspected.insert(table.name.clone()) {
+                self.assumed.insert(table.name.clone());
+                let definition = server.current_definition(&table.name)?;
+                if !definition.foreign_keys.is_empty() {
+                    let is_late = table.read != SnapshotProgress::Nothing;
+                    self.add_node(table.name.clone(), Vec::new(), definition, is_late);
+                }
+            }
+        }
+
+        while let Some(key) = self.key_without_parent().cloned() {
+            if !server.may_read(&key.parent)? {
+                notice::warn(format_args!(
+                    "cascades from table {} by foreign key {} are not captured, because the user may not read that \
+                     table: grant SELECT on it, and run the job with --resnapshot",
+                    key.parent, key.name
+                ));
+                self.nodes
+                    .iter_mut()
+                    .for_each(|node| node.foreign_keys.retain(|other| other.parent != key.parent));
+                continue;
+            }
+
+            let mut definition = server.current_definition(&key.parent)?;
+            definition.foreign_keys.retain(|inner| {
+                inner.on_delete == Some(Rule::Cascade)
+                    || inner.columns.iter().any(|column| key.referenced.contains(&column.name))
+            });
+            self.assumed.insert(key.parent.clone());
+            self.add_node(key.parent, key.referenced, definition, tables.has_emitted());
+        }
+        Ok(())
+    }
+
+    fn key_without_parent(&self) -> Option<&ForeignKey> {
+        let mut keys = self.nodes.iter().flat_map(|node| &node.foreign_keys);
+        keys.find(|key| !self.nodes.iter().any(|node| node.is_parent_of(key)))
+    }
+
+    fn add_node(&mut self, table: Name, referenced: Vec<String>, definition: TableDefinition, is_late: bool) {
+        self.last_id = self.last_id.wrapping_add(1);
+        while self.nodes.iter().any(|node| node.id == self.last_id) {
+            self.last_id = self.last_id.wrapping_add(1);
+        }
+
+        let TableDefinition { layout, key, has_primary_key, foreign_keys } = definition;
+        self.nodes.push(Node {
+            id: self.last_id,
+            table,
+            layout: Arc::new(layout),
+            referenced,
+            columns: Vec::new(),
+            key,
+            has_primary_key,
+            foreign_keys,
+            scan: ScanProgress::Waiting,
+            is_late,
+        });
+    }
+
+    /// Puts parents before their children, and removes the nodes that no captured table needs. Returns their ids.
+    pub(super) fn sort_and_prune(&mut self, tables: &Tables) -> Vec<NodeId> {
+        self.inspected.retain(|name| tables.position(name).is_some());
+        let is_needed_leaf = |node: &Node| {
+            let has_work = !node.foreign_keys.is_empty() || node.is_taking_snapshot();
+            node.is_leaf() && has_work && self.inspected.contains(&node.table)
+        };
+
+        let mut unvisited = std::mem::take(&mut self.nodes);
+        while let Some(leaf) = unvisited.iter().position(is_needed_leaf) {
+            visit(leaf, &mut unvisited, &mut self.nodes);
+        }
+        unvisited.iter().map(|node| node.id).collect()
+    }
+}
+
+/// Moves a node to `sorted`, after its ancestors.
+fn visit(position: usize, unvisited: &mut Vec<Node>, sorted: &mut Vec<Node>) {
+    let node = unvisited.remove(position);
+    for key in &node.foreign_keys {
+        if let Some(parent) = unvisited.iter().position(|other| other.is_parent_of(key)) {
+            visit(parent, unvisited, sorted);
+        }
+    }
+    sorted.push(node);
+}
