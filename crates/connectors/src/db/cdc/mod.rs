@@ -6,10 +6,11 @@
 //! - `alignment`: delays checkpoints until a transaction boundary
 //! - `divergence`: reports changes missing from the log; `shared`: serializes the `Arc` fields of progress
 //! - `rows`: buffers changes with their metadata; `copies`: the options of the reader that materialized tables share
-//! - `table_store`: a table's keyed state
+//! - `table_store`: a table's keyed state; `checksum`: of a table's emitted rows
 
 mod alignment;
 mod bad_rows;
+mod checksum;
 pub(crate) mod copies;
 mod divergence;
 mod follow;
@@ -25,6 +26,7 @@ use streamkeeper_formats::declared::{OptionSpec, flag, text};
 
 use crate::api::connector::OptionMap;
 use crate::api::sharing;
+pub(crate) use checksum::{Checksum, ChecksumBuilder};
 pub(crate) use divergence::{DIVERGENCE_MODE, DivergenceMode, RESNAPSHOT};
 pub(crate) use follow::{ChangeLogReader, ChangeSender, ReaderSignals};
 pub(crate) use rows::{CdcProjection, ChangeBatchBuilder, metadata_type};

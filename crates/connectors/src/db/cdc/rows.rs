@@ -17,6 +17,7 @@ use streamkeeper_types::row_kind::{DELETE, ROW_KIND_COLUMN};
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::bad_rows::{Failures, attach_failures};
+use super::checksum::ChecksumBuilder;
 use crate::api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
 use crate::db::values::{Fit, ReadRules, ReadWarning, remedy};
 
@@ -164,6 +165,8 @@ pub(crate) struct ChangeBatchBuilder {
     pub(crate) key_id: u64,
     /// The key ids of the bad upserts.
     bad_keys: Vec<u64>,
+    /// The checksum of a snapshot's rows, if the connector needs it.
+    pub(crate) checksum: Option<ChecksumBuilder>,
     warnings: Vec<ReadWarning>,
     schema: SchemaRef,
 }
@@ -193,6 +196,7 @@ impl ChangeBatchBuilder {
             failures: Failures::new(),
             key_id: 0,
             bad_keys: Vec::new(),
+            checksum: None,
             warnings: projection
                 .columns
                 .iter()
@@ -280,6 +284,9 @@ impl ChangeBatchBuilder {
         let key_id = std::mem::take(&mut self.key_id);
         if self.projection.marks_unchanged && kind != DELETE && self.failures.contains_key(&self.len()) {
             self.bad_keys.push(key_id);
+        }
+        if let Some(checksum) = &mut self.checksum {
+            checksum.end_row(kind == DELETE);
         }
 
         self.kinds.push(kind);

@@ -195,6 +195,7 @@ impl TableDefinition {
             oid: self.oid,
             key: key.collect(),
             row_count: (!skips_snapshot).then_some(0),
+            checksum: (!skips_snapshot).then(Default::default),
             ..Table::new(self.schema.clone(), self.name.clone(), skips_snapshot)
         }
     }

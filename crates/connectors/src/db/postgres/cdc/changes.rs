@@ -24,7 +24,7 @@ use super::relations::{
 use super::rewind::{row_bytes, row_values};
 use super::router::{Consumer, Router};
 use super::shared_progress::SharedProgress;
-use crate::db::cdc::{ChangeBatchBuilder, RESNAPSHOT};
+use crate::db::cdc::{ChangeBatchBuilder, Checksum, ChecksumBuilder, RESNAPSHOT};
 
 /// PostgreSQL's epoch (2000-01-01) in Unix milliseconds.
 const POSTGRES_EPOCH_MS: i64 = 946_684_800_000;
@@ -216,6 +216,7 @@ impl Changes {
             let Consumer { member, spec, resumed_after, table, .. } = consumer;
             if table.reloaded_by == Some(transaction.id) {
                 table.reloaded_by = None;
+                table.has_lost_history = false;
                 self.buffers.touch(member, spec);
             }
 
@@ -225,6 +226,7 @@ impl Changes {
             // The truncated rows remain downstream, so the emitted rows no longer match any count.
             table.row_count = None;
             table.recount = None;
+            table.checksum = None;
             self.buffers.touch(member, spec);
             spec.divergence.report(format_args!(
                 "table {table} was truncated, which unlike DELETE does not retract its rows"
@@ -266,7 +268,8 @@ impl Changes {
                 return Ok(());
             }
 
-            consumer.table.count_change(transaction.id, added_rows);
+            let checksum = checksum_of_change(&consumer, old, new)?;
+            consumer.table.count_change(transaction.id, added_rows, checksum);
             if let Some(new) = new {
                 let has_value = |(at, _): &mut (usize, String)| new.cells().nth(*at) != Some(Cell::Null);
                 for (_, name) in consumer.captured.null_columns.extract_if(.., has_value) {
@@ -417,6 +420,30 @@ impl RowChange<'_> {
         buffers.max_rows = rows.len().max(buffers.max_rows);
         Ok(())
     }
+}
+
+/// What a change adds to its table's checksum, if there is one.
+fn checksum_of_change(
+    consumer: &Consumer<'_>,
+    old: Option<Tuple<'_>>,
+    new: Option<Tuple<'_>>,
+) -> OperatorResult<Checksum> {
+    let mut checksum = ChecksumBuilder::default();
+    if consumer.table.checksum.is_none() {
+        return Ok(checksum.sum);
+    }
+
+    for (tuple, is_delete) in [(old, true), (new, false)] {
+        let Some(tuple) = tuple else { continue };
+        for_each_projected_cell(consumer.captured, tuple, old, |column, cell| {
+            if let Cell::Text(text) = cell {
+                checksum.add_value(&consumer.spec.projection.columns[column].name, text);
+            }
+            Ok(())
+        })?;
+        checksum.end_row(is_delete);
+    }
+    Ok(checksum.sum)
 }
 
 /// Whether `new` omits a projected value as unchanged, and `old` does not supply it.

@@ -10,6 +10,7 @@ use streamkeeper_dataflow::{OperatorResult, notice};
 use super::Settings;
 use super::catalog::{Catalog, TableDefinition};
 use super::progress::{Progress, Table};
+use super::visibility::VisibleTransactions;
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::postgres::client::Connection;
 
@@ -21,6 +22,7 @@ impl Settings {
         connection: &mut Connection,
         progress: &mut Progress,
         catalog: &Arc<Catalog>,
+        visible: &VisibleTransactions,
     ) -> OperatorResult<()> {
         let stored = Arc::clone(&progress.catalog);
         self.check_publication(&stored, catalog)?;
@@ -39,6 +41,9 @@ impl Settings {
 
             if let Some(before) = stored.table(table.oid) {
                 self.check_table(before, current, catalog)?;
+                if !self.keeps_checksum(table, before, current) {
+                    table.checksum = None;
+                }
                 // The server does not let a table become unlogged while a publication names it.
                 if before.file != current.file
                     && table.has_emitted()
@@ -50,6 +55,7 @@ impl Settings {
                     self.check_partitions(connection, current, &stored, catalog)?;
                 }
             }
+            self.watch_for_rewrites(table, current, visible);
             self.track_columns(connection, table, current, &stored, catalog)?;
         }
 

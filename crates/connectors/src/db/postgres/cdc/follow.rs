@@ -90,7 +90,7 @@ impl Attempt<'_> {
             let catalog = &catalogs.by_member[&member];
             settings.check_writes(connection, server, catalog)?;
             emitted.try_update(member, |progress| {
-                settings.reconcile(connection, progress, catalog)?;
+                settings.reconcile(connection, progress, catalog, &catalogs.visible)?;
                 settings.check_columns(connection, server, &published, progress)
             })
         })?;

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::catalog::Catalog;
 use super::identity::WalOrigin;
 use super::pgoutput::Lsn;
-use super::visibility::VisibleTransactions;
+use super::visibility::{VisibleTransactions, later_transaction};
 use super::withheld_keys::WithheldKeys;
-use crate::db::cdc::shared;
+use crate::db::cdc::{Checksum, shared};
 
 /// A column of a table's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +85,15 @@ pub(super) struct Table {
     pub(super) reloaded_by: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) recount: Option<Recount>,
+    /// The checksum of the emitted rows, if the table can become unlogged and its changes have their old rows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) checksum: Option<Checksum>,
+    /// For a table that can become unlogged: the latest transaction that is known to precede its next rewrite.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) horizon: Option<u32>,
+    /// Whether a rewrite has left no row from before the horizon.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_lost_history: bool,
     #[serde(default, skip_serializing_if = "WithheldKeys::is_empty")]
     pub(super) withheld_keys: WithheldKeys,
     #[serde(default, with = "shared")]
@@ -97,6 +106,9 @@ pub(super) struct Table {
 pub(super) struct Recount {
     /// The count, plus the effect of the emitted transactions that it did not include.
     pub(super) row_count: i64,
+    /// Likewise the checksum, if the rows were read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) checksum: Option<Checksum>,
     pub(super) visible: VisibleTransactions,
 }
 
@@ -134,6 +146,9 @@ impl Table {
             deferrable_since: None,
             reloaded_by: None,
             recount: None,
+            checksum: None,
+            horizon: None,
+            has_lost_history: false,
             withheld_keys: WithheldKeys::default(),
             columns: Arc::default(),
         }
@@ -199,20 +214,23 @@ impl Table {
 
     /// Whether the table is to be removed or checked once the stream has caught up.
     pub(super) fn awaits_stream(&self) -> bool {
-        self.is_gone || self.reloaded_by.is_some() || self.recount.is_some()
+        self.is_gone || self.reloaded_by.is_some() || self.recount.is_some() || self.has_lost_history
     }
 
     /// Counts the rows that a change in the stream adds.
-    pub(super) fn count_change(&mut self, transaction: u32, difference: i64) {
-        self.count_rows(difference);
+    pub(super) fn count_change(&mut self, transaction: u32, difference: i64, checksum: Checksum) {
+        self.count_rows(difference, checksum);
+        self.horizon = self.horizon.map(|horizon| later_transaction(horizon, transaction));
         if let Some(recount) = &mut self.recount
             && !recount.visible.contains(transaction)
         {
             recount.row_count += difference;
+            recount.checksum = recount.checksum.map(|sum| sum + checksum);
         }
     }
 
-    pub(super) fn count_rows(&mut self, difference: i64) {
+    pub(super) fn count_rows(&mut self, difference: i64, checksum: Checksum) {
+        self.checksum = self.checksum.map(|sum| sum + checksum);
         if let Some(count) = &mut self.row_count {
             *count += difference;
         }

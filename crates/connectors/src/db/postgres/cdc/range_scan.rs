@@ -15,7 +15,7 @@ use super::relations::{WalCaptureSpec, describe_row};
 use super::rewind::{OriginalRow, RowValues, TableUndo};
 use super::setup::first_value;
 use crate::db::DatabaseError;
-use crate::db::cdc::ChangeBatchBuilder;
+use crate::db::cdc::{ChangeBatchBuilder, Checksum, ChecksumBuilder};
 use crate::db::postgres::client::{Connection, literal, quoted};
 use crate::db::postgres::values::for_each_copy_value;
 
@@ -41,6 +41,7 @@ pub(super) struct ScannedRows {
     /// The last key, or `None` if the range is complete.
     pub(super) last: Option<Key>,
     pub(super) insert_count: usize,
+    pub(super) checksum: Checksum,
     pub(super) bad_keys: Vec<u64>,
     pub(super) batch: Option<RecordBatch>,
 }
@@ -151,6 +152,7 @@ impl RangeScan<'_> {
             until: self.range.until.clone(),
             last,
             insert_count: rows.count_of_kind(INSERT),
+            checksum: rows.checksum.as_mut().map(std::mem::take).unwrap_or_default().sum,
             bad_keys: rows.take_bad_keys(),
             batch: if rows.len() > 0 { Some(rows.finish()?) } else { None },
         })
@@ -171,6 +173,7 @@ impl RangeScan<'_> {
 
         let projection = &self.settings.spec.projection;
         let mut rows = ChangeBatchBuilder::new(projection.clone());
+        rows.checksum = table.checksum.map(|_| ChecksumBuilder::default());
         let width = projection.columns.len();
         let key_width = table.key.len();
         let mut key = vec![Vec::new(); key_width];

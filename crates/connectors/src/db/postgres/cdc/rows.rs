@@ -24,6 +24,9 @@ impl ChangeBatchBuilder {
             Cell::Text(text) => {
                 let fit = values::push(into, name, text, self.projection.rules);
                 self.key_id ^= self.projection.key_hash(column, text);
+                if let Some(checksum) = &mut self.checksum {
+                    checksum.add_value(name, text);
+                }
                 self.check_value(column, text, fit);
                 return Ok(());
             }

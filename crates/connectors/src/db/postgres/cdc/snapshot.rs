@@ -272,7 +272,7 @@ impl Attempt<'_> {
     ) -> AttemptResult<()> {
         let mut progress = emitted.resolve(member);
         let table = &mut progress.tables[rows.table_index];
-        table.count_rows(rows.insert_count as i64);
+        table.count_rows(rows.insert_count as i64, rows.checksum);
         table.withheld_keys.extend(rows.bad_keys);
         table.advance_range(rows.until.as_ref(), rows.last);
         emitted.store(member, progress);

@@ -70,7 +70,12 @@ impl Attempt<'_> {
         let catalogs =
             self.query_catalogs(connection, new.iter().copied(), &SharedProgress::new(members.clone()))?;
         self.for_each_member(new.iter().copied(), |member, settings| {
-            settings.reconcile(connection, &mut members[member], &catalogs.by_member[&member])?;
+            settings.reconcile(
+                connection,
+                &mut members[member],
+                &catalogs.by_member[&member],
+                &catalogs.visible,
+            )?;
             settings.check_columns(connection, server, &published, &members[member])
         })?;
 

@@ -19,7 +19,17 @@ pub(super) struct VisibleTransactions {
     running: Vec<u32>,
 }
 
+/// The later of two transaction ids, which wrap around.
+pub(super) fn later_transaction(one: u32, other: u32) -> u32 {
+    if (one.wrapping_sub(other) as i32) < 0 { other } else { one }
+}
+
 impl VisibleTransactions {
+    /// The latest transaction that is visible together with all earlier ones.
+    pub(super) fn horizon(&self) -> u32 {
+        self.running.first().unwrap_or(&self.next).wrapping_sub(1)
+    }
+
     /// Parses `xmin:xmax:running,…`. Returns `None` if the text is malformed.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split(':').skip(1);
