@@ -171,6 +171,37 @@ def test_letter_after_an_exchange_has_the_position_of_its_bad_value(binary: str,
     assert [letter["source_position"] for letter in committed(directory)] == [f"{directory}/s, line 2"]
 
 
+@pytest.mark.parametrize("query", [
+    "SELECT SUM(id) FROM s GROUP BY TUMBLE(ts, INTERVAL '1' HOUR)",
+    *(pytest.param(query, marks=pytest.mark.nightly) for query in (
+        "SELECT id FROM s GROUP BY id, SESSION(ts, INTERVAL '1' HOUR)",
+        "SELECT id FROM TABLE(TUMBLE(TABLE s, DESCRIPTOR(ts), INTERVAL '1' HOUR))",
+        "SELECT SUM(id) OVER (ORDER BY ts) FROM s",
+        "SELECT LAG(id, n, 0) OVER (PARTITION BY id ORDER BY pt) FROM s",
+        "SELECT id FROM s QUALIFY ROW_NUMBER() OVER (PARTITION BY id ORDER BY ts) = 1",
+        "SELECT id FROM s MATCH_RECOGNIZE (PARTITION BY id ORDER BY ts MEASURES a.n AS m PATTERN (a) DEFINE a AS a.id > 0)",
+        "SELECT s.id FROM o JOIN s ON s.id = o.id AND s.ts BETWEEN o.ts AND o.ts + INTERVAL '1' HOUR",
+        "SELECT s.id FROM s JOIN o FOR SYSTEM_TIME AS OF s.ts ON s.id = o.id",
+        "SELECT id FROM FROM_CHANGELOG(input => TABLE s)",
+    )),
+], ids=itertools.count())
+def test_value_that_an_operator_cannot_accept_is_a_bad_row(binary: str, directory: str, query: str) -> None:
+    def script(*bad_lines: str) -> str:
+        timed = "ts TIMESTAMP(3), WATERMARK FOR ts AS ts - INTERVAL '1' HOUR"
+        lines = ["1,0,INSERT,2024-01-01 00:00:01", *bad_lines, "3,0,INSERT,2024-01-01 00:00:03"]
+        tables = files(directory, "s", f"id INT, n INT, op STRING, pt AS PROCTIME(), {timed}", "csv", lines)
+        tables += files(directory, "o", f"id INT, {timed}, {KEY}", "csv", [f"{key},2024-01-01 00:00:00" for key in (1, 2, 3)])
+        shutil.rmtree(Path(directory, "t"), ignore_errors=True)
+        return tables + files(directory, "t", "a INT", "debezium-json") + f"INSERT INTO t {query}"
+
+    sql_rows(binary, script())
+    expected = net_rows(directory)
+    sql_error(binary, script("2,-1,?,"))
+    sql_rows(binary, policy(directory) + script("2,-1,?,"), "-p", "2")
+    assert net_rows(directory) == expected != []
+    assert [(letter["stage"], letter["source_position"]) for letter in committed(directory)] == [("expression", f"{directory}/s, line 2")]
+
+
 @pytest.mark.parametrize("kind", ["parquet", "arrow"])
 @pytest.mark.parametrize("layout", ["plain", *(pytest.param(layout, marks=pytest.mark.nightly) for layout in ("dictionary", "list"))])
 def test_string_that_is_not_utf8_is_a_bad_row(binary: str, directory: str, kind: str, layout: str) -> None:

@@ -9,6 +9,7 @@ import threading
 
 import pytest
 
+from harness.bad_rows import committed, files, letter_ids, policy
 from harness.checks import check, until
 from harness.paths import BINARY
 from processes import Cluster
@@ -69,6 +70,7 @@ class Model(http.server.BaseHTTPRequestHandler):
             with Model.changed:
                 Model.changed.wait_for(lambda: Model.asked["last"], 60)
         failures = {"wrong": (400, {"error": {"message": "too long"}}), "down": (503, {}), "silent": (None, None), "empty": (200, {})}
+        failures["long"] = 400, {"error": {"code": "context_length_exceeded"}}
         failures["poor"] = 429, {"error": {"code": "insufficient_quota"}}
         failures |= {"busy": [(429, {}), (None, None), (500, {})][times - 1]} if times <= 3 else {}
         if text in failures:
@@ -232,3 +234,12 @@ def test_on_a_cluster(binary, directory, cleanup):
     cluster.start_all()
     cluster.leading()
     gives(model() + of("busy", "a"), ["busy, BUSY", "a, A"], "-m", f"127.0.0.1:{cluster.rest['jm0']}")
+
+
+def test_rejected_text_is_a_bad_row_but_an_unexplained_error_is_not(directory):
+    def script(*texts):
+        return policy(directory) + files(directory, "u", "s STRING, answer STRING") + model() + of(*texts).replace("SELECT", "INSERT INTO u SELECT")
+
+    fails(script("wrong"), "too long")
+    assert run(script("a", "long", "refused", "b")).returncode == 0
+    assert (sorted(row["answer"] for row in committed(directory, "u")), letter_ids(directory)) == (["A", "B"], ["long", "refused"])

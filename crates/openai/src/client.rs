@@ -61,6 +61,9 @@ pub struct Failure {
     pub reason: String,
     /// The minimum delay before a retry, or `None` if the failure is permanent.
     pub again: Option<Duration>,
+    /// Whether the model has rejected this text, and may accept others.
+    #[doc(hidden)]
+    pub is_caused_by_text: bool,
     /// The HTTP status, if the server responded.
     pub(super) status: Option<u16>,
     pub(super) headers: BTreeMap<String, Vec<String>>,
@@ -171,6 +174,20 @@ impl Reply {
     }
 }
 
+/// Whether an unusable response blames the input text. Status 400 alone can also mean a wrong key or setting.
+fn rejects_text(response: &BufferedResponse) -> bool {
+    let json: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+    let error = &json["error"];
+    match response.status.as_u16() {
+        200 => json["choices"][0].is_object(),
+        400 | 422 => {
+            matches!(error["param"].as_str(), Some("messages" | "input"))
+                || matches!(error["code"].as_str(), Some("context_length_exceeded" | "content_filter"))
+        }
+        status => status == 413,
+    }
+}
+
 impl Model {
     fn service(&self) -> ServiceId {
         ServiceId::new((&self.endpoint, &self.api_key))
@@ -234,6 +251,7 @@ impl Model {
         Failure {
             reason: format!("{prefix}{}", redacted.said()),
             again,
+            is_caused_by_text: rejects_text(response),
             status: Some(response.status.as_u16()),
             headers,
         }

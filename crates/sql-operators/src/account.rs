@@ -19,6 +19,7 @@ use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use crate::input_screen::InputScreen;
 use crate::result_screen::{ResultScreen, ResultScreenSpec};
 use crate::udf::TaskWorkers;
 
@@ -80,6 +81,8 @@ pub struct AccountedOperator {
     /// Keeps the task's UDF instances open.
     udf_workers: Option<Rc<TaskWorkers>>,
     result_screen: Option<ResultScreen>,
+    input_screens: Vec<InputScreen>,
+    bad_rows: BadRows,
 }
 
 /// The output that a stateless operator gets outside of `on_batch`. It rejects all rows. The field is the
@@ -108,6 +111,8 @@ impl AccountedOperator {
             resident_share: None,
             udf_workers: None,
             result_screen: None,
+            input_screens: Vec::new(),
+            bad_rows: BadRows::default(),
         }
     }
 
@@ -117,11 +122,18 @@ impl AccountedOperator {
         Self { result_screen: spec.map(ResultScreen::new), ..self }
     }
 
+    /// Applies the policy for bad rows to the input rows on which the operator would fail.
+    #[must_use]
+    pub fn with_input_screens(self, input_screens: Vec<InputScreen>) -> Self {
+        Self { input_screens, ..self }
+    }
+
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         if let Some(screen) = &mut self.result_screen {
             screen.bad_rows = bad_rows.clone();
         }
-        self.inner.set_bad_rows(bad_rows);
+        self.inner.set_bad_rows(bad_rows.clone());
+        self.bad_rows = bad_rows;
     }
 
     fn is_stateless(&self) -> bool {
@@ -190,9 +202,15 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     fn on_batch(
         &mut self,
         input: usize,
-        batch: RecordBatch,
+        mut batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if let Some(screen) = self.input_screens.iter().find(|screen| screen.input == input) {
+            batch = screen.valid_rows(batch, &self.bad_rows)?;
+            if batch.num_rows() == 0 {
+                return Ok(());
+            }
+        }
         self.call_emitting(out, |inner, out| inner.on_batch(input, batch, out))
     }
 

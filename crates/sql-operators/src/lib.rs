@@ -31,6 +31,8 @@ mod group_rows;
 #[doc(hidden)]
 pub mod harness;
 #[doc(hidden)]
+pub mod input_screen;
+#[doc(hidden)]
 pub mod inserts;
 pub mod join;
 pub mod keyed;

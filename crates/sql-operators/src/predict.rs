@@ -12,6 +12,7 @@ use std::time::Duration;
 use arrow::array::{Array, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::batch::Rows as _;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
@@ -19,8 +20,10 @@ use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_openai::{Model, ModelClient, PendingPrediction, Reply};
+use streamkeeper_types::schema::Field;
 
 use super::account::{Footprint, SqlOperator};
+use crate::expr::error_rows::describe_failed_row;
 
 /// Name and fingerprint of the state that counts used tokens.
 const USED_TOKENS_STATE: (&str, &str) = ("usedTokens", "u64");
@@ -87,6 +90,8 @@ pub struct Predict {
     holds_idle: bool,
     /// The number of rows whose failures were ignored.
     ignored_failures: u64,
+    input_fields: Vec<Field>,
+    bad_rows: BadRows,
 }
 
 impl Predict {
@@ -105,7 +110,29 @@ impl Predict {
             watermark: MIN_WATERMARK,
             holds_idle: false,
             ignored_failures: 0,
+            input_fields: Vec::new(),
+            bad_rows: BadRows::default(),
         }
+    }
+
+    /// Sets the input's columns, for dead letters.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_input_fields(self, input_fields: Vec<Field>) -> Self {
+        Self { input_fields, ..self }
+    }
+
+    /// Reports the row of the request at this index as a bad row.
+    fn reject(&self, mut index: usize, error: &OperatorError) -> OperatorResult<()> {
+        for PendingBatch { rows, .. } in &self.pending_batches {
+            if index < rows.num_rows() {
+                let describe =
+                    || describe_failed_row(&self.input_fields, rows.slice(index, 1).columns(), error);
+                return self.bad_rows.reject(error.clone(), describe);
+            }
+            index -= rows.num_rows();
+        }
+        unreachable!("each request has a pending row")
     }
 
     fn has_capacity(&self) -> bool {
@@ -180,7 +207,7 @@ impl Predict {
     }
 
     /// Stores the received responses with their requests, and counts their tokens. Fails on an error
-    /// response, unless the model ignores failures.
+    /// response, unless the model ignores failures or the row becomes a dead letter.
     fn take_replies(&mut self) -> OperatorResult<()> {
         let replies = std::mem::take(&mut *self.responses.replies());
         let tokens = replies.iter().fold(0, |sum: u64, (_, reply)| sum.saturating_add(reply.tokens));
@@ -188,23 +215,28 @@ impl Predict {
         let _ = self.spec.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_tokens);
         self.rate_limit_window.1 = self.rate_limit_window.1.saturating_add(tokens);
 
-        for (number, reply) in replies {
+        for (number, mut reply) in replies {
+            let index = (number - self.first_request_number) as usize;
             if let Err(failure) = &reply.predictions {
                 let message = format!("model `{}`: {}", self.spec.name, failure.reason);
-                if !self.spec.model.ignores_failures() {
-                    let is_transient = failure.again.is_some();
-                    return Err(if is_transient {
-                        OperatorError::recoverable(message)
-                    } else {
-                        OperatorError::fatal(message)
-                    });
-                }
-                self.ignored_failures += 1;
-                if self.ignored_failures.is_power_of_two() {
-                    tracing::warn!("{message}; such failures are ignored ({} so far)", self.ignored_failures);
+                if self.spec.model.ignores_failures() {
+                    self.ignored_failures += 1;
+                    if self.ignored_failures.is_power_of_two() {
+                        tracing::warn!(
+                            "{message}; such failures are ignored ({} so far)",
+                            self.ignored_failures
+                        );
+                    }
+                } else if failure.again.is_some() {
+                    return Err(OperatorError::recoverable(message));
+                } else if failure.is_caused_by_text {
+                    self.reject(index, &OperatorError::fatal(message))?;
+                    reply = Reply::nothing();
+                } else {
+                    return Err(OperatorError::fatal(message));
                 }
             }
-            self.requests[(number - self.first_request_number) as usize] = Request::Done(reply);
+            self.requests[index] = Request::Done(reply);
             self.in_flight -= 1;
         }
         Ok(())
@@ -241,6 +273,10 @@ impl Predict {
 }
 
 impl SqlOperator for Predict {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.bad_rows = bad_rows;
+    }
+
     fn footprint(&self) -> Footprint<'_> {
         Footprint::Resident(self.pending_batches.iter().map(|waiting| waiting.rows.num_bytes()).sum())
     }

@@ -209,12 +209,14 @@ impl PhysicalPlan {
 
         let state_options = node.state_options;
         let result_screen = node.result_screen.clone();
+        let input_screens = node.input_screens.clone();
         let factory: OperatorFactory<RecordBatch, RecordBatch> = Arc::new(move || {
             let mut operator = make(settings);
             if let Some(options) = state_options {
                 operator.set_ttl_options(options.ttl);
             }
-            Box::new(AccountedOperator::new(operator).with_result_screen(result_screen.clone()))
+            let operator = AccountedOperator::new(operator).with_input_screens(input_screens.clone());
+            Box::new(operator.with_result_screen(result_screen.clone()))
         });
         OperatorNode::new(&node.uid, &node.name, factory)
     }

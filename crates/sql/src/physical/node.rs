@@ -15,6 +15,7 @@ use streamkeeper_types::pushdown::Pushdown;
 
 use super::kind::{Lateness, OperatorKind};
 use crate::operators::account::{SqlOperator, TtlOptions};
+use crate::operators::input_screen::InputScreen;
 use crate::operators::join::StoredKeys;
 use crate::operators::result_screen::ResultScreenSpec;
 use crate::operators::write_ahead::UndoScope;
@@ -53,6 +54,7 @@ pub(crate) struct PhysicalNode {
     pub(crate) bad_row_policy: Option<BadRowPolicy>,
     /// Set if the errors of the operator's aggregate functions are bad rows.
     pub(crate) result_screen: Option<ResultScreenSpec>,
+    pub(crate) input_screens: Vec<InputScreen>,
     /// The name of the table that a source reads.
     pub(crate) source_table: Option<String>,
     pub(crate) join: Option<JoinLayout>,
@@ -193,6 +195,7 @@ impl PhysicalNode {
             inexact_columns: Vec::new(),
             bad_row_policy: None,
             result_screen: None,
+            input_screens: Vec::new(),
             source_table: None,
             join: None,
             undo_scope: None,

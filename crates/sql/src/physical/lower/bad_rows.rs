@@ -44,7 +44,7 @@ fn stage(node: &PhysicalNode) -> Option<Stage> {
     use OperatorKind as K;
 
     match node.kind {
-        _ if node.result_screen.is_some() => Some(Stage::Expression),
+        _ if node.result_screen.is_some() || !node.input_screens.is_empty() => Some(Stage::Expression),
         K::Source => Some(Stage::Decode),
         K::Calc
         | K::Correlate
@@ -56,6 +56,7 @@ fn stage(node: &PhysicalNode) -> Option<Stage> {
         | K::IntervalJoin
         | K::TemporalJoin
         | K::LookupJoin
+        | K::MlPredict
         | K::Match => Some(Stage::Expression),
         K::ConstraintEnforcer | K::Writer | K::Sink => Some(Stage::Sink),
         _ => None,
@@ -154,7 +155,10 @@ impl Lowering<'_> {
         if self.config.dead_letter_table.is_some() {
             let columns = columns.into_iter().filter(|column| *column < input.schema.len());
             let copies = columns.map(|column| (column, column)).collect();
-            self.source_rows.insert(uid.to_owned(), source_rows(&[(input, copies)], arguments));
+            self.source_rows
+                .entry(uid.to_owned())
+                .or_default()
+                .extend(source_rows(&[(input, copies)], arguments));
         }
     }
 
@@ -181,7 +185,7 @@ impl Lowering<'_> {
         for argument in arguments.iter_mut().filter(|argument| **argument >= left_width) {
             *argument += spec.left.len() - left_width;
         }
-        self.source_rows.insert(uid.to_owned(), source_rows(&inputs, &arguments));
+        self.source_rows.entry(uid.to_owned()).or_default().extend(source_rows(&inputs, &arguments));
     }
 
     /// Lets the traced operators and the sinks find the source positions of their bad rows. `queries` are in the

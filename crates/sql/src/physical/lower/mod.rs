@@ -12,6 +12,7 @@ mod clock_series;
 mod deferred_errors;
 mod failed_results;
 mod hash_join;
+mod input_screens;
 mod join;
 mod join_changes;
 mod join_indexes;
@@ -351,6 +352,7 @@ impl<'a> Lowering<'a> {
         node.pacing = Pacing::of_operator(kind, plan, self.config);
         node.error_timeout = self.error_timeout(plan);
         node.state_options = Some(self.state_options(plan));
+        self.screen_event_times(plan, &mut node);
         if let Node::Calc { input, .. } | Node::Unnest { input, .. } = &plan.node {
             node.inexact_columns = self.inexact_columns(input);
         }

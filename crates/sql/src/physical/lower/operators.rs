@@ -13,6 +13,7 @@ use crate::operators::account::SqlOperator;
 use crate::operators::calc::Calc;
 use crate::operators::changelog_functions::{FromChangelog, ToChangelog};
 use crate::operators::exact_retractions::ExactRetractions;
+use crate::operators::input_screen::ValueRule;
 use crate::operators::inserts::InsertsToChangelog;
 use crate::operators::processing_time::ProcessingTimeAdapter;
 use crate::operators::temporal_filter::TemporalFilter;
@@ -123,13 +124,17 @@ impl Lowering<'_> {
                     reject_updating_input(input, plan)?;
                 }
                 let is_insert_only = !is_changelog && read.is_some();
-                let node =
+                let rule = ValueRule::OpCode(codes.iter().map(|(code, _)| code.clone()).collect());
+                let mut node =
                     self.operator_node(plan, OperatorKind::ProcessTableFunction, move |_| match read {
                         Some(column) => {
                             Box::new(FromChangelog::new(&output, column, codes.clone(), !is_insert_only))
                         }
                         None => Box::new(ToChangelog::new(&output, codes.clone())),
                     });
+                if let Some(column) = read {
+                    self.screen_input(plan, &mut node, 0, vec![(column, rule)]);
+                }
                 Ok(self.chain(stream, node))
             }
             Node::Unnest { input, collection, outer, with_ordinality } => match ClockSeries::of(collection) {

@@ -11,6 +11,7 @@ use crate::analysis::over::{
 };
 use crate::analysis::rank_limit::RankLimit;
 use crate::error::SqlError;
+use crate::operators::input_screen::ValueRule;
 use crate::operators::over::sorted::SortedOver;
 use crate::operators::over::timed::TimedOver;
 use crate::operators::over::whole::BatchOver;
@@ -18,7 +19,7 @@ use crate::operators::over::{OverSpec, has_bounded_reach};
 use crate::physical::kind::{Lateness, OperatorKind};
 use crate::plan::changelog::ChangelogMode;
 use crate::plan::describe::describe;
-use crate::plan::spec::{AggregateCall, ExtendedFrame, Frame, SortKey};
+use crate::plan::spec::{AggregateCall, AggregateFunction, ExtendedFrame, Frame, SortKey};
 use crate::plan::{Plan, changelog, fields};
 
 const NONSTANDARD_RANK_WARNING: &str = "as in Flink's streaming mode, RANK and DENSE_RANK by one ascending column \
@@ -61,9 +62,14 @@ impl Lowering<'_> {
             reject_updating_input(input, plan)?;
             spec.order = (!input.schema[time.column].proctime).then_some(time);
             let stream = self.build(input, false)?;
-            let node = self.operator_node(plan, OperatorKind::OverAggregate, move |settings| {
+            let mut node = self.operator_node(plan, OperatorKind::OverAggregate, move |settings| {
                 Box::new(TimedOver::new(spec.clone()).with_ttl(settings.ttl()))
             });
+
+            let lags = calls.iter().filter(|call| call.function == AggregateFunction::Lag);
+            let mut rules = vec![(time.column, ValueRule::EventTime)];
+            rules.extend(lags.filter_map(|call| Some((*call.args.get(1)?, ValueRule::LagOffset))));
+            self.screen_input(plan, &mut node, 0, rules);
             let node = self.screen_results(plan, node, true);
             return Ok(self.distribute(plan, vec![stream], node.with_ttl(ttl)));
         }

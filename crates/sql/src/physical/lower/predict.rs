@@ -36,8 +36,11 @@ impl Lowering<'_> {
         let has_budget = spec.model.budget != Default::default();
 
         let stream = self.build(input, false)?;
-        let node =
-            self.operator_node(plan, OperatorKind::MlPredict, move |_| Box::new(Predict::new(spec.clone())));
+        let input_fields = fields(&input.schema);
+        let node = self.operator_node(plan, OperatorKind::MlPredict, move |_| {
+            Box::new(Predict::new(spec.clone()).with_input_fields(input_fields.clone()))
+        });
+        self.trace_rows(&node.uid, input, 0..input.schema.len(), &[text]);
         if has_budget {
             // A single subtask makes all requests, so that it can enforce the budget.
             return Ok(self.gather(stream, node));

@@ -8,6 +8,7 @@ use super::stream::Stream;
 use super::{Lowering, Request};
 use crate::analysis::tables::tables;
 use crate::error::SqlError;
+use crate::operators::input_screen::ValueRule;
 use crate::operators::sort::{Sort, SortSpec};
 use crate::physical::kind::{Lateness, OperatorKind};
 use crate::plan::digest::table_text;
@@ -91,6 +92,9 @@ impl Lowering<'_> {
         };
         let kind = if order.is_empty() { OperatorKind::Limit } else { OperatorKind::Sort };
         let mut node = self.operator_node(plan, kind, move |_| Box::new(Sort::new(spec.clone())));
+        if by_time {
+            self.screen_input(plan, &mut node, 0, vec![(order[0].column, ValueRule::EventTime)]);
+        }
         if changelog {
             node.lateness = Lateness::HoldsWatermarks;
         }
