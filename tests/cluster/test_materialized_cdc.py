@@ -52,7 +52,12 @@ def check_transactions(connection, source, transfer, transfers):
     until("the second table follows too", lambda: outcome(connection, f"TABLE {source}_first") == [(transfers,)])
 
 
-def test_postgres(connection, postgres, parameters):
+@pytest.mark.parametrize("is_shared", [True, pytest.param(False, marks=pytest.mark.nightly)])
+def test_postgres(connection, postgres, parameters, cleanup, is_shared):
+    connection.execute(f"SET 'materialized-table.shared-reader.enabled' = '{str(is_shared).lower()}'")
+    cleanup.callback(connection.execute, "RESET 'materialized-table.shared-reader.enabled'")
+    cleanup.callback(connection.execute, "DROP TABLE pg")
+    cleanup.callback(postgres.ask, "DROP TABLE accounts")
     postgres.ask(f"{TABLE}; ALTER TABLE accounts REPLICA IDENTITY FULL; INSERT INTO accounts SELECT generate_series(0, {ACCOUNTS - 1}), 0")
     connection.execute(f"""CREATE TABLE pg ({COLUMNS}) WITH ('connector' = 'postgres-cdc', 'hostname' = '127.0.0.1', 'port' = '{postgres.port}',
         'username' = 'postgres', 'password' = 'secret', 'database-name' = 'postgres', 'schema-name' = 'public', 'table-name' = 'accounts',
@@ -67,15 +72,17 @@ def test_postgres(connection, postgres, parameters):
         # The JobManager's copy of the catalog may not have the previous change yet.
         until(action, lambda: outcome(connection, f"ALTER MATERIALIZED TABLE pg_first {action}") == "ALTER MATERIALIZED TABLE")
 
-    first, total = slots()
-    expect("the slots are named after their tables", (first[:-8], total[:-8]), ("bank_pg_first_", "bank_pg_total_"))
+    names = ["bank_shared_"] if is_shared else ["bank_pg_first_", "bank_pg_total_"]
+    until(f"the slots are {names}", lambda: [slot[:-8] for slot in slots()] == names)
+    initial_slots = slots()
     for action in ["SUSPEND", "RESUME"]:
         alter(action)
     postgres.ask("UPDATE accounts SET cents = -1 WHERE id = 0")
     until("the table resumes", lambda: outcome(connection, "TABLE pg_first") == [(-1,)])
-    expect("it keeps its slot", slots(), [first, total])
-    alter("REFRESH")
-    until("REFRESH replaces the slot", lambda: len(now := slots()) == 2 and first not in now)
+    expect("it keeps its slot", slots(), initial_slots)
+    if not is_shared:
+        alter("REFRESH")
+        until("REFRESH replaces the slot", lambda: len(now := slots()) == 2 and initial_slots[0] not in now)
     notices = []
     connection.add_notice_handler(lambda notice: notices.append(notice.message_primary))
     for table in ["pg_first", "pg_total"]:
