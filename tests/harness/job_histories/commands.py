@@ -168,6 +168,9 @@ class TableJob(InsertJob):
 
     definition = ""
 
+    def other_live_jobs(self) -> dict[str, str]:
+        return {job: name for job, name in super().other_live_jobs().items() if not name.startswith("shared reader") or name.endswith("(backfill)")}
+
     def table(self) -> dict:
         return self.cluster.get("/v1/streamkeeper/tables")["tables"][0]
 
