@@ -92,6 +92,7 @@ impl SubtaskWriter {
         drop(group);
 
         self.wait_for_other_tables(&members)?;
+        self.wait_for_capacity(&members)?;
         self.expire(&mut Group::lock(&members))?;
         self.warn_of_lag();
         self.schedule_retry();
@@ -143,6 +144,26 @@ impl SubtaskWriter {
             if !members.iter().any(is_catching_up) || stalled_for > INSERT_TIMEOUT * BACKLOG_FACTOR {
                 self.unresolved_count = waiting_count();
                 break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies backpressure at the limit of waiting changes, so that a stalled table still gets its timeout.
+    fn wait_for_capacity(&self, members: &[Arc<Member>]) -> OperatorResult<()> {
+        let started_at = Instant::now();
+        let must_wait = || {
+            let writer = &self.member.lock().writer;
+            let stalled_for = writer.resolved_at.max(started_at).elapsed();
+            writer.has_too_many_waiting()
+                && writer.has_related_tables()
+                && stalled_for < writer.sink.lag_timeout
+        };
+        while must_wait() {
+            interrupt::sleep(RETRY_INTERVAL)?;
+            let mut group = Group::lock(members);
+            if group.is_retry_due() {
+                group.retry()?;
             }
         }
         Ok(())

@@ -140,9 +140,13 @@ impl TableWriter {
         if self.defers_errors() { Ok(()) } else { self.drop_dead_letters() }
     }
 
+    pub(super) fn has_too_many_waiting(&self) -> bool {
+        self.waiting.len() > MAX_UNREPORTED_CHANGES
+    }
+
     /// Gives up all changes if there are too many.
     pub(super) fn report_overflow(&mut self) -> OperatorResult<()> {
-        if self.waiting.len() <= MAX_UNREPORTED_CHANGES {
+        if !self.has_too_many_waiting() {
             return Ok(());
         }
         self.report(|_| true)?;
