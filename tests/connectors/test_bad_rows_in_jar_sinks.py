@@ -66,7 +66,8 @@ def test_kafka_jar_rejects_rows(binary: str, directory: str, jar: Path, kafka: A
     options = {"connector": "kafka", "topic": guarantee, "properties.bootstrap.servers": kafka.address, "format": "picky",
                "properties.batch.size": 500, "properties.transaction.timeout.ms": 600_000,
                "sink.delivery-guarantee": guarantee, "sink.transactional-id-prefix": "picky"}
-    source = files(directory, "s", "id INT, v STRING", "csv", ["1,a", f"2,{bad}", "3,a"])
+    # Kafka's client would append a tiny record to the oversized one, and split their batch in vain until it expires.
+    source = files(directory, "s", "id INT, v STRING", "csv", ["1,a", f"2,{bad}", "3," + "a" * 600])
     script = NO_RESTARTS + settings(jar, *downloaded("kafka"), forced="kafka") + source + f"CREATE TABLE t (id INT, v STRING) {with_clause(options)};"
     sql_rows(binary, policy(directory) + script + "INSERT INTO t SELECT * FROM s", "-p", "1")
 

@@ -27,7 +27,7 @@ class Total(AggregateFunction):
         return total[0]
 
 total = udaf(Total(), result_type="INT")
-parse = udf(lambda text: int(text), result_type="INT")
+parse = udf(lambda text: text and int(text), result_type="INT")
 """
 SUM = "SUM(CAST(v AS DECIMAL(38, 0)))"
 # An aggregate, and a value on which it fails.
@@ -68,7 +68,13 @@ QUERIES = {
     f"0 FROM o WHERE id NOT IN (SELECT @ {OWN} GROUP BY g)": {1},
     "(SELECT COUNT(*) FROM o p WHERE p.id = o.id AND p.id < (SELECT @ FROM s WHERE g = p.id)) FROM o": {1},
 }
+MODES = ["updating", "streaming", "batch"]
 VALID = [(key, str(key + 10)) for key in range(4)]
+
+
+def queries_for(failure: str, first: int) -> dict[str, set[int]]:
+    """Each task starts a Python process, so the four modes divide the queries of a UDF."""
+    return dict(list(QUERIES.items())[first::4]) if failure in ("udaf", "udf") else QUERIES
 
 
 class Subqueries:
@@ -124,10 +130,10 @@ def test_overflow_in_a_subquery_is_not_null_or_empty(binary: str, directory: str
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("mode", ["updating", "streaming", "batch"])
+@pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("failure", FAILURES)
 def test_outer_rows_of_a_failed_aggregate_are_absent(binary: str, directory: str, failure: str, mode: str) -> None:
-    Subqueries(binary, directory, failure, QUERIES).check(mode)
+    Subqueries(binary, directory, failure, queries_for(failure, 1 + MODES.index(mode))).check(mode)
 
 
 @pytest.mark.parametrize("mode", ["updating", *(pytest.param(mode, marks=pytest.mark.nightly) for mode in ("streaming", "batch"))])
@@ -150,12 +156,19 @@ def test_failed_aggregate_that_cannot_reach_its_outer_rows_fails_the_job(binary:
 @pytest.mark.nightly
 @pytest.mark.parametrize("failure", FAILURES)
 def test_unbounded_job_adds_dead_letters_and_heals_after_a_restore(binary: str, directory: str, cleanup: ExitStack, failure: str) -> None:
-    subqueries = Subqueries(binary, directory, failure, QUERIES)
+    subqueries = Subqueries(binary, directory, failure, queries_for(failure, 0))
     changes = list(events(subqueries.all_writes))
     Path(directory, "s").unlink()
     Path(directory, "s").mkdir()
     options: dict[str, Any] = {"source.monitor-interval": "100 ms"}
     script = subqueries.script(files(directory, "s", f"id INT, v STRING, g AS id / 2, {KEY}", "debezium-json", **options))
+
+    def holds(expected: list[tuple[Any, ...]]) -> bool:
+        try:
+            return net_rows(directory) == expected
+        except ValueError:
+            # A listing during a commit can have a retraction without its row.
+            return False
 
     def converge(settings: str, start: int, end: int, expected: list[tuple[Any, ...]]) -> None:
         Path(directory, f"s/{start}").write_text("\n".join(changes[start:end]) + "\n")
@@ -163,7 +176,7 @@ def test_unbounded_job_adds_dead_letters_and_heals_after_a_restore(binary: str, 
         job.command += ["-p", "1"]
         cleanup.callback(job.kill)
         job.start()
-        wait_for(lambda: net_rows(directory) == expected, "the sink converges", job)
+        wait_for(lambda: holds(expected), "the sink converges", job)
         await_checkpoints(job, 2)
         job.kill()
         assert net_rows(directory) == expected

@@ -194,10 +194,11 @@ impl Capturer<'_> {
     /// from the state. Such a job also avoids the domain join that a correlated attempt may add. Only on required
     /// rows does it have an attempt, which a dead-letter table enables.
     fn needs_attempt(&self, expr: &ScalarExpr, input: &Plan) -> bool {
-        if !can_raise(expr) || is_capturable(expr) || split_checked(expr).is_some() {
+        if !can_raise(expr) || is_capturable(expr) {
             return false;
         }
-        has_required_rows(input) || self.may_store_errors(expr)
+        // The value of a check can call a UDF too, as the result of a nested subquery does for empty input.
+        has_required_rows(input) || (split_checked(expr).is_none() && self.may_store_errors(expr))
     }
 
     fn may_store_errors(&self, expr: &ScalarExpr) -> bool {
