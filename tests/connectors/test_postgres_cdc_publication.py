@@ -2,6 +2,7 @@
 
 import collections
 import shutil
+import signal
 from pathlib import Path
 from typing import NamedTuple
 
@@ -192,6 +193,28 @@ def test_unlogged_load_is_distinguished_from_other_rewrites(database, start, cha
 
     database.ask(f"ALTER TABLE t1 SET UNLOGGED; {change}; ALTER TABLE t1 SET LOGGED")
     await_output(job, "rewritten as by SET LOGGED")
+
+
+@pytest.mark.parametrize(("options", "report"), [
+    ({"changelog-mode": "all"}, "rewritten as by SET LOGGED"),
+    pytest.param({"scan.divergence.mode": "suspend"}, "is suspended", marks=pytest.mark.nightly),
+    pytest.param({}, "cannot rule out", marks=pytest.mark.nightly),
+])
+@pytest.mark.parametrize("rewrite", ["CLUSTER t1 USING t1_pkey", pytest.param("ALTER TABLE t ADD r float DEFAULT random()", marks=pytest.mark.nightly)])
+def test_unlogged_update_is_noticed_behind_a_second_rewrite(database, start, options, report, rewrite):
+    job = start(Shape(PARTITIONED + "ALTER TABLE t1 REPLICA IDENTITY FULL;", options))
+    await_output(job, "+I[1, first")
+    database.ask(r"INSERT INTO t VALUES (2, E'a\tb'), (3, NULL), (4, 'x'); UPDATE t SET v = 'second' WHERE id = 1; DELETE FROM t WHERE id = 4")
+    await_output(job, "[1, second")
+    database.ask(STORED if "changelog-mode" in options else "VACUUM FULL t")
+    for key in 5, 6:
+        database.ask(f"INSERT INTO t VALUES ({key}, 'later')")
+        assert "rewritten" not in await_output(job, f"+I[{key}, later")
+
+    job.process.send_signal(signal.SIGSTOP)
+    database.ask(f"ALTER TABLE t1 SET UNLOGGED; UPDATE t SET v = 'unlogged' WHERE id = 3; ALTER TABLE t1 SET LOGGED; COMMIT; {rewrite}")
+    job.process.send_signal(signal.SIGCONT)
+    await_output(job, report)
 
 
 def test_existing_slot_becomes_a_failover_slot(database, start):

@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+import re
 import subprocess
 import time
 from collections import Counter
@@ -47,6 +48,21 @@ class Database:
 
     def sink(self, name):
         self.create(name, "v INT", {"connector": "jdbc", "url": self.postgres.url, "table-name": f"{self.schema}.{name}"})
+
+    def audit(self, *sinks):
+        """Copies each row that is off balance to the table `torn`."""
+        self.execute("CREATE TABLE torn (id int, v int)")
+        self.execute(f"CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO {self.schema}.torn SELECT NEW.*; RETURN NEW; END'")
+        for sink in sinks:
+            self.execute(f"CREATE TRIGGER audit BEFORE INSERT OR UPDATE ON {sink} FOR EACH ROW WHEN (NEW.v IS DISTINCT FROM 0) EXECUTE FUNCTION audit()")
+
+    def printed(self):
+        """The distinct rows that a `print` sink or a SELECT has added."""
+        return set(re.findall(r"\+[IU][\[,](-?\w+), ?(-?\w+)]?\n", Path(self.job.log).read_text()))
+
+    def has_state(self, name):
+        """Whether a checkpoint's manifest lists this state."""
+        return subprocess.run(["grep", "-rqs", name, self.job.checkpoints], check=False).returncode == 0
 
     def script(self, queries, parallelism):
         inserts = "".join(f"INSERT INTO {sink} {query};" for sink, query in queries.items())
@@ -100,6 +116,7 @@ def test_sinks_get_no_row_of_a_torn_transaction(db, parameters, request, is_loca
     }
     for sink in queries:
         db.sink(sink)
+    db.audit(*queries)
     if is_local:
         db.start(queries)
         db.converge(queries)
@@ -112,11 +129,6 @@ def test_sinks_get_no_row_of_a_torn_transaction(db, parameters, request, is_loca
         cluster.leading()
         cluster.submit(db.script(queries, 2))
         db.converge(queries)
-
-    db.execute("CREATE TABLE torn (LIKE joined)")
-    db.execute(f"CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO {db.schema}.torn SELECT NEW.*; RETURN NEW; END'")
-    for sink in queries:
-        db.execute(f"CREATE TRIGGER audit BEFORE INSERT OR UPDATE ON {sink} FOR EACH ROW WHEN (NEW.v IS DISTINCT FROM 0) EXECUTE FUNCTION audit()")
 
     def book(statement):
         sides = chance.sample([("debits", -1), ("credits", 1)], 2)
@@ -199,18 +211,60 @@ def test_sink_keeps_its_rows_while_its_reread_cannot_complete(db):
 
 
 @pytest.mark.nightly
-def test_transaction_that_exceeds_the_buffer_is_reported(db):
+@pytest.mark.parametrize("connector", ["jdbc", "print"])
+def test_snapshot_and_large_transaction_stay_whole_across_spills_and_rescales(db, connector):
     db.tables += "SET 'taskmanager.memory.managed.size' = '16 mb';"
-    db.source("a", "VALUES (0, 1)")
-    db.source("b", "SELECT generate_series(1, 1000), 1")
-    db.sink("pairs")
-    queries = {"pairs": "SELECT a.id * 1000 + b.id, a.v FROM a JOIN b ON a.v = b.v"}
-    db.start(queries, parallelism=4)
-    db.converge(queries)
+    db.source("debits", "SELECT generate_series(1, 60000), -1")
+    db.source("credits", "SELECT generate_series(1, 60000), 1")
+    db.sink("jdbc")
+    db.audit("jdbc")
+    db.tables += "CREATE TABLE print (id INT, v INT) WITH ('connector' = 'print');"
+    queries = {connector: "SELECT COALESCE(d.id, c.id), d.v + c.v FROM debits d FULL JOIN credits c ON d.id = c.id"}
 
-    db.execute("INSERT INTO a SELECT generate_series(1, 300), 1")
-    db.wait("the warning", lambda: "intermediate rows" in Path(db.job.log).read_text())
-    db.wait("all rows", lambda: db.rows("SELECT count(*) FROM pairs") == {(301_000,)})
+    def has_rows(count):
+        return db.rows("SELECT count(*) FROM jdbc") == {(count,)} or len(db.printed()) == count
+
+    db.start(queries, 2)
+    db.wait("held changes", lambda: db.has_state("held-changes") or has_rows(60_000))
+    db.start(queries, 3)
+    db.wait("the snapshot", lambda: has_rows(60_000))
+
+    db.execute("INSERT INTO debits SELECT -id, v FROM debits; INSERT INTO credits SELECT -id, v FROM credits")
+    db.wait("the transaction", lambda: has_rows(120_000))
+    assert not db.rows("TABLE torn")
+    assert {value for _, value in db.printed()} <= {"0"}
+
+
+@pytest.mark.parametrize(("entries", "sink"), [
+    pytest.param("SELECT v FROM a UNION ALL SELECT v FROM b UNION ALL SELECT 0 FROM ticks", "INSERT INTO print", id="three-sources"),
+    pytest.param("SELECT v FROM a UNION ALL VALUES (0)", "INSERT INTO print", id="values", marks=pytest.mark.nightly),
+    pytest.param("SELECT v FROM a", "", id="select", marks=pytest.mark.nightly),
+    pytest.param("SELECT a.v FROM a LEFT JOIN slow FOR SYSTEM_TIME AS OF a.pt ON a.id = slow.id WHERE slow.v IS NULL", "INSERT INTO print",
+                 id="slow-lookup", marks=pytest.mark.nightly),
+])
+def test_changelog_of_a_total_is_always_in_balance(db, parameters, entries, sink):
+    settings = parameters(rounds=(1, 6), rows=(10, 4200))
+    db.source("a", "VALUES (1, 1), (-1, -1)", clauses=", pt AS PROCTIME()")
+    db.source("b", "VALUES (1, 1), (-1, -1)", options={"debezium.publication.name": f"{db.schema}_b"})
+    db.sink("slow")
+    db.execute("""ALTER TABLE slow RENAME TO ids; INSERT INTO ids SELECT generate_series(1, 30000, 2); ANALYZE ids;
+        CREATE FUNCTION nap() RETURNS int STABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.001); RETURN NULL; END';
+        CREATE VIEW slow AS SELECT id, nap() AS v FROM ids""")
+    db.tables += """CREATE TABLE ticks (n INT) WITH ('connector' = 'datagen', 'rows-per-second' = '50');
+        CREATE TABLE print (credits INT, balance INT) WITH ('connector' = 'print'); SET 'parallelism.default' = '2';"""
+    query = f"SELECT SUM(GREATEST(v, 0)), SUM(v) FROM ({entries}) AS entries"
+    db.job = Job(db.binary, f"{KEYS.format(directory=db.directory)} {db.tables} {sink} {query}", db.directory)
+    db.job.command += ["--output", "csv"]
+    db.job.start()
+    db.wait("the snapshot", db.printed)
+
+    tables = "ab" if "FROM b" in entries else "a"
+    for first, table in itertools.product(range(2, settings.rounds * settings.rows, settings.rows), tables):
+        db.execute(";".join(f"INSERT INTO {table} SELECT {sign} * generate_series({first}, {first + settings.rows - 1}), {sign}" for sign in (1, -1)))
+        time.sleep(0.1)
+    credit_count = len(tables) * (1 + settings.rounds * settings.rows)
+    db.wait("the last total", lambda: (str(credit_count), "0") in db.printed())
+    assert {balance for _, balance in db.printed()} == {"0"}
 
 
 def test_shards_of_a_union_share_tasks(db):

@@ -1,0 +1,227 @@
+"""`mysql-cdc` emits the changes of cascading foreign keys, which the binlog omits.
+
+The server is the oracle. The job writes each table's changelog to files exactly once, and it must add up to the table.
+"""
+
+import json
+import random
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from harness.binlog_server import APPEND, KIND, SERVERS, BinlogServer
+from harness.checks import until
+from harness.job import KEYS, Job
+from harness.runner import with_clause
+
+CASCADE = "ON DELETE CASCADE ON UPDATE CASCADE"
+FAMILY = f"""CREATE TABLE parent (id int PRIMARY KEY); INSERT INTO parent VALUES (1), (2), (3), (4), (5), (6), (7);
+    CREATE TABLE child (id int PRIMARY KEY, a int, b int, CONSTRAINT up FOREIGN KEY (a) REFERENCES parent (id) {CASCADE});
+    INSERT INTO child SELECT id, id, id FROM parent;"""
+
+
+@pytest.fixture(scope="module", params=SERVERS)
+def server(request, module_directory):
+    database = BinlogServer(request.param, f"{module_directory}/{request.param}")
+    try:
+        database.start()
+        database.create_users()
+        yield database
+    finally:
+        database.stop()
+
+
+class Copy:
+    """A job that copies the columns `id`, `a` and `b` of some tables of a new database."""
+
+    def __init__(self, binary, server, directory, cleanup, ddl, tables):
+        server.ask(f"DROP DATABASE shop; CREATE DATABASE shop CHARACTER SET utf8mb4; USE shop; {ddl}")
+        Path(directory).mkdir(exist_ok=True)
+        self.binary = binary
+        self.server = server
+        self.directory = directory
+        self.tables = tables
+        self.options = APPEND | {"scan.cascades.enabled": "true"}
+        self.settings = ""
+        self.job = Job(binary, "", directory)
+        self.rows = Counter()
+        self.read_files = set()
+        cleanup.callback(self.kill)
+
+    def kill(self):
+        self.job.kill()
+
+    def start(self, parallelism=1):
+        columns = "id STRING, a STRING, b STRING"
+        script = KEYS.format(directory=self.directory) + f"SET 'parallelism.default' = '{parallelism}'; {self.settings}"
+        for table in self.tables:
+            sink = {"connector": "filesystem", "path": f"{self.directory}/rows/{table}", "format": "json", "sink.rolling-policy.file-size": "1b"}
+            script += self.server.log(table, f"{KIND}, {columns}", self.options, table)
+            script += f"CREATE TABLE {table}_log (what STRING, {columns}) {with_clause(sink)};"
+        inserts = "".join(f"INSERT INTO {table}_log SELECT * FROM {table};" for table in self.tables)
+
+        self.kill()
+        self.job = Job(self.binary, f"{script} EXECUTE STATEMENT SET BEGIN {inserts} END", self.directory)
+        self.job.start()
+
+    def read_changes(self):
+        self.job.check()
+        for file in set(Path(self.directory).glob("rows/*/[!._]*")) - self.read_files:
+            self.read_files.add(file)
+            for row in map(json.loads, file.read_text().splitlines()):
+                values = [row.get(column) or "NULL" for column in ("id", "a", "b")]
+                self.rows["\t".join([file.parent.name, *values])] += 1 if row["what"].startswith("+") else -1
+        return self.rows
+
+    def follows(self, statements="DO 1"):
+        self.server.ask(statements)
+        expected = Counter(self.server.ask(";".join(f"SELECT '{table}', id, a, b FROM {table}" for table in self.tables)))
+        deadline = time.monotonic() + 120
+        while self.read_changes() != expected:
+            assert time.monotonic() < deadline, f"{self.directory}: surplus {list(self.rows - expected)[:9]}, missing {list(expected - self.rows)[:9]}"
+            time.sleep(0.1)
+
+    def prints(self, text):
+        until(f"the job prints {text}", lambda: text in Path(self.job.log).read_text(), 120)
+
+
+class Schema:
+    """Random tables whose columns `a` and `b` refer to any table's `id`, and random changes of them."""
+
+    def __init__(self, chance, key_count):
+        self.chance = chance
+        self.key_count = key_count
+        self.type = chance.choice(["int", "int", "varchar(20) COLLATE utf8mb4_unicode_ci", "varchar(20) CHARACTER SET latin1"])
+        self.parents = [f"t{n}" for n in range(chance.randint(2, 4))]
+        self.tables = [*self.parents, "items", "parts", "keyless"]
+
+    def key(self, number=None):
+        number = self.chance.randrange(self.key_count * 3 // 2) if number is None else number
+        return str(number) if self.type == "int" else f"'{self.chance.choice('eEé')}{number}{self.chance.choice(['', ' '])}'"
+
+    def create(self, table, *constraints):
+        def existing():
+            return self.key(self.chance.randrange(self.key_count))
+
+        def optional():
+            return existing() if self.chance.random() < 0.45 else "NULL"
+
+        if table in ("items", "parts"):
+            rows = [f"({self.key(n)}, {self.key(n)}, {self.key(n)})" for n in range(self.key_count)]
+        else:
+            rows = [f"({self.key(n)}, {optional()}, {optional()})" for n in range(self.key_count)]
+        definition = ", ".join([f"{column} {self.type}" for column in ("id", "a", "b")] + list(constraints))
+        return f"CREATE TABLE {table} ({definition}); INSERT INTO {table} VALUES {', '.join(rows * (2 if table == 'keyless' else 1))};"
+
+    def reference(self, column, rules=None):
+        on_delete, on_update = self.chance.choices(["CASCADE", "SET NULL", "RESTRICT"], [5, 4, 1], k=2)
+        rules = rules or f"ON DELETE {on_delete} ON UPDATE {on_update}"
+        return f"FOREIGN KEY ({column}) REFERENCES {self.chance.choice(self.parents)} (id) {rules}"
+
+    def ddl(self):
+        parents = [self.create(table, "PRIMARY KEY (id)", self.reference("a"), self.reference("b")) for table in self.parents]
+        return "SET foreign_key_checks = 0;" + "".join([
+            *parents,
+            self.create("items", "PRIMARY KEY (a, id)", self.reference("a", CASCADE), self.reference("b")),
+            self.create("parts", "PRIMARY KEY (a, b, id)", f"FOREIGN KEY (a, b) REFERENCES items (a, id) {CASCADE}"),
+            self.create("keyless", self.reference("a"), self.reference("b")),
+        ])
+
+    def statement(self):
+        table = self.chance.choice(self.tables + self.parents)
+        row = f"({self.key()}, {self.key()}, {self.key()})"
+        return self.chance.choices([
+            f"INSERT INTO {table} VALUES {row}",
+            f"REPLACE INTO {table} VALUES {row}",
+            f"DELETE FROM {table} WHERE id IN ({self.key()}, {self.key()})",
+            f"UPDATE {table} SET id = {self.key()} WHERE id = {self.key()}",
+            f"UPDATE {table} SET {self.chance.choice('ab')} = {self.key()} WHERE id = {self.key()}",
+        ], [8, 1, 1, 5, 3])[0]
+
+    def transactions(self, count):
+        """A call of a procedure that skips the statements which violate a constraint."""
+        body = "".join(f"START TRANSACTION; {self.statement()}; {self.statement()}; COMMIT; DO SLEEP(0.003);" for _ in range(count))
+        return f"""DROP PROCEDURE IF EXISTS changes;\nDELIMITER $$
+            CREATE PROCEDURE changes() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; {body} END $$ CALL changes() $$"""
+
+
+def test_changelogs_add_up_under_random_cascades_and_kills(binary, server, directory, cleanup, parameters):
+    settings = parameters(rounds=(1, 20), starts=(2, 4), keys=(60, 400))
+    for seed in range(settings.seed, settings.seed + settings.rounds):
+        chance = random.Random(seed)
+        schema = Schema(chance, settings.keys)
+        copy = Copy(binary, server, f"{directory}/seed{seed}", cleanup, schema.ddl(), chance.sample(schema.tables, chance.randint(1, 4)))
+        copy.options["scan.incremental.snapshot.chunk.size"] = chance.choice([9, 40, 1000])
+        for _ in range(settings.starts):
+            copy.settings = f"SET 'execution.checkpointing.incremental' = '{chance.choice(['true', 'false'])}';"
+            copy.start(chance.randint(1, 3))
+            server.ask(schema.transactions(settings.keys // 2))
+            if chance.random() < 0.3:
+                copy.follows()
+
+        copy.follows()
+        copy.follows(schema.transactions(settings.keys // 2))
+        copy.kill()
+
+
+@pytest.mark.nightly
+def test_cascades_follow_schema_changes(binary, server, directory, cleanup):
+    copy = Copy(binary, server, directory, cleanup, FAMILY, ["child"])
+    copy.start()
+    copy.follows()
+    copy.follows("SET foreign_key_checks = 0; DELETE FROM parent WHERE id = 1; INSERT INTO parent VALUES (1); UPDATE child SET b = 7 WHERE id = 1")
+    copy.follows("ALTER TABLE parent ADD x int FIRST; ALTER TABLE child ADD y int FIRST, MODIFY id bigint; DELETE FROM parent WHERE id = 2")
+
+    copy.kill()
+    server.ask("DELETE FROM parent WHERE id = 3; ALTER TABLE child DROP FOREIGN KEY up; DELETE FROM parent WHERE id = 4")
+    copy.start()
+    copy.follows("UPDATE child SET b = 7 WHERE id = 4")
+
+    def migrate(statement):
+        # Each change that follows is read one step later in the indexing, which has three steps.
+        for change in [statement, *["UPDATE child SET a = a + 1"] * 6]:
+            copy.follows(change)
+
+    migrate("ALTER TABLE child ADD FOREIGN KEY (b) REFERENCES parent (id) ON DELETE SET NULL")
+    copy.follows("DELETE FROM parent WHERE id = 5")
+    migrate("RENAME TABLE parent TO elder")
+    copy.follows("DELETE FROM elder WHERE id = 6")
+    migrate("ALTER TABLE elder RENAME COLUMN id TO code")
+    copy.follows("DELETE FROM elder WHERE code = 7")
+    assert "cannot be derived" not in Path(copy.job.log).read_text()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("ddl", "statements", "cause"), [
+    ("", f"ALTER TABLE child ADD FOREIGN KEY (b) REFERENCES parent (id) {CASCADE}; DELETE FROM parent", "before the job had indexed"),
+    ("", "SET binlog_row_image = MINIMAL; DELETE FROM parent", "without binlog_row_image = FULL"),
+    ("ALTER TABLE child DROP b; ALTER TABLE child ADD b int AS (a + 1) VIRTUAL", "UPDATE parent SET id = -id", "generated column `b`"),
+])
+def test_cascade_that_cannot_be_derived_is_a_divergence(binary, server, directory, cleanup, ddl, statements, cause):
+    copy = Copy(binary, server, directory, cleanup, f"{FAMILY} ALTER TABLE parent ADD x int; {ddl}", ["child"])
+    copy.options["scan.divergence.mode"] = "fail"
+    copy.start()
+    copy.follows()
+    copy.kill()
+
+    server.ask(statements)
+    copy.start()
+    copy.prints(cause)
+    assert copy.job.process.wait(120) != 0
+
+
+@pytest.mark.nightly
+def test_large_cascade_spills_and_resumes_in_its_middle(binary, server, directory, cleanup):
+    doublings = "".join(f"INSERT INTO child SELECT id + {7 << n}, 1, b FROM child;" for n in range(14))
+    copy = Copy(binary, server, directory, cleanup, FAMILY + doublings, ["child"])
+    copy.options["scan.transaction.max-checkpoint-delay"] = "0"
+    copy.settings = "SET 'taskmanager.memory.managed.size' = '16 mb';"
+    copy.start()
+    copy.follows()
+
+    server.ask("UPDATE parent SET id = 9 WHERE id = 1")
+    until("a part of the cascade", lambda: 0 in copy.read_changes().values(), 120)
+    copy.start(2)
+    copy.follows()
