@@ -254,7 +254,7 @@ def test_changelog_of_a_total_is_always_in_balance(db, parameters, entries, sink
         CREATE TABLE print (credits INT, balance INT) WITH ('connector' = 'print'); SET 'parallelism.default' = '2';"""
     query = f"SELECT SUM(GREATEST(v, 0)), SUM(v) FROM ({entries}) AS entries"
     db.job = Job(db.binary, f"{KEYS.format(directory=db.directory)} {db.tables} {sink} {query}", db.directory)
-    db.job.command += ["--output", "csv"]
+    db.job.command += ["--format", "changelog"]
     db.job.start()
     db.wait("the snapshot", db.printed)
 
