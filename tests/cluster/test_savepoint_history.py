@@ -126,6 +126,7 @@ def test_restore_reverts_the_changes_after_its_savepoint(job, seed, how, steps, 
 def run_another_query(job, *options):
     """Returns a savepoint after which another query has written to the sink. The job has its first script again."""
     job.set("execution.checkpointing.interval", "500 ms")
+    job.edit("SUM(v) AS STRING) FROM src GROUP BY k", "v AS STRING) FROM src")
     job.put({"k": 1, "v": 1})
     job.run()
     job.await_rows({1: 1})

@@ -9,6 +9,7 @@ import subprocess
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 from harness import flink_cdc_cases
@@ -548,6 +549,37 @@ def test_job_with_a_large_spec_is_upgraded_and_rerun(create, mirror, cluster):
     source.run("ALTER TABLE t8 DROP v; DELETE FROM t9 WHERE id = 1")
     mirror.run("rerun", job, *address)
     mirror.await_copy(source, target, "t8", "t9")
+
+
+@nightly
+def test_upgrade_cost_is_linear_in_the_number_of_tables(create, mirror, cluster, parameters):
+    address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+
+    def cpu_s():
+        return sum(sum(psutil.Process(process.pid).cpu_times()[:2]) for process in cluster.running.values())
+
+    def upgrade_cost_per_table(count):
+        source = create("postgres")
+        target = create("postgres")
+        for first in range(0, count, 100):
+            source.run("".join(table(f"t{n}") for n in range(first, min(first + 100, count))))
+        submitted = mirror.run("mirror", source.url, target.url, "-d", "--set", "execution.checkpointing.interval=30 s", *address)
+        job = submitted.split("JobID ")[1][:32]
+        mirror.await_copy(source, target, "t7")
+        mirror.run("checkpoint", job, *address)
+
+        before = cpu_s()
+        source.run("ALTER TABLE t7 ADD w int DEFAULT 7")
+        expected = sorted(map(str, source.rows("t7")))
+        until("the upgrade", lambda: time.sleep(2) or sorted(map(str, target.rows("t7"))) == expected, 900)
+        cost = cpu_s() - before
+        print(f"upgrading {count} tables took {cost:.1f} CPU s")
+        mirror.run("cancel", job, *address)
+        return cost / count
+
+    count = parameters(tables=1000).tables
+    small_cost = upgrade_cost_per_table(count // 10)
+    assert upgrade_cost_per_table(count) < 3 * small_cost
 
 
 @nightly
