@@ -146,9 +146,15 @@ impl HistoryRecorder {
         manifest.names.insert(CONFIRMATION_KEY.to_owned(), String::new());
 
         if is_savepoint || is_aging {
-            self.storage.delete_expired_histories(now_ms)?;
+            self.delete_expired_histories(now_ms);
         }
         Ok(())
+    }
+
+    fn delete_expired_histories(&self, now_ms: Timestamp) {
+        if let Err(error) = self.storage.delete_expired_histories(now_ms) {
+            tracing::warn!("cannot delete the expired undo logs of savepoints: {error}");
+        }
     }
 
     fn load(&mut self, latest: Option<CheckpointId>) -> Result<(), Error> {
@@ -196,6 +202,8 @@ impl HistoryRecorder {
         if let Err(error) = rollback.import_logs(&self.storage, &parent) {
             rollback = Rollback::unreadable(&self.plan, manifest, &parent, &error);
         }
+
+        self.delete_expired_histories(now_ms);
 
         let record = self.edit();
         record.add_savepoint(parent.checkpoint);
