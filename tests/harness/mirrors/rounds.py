@@ -24,7 +24,7 @@ from harness.mirrors.databases import IcebergDatabase, Target, create_database
 from harness.mirrors.scenario import EVENT_WEIGHTS, Scenario
 from harness.postgres import Postgres
 
-PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "targets": "kafka,iceberg,other,same,same", "kills": 0.3, "concurrency": 4, "timeout": 180}
+PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "targets": "kafka,iceberg,other,same,same", "foreign_keys": 0.4, "kills": 0.3, "concurrency": 4, "timeout": 180}
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ class Round:
                 context = SimpleNamespace(binary=self.args.binary, directory=directory, cleanup=cleanup)
                 with contextlib.closing(Cluster(context, roles, self.args.timeout, lambda: None)) as cluster:
                     journal = cluster.journal
-                    scenario = Scenario(seed, cluster, source, target)
+                    scenario = Scenario(seed, cluster, source, target, self.args.foreign_keys)
                     scenario.run(self.args.events.split(","), self.args.kills)
         except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  it fails the round, after the other seeds have run
             is_violation = isinstance(error, HistoryError)

@@ -6,6 +6,7 @@ import json
 import random
 import subprocess
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -28,6 +29,9 @@ JOB_NAME = "mirror"
 MAX_PARALLELISM = 3
 TRANSACTION_INTERVAL_S = 0.15
 READ_INTERVAL_S = 0.4
+# Writes and reads slow down with the machine. At fixed rates, they would starve the mirror on a busy one.
+PAUSE_PER_ACTION_TIME = 10
+MAX_EXTRA_PAUSE_S = 0.7
 DIFFERENCES_EXIT_CODE = 3
 
 
@@ -37,13 +41,13 @@ def comparable(rows: list[dict], table: Table) -> Counter:
 
 
 class Scenario:
-    def __init__(self, seed: int, cluster: Cluster, source: SqlDatabase, target: Target) -> None:
+    def __init__(self, seed: int, cluster: Cluster, source: SqlDatabase, target: Target, foreign_key_share: float) -> None:
         self.rng = random.Random(f"events {seed}")
         self.cluster = cluster
         self.source = source
         self.target = target
-        self.workload = Workload(seed, source, cluster.note)
-        self.counts = Counter({f"into {target.kind}": 1})
+        self.workload = Workload(seed, source, cluster.note, foreign_key_share)
+        self.counts = Counter({f"into {target.kind}": 1, "with foreign keys": int(self.workload.has_foreign_keys)})
 
         # Guards the workload and the source's connection.
         self.source_lock = threading.Lock()
@@ -99,8 +103,11 @@ class Scenario:
         is_over = threading.Event()
 
         def repeat() -> None:
-            while not is_over.wait(interval_s):
+            pause_s = interval_s
+            while not is_over.wait(pause_s):
+                started_at = time.monotonic()
                 action()
+                pause_s = interval_s + min(PAUSE_PER_ACTION_TIME * (time.monotonic() - started_at), MAX_EXTRA_PAUSE_S)
 
         with ThreadPoolExecutor(1) as pool:
             self.background.append(pool.submit(repeat))

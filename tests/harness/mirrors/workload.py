@@ -47,6 +47,32 @@ KEYS = [{"id": "int"}, {"id": "bigint"}, {"code": "varchar(40)"}, {"region": "sm
 
 
 @dataclass
+class ForeignKey:
+    """MySQL's binlog omits the rows that its actions change."""
+
+    parent: "Table"
+    on_delete: str
+    on_update: str
+    # The number of each row's parent, unless the key is NULL.
+    parents: dict[int, int] = field(default_factory=dict)
+
+    def types(self) -> dict[str, str]:
+        return {f"parent_{name}": type_name for name, type_name in self.parent.key.items()}
+
+    def sql(self) -> str:
+        return (f"FOREIGN KEY ({', '.join(self.types())}) REFERENCES {self.parent.name} ({', '.join(self.parent.key)}) "
+                f"ON DELETE {self.on_delete} ON UPDATE {self.on_update}")
+
+    def draw_parent(self, number: int, rng: random.Random) -> list[str]:
+        """Returns the literals of the row's new key."""
+        if not self.parent.amounts or rng.random() < 0.1:
+            self.parents.pop(number, None)
+            return ["NULL"] * len(self.parent.key)
+        self.parents[number] = rng.choice(list(self.parent.amounts))
+        return list(map(repr, self.parent.key_values(self.parents[number])))
+
+
+@dataclass(eq=False)
 class Table:
     name: str
     key: dict[str, str]
@@ -54,6 +80,7 @@ class Table:
     columns: dict[str, str]
     is_ledger: bool = False
     is_shard: bool = False
+    foreign_key: ForeignKey | None = None
     # The amount of each row, by the number from which its key is derived.
     amounts: dict[int, int] = field(default_factory=dict)
 
@@ -62,7 +89,7 @@ class Table:
         return MERGED if self.is_shard else self.name
 
     def types(self) -> dict[str, str]:
-        return self.key | {"amount": "bigint"} | self.columns
+        return self.key | {"amount": "bigint"} | self.columns | (self.foreign_key.types() if self.foreign_key else {})
 
     def key_of(self, number: int) -> Key:
         values = {"id": number, "code": f"{'aBc'[number % 3]}{number}", "region": number % 3}
@@ -76,10 +103,12 @@ class Table:
 
 
 class Workload:
-    def __init__(self, seed: int, source: SqlDatabase, note: Callable[[str], None]) -> None:
+    def __init__(self, seed: int, source: SqlDatabase, note: Callable[[str], None], foreign_key_share: float) -> None:
         # The number of transactions depends on timing, so they must not consume the schema's random numbers.
         self.schema_rng = random.Random(f"schema {seed}")
         self.rng = random.Random(f"rows {seed}")
+        self.foreign_key_rng = random.Random(f"foreign keys {seed}")
+        self.has_foreign_keys = self.foreign_key_rng.random() < foreign_key_share
         self.source = source
         self.note = note
         self.tables: list[Table] = []
@@ -108,8 +137,29 @@ class Workload:
         for amount in amounts:
             number = next(self.row_numbers)
             table.amounts[number] = amount
-            rows.append(", ".join([*map(repr, table.key_values(number)), str(amount), *map(self.literal, table.columns.values())]))
+            parent = table.foreign_key.draw_parent(number, self.rng) if table.foreign_key else []
+            rows.append(", ".join([*map(repr, table.key_values(number)), str(amount), *map(self.literal, table.columns.values()), *parent]))
         return f"INSERT INTO {table.name} ({', '.join(table.types())}) VALUES ({'), ('.join(rows)})"
+
+    def move_row(self, table: Table, number: int, new_number: int | None) -> None:
+        """Records a row's new key, or its deletion, and the actions of the foreign keys that refer to it."""
+        amount = table.amounts.pop(number)
+        if new_number:
+            table.amounts[new_number] = amount
+        if table.foreign_key and (parent := table.foreign_key.parents.pop(number, None)) and new_number:
+            table.foreign_key.parents[new_number] = parent
+
+        for child in self.tables:
+            key = child.foreign_key
+            if not key or key.parent is not table:
+                continue
+            for row in [row for row in child.amounts if key.parents.get(row) == number]:
+                if (key.on_update if new_number else key.on_delete) == "SET NULL":
+                    del key.parents[row]
+                elif new_number:
+                    key.parents[row] = new_number
+                else:
+                    self.move_row(child, row, None)
 
     def change(self, table: Table) -> str:
         kind = self.rng.choices(["insert", "delete", "amount", "value", "key", "all"], [5, 5, 4, 4, 2, 0.2])[0]
@@ -121,12 +171,15 @@ class Workload:
 
         number = self.rng.choice(list(table.amounts))
         if kind == "delete":
-            del table.amounts[number]
+            self.move_row(table, number, None)
             return f"DELETE FROM {table.name} WHERE {table.key_sql(number)}"
         if kind == "key":
             new_number = next(self.row_numbers)
-            table.amounts[new_number] = table.amounts.pop(number)
+            self.move_row(table, number, new_number)
             return f"UPDATE {table.name} SET {table.key_sql(new_number, ', ')} WHERE {table.key_sql(number)}"
+        if kind == "value" and table.foreign_key and self.rng.random() < 0.3:
+            assignments = zip(table.foreign_key.types(), table.foreign_key.draw_parent(number, self.rng), strict=True)
+            return f"UPDATE {table.name} SET {', '.join(map(' = '.join, assignments))} WHERE {table.key_sql(number)}"
         if kind == "value" and table.columns:
             column = self.rng.choice(list(table.columns))
             return f"UPDATE {table.name} SET {column} = {self.literal(table.columns[column])} WHERE {table.key_sql(number)}"
@@ -163,8 +216,19 @@ class Workload:
         rng = self.schema_rng
         return Table(self.new_name("t"), rng.choice(KEYS), {self.new_name("c"): rng.choice(list(TYPES)) for _ in range(rng.randint(1, 4))})
 
+    def draw_foreign_key(self) -> ForeignKey | None:
+        """Only ledgers are parents, because they are never dropped or truncated. They can form a chain."""
+        rng = self.foreign_key_rng
+        parents = [table for table in self.tables if table.is_ledger]
+        if not self.has_foreign_keys or not parents or rng.random() < 0.5:
+            return None
+        return ForeignKey(rng.choice(parents), *rng.choices(["CASCADE", "SET NULL"], [3, 1], k=2))
+
     def create(self, table: Table) -> None:
+        table.foreign_key = None if table.is_shard else self.draw_foreign_key()
         columns = ", ".join(f"{name} {self.sql_type(type_name)}" for name, type_name in table.types().items())
+        if table.foreign_key:
+            columns += f", {table.foreign_key.sql()}"
         statement = f"CREATE TABLE {table.name} ({columns}, PRIMARY KEY ({', '.join(table.key)}))"
         if self.source.kind == "postgres" and (table.is_ledger or self.schema_rng.random() < 0.5):
             statement += f"; ALTER TABLE {table.name} REPLICA IDENTITY FULL"
