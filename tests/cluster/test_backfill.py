@@ -548,6 +548,10 @@ def test_rerun_repairs_the_sink_of_a_rolled_back_takeover(shop):
     shop.wait_for_slots(1)
 
 
+# `hold_backfills` holds only a materialized table that creates a replication slot.
+OWN_READER = "SET 'materialized-table.shared-reader.enabled' = 'false';"
+
+
 def test_backfill_of_a_materialized_table_is_reported_and_cancelled(shop, cleanup):
     def table():
         return next(table for table in shop.cluster.ask("/v1/streamkeeper/tables", timeout=30)["tables"] if table["name"] == "altered")
@@ -560,7 +564,7 @@ def test_backfill_of_a_materialized_table_is_reported_and_cancelled(shop, cleanu
     shop.job = table()["jobid"]
 
     with shop.hold_backfills():
-        shop.command("sql", "-e", f"ALTER MATERIALIZED TABLE altered AS {FILTERED}")
+        shop.command("sql", "-e", f"{OWN_READER} ALTER MATERIALIZED TABLE altered AS {FILTERED}")
         until("the backfill", lambda: shop.backfill().get("phase") == "FILLING")
         shop.command("upgrade", shop.job, "--cancel")
     until("the end of the backfill", lambda: shop.backfill().get("phase") == "DONE")
@@ -579,7 +583,7 @@ def test_backfill_of_a_materialized_table_is_reported_and_cancelled(shop, cleanu
 @pytest.mark.parametrize("fault", ["table-updated:1", "backfill-phase:2"])
 def test_next_leader_retires_a_replaced_refresh_job(shop, monkeypatch, fault):
     cluster = shop.cluster
-    shop.command("sql", "-e", shop.tables.splitlines()[0].replace("TEMPORARY ", "") + f"CREATE MATERIALIZED TABLE swapped AS {COPY}")
+    shop.command("sql", "-e", shop.tables.splitlines()[0].replace("TEMPORARY ", "") + f"{OWN_READER} CREATE MATERIALIZED TABLE swapped AS {COPY}")
     shop.run(a="SELECT * FROM swapped")
     shop.follows(a=COPY)
     with monkeypatch.context() as patch:
@@ -589,7 +593,7 @@ def test_next_leader_retires_a_replaced_refresh_job(shop, monkeypatch, fault):
     cluster.wait_running(shop.job)
 
     with shop.hold_backfills():
-        shop.command("sql", "-e", f"ALTER MATERIALIZED TABLE swapped AS {FILTERED}")
+        shop.command("sql", "-e", f"{OWN_READER} ALTER MATERIALIZED TABLE swapped AS {FILTERED}")
     until("the leader dies", lambda: "jm0" in cluster.died())
     assert len(shop.slots()) == 2
     cluster.start("jm0")

@@ -123,6 +123,7 @@ impl JobManagerHandle {
             for (table, job) in jobs.previous.iter().chain(&jobs.started) {
                 self.schedule_table_releases(table, *job)?;
             }
+            changes.iter_mut().try_for_each(|change| self.skip_maintenance(change, &jobs))?;
             let Some(swap) = &swap else { return self.write_catalog(&changes) };
             (swap.confirm)()?;
             self.write_catalog(&changes).inspect(|()| streamkeeper_dataflow::fault::point("tables-swapped"))
@@ -134,6 +135,24 @@ impl JobManagerHandle {
         }
         written?;
         Ok(self.await_jobs(&jobs.started, &jobs.previous))
+    }
+
+    /// Moves a change past the leader's writes that have left the table's definition and jobs as they were.
+    fn skip_maintenance(&self, change: &mut Change, jobs: &AffectedJobs) -> Result<()> {
+        let Change::Object { database, object, version: Some(version), .. } = change else { return Ok(()) };
+        let table = TableName { database: database.clone(), name: object.clone() };
+        let Some((object, current)) = self.object_with_version(&table, Some(*version))? else {
+            return Ok(());
+        };
+
+        let details = TableDetails::from_object(&object).unwrap_or_default();
+        let previous = jobs.previous.iter().filter(|(name, _)| *name == table).map(|(_, job)| *job);
+        if details.maintained_since.is_some_and(|since| (since..current).contains(version))
+            && details.jobs().eq(previous)
+        {
+            *version = current;
+        }
+        Ok(())
     }
 
     /// Cancels a job unless its table references it, waits for it to end, and releases its sources.
