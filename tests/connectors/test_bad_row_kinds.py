@@ -175,7 +175,7 @@ def test_letter_after_an_exchange_has_the_position_of_its_bad_value(binary: str,
     "SELECT SUM(id) FROM s GROUP BY TUMBLE(ts, INTERVAL '1' HOUR)",
     *(pytest.param(query, marks=pytest.mark.nightly) for query in (
         "SELECT id FROM s GROUP BY id, SESSION(ts, INTERVAL '1' HOUR)",
-        "SELECT id FROM TABLE(TUMBLE(TABLE s, DESCRIPTOR(ts), INTERVAL '1' HOUR))",
+        "SELECT id + CAST(HOUR(window_end) AS INT) FROM TABLE(TUMBLE(TABLE s, DESCRIPTOR(ts), INTERVAL '1' HOUR))",
         "SELECT SUM(id) OVER (ORDER BY ts) FROM s",
         "SELECT LAG(id, n, 0) OVER (PARTITION BY id ORDER BY pt) FROM s",
         "SELECT id FROM s QUALIFY ROW_NUMBER() OVER (PARTITION BY id ORDER BY ts) = 1",
@@ -189,15 +189,15 @@ def test_value_that_an_operator_cannot_accept_is_a_bad_row(binary: str, director
     def script(*bad_lines: str) -> str:
         timed = "ts TIMESTAMP(3), WATERMARK FOR ts AS ts - INTERVAL '1' HOUR"
         lines = ["1,0,INSERT,2024-01-01 00:00:01", *bad_lines, "3,0,INSERT,2024-01-01 00:00:03"]
-        tables = files(directory, "s", f"id INT, n INT, op STRING, pt AS PROCTIME(), {timed}", "csv", lines)
+        tables = files(directory, "s", f"id INT, n INT, op STRING, pt AS PROCTIME(), {timed}", "csv", lines, **{"csv.null-literal": "none"})
         tables += files(directory, "o", f"id INT, {timed}, {KEY}", "csv", [f"{key},2024-01-01 00:00:00" for key in (1, 2, 3)])
         shutil.rmtree(Path(directory, "t"), ignore_errors=True)
         return tables + files(directory, "t", "a INT", "debezium-json") + f"INSERT INTO t {query}"
 
     sql_rows(binary, script())
     expected = net_rows(directory)
-    sql_error(binary, script("2,-1,?,"))
-    sql_rows(binary, policy(directory) + script("2,-1,?,"), "-p", "2")
+    sql_error(binary, script("2,-1,?,none"))
+    sql_rows(binary, policy(directory) + script("2,-1,?,none"), "-p", "2")
     assert net_rows(directory) == expected != []
     assert [(letter["stage"], letter["source_position"]) for letter in committed(directory)] == [("expression", f"{directory}/s, line 2")]
 

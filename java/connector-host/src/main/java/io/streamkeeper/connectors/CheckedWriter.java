@@ -42,14 +42,18 @@ final class CheckedWriter {
             writer.write(row);
             return true;
         } catch (Exception error) {
-            // Half a row would corrupt a transaction, but a format fails before anything is written.
-            boolean isHarmless = writer.isReplaceable() ? Errors.isRejection(error) : Errors.isEncodingError(error);
-            if (!isHarmless || !failsAlone(row, error)) {
+            // A flush can reveal that the writer is not replaceable, so that is tested again.
+            if (!isHarmless(error) || !failsAlone(row, error) || !isHarmless(error)) {
                 throw error;
             }
             rejection = error;
             return false;
         }
+    }
+
+    /** Half a row would corrupt a transaction, but a format fails before anything is written. */
+    private boolean isHarmless(Exception error) {
+        return writer.isReplaceable() ? Errors.isRejection(error) : Errors.isEncodingError(error);
     }
 
     /** Whether the error recurs with an empty buffer, and leaves the writer usable. */

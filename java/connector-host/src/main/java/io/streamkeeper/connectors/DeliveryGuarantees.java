@@ -21,7 +21,7 @@ final class DeliveryGuarantees extends ObjectOutputStream {
         enableReplaceObject(true);
     }
 
-    /** Whether the external system has all rows of a writer after its flush. */
+    /** Whether the sink promises that a flush writes all rows. {@link SinkV2Writer} verifies that. */
     static boolean isDurableAfterFlush(Sink<?> sink) {
         try (DeliveryGuarantees guarantees = new DeliveryGuarantees()) {
             guarantees.writeObject(sink);

@@ -1,6 +1,7 @@
 package io.streamkeeper.connectors;
 
 import java.io.IOException;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.stream.Collectors;
@@ -35,7 +36,11 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
     /** Null unless the writer has state. */
     private final SimpleVersionedSerializer<Object> stateSerializer;
     private final SinkWriter<RowData> writer;
-    private final boolean isReplaceable;
+    /** The committables that a flush has prepared before their checkpoint. */
+    private final List<byte[]> prepared = new ArrayList<>();
+    /** False once the writer has had state or committables, which can hold rows despite the sink's guarantee. */
+    private boolean isReplaceable;
+    private long latestCheckpoint;
     private long watermark = Long.MIN_VALUE;
 
     /** {@code restored} has the state of each subtask of the checkpoint. */
@@ -52,6 +57,7 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
             List<byte[]> states = restored.entrySet().stream().filter(state -> inherits(state.getKey()))
                     .flatMap(state -> new Input(state.getValue()).list(Input::bytes).stream())
                     .collect(Collectors.toList());
+            isReplaceable &= states.isEmpty();
             writer = stateful.restoreWriter(this, Versioned.read(stateSerializer, states));
         } else {
             stateSerializer = null;
@@ -67,6 +73,10 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
     @Override
     public boolean flush() throws Exception {
         writer.flush(false);
+        if (isReplaceable) {
+            collectCommittables();
+            snapshot(latestCheckpoint);
+        }
         return true;
     }
 
@@ -84,17 +94,26 @@ final class SinkV2Writer extends TaskContext implements RowWriter, WriterInitCon
     @Override
     public List<byte[]> prepareCommit(boolean isEndOfInput) throws Exception {
         writer.flush(isEndOfInput);
-        if (!(sink instanceof SupportsCommitter)) {
-            return List.of();
+        collectCommittables();
+        List<byte[]> committables = List.copyOf(prepared);
+        prepared.clear();
+        return committables;
+    }
+
+    private void collectCommittables() throws Exception {
+        if (sink instanceof SupportsCommitter) {
+            prepared.addAll(Versioned.write(((SupportsCommitter<Object>) sink).getCommittableSerializer(),
+                    ((CommittingSinkWriter<RowData, Object>) writer).prepareCommit()));
+            isReplaceable &= prepared.isEmpty();
         }
-        return Versioned.write(((SupportsCommitter<Object>) sink).getCommittableSerializer(),
-                ((CommittingSinkWriter<RowData, Object>) writer).prepareCommit());
     }
 
     @Override
     public byte[] snapshot(long checkpoint) throws Exception {
         List<Object> states = stateSerializer == null
                 ? List.of() : ((StatefulSinkWriter<RowData, Object>) writer).snapshotState(checkpoint);
+        latestCheckpoint = checkpoint;
+        isReplaceable &= states.isEmpty();
         return new Output().list(Versioned.write(stateSerializer, states)).toArray();
     }
 
