@@ -82,9 +82,14 @@ impl<'a> Group<'a> {
         neighbors.all(|(table, count)| sink_counts.get(table.as_str()) >= Some(count))
     }
 
-    /// The time since any member has processed input.
+    /// The time since any member has processed input. It excludes the latest retry's backoff, because a long retry
+    /// holds the input back.
     pub(super) fn idle_time(&self) -> Duration {
-        self.states().map(|state| state.active_at.elapsed()).min().unwrap_or_default()
+        let idle_times = self.states().map(|state| {
+            let backoff = state.next_retry_at.saturating_duration_since(state.retried_at);
+            state.active_at.elapsed().saturating_sub(backoff)
+        });
+        idle_times.min().unwrap_or_default()
     }
 
     /// A retry blocks all members, so retries must leave time for the input that resolves the conflicts.
