@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.bad_rows import committed, policy
 from harness.binlog_server import MYSQL, BinlogServer
 from harness.checks import until
 from harness.constrained_mirror import ConstrainedMirror, jdbc_options
@@ -263,6 +264,23 @@ def test_delete_cascades_at_a_released_plan_version(binary, directory, cleanup, 
 
 
 @pytest.mark.nightly
+def test_delete_cascades_to_insert_only_children_with_a_warning(binary, directory, cleanup, postgres):
+    tables = Hierarchy(postgres, postgres, cleanup)
+    parent, child, _ = tables.sources
+    script = cdc(postgres, parent, "initial") + "".join(table(postgres, name) for name in (child, *tables.copies))
+    script += f"EXECUTE STATEMENT SET BEGIN INSERT INTO {parent}_copy TABLE {parent}; INSERT INTO {child}_copy TABLE {child}; END"
+    job = Job(binary, script, directory)
+    job.command.remove("--quiet")
+    cleanup.callback(job.kill)
+    job.start()
+    tables.wait_for_counts(20, 20, 0)
+
+    postgres.ask(f"DELETE FROM {parent} WHERE id >= 15")
+    tables.wait_for_counts(15, 15, 0)
+    wait_for(lambda: "cascade at once" in Path(job.log).read_text(), "the job warns", job)
+
+
+@pytest.mark.nightly
 def test_rows_with_mandatory_mutual_references_are_deleted_together(binary, directory, cleanup, postgres):
     tables = Hierarchy(postgres, postgres, cleanup, "CASCADE DEFERRABLE INITIALLY DEFERRED", is_cyclic=True)
     postgres.ask(";".join(f"ALTER TABLE {copy} ALTER p SET NOT NULL" for copy in tables.copies))
@@ -287,6 +305,49 @@ def test_checkpoints_complete_while_the_parents_always_lag(binary, directory, cl
     job = start_job(binary, directory, cleanup, tables.script())
     for _ in range(6):
         await_checkpoint(job.checkpoints, append_rows)
+
+
+@pytest.mark.nightly
+def test_dead_letters_are_committed_while_orphans_keep_arriving(binary, directory, cleanup, postgres):
+    tables = Hierarchy(postgres, postgres, cleanup)
+    job = start_job(binary, directory, cleanup, policy(directory) + tables.script_with("sink.related-tables.timeout", "2 s"))
+    tables.wait_for_counts(20, 20, 20)
+
+    def has_letters_after_another_orphan():
+        postgres.ask(f"INSERT INTO {tables.sources[1]} SELECT MAX(id) + 1, -1 FROM {tables.sources[1]}")
+        return committed(directory)
+
+    wait_for(has_letters_after_another_orphan, "an orphan is a dead letter", job)
+    assert tables.counts() == [20, 20, 20]
+
+
+@pytest.mark.nightly
+def test_mirror_follows_the_cascades_of_its_source(parameters, directory, cleanup, postgres, server):
+    def is_equal():
+        rows = [server.ask(f"SELECT COUNT(*), SUM(id) FROM {name}") for name in (parent, child, parent_copy, child_copy)]
+        return rows[:2] == rows[2:]
+
+    args = parameters(rows=(100, 20_000))
+    parent, child, parent_copy, child_copy = itertools.islice(NAMES, 4)
+    for first, second in (parent, child), (parent_copy, child_copy):
+        server.ask(f"""CREATE TABLE {first} (id int PRIMARY KEY);
+            CREATE TABLE {second} (id int PRIMARY KEY, p int, FOREIGN KEY (p) REFERENCES {first} (id) ON DELETE CASCADE);
+            CREATE INDEX {second}_p ON {second} (p)""")
+    if server is postgres:
+        server.ask(f"ALTER TABLE {parent} REPLICA IDENTITY FULL; ALTER TABLE {child} REPLICA IDENTITY FULL")
+        cleanup.callback(server.ask_anyway, DROP_SLOTS)
+    server.ask(f"INSERT INTO {parent} VALUES {', '.join(f'({key})' for key in range(100))}")
+    server.ask(f"""INSERT INTO {parent} SELECT n FROM (SELECT a.id + 100 * b.id + 10000 * c.id AS n FROM {parent} a, {parent} b, {parent} c) AS s
+        WHERE n >= 100 AND n < {args.rows}; INSERT INTO {child} SELECT id, id FROM {parent}""")
+
+    script = cdc(server, parent, "initial") + cdc(server, child, "initial") + table(server, parent_copy) + table(server, child_copy)
+    script += f"EXECUTE STATEMENT SET BEGIN INSERT INTO {child_copy} TABLE {child}; INSERT INTO {parent_copy} TABLE {parent}; END"
+    job = start_job(args.binary, directory, cleanup, f"SET 'parallelism.default' = '2'; {script}")
+    wait_for(is_equal, "the snapshot is copied", job)
+
+    # The reinserted parent has no children.
+    server.ask(f"BEGIN; DELETE FROM {parent} WHERE id >= 50; INSERT INTO {parent} VALUES (50); COMMIT")
+    wait_for(is_equal, "the deletes are copied", job)
 
 
 @pytest.mark.nightly

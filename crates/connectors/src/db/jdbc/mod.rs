@@ -137,7 +137,7 @@ const OPTIONS: &[OptionSpec] = &[
     text(
         RELATED_TABLES,
         "the job's keyed tables; none in jobs from before 0.3.0",
-        "`;`-separated tables whose changes the sink [waits for](#unique-and-foreign-keys), and to which no delete cascades",
+        "`;`-separated tables whose changes the sink [waits for](#unique-and-foreign-keys), and to which no delete cascades unless `CASCADE` follows the name",
     ),
     text(LAG_TIMEOUT, "1 min", "how long a change waits for them; 12 times as long while input arrives"),
     needless("connection.max-retry-timeout"),

@@ -6,7 +6,9 @@
 //! Buffers, subtasks and replays reorder the changes of different keys. A change that a unique or foreign key
 //! rejects therefore *waits* until the other rows have changed too.
 //!
-//! Invariant: while any related table has input, only a change of its own key deletes a row or clears its reference.
+//! Invariant: while any related table has input, only a change of its own key deletes a row of a table with updating
+//! input, or clears its reference.
+//!
 //! A delete that would cascade waits like one that `RESTRICT` rejects, and no checkpoint completes while a change
 //! waits. So each key ends with its latest change, however the tables lag, replay or are spread over processes.
 //!
@@ -55,7 +57,7 @@ use super::contents::create_staging;
 use super::database::JdbcTable;
 use super::dialect::JdbcWriteTarget;
 use super::pool::{ConnectionPool, Purpose, SharedConnection};
-use super::target::CheckedTarget;
+use super::target::{CheckedTarget, ForeignKey};
 use crate::api::bad_rows::RowScreen;
 use crate::api::table::{SinkRequest, TableDescriptor};
 use crate::db::DatabaseError;
@@ -171,7 +173,16 @@ impl JdbcSink {
         }
 
         let query = || connection.write(|session| TableGraph::query(session, checked.dialect, list));
-        Ok(registry.table_graph(list, query)?.relations_of(&table.name, &table.foreign_keys))
+        let graph = registry.table_graph(list, query)?;
+        if self.changelog.is_some() {
+            for ForeignKey { parent, child, .. } in graph.permitted_cascades_from(&table.name) {
+                notice::warn(format_args!(
+                    "table {parent}: deletes cascade at once to table {child}, which can lose newer rows if a deleted \
+                     key returns. To make the deletes wait instead, list that table in '{RELATED_TABLES}'"
+                ));
+            }
+        }
+        Ok(graph.relations_of(&table.name, &table.foreign_keys))
     }
 
     fn create_staging(&self, context: &OperatorContext) -> OperatorResult<Staging> {

@@ -104,7 +104,7 @@ pub(crate) fn lower(
         Vec::from_iter(jobs.iter().map(|job| PlannerConfig { parallelism: 1, ..job.config.clone() }));
     let mut lowering = Lowering::new(graph, config, readers, ctx);
     if config.features.has(Feature::RelatedTables) {
-        lowering.related_tables = RelatedTables::new(sinks().map(|(sink, _)| &*sink.table));
+        lowering.related_tables = RelatedTables::new(sinks().map(|(sink, _)| sink));
     }
 
     let mut depends_on_late_rows = false;

@@ -2,21 +2,28 @@
 //!
 //! A sink cannot discover them at runtime: their subtasks may run in other processes, or be restarting.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::plan::Table;
+use crate::plan::changelog::is_changelog;
+use crate::plan::sink::SinkPlan;
 
-/// The list of each connector. It names a table once for each of its sinks.
+/// The list of each connector. It names a table once for each of its sinks. `CASCADE` follows the name of a table
+/// with insert-only input, whose rows only the database can delete.
 #[derive(Default)]
 pub(super) struct RelatedTables(BTreeMap<String, String>);
 
 impl RelatedTables {
-    pub(super) fn new<'a>(tables: impl Iterator<Item = &'a Table>) -> Self {
+    pub(super) fn new<'a>(sinks: impl Iterator<Item = &'a SinkPlan>) -> Self {
         let mut counts_by_target: BTreeMap<Vec<&str>, usize> = BTreeMap::new();
         let mut counts_by_name: BTreeMap<(&str, &str), usize> = BTreeMap::new();
-        for table in tables.filter(|table| !table.primary_key.is_empty()) {
+        let mut updated_names = BTreeSet::new();
+        for SinkPlan { table, plan, .. } in sinks.filter(|sink| !sink.table.primary_key.is_empty()) {
             let Some((_, name_option)) = table.capabilities().related_tables_option else { continue };
             let Some(name) = table.options.get(name_option) else { continue };
+            if is_changelog(plan) {
+                updated_names.insert(name.as_str());
+            }
 
             // Tables of the same name in several databases count once.
             let target_count = counts_by_target.entry(table.target()).or_default();
@@ -27,7 +34,11 @@ impl RelatedTables {
 
         let mut lists: BTreeMap<String, String> = BTreeMap::new();
         for ((connector, name), count) in counts_by_name {
-            lists.entry(connector.to_owned()).or_default().push_str(&format!("{name};").repeat(count));
+            let action = if updated_names.contains(name) { "" } else { " CASCADE" };
+            lists
+                .entry(connector.to_owned())
+                .or_default()
+                .push_str(&format!("{name}{action};").repeat(count));
         }
         Self(lists)
     }
