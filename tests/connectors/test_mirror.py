@@ -563,9 +563,11 @@ def test_upgrade_cost_is_linear_in_the_number_of_tables(create, mirror, cluster,
         target = create("postgres")
         for first in range(0, count, 100):
             source.run("".join(table(f"t{n}") for n in range(first, min(first + 100, count))))
-        submitted = mirror.run("mirror", source.url, target.url, "-d", "--set", "execution.checkpointing.interval=30 s", *address)
-        job = submitted.split("JobID ")[1][:32]
-        mirror.await_copy(source, target, "t7")
+        # On a busy machine, a debug build plans for longer than the client waits. The job starts regardless.
+        command = [mirror.binary, "mirror", source.url, target.url, "-d", "--set", "execution.checkpointing.interval=30 s", *address]
+        subprocess.run(command, env=ENVIRONMENT, check=False)
+        until("the snapshot", lambda: time.sleep(2) or target.rows("t7"), 900)
+        job = next(job["id"] for job in cluster.ask("/jobs", timeout=60)["jobs"] if job["status"] == "RUNNING")
         mirror.run("checkpoint", job, *address)
 
         before = cpu_s()
