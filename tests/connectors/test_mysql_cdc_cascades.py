@@ -5,6 +5,7 @@ The server is the oracle. The job writes each table's changelog to files exactly
 
 import json
 import random
+import subprocess
 import time
 from collections import Counter
 from pathlib import Path
@@ -15,6 +16,7 @@ from harness.binlog_server import APPEND, KIND, SERVERS, BinlogServer
 from harness.checks import until
 from harness.job import KEYS, Job
 from harness.runner import with_clause
+from processes import Cluster
 
 CASCADE = "ON DELETE CASCADE ON UPDATE CASCADE"
 FAMILY = f"""CREATE TABLE parent (id int PRIMARY KEY); INSERT INTO parent VALUES (1), (2), (3), (4), (5), (6), (7);
@@ -225,3 +227,46 @@ def test_large_cascade_spills_and_resumes_in_its_middle(binary, server, director
     until("a part of the cascade", lambda: 0 in copy.read_changes().values(), 120)
     copy.start(2)
     copy.follows()
+
+
+@pytest.mark.nightly
+def test_index_survives_rescales_backfills_savepoints_and_added_columns(binary, server, directory, cleanup):
+    server.ask(f"""DROP DATABASE shop; CREATE DATABASE shop; USE shop; {FAMILY}
+        CREATE TABLE copies.one (id int PRIMARY KEY, v int); CREATE TABLE copies.two LIKE copies.one""")
+    keys = ["execution.checkpointing.interval=300 ms", f"execution.checkpointing.savepoint-dir={directory}/savepoints"]
+    cluster = Cluster(binary, f"keeper:{binary}", f"{directory}/cluster", job_managers=1, task_managers=2, slots=2, keys=keys)
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+    queries = {"one": "SELECT id, a FROM child"}
+
+    def script():
+        tables = server.log("child", "id INT PRIMARY KEY NOT ENFORCED, a INT, b INT, c INT", {}, "child")
+        for sink in queries:
+            options = {"connector": "jdbc", "url": server.url, "username": "al", "password": "secret", "table-name": sink}
+            tables += f"CREATE TABLE `{sink}` (id INT PRIMARY KEY NOT ENFORCED, v INT) {with_clause(options)};"
+        inserts = "".join(f"INSERT INTO `{sink}` {query};" for sink, query in queries.items())
+        return f"{tables.replace('CREATE', 'CREATE TEMPORARY')} EXECUTE STATEMENT SET BEGIN {inserts} END"
+
+    def command(*arguments):
+        return subprocess.check_output([binary, *arguments, "-m", f"127.0.0.1:{cluster.rest['jm0']}"], text=True, timeout=240)
+
+    def cascade():
+        server.ask("UPDATE parent SET id = id + 10; DELETE FROM parent ORDER BY id LIMIT 1")
+        until(f"the sinks equal {queries}", lambda: all(set(server.ask(f"SELECT * FROM copies.{sink}")) == set(server.ask(query))
+                                                       for sink, query in queries.items()), 120)
+
+    job = cluster.submit(script())
+    cascade()
+    command("rescale", job, "-p", "3")
+    cascade()
+
+    queries["two"] = "SELECT MOD(b, 2), SUM(a) FROM child GROUP BY MOD(b, 2)"
+    command("upgrade", job, "-e", script())
+    cascade()
+
+    savepoint = command("stop", job).split()[-1]
+    server.ask("DELETE FROM parent ORDER BY id LIMIT 1; ALTER TABLE child ADD c int; UPDATE child SET c = 100 WHERE id = 7")
+    queries["one"] = "SELECT id, a + COALESCE(c, 0) FROM child"
+    command("run", "-d", "-e", script(), "--from-savepoint", savepoint)
+    cascade()
