@@ -188,7 +188,7 @@ impl<L: ChangeLogReader> Reader<L> {
                 stores: stage
                     .tables
                     .iter()
-                    .filter_map(|table| Some(self.stores.get(*table)?.1.clone()))
+                    .filter_map(|table| Some(self.stores.get(*table)?.1.for_new_thread()))
                     .collect(),
             };
 

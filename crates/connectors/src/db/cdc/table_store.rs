@@ -30,29 +30,33 @@ struct Writes {
     bytes: usize,
 }
 
-struct Contents {
-    committed: ByteState,
-    staged: VecDeque<Arc<Writes>>,
-}
-
 /// A shared handle to a table's state.
 #[derive(Clone)]
-pub(crate) struct TableStore(Arc<Mutex<Contents>>);
+pub(crate) struct TableStore {
+    /// Its lock is taken first, and covers the move of staged writes.
+    committed: Arc<Mutex<ByteState>>,
+    staged: Arc<Mutex<VecDeque<Arc<Writes>>>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 impl TableStore {
     pub(super) fn open(context: &OperatorContext) -> OperatorResult<Self> {
         let committed = ByteState::open(context, STATE.0, STATE.1)?;
-        Ok(Self(Arc::new(Mutex::new(Contents { committed, staged: VecDeque::new() }))))
+        Ok(Self { committed: Arc::new(Mutex::new(committed)), staged: Arc::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Contents> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// A handle without the staged writes of earlier threads, whose last events may have been dropped.
+    pub(super) fn for_new_thread(&self) -> Self {
+        Self { committed: Arc::clone(&self.committed), staged: Arc::default() }
     }
 
     /// Commits the oldest staged writes.
     pub(super) fn commit(&self) -> OperatorResult<()> {
-        let Contents { committed, staged } = &mut *self.lock();
-        let writes = staged.pop_front().expect("an event lists only stores with staged writes");
+        let committed = &mut *lock(&self.committed);
+        let writes = lock(&self.staged).pop_front().expect("an event lists only stores with staged writes");
         let mut batch = WriteBatch::default();
         for (key, value) in &writes.entries {
             match value {
@@ -65,13 +69,13 @@ impl TableStore {
     }
 
     pub(super) fn snapshot(&self) -> Option<SnapshotFn> {
-        self.lock().committed.snapshot()
+        lock(&self.committed).snapshot()
     }
 
     /// The committed entries, and the staged writes from the oldest.
     fn view(&self) -> (RunReader, VecDeque<Arc<Writes>>) {
-        let contents = self.lock();
-        (contents.committed.reader(), contents.staged.clone())
+        let committed = lock(&self.committed);
+        (committed.reader(), lock(&self.staged).clone())
     }
 }
 
@@ -121,7 +125,7 @@ impl StoreWriter {
         if self.open.bytes == 0 {
             return None;
         }
-        self.store.lock().staged.push_back(Arc::new(std::mem::take(&mut self.open)));
+        lock(&self.store.staged).push_back(Arc::new(std::mem::take(&mut self.open)));
         Some(self.store.clone())
     }
 
