@@ -161,10 +161,10 @@ impl CascadeGraph {
         }
 
         while let Some(key) = self.key_without_parent().cloned() {
-            if !server.may_read(&key.parent)? {
+            if let Some(obstacle) = find_obstacle(&key.parent, server)? {
                 notice::warn(format_args!(
-                    "cascades from table {} by foreign key {} are not captured, because the user may not read that \
-                     table: grant SELECT on it, and run the job with --resnapshot",
+                    "cascades from table {} by foreign key {} are not captured, because {obstacle}, and run \
+                     the job with --resnapshot",
                     key.parent, key.name
                 ));
                 self.nodes
@@ -224,6 +224,17 @@ impl CascadeGraph {
         }
         unvisited.iter().map(|node| node.id).collect()
     }
+}
+
+/// Why the job cannot follow a table's changes, with the remedy.
+fn find_obstacle(table: &Name, server: &mut Server) -> OperatorResult<Option<&'static str>> {
+    if !server.may_read(table)? {
+        return Ok(Some("the user may not read that table: grant SELECT on it"));
+    }
+    if server.find_unlogged([table])?.is_some() {
+        return Ok(Some("the binlog excludes that table: change --binlog-do-db or --binlog-ignore-db"));
+    }
+    Ok(None)
 }
 
 /// Moves a node to `sorted`, after its ancestors.

@@ -211,12 +211,24 @@ impl Server {
     }
 
     /// The binlog's end offset, and the server's `Binlog_Do_DB` and `Binlog_Ignore_DB` lists.
-    pub(super) fn binlog_status(&mut self) -> OperatorResult<(Offset, String, String)> {
+    fn binlog_status(&mut self) -> OperatorResult<(Offset, String, String)> {
         let is_renamed = !self.is_mariadb() && self.version() >= (8, 2);
         let query = if is_renamed { "SHOW BINARY LOG STATUS" } else { "SHOW MASTER STATUS" };
         let [file, bytes, included_databases, excluded_databases] =
             self.query_row("cannot query the current binlog position", query)?;
         Ok((Offset { file, bytes: self.parse_number(&bytes)? }, included_databases, excluded_databases))
+    }
+
+    /// The first of these tables whose database the binlog excludes.
+    pub(super) fn find_unlogged<'a>(
+        &mut self,
+        tables: impl IntoIterator<Item = &'a Name>,
+    ) -> OperatorResult<Option<&'a Name>> {
+        let (_, included, excluded) = self.binlog_status()?;
+        Ok(tables.into_iter().find(|name| {
+            let lists_database = |list: &str| list.split(',').any(|database| database == name.database);
+            if included.is_empty() { lists_database(&excluded) } else { !lists_database(&included) }
+        }))
     }
 
     /// The current end of the binlog. Every change that a query has seen precedes it.

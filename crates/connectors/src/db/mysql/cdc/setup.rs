@@ -316,19 +316,10 @@ pub(super) fn end_position(server: &mut Server) -> OperatorResult<BinlogPosition
 
 /// Checks for settings that keep changes to these tables out of the binlog.
 fn check_logged(tables: &BTreeSet<&Name>, server: &mut Server) -> OperatorResult<()> {
-    let (_, included_databases, excluded_databases) = server.binlog_status()?;
-    for name in tables {
-        let lists_database = |list: &str| list.split(',').any(|database| database == name.database);
-        let is_excluded = if included_databases.is_empty() {
-            lists_database(&excluded_databases)
-        } else {
-            !lists_database(&included_databases)
-        };
-        if is_excluded {
-            return Err(server.fatal_error(format!(
-                "table {name} is excluded from the binlog: change --binlog-do-db or --binlog-ignore-db"
-            )));
-        }
+    if let Some(name) = server.find_unlogged(tables.iter().copied())? {
+        return Err(server.fatal_error(format!(
+            "table {name} is excluded from the binlog: change --binlog-do-db or --binlog-ignore-db"
+        )));
     }
 
     let lacks_replicated =
