@@ -142,11 +142,13 @@ class Schema:
             f"UPDATE {table} SET {self.chance.choice('ab')} = {self.key()} WHERE id = {self.key()}",
         ], [8, 1, 1, 5, 3])[0]
 
-    def transactions(self, count):
-        """A call of a procedure that skips the statements which violate a constraint."""
+    def run_transactions(self, server, count):
+        """Calls a procedure that skips the statements which violate a constraint."""
         body = "".join(f"START TRANSACTION; {self.statement()}; {self.statement()}; COMMIT; DO SLEEP(0.003);" for _ in range(count))
-        return f"""DROP PROCEDURE IF EXISTS changes;\nDELIMITER $$
-            CREATE PROCEDURE changes() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; {body} END $$ CALL changes() $$"""
+        done = server.run(f"""DROP PROCEDURE IF EXISTS changes;\nDELIMITER $$
+            CREATE PROCEDURE changes() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; {body} END $$ CALL changes() $$""")
+        # No handler catches this error of MySQL, which ends the call.
+        assert done.returncode == 0 or "exceeds max depth" in done.stderr, done.stderr
 
 
 def test_changelogs_add_up_under_random_cascades_and_kills(binary, server, directory, cleanup, parameters):
@@ -159,12 +161,13 @@ def test_changelogs_add_up_under_random_cascades_and_kills(binary, server, direc
         for _ in range(settings.starts):
             copy.settings = f"SET 'execution.checkpointing.incremental' = '{chance.choice(['true', 'false'])}';"
             copy.start(chance.randint(1, 3))
-            server.ask(schema.transactions(settings.keys // 2))
+            schema.run_transactions(server, settings.keys // 2)
             if chance.random() < 0.3:
                 copy.follows()
 
         copy.follows()
-        copy.follows(schema.transactions(settings.keys // 2))
+        schema.run_transactions(server, settings.keys // 2)
+        copy.follows()
         copy.kill()
 
 

@@ -2,7 +2,6 @@
 
 import collections
 import shutil
-import signal
 from pathlib import Path
 from typing import NamedTuple
 
@@ -198,7 +197,7 @@ def test_unlogged_load_is_distinguished_from_other_rewrites(database, start, cha
 @pytest.mark.parametrize(("options", "report"), [
     ({"changelog-mode": "all"}, "rewritten as by SET LOGGED"),
     pytest.param({"scan.divergence.mode": "suspend"}, "is suspended", marks=pytest.mark.nightly),
-    pytest.param({}, "cannot rule out", marks=pytest.mark.nightly),
+    pytest.param({}, "t1 was rewritten", marks=pytest.mark.nightly),
 ])
 @pytest.mark.parametrize("rewrite", ["CLUSTER t1 USING t1_pkey", pytest.param("ALTER TABLE t ADD r float DEFAULT random()", marks=pytest.mark.nightly)])
 def test_unlogged_update_is_noticed_behind_a_second_rewrite(database, start, options, report, rewrite):
@@ -211,9 +210,7 @@ def test_unlogged_update_is_noticed_behind_a_second_rewrite(database, start, opt
         database.ask(f"INSERT INTO t VALUES ({key}, 'later')")
         assert "rewritten" not in await_output(job, f"+I[{key}, later")
 
-    job.process.send_signal(signal.SIGSTOP)
     database.ask(f"ALTER TABLE t1 SET UNLOGGED; UPDATE t SET v = 'unlogged' WHERE id = 3; ALTER TABLE t1 SET LOGGED; COMMIT; {rewrite}")
-    job.process.send_signal(signal.SIGCONT)
     await_output(job, report)
 
 

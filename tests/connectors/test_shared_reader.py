@@ -49,6 +49,12 @@ class Database:
     def sink(self, name):
         self.create(name, "v INT", {"connector": "jdbc", "url": self.postgres.url, "table-name": f"{self.schema}.{name}"})
 
+    def slow_lookup_table(self):
+        self.sink("slow")
+        self.execute("""ALTER TABLE slow RENAME TO ids; INSERT INTO ids SELECT generate_series(1, 30000, 2); ANALYZE ids;
+            CREATE FUNCTION nap() RETURNS int STABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.001); RETURN NULL; END';
+            CREATE VIEW slow AS SELECT id, nap() AS v FROM ids""")
+
     def audit(self, *sinks):
         """Copies each row that is off balance to the table `torn`."""
         self.execute("CREATE TABLE torn (id int, v int)")
@@ -246,10 +252,7 @@ def test_changelog_of_a_total_is_always_in_balance(db, parameters, entries, sink
     settings = parameters(rounds=(1, 6), rows=(10, 4200))
     db.source("a", "VALUES (1, 1), (-1, -1)", clauses=", pt AS PROCTIME()")
     db.source("b", "VALUES (1, 1), (-1, -1)", options={"debezium.publication.name": f"{db.schema}_b"})
-    db.sink("slow")
-    db.execute("""ALTER TABLE slow RENAME TO ids; INSERT INTO ids SELECT generate_series(1, 30000, 2); ANALYZE ids;
-        CREATE FUNCTION nap() RETURNS int STABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.001); RETURN NULL; END';
-        CREATE VIEW slow AS SELECT id, nap() AS v FROM ids""")
+    db.slow_lookup_table()
     db.tables += """CREATE TABLE ticks (n INT) WITH ('connector' = 'datagen', 'rows-per-second' = '50');
         CREATE TABLE print (credits INT, balance INT) WITH ('connector' = 'print'); SET 'parallelism.default' = '2';"""
     query = f"SELECT SUM(GREATEST(v, 0)), SUM(v) FROM ({entries}) AS entries"
@@ -265,6 +268,34 @@ def test_changelog_of_a_total_is_always_in_balance(db, parameters, entries, sink
     credit_count = len(tables) * (1 + settings.rounds * settings.rows)
     db.wait("the last total", lambda: (str(credit_count), "0") in db.printed())
     assert {balance for _, balance in db.printed()} == {"0"}
+
+
+@pytest.mark.nightly
+def test_sink_advances_while_another_source_keeps_checkpoints_unaligned(db):
+    db.source("a", "VALUES (1, 1)")
+    db.slow_lookup_table()
+    db.sink("counts")
+    flood = {"connector": "datagen", "rows-per-second": 100_000, "fields.id.min": 1, "fields.id.max": 30_000}
+    db.tables += f"""CREATE TABLE flood (id INT) {with_clause(flood)};
+        CREATE VIEW merged AS SELECT id, PROCTIME() AS pt FROM (SELECT id FROM a UNION ALL SELECT id FROM flood);"""
+    db.start({"counts": "SELECT 1, CAST(COUNT(*) - COUNT(slow.v) AS INT) FROM merged m LEFT JOIN slow FOR SYSTEM_TIME AS OF m.pt ON m.id = slow.id"})
+
+    counts = set()
+    db.wait("four different counts", lambda: counts.update(db.rows("TABLE counts")) or len(counts) >= 4)
+
+
+@pytest.mark.nightly
+def test_copy_waits_with_the_aggregate_that_it_refers_to(db):
+    db.source("items", "SELECT n, n % 10 FROM generate_series(1, 30000) n")
+    queries = {"children": "SELECT * FROM items", "parents": "SELECT v, MAX(id) FROM items GROUP BY v"}
+    for sink in queries:
+        db.sink(sink)
+    db.execute("ALTER TABLE children ADD FOREIGN KEY (v) REFERENCES parents")
+
+    plan = subprocess.check_output([db.binary, "sql", "-e", db.script(queries, 2).replace("EXECUTE", "EXPLAIN")], text=True)
+    assert plan.count("TransactionBuffer") == 2
+    db.start(queries)
+    db.converge(queries)
 
 
 def test_shards_of_a_union_share_tasks(db):

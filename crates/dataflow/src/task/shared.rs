@@ -19,7 +19,7 @@ use crate::api::node::OperatorNode;
 use crate::api::operator::Output as _;
 use crate::api::side_output::{SideOutput, SideOutputs};
 use crate::base::error::OperatorResult;
-use crate::base::ids::TaskId;
+use crate::base::ids::{CheckpointId, TaskId};
 use crate::base::monotonic;
 use crate::base::time::{Clock, Timestamp};
 use crate::data::batch::Batch;
@@ -93,6 +93,8 @@ pub(super) struct TaskCore<I, O> {
     pub(super) has_backlog: bool,
     tracks_activity: bool,
     aligns_transactions: bool,
+    /// The latest checkpoint for which the task has given up a consistent cut, in order not to delay it.
+    hurried_checkpoint: Option<CheckpointId>,
     /// Whether the task's state is unchanged since its last barrier, so that the next change must be reported
     /// to the executor.
     is_unchanged: bool,
@@ -160,6 +162,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             has_backlog: false,
             tracks_activity: setup.tracks_activity,
             aligns_transactions: setup.aligns_transactions,
+            hurried_checkpoint: None,
             is_unchanged: false,
             is_idle: false,
             is_idle_deferred: false,
@@ -464,6 +467,9 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let deadline = may_overtake.then(|| monotonic::now() + SLICE_TARGET);
         let is_cut = self.chain.flush(first_served, deadline, is_cut, &mut self.out)?;
         if self.aligns_transactions && !is_cut {
+            if self.is_barrier_urgent() {
+                self.hurried_checkpoint = Some(barrier.checkpoint);
+            }
             self.pass_marker(TransactionMarker::Torn(barrier.checkpoint))?;
         }
 

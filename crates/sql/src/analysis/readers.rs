@@ -56,6 +56,8 @@ pub(crate) struct ReaderGroup {
     scans: BTreeSet<String>,
     /// Whether a table has watermarks that wait for the snapshot, or a sink waits for transaction boundaries.
     needs_scan_tasks: bool,
+    /// Whether a sink that other sinks may refer to waits for transaction boundaries.
+    delays_related_table: bool,
 }
 
 impl ReaderGroup {
@@ -118,6 +120,10 @@ pub(crate) fn tears_transactions(table: &Table, config: &PlannerConfig) -> bool 
         Some(delay) => parse_duration(delay).is_ok_and(|delay| delay.is_zero()),
         None => config.pacing.is_unaligned == Some(true),
     }
+}
+
+fn can_have_related_tables(sink: &SinkPlan) -> bool {
+    !sink.is_query() && sink.table.capabilities().related_tables_option.is_some()
 }
 
 fn is_remote_lookup(plan: &Plan) -> bool {
@@ -193,7 +199,15 @@ impl Readers {
                 _ => {}
             }
         }
-        has_reader && combines_rows
+        has_reader && (combines_rows || self.may_refer_to_delayed_table(sink, config))
+    }
+
+    /// Whether the sink may have a foreign key to a table whose rows wait for the snapshot. Its own rows must then
+    /// wait too, or their backpressure would keep the snapshot from ending.
+    pub(crate) fn may_refer_to_delayed_table(&self, sink: &SinkPlan, config: &PlannerConfig) -> bool {
+        let mut groups =
+            tables(&sink.plan).into_iter().filter_map(|table| self.groups.get(&self.key(table, config)?));
+        can_have_related_tables(sink) && groups.any(|group| group.delays_related_table)
     }
 
     /// Whether each checkpoint should reflect whole transactions, so that the sink's buffer is empty at it. Otherwise
@@ -215,6 +229,7 @@ impl Readers {
             let generation = &config.generation;
             let group = self.groups.entry(key).or_default();
             group.scans.insert(format!("{generation} {snapshot_id:?} {}", table_text(table)));
+            group.delays_related_table |= has_boundaries && can_have_related_tables(sink);
             group.needs_scan_tasks |=
                 has_boundaries || (table.watermark.is_some() && !watermark_options::is_aligned(table));
 

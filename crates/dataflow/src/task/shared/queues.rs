@@ -28,6 +28,10 @@ const READ_AHEAD_PERIOD: Duration = Duration::from_secs(2);
 /// still processes its queues while a producer only trickles its output.
 const READ_AHEAD_EXTENSION: Duration = Duration::from_millis(100);
 
+/// An overtaking barrier skips the transaction boundaries before it, so lasting backpressure would starve a sink
+/// that waits for one. Every n-th checkpoint then stays aligned. Its id selects it, so that all tasks agree.
+const ALIGNED_CHECKPOINT_PERIOD: CheckpointId = 4;
+
 /// A barrier that has reached the task, with the state captured on its arrival.
 pub(in crate::task) struct ArrivedBarrier {
     pub(in crate::task) barrier: Barrier,
@@ -137,8 +141,16 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             _ if self.is_fenced() => true,
             _ if changes_config => self.pacing.allows_overtaking && !self.pacing.aligns_config_changes,
             BarrierKind::Reconfigure => false,
+            BarrierKind::Checkpoint if self.owes_cut(barrier.checkpoint) => false,
             BarrierKind::Checkpoint | BarrierKind::Rescale => self.pacing.allows_overtaking,
         }
+    }
+
+    fn owes_cut(&self, checkpoint: CheckpointId) -> bool {
+        checkpoint.is_multiple_of(ALIGNED_CHECKPOINT_PERIOD)
+            && self
+                .hurried_checkpoint
+                .is_some_and(|hurried| checkpoint <= hurried + ALIGNED_CHECKPOINT_PERIOD)
     }
 
     /// Whether a source must not wait for further input before the announced barrier.

@@ -137,6 +137,8 @@ impl Lowering<'_> {
     pub(super) fn packed_reader(&self, sink: &SinkPlan) -> Option<String> {
         match sink.collect {
             Some(ResultDestination::Stream { .. } | ResultDestination::Client(_)) => None,
+            // A transaction boundary ends at a task's first buffer.
+            _ if self.readers.may_refer_to_delayed_table(sink, self.config) => None,
             _ => self.packing_reader(&sink.plan),
         }
     }
