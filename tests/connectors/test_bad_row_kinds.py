@@ -175,7 +175,6 @@ def test_letter_after_an_exchange_has_the_position_of_its_bad_value(binary: str,
     "SELECT SUM(id) FROM s GROUP BY TUMBLE(ts, INTERVAL '1' HOUR)",
     *(pytest.param(query, marks=pytest.mark.nightly) for query in (
         "SELECT id FROM s GROUP BY id, SESSION(ts, INTERVAL '1' HOUR)",
-        "SELECT id + CAST(HOUR(window_end) AS INT) FROM TABLE(TUMBLE(TABLE s, DESCRIPTOR(ts), INTERVAL '1' HOUR))",
         "SELECT SUM(id) OVER (ORDER BY ts) FROM s",
         "SELECT LAG(id, n, 0) OVER (PARTITION BY id ORDER BY pt) FROM s",
         "SELECT id FROM s QUALIFY ROW_NUMBER() OVER (PARTITION BY id ORDER BY ts) = 1",

@@ -14,8 +14,7 @@ fn time_columns(plan: &Plan, kind: OperatorKind) -> Vec<usize> {
     use OperatorKind as K;
 
     match (&plan.node, kind) {
-        (Node::WindowTvf { time, .. }, K::WindowTableFunction)
-        | (Node::Deduplicate { time, first: true, .. }, K::Deduplicate)
+        (Node::Deduplicate { time, first: true, .. }, K::Deduplicate)
         | (
             Node::WindowAggregate { source: WindowSource::Time { column: time }, .. },
             K::WindowAggregate | K::LocalWindowAggregate,
