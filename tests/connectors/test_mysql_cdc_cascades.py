@@ -3,6 +3,7 @@
 The server is the oracle. The job writes each table's changelog to files exactly once, and it must add up to the table.
 """
 
+import itertools
 import json
 import random
 import subprocess
@@ -184,10 +185,13 @@ def test_cascades_follow_schema_changes(binary, server, directory, cleanup):
     copy.start()
     copy.follows("UPDATE child SET b = 7 WHERE id = 4")
 
+    # Each migration replaces both nodes of the graph.
+    last_ids = itertools.count(4, 2)
+
     def migrate(statement):
-        # Each change that follows is read one step later in the indexing, which has three steps.
-        for change in [statement, *["UPDATE child SET a = a + 1"] * 6]:
-            copy.follows(change)
+        server.ask(statement)
+        search = ["grep", "-arqs", f'"scan":"Complete".*"last_id":{next(last_ids)},', copy.job.checkpoints]
+        until("a checkpoint with the new index", lambda: subprocess.run(search, check=False).returncode == 0, 120)
 
     migrate("ALTER TABLE child ADD FOREIGN KEY (b) REFERENCES parent (id) ON DELETE SET NULL")
     copy.follows("DELETE FROM parent WHERE id = 5")

@@ -285,8 +285,9 @@ def test_sink_advances_while_another_source_keeps_checkpoints_unaligned(db):
 
 
 @pytest.mark.nightly
-def test_copy_waits_with_the_aggregate_that_it_refers_to(db):
-    db.source("items", "SELECT n, n % 10 FROM generate_series(1, 30000) n")
+@pytest.mark.parametrize("is_append_only", ["false", "true"])
+def test_copy_waits_with_the_aggregate_that_it_refers_to(db, is_append_only):
+    db.source("items", "SELECT n, n % 10 FROM generate_series(1, 30000) n", options={"scan.read-changelog-as-append-only.enabled": is_append_only})
     queries = {"children": "SELECT * FROM items", "parents": "SELECT v, MAX(id) FROM items GROUP BY v"}
     for sink in queries:
         db.sink(sink)

@@ -125,7 +125,7 @@ impl StoredChanges {
 
             let mut columns = decoder.finish()?;
             columns.push(Arc::new(Int8Array::from(kinds)));
-            out.emit(RecordBatch::try_new(Arc::clone(&schema), columns)?)?;
+            self.spec.emit(RecordBatch::try_new(Arc::clone(&schema), columns)?, out)?;
         }
         Ok(())
     }

@@ -123,7 +123,8 @@ pub(crate) fn tears_transactions(table: &Table, config: &PlannerConfig) -> bool 
 }
 
 fn can_have_related_tables(sink: &SinkPlan) -> bool {
-    !sink.is_query() && sink.table.capabilities().related_tables_option.is_some()
+    let Some((option, _)) = sink.table.capabilities().related_tables_option else { return false };
+    !sink.is_query() && sink.table.options.get(option).is_none_or(|tables| !tables.is_empty())
 }
 
 fn is_remote_lookup(plan: &Plan) -> bool {
@@ -174,7 +175,7 @@ impl Readers {
         delivery: &Delivery,
         config: &PlannerConfig,
     ) -> bool {
-        if delivery.kind == SinkKind::Table || !is_changelog(&sink.plan) {
+        if delivery.kind == SinkKind::Table {
             return false;
         }
 
@@ -199,7 +200,8 @@ impl Readers {
                 _ => {}
             }
         }
-        has_reader && (combines_rows || self.may_refer_to_delayed_table(sink, config))
+        has_reader
+            && ((combines_rows && is_changelog(&sink.plan)) || self.may_refer_to_delayed_table(sink, config))
     }
 
     /// Whether the sink may have a foreign key to a table whose rows wait for the snapshot. Its own rows must then

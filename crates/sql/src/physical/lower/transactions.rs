@@ -9,8 +9,9 @@ use crate::operators::transaction_buffer::{Netting, TransactionBuffer, Transacti
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::PhysicalNode;
+use crate::plan::changelog::is_changelog;
 use crate::plan::keys::Keys;
-use crate::plan::sink::SinkPlan;
+use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::{Table, fields};
 
 /// How a sink's changes can be netted, if they can.
@@ -29,7 +30,7 @@ fn netting(delivery: &Delivery, has_undo_log: bool) -> Option<Netting> {
 
 /// The columns that partition a buffer's input, so that the changes stay in the order that the sink relies on.
 fn partition_key(sink: &SinkPlan, delivery: &Delivery, writer_keys: Option<&[usize]>) -> Vec<usize> {
-    if sink.is_query() {
+    if sink.is_query() && !matches!(sink.collect, Some(ResultDestination::Stream { .. })) {
         return Vec::new();
     }
     if !delivery.key.is_empty() {
@@ -65,7 +66,9 @@ impl Lowering<'_> {
             return stream;
         }
         let has_undo_log = self.plan.nodes[stream.last].kind == OperatorKind::WriteAhead;
-        let Some(netting) = netting(delivery, has_undo_log) else { return stream };
+        let has_changes = is_changelog(&sink.plan) || delivery.materializer.is_some();
+        let netting = if has_changes { netting(delivery, has_undo_log) } else { Some(Netting::Pairs) };
+        let Some(netting) = netting else { return stream };
         self.plan.requires_alignment |= self.readers.prefers_aligned_checkpoints(sink, self.config);
 
         let columns = fields(&sink.plan.schema);
@@ -74,6 +77,7 @@ impl Lowering<'_> {
         let partition_key = partition_key(sink, delivery, writer_keys.as_deref());
         let replaces_contents = self.replaces_contents(sink);
         let spec = TransactionBufferSpec {
+            has_changes,
             columns,
             netting,
             key,
