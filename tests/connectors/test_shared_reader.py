@@ -275,7 +275,7 @@ def test_sink_advances_while_another_source_keeps_checkpoints_unaligned(db):
     db.source("a", "VALUES (1, 1)")
     db.slow_lookup_table()
     db.sink("counts")
-    flood = {"connector": "datagen", "rows-per-second": 100_000, "fields.id.min": 1, "fields.id.max": 30_000}
+    flood = {"connector": "datagen", "rows-per-second": 100_000, "fields.id.min": 1, "fields.id.max": 120_000}
     db.tables += f"""CREATE TABLE flood (id INT) {with_clause(flood)};
         CREATE VIEW merged AS SELECT id, PROCTIME() AS pt FROM (SELECT id FROM a UNION ALL SELECT id FROM flood);"""
     db.start({"counts": "SELECT 1, CAST(COUNT(*) - COUNT(slow.v) AS INT) FROM merged m LEFT JOIN slow FOR SYSTEM_TIME AS OF m.pt ON m.id = slow.id"})
