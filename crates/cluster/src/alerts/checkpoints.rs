@@ -65,11 +65,18 @@ pub(super) fn evaluate(job: &JobView, since: i64, settings: &Settings, now: i64)
     matches
 }
 
-/// When a running materialized table stopped being idle. An idle table triggers no checkpoints, so the time
-/// without a checkpoint is counted only from the next trigger.
+/// Whether all sources report that they read no rows.
+fn reads_no_rows(job: &JobView) -> bool {
+    let sources = job.vertices.iter().filter(|vertex| vertex.shape.is_source);
+    let mut subtasks = sources.flat_map(|vertex| &vertex.subtasks).peekable();
+    subtasks.peek().is_some() && subtasks.all(|subtask| subtask.rate("numRecordsInPerSecond") == Some(0.0))
+}
+
+/// When a running job stopped being idle. An idle materialized table or shared reader triggers no
+/// checkpoints, so the time without a checkpoint is counted only from the next trigger.
 fn idle_end_ms(job: &JobView, now: i64) -> Option<i64> {
-    let is_running_table = job.table.is_some() && job.state == JobState::Running;
-    if !is_running_table {
+    let may_be_idle = job.table.is_some() || reads_no_rows(job);
+    if !may_be_idle || job.state != JobState::Running {
         return None;
     }
 
@@ -232,5 +239,25 @@ mod tests {
         };
         let slow = evaluate(&delayed, 51_000);
         assert!(slow[0].1.ends_with(": the barrier took 20 s to reach v1 [1]"), "{slow:?}");
+    }
+
+    #[test]
+    fn job_without_input_misses_only_the_checkpoints_that_were_triggered() {
+        let idle_end = |history: &CheckpointHistory, rows_per_second| {
+            let mut job = job_of(&[(&[], &[&[]])]);
+            job.state = JobState::Running;
+            job.history = Arc::new(history.clone());
+            job.vertices[0].subtasks[0].rates = vec![("numRecordsInPerSecond", rows_per_second)];
+            idle_end_ms(&job, 60_000)
+        };
+
+        let mut history = CheckpointHistory::default();
+        history.record_trigger(1, BarrierKind::Checkpoint, None, 0);
+        history.record_completion(1, 10);
+        assert_eq!(idle_end(&history, 0.0), Some(60_000));
+        assert_eq!(idle_end(&history, 5.0), None);
+
+        history.record_trigger(2, BarrierKind::Checkpoint, None, 2_000);
+        assert_eq!(idle_end(&history, 0.0), Some(2_000));
     }
 }
