@@ -217,8 +217,13 @@ fn add_operators(result: &mut SinkResult, physical: &PhysicalPlan, last: NodeId)
         }
         pending.extend(node.inputs.iter().map(|edge| edge.from));
 
-        let only_delivers =
-            matches!(node.kind, OperatorKind::BackfillStage | OperatorKind::WriteAhead | OperatorKind::TransactionBuffer | OperatorKind::Sink);
+        let only_delivers = matches!(
+            node.kind,
+            OperatorKind::BackfillStage
+                | OperatorKind::WriteAhead
+                | OperatorKind::TransactionBuffer
+                | OperatorKind::Sink
+        );
         if node.state.is_some() && !only_delivers {
             result.stateful_operators.insert(node.uid.clone());
         }
