@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.bad_rows import committed, policy
+from harness.bad_rows import committed, letter_ids, policy
 from harness.binlog_server import MYSQL, BinlogServer
 from harness.checks import until
 from harness.constrained_mirror import ConstrainedMirror, jdbc_options
@@ -60,10 +60,14 @@ def table(server, name, columns=""):
     return f"CREATE TABLE {name} {columns} {with_clause(jdbc_options(server, name))};"
 
 
+def with_option(script, option, value):
+    return script.replace("'connector' = 'jdbc'", f"'connector' = 'jdbc', '{option}' = '{value}'")
+
+
 def changes(directory, name, events):
     """Declares a changelog like the table `name`, from pairs of an operation and a row."""
     lines = [json.dumps({"op": op, "before" if op == "d" else "after": row}) for op, row in events]
-    Path(directory, name).write_text("\n".join(lines))
+    Path(directory, name).write_text("".join(f"{line}\n" for line in lines))
     options = {"connector": "filesystem", "path": f"{directory}/{name}", "format": "debezium-json"}
     return f"CREATE TABLE {name}_log {with_clause(options)} LIKE {name} (EXCLUDING OPTIONS);"
 
@@ -139,10 +143,23 @@ def test_delete_does_not_cascade_if_its_children_cannot_be_read(binary, director
     assert postgres.ask(f"TABLE {child}") == ["1"]
 
 
-def test_update_action_on_a_written_column_gets_a_warning(binary, server):
-    name = next(NAMES)
-    server.ask(f"CREATE TABLE {name} (id int PRIMARY KEY, u int UNIQUE, p int, FOREIGN KEY (p) REFERENCES {name} (u) ON UPDATE CASCADE)")
-    assert "ON UPDATE" in run_sql(binary, f"{table(server, name)} INSERT INTO {name} VALUES (1, 1, 1)").stderr
+def test_update_cascades_only_to_references_that_the_input_changes(binary, directory, server):
+    def script(parents, children):
+        text = policy(directory)
+        for name, rows in (parent, parents), (child, children):
+            text += table(server, name) + changes(directory, name, [("c", {"id": key, "u": value}) for key, value in rows])
+        return f"{text} EXECUTE STATEMENT SET BEGIN INSERT INTO {parent} TABLE {parent}_log; INSERT INTO {child} TABLE {child}_log; END"
+
+    parent, child = next(NAMES), next(NAMES)
+    server.ask(f"""CREATE TABLE {parent} (id int PRIMARY KEY, u int NOT NULL UNIQUE); INSERT INTO {parent} VALUES (1, 10);
+        CREATE TABLE {child} (id int PRIMARY KEY, u int NOT NULL, FOREIGN KEY (u) REFERENCES {parent} (u) ON UPDATE CASCADE);
+        INSERT INTO {child} VALUES (1, 10)""")
+    sql_rows(binary, script([(1, 20)], [(1, 20)]), "-p", "2")
+    assert server.ask(f"SELECT u FROM {child}") == ["20"]
+
+    # The child's value moves to another parent.
+    assert "'UPDATES'" in sql_error(binary, script([(1, 30), (2, 20)], []), "-p", "1")
+    assert server.ask(f"SELECT u FROM {child}") == ["20"]
 
 
 @pytest.mark.parametrize("source", [pytest.param(table, marks=pytest.mark.nightly), cdc])
@@ -198,7 +215,7 @@ class Hierarchy:
         cleanup.callback(source.ask_anyway, DROP_SLOTS)
 
     def script_with(self, option, value):
-        return self.script.replace("'connector' = 'jdbc'", f"'connector' = 'jdbc', '{option}' = '{value}'")
+        return with_option(self.script, option, value)
 
     def counts(self):
         counts = ", ".join(f"(SELECT COUNT(p) FROM {copy})" for copy in self.copies)
@@ -243,10 +260,10 @@ def test_omitted_cascade_fails_before_any_harm_and_its_remedy_works(binary, dire
 
     postgres.ask(f"DELETE FROM {tables.sources[0]} WHERE id >= 15")
     assert job.process.wait(200)
-    assert "'sink.related-tables' = ''" in Path(job.log).read_text()
+    assert "'sink.related-tables.cascade' = 'ALL'" in Path(job.log).read_text()
     assert tables.counts() == [20, 20, 20]
 
-    start_job(binary, directory, cleanup, tables.script_with("sink.related-tables", ""))
+    start_job(binary, directory, cleanup, tables.script_with("sink.related-tables.cascade", "ALL"))
     tables.wait_for_counts(15, 15, 15)
 
 
@@ -263,21 +280,86 @@ def test_delete_cascades_at_a_released_plan_version(binary, directory, cleanup, 
     job.check()
 
 
-@pytest.mark.nightly
-def test_delete_cascades_to_insert_only_children_with_a_warning(binary, directory, cleanup, postgres):
-    tables = Hierarchy(postgres, postgres, cleanup)
-    parent, child, _ = tables.sources
-    script = cdc(postgres, parent, "initial") + "".join(table(postgres, name) for name in (child, *tables.copies))
-    script += f"EXECUTE STATEMENT SET BEGIN INSERT INTO {parent}_copy TABLE {parent}; INSERT INTO {child}_copy TABLE {child}; END"
-    job = Job(binary, script, directory)
-    job.command.remove("--quiet")
-    cleanup.callback(job.kill)
-    job.start()
-    tables.wait_for_counts(20, 20, 0)
+PARENT = "CREATE TABLE @p (id int PRIMARY KEY, u int UNIQUE); INSERT INTO @p VALUES (1, 1);"
+CHILD = "CREATE TABLE @c (id int PRIMARY KEY, p int, FOREIGN KEY (p) REFERENCES @p (id) ON DELETE CASCADE);"
+CODE_CHILD = CHILD.replace("(id) ON DELETE", "(u) ON UPDATE")
+PARENT_VIEW = "CREATE VIEW @v AS SELECT * FROM @p;"
+PARTITIONED = """CREATE TABLE @p (id int PRIMARY KEY, u int) PARTITION BY RANGE (id); CREATE TABLE @p1 PARTITION OF @p DEFAULT;
+    INSERT INTO @p VALUES (1, 1);"""
+# The tables, the two that the job writes, and the parent's operation.
+CASCADE_PATHS = {
+    "insert-only": (PARENT + CHILD, "p", "c", "d"),
+    "keyless": (PARENT + CHILD.replace(" PRIMARY KEY", ""), "p", "c", "d"),
+    "child-view": (PARENT + CHILD + "CREATE VIEW @v AS SELECT * FROM @c; CREATE VIEW @w AS SELECT * FROM @v;", "p", "w", "d"),
+    "parent-view": (PARENT + CHILD + PARENT_VIEW, "v", "c", "d"),
+    "indirect": (PARENT + CHILD.replace("@c", "@m") + "INSERT INTO @m VALUES (1, 1);" + CHILD.replace("@p", "@m"), "p", "c", "d"),
+    "update": (PARENT + CODE_CHILD, "p", "c", "c"),
+    "view-update": (PARENT + CODE_CHILD + PARENT_VIEW, "v", "c", "c"),
+    "written-partition": (PARTITIONED + CHILD, "p1", "c", "d"),
+    "referenced-partition": (PARTITIONED + CHILD.replace("@p", "@p1"), "p", "c", "d"),
+}
 
-    postgres.ask(f"DELETE FROM {parent} WHERE id >= 15")
-    tables.wait_for_counts(15, 15, 0)
-    wait_for(lambda: "cascade at once" in Path(job.log).read_text(), "the job warns", job)
+
+def unbounded(script):
+    return script.replace("'format' = 'debezium-json'", "'format' = 'debezium-json', 'source.monitor-interval' = '50 ms'")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("path", CASCADE_PATHS)
+def test_cascade_to_a_written_table_fails_before_any_harm_unless_permitted(binary, directory, cleanup, server, path):
+    ddl, parent, child, operation = CASCADE_PATHS[path]
+    if "PARTITION" in ddl and isinstance(server, BinlogServer):
+        pytest.skip("partitioned tables have no foreign keys")
+    prefix = next(NAMES)
+    parent, child = prefix + parent, prefix + child
+    server.ask(f"{ddl} INSERT INTO @c VALUES (1, 1)".replace("@", prefix))
+
+    script = table(server, parent, f"(id INT, u INT, {KEY})") + unbounded(changes(directory, parent, [(operation, {"id": 1, "u": 2})]))
+    script += f"""{table(server, child)} EXECUTE STATEMENT SET BEGIN INSERT INTO {parent} TABLE {parent}_log;
+        INSERT INTO {child} VALUES (2, CAST(NULL AS INT)); END"""
+    mode = "ALL" if operation == "d" else "UPDATES"
+    error = sql_error(binary, CHECKPOINTS + policy(directory) + with_option(script, "sink.related-tables.timeout", "200 ms"))
+    assert f"'sink.related-tables.cascade' = '{mode}'" in error
+    assert server.ask(f"SELECT id FROM {child} WHERE p = 1") == ["1"]
+
+    job = start_job(binary, directory, cleanup, with_option(script, "sink.related-tables.cascade", mode))
+    wait_for(lambda: not server.ask(f"SELECT id FROM {child} WHERE p = 1"), "the change cascades", job)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("key", ["", " PRIMARY KEY"])
+def test_orphan_is_a_dead_letter_only_if_its_parent_cannot_arrive(binary, directory, server, key):
+    prefix = next(NAMES)
+    parent, child = f"{prefix}p", f"{prefix}c"
+    server.ask((PARENT + CHILD.replace(" PRIMARY KEY", key)).replace("@", prefix))
+    script = CHECKPOINTS + policy(directory) + table(server, parent) + table(server, child) + changes(directory, parent, [("c", {"id": 2})])
+    script += f"EXECUTE STATEMENT SET BEGIN INSERT INTO {parent} TABLE {parent}_log; INSERT INTO {child} VALUES (2, 2), (3, 3); END"
+
+    assert "raise 'sink.related-tables.timeout'" in sql_error(binary, with_option(unbounded(script), "sink.related-tables.timeout", "200 ms"))
+    assert not committed(directory)
+
+    sql_rows(binary, script)
+    assert (server.ask(f"SELECT DISTINCT id FROM {child}"), letter_ids(directory)) == (["2"], [3])
+
+
+@pytest.mark.nightly
+def test_resnapshot_is_atomic_unless_it_would_cascade(binary, postgres):
+    def script(columns):
+        sink = with_option(table(postgres, parent, columns), "sink.related-tables", f"{parent};{prefix}c" if KEY in columns else parent)
+        return f"{CHECKPOINTS} SET 'execution.resnapshot' = 'true'; {cdc(postgres, prefix)} {sink} INSERT INTO {parent} TABLE {prefix}"
+
+    prefix = next(NAMES)
+    parent = f"{prefix}p"
+    postgres.ask(f"""{PARENT} {CHILD} INSERT INTO @p VALUES (2, 2); INSERT INTO @c VALUES (1, 1); ALTER TABLE @p ADD CHECK (u > 0);
+        CREATE TABLE @ (id int PRIMARY KEY, u int); INSERT INTO @ VALUES (1, 1), (3, -3)""".replace("@", prefix))
+    assert "check constraint" in sql_error(binary, script(f"(id INT, u INT, {KEY})"))
+    assert postgres.ask(f"SELECT id FROM {parent} ORDER BY id") == ["1", "2"]
+
+    postgres.ask(f"UPDATE {prefix} SET u = id")
+    assert "Declare a PRIMARY KEY" in sql_error(binary, script("(id INT, u INT)"))
+    sql_rows(binary, script(f"(id INT, u INT, {KEY})"))
+    assert postgres.ask(f"SELECT id FROM {parent} ORDER BY id") == ["1", "3"]
+    assert postgres.ask(f"SELECT id FROM {prefix}c") == ["1"]
 
 
 @pytest.mark.nightly
@@ -301,7 +383,7 @@ def test_checkpoints_complete_while_the_parents_always_lag(binary, directory, cl
         job.check()
 
     keys = itertools.count(100)
-    tables = LaggingTables(0, directory, postgres, postgres, kinds=["file"] * 3)
+    tables = LaggingTables(0, directory, postgres, postgres, kinds=["file"] * 3, has_codes=False)
     job = start_job(binary, directory, cleanup, tables.script())
     for _ in range(6):
         await_checkpoint(job.checkpoints, append_rows)
@@ -310,7 +392,8 @@ def test_checkpoints_complete_while_the_parents_always_lag(binary, directory, cl
 @pytest.mark.nightly
 def test_dead_letters_are_committed_while_orphans_keep_arriving(binary, directory, cleanup, postgres):
     tables = Hierarchy(postgres, postgres, cleanup)
-    job = start_job(binary, directory, cleanup, policy(directory) + tables.script_with("sink.related-tables.timeout", "2 s"))
+    script = with_option(tables.script_with("sink.related-tables.timeout", "2 s"), "sink.related-tables.on-timeout", "BAD-ROW")
+    job = start_job(binary, directory, cleanup, policy(directory) + script)
     tables.wait_for_counts(20, 20, 20)
 
     def has_letters_after_another_orphan():
@@ -425,7 +508,8 @@ def test_lagging_tables_converge_across_processes(parameters, directory, cleanup
     args = parameters(seeds=("5..7", "0..10"), rounds=(2, 3), longest_lag_s=(1, 7))
     cluster = start_cluster(args.binary, directory, cleanup)
     for seed in range(*map(int, args.seeds.split(".."))):
-        tables = LaggingTables(seed, directory, postgres, server)
+        # Across processes, an update of a referenced code fails the job.
+        tables = LaggingTables(seed, directory, postgres, server, has_codes=False)
         job = cluster.submit(f"SET 'execution.checkpointing.interval' = '300 ms'; {tables.script()}", "-p", "3")
         check_job()
         print("parallelism", [len(vertex["subtasks"]) for vertex in cluster.job(job)["vertices"]])

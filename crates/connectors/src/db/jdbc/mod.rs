@@ -39,7 +39,7 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_formats::declared::{OptionSpec, fixed, ignored, needless, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, fixed, ignored, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -48,7 +48,7 @@ use streamkeeper_types::pushdown::Pushdown;
 pub(crate) use self::catalog::open_catalog;
 use self::database::JdbcTable;
 use self::scan_partitions::ScanPartitioning;
-use self::sink::{JdbcSink, LAG_TIMEOUT, RELATED_TABLES};
+use self::sink::{CASCADE, JdbcSink, LAG_TIMEOUT, ON_TIMEOUT, RELATED_TABLES};
 use self::source::JdbcSource;
 use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
@@ -136,10 +136,12 @@ const OPTIONS: &[OptionSpec] = &[
     text("sink.max-retries", "3", "retries after transient database errors, with increasing backoff"),
     text(
         RELATED_TABLES,
-        "the job's keyed tables; none in jobs from before 0.3.0",
-        "`;`-separated tables whose changes the sink [waits for](#unique-and-foreign-keys), and to which no delete cascades unless `CASCADE` follows the name",
+        "the job's tables; none in jobs from before 0.3.0",
+        "`;`-separated tables whose changes the sink [waits for](#unique-and-foreign-keys)",
     ),
     text(LAG_TIMEOUT, "1 min", "how long a change waits for them; 12 times as long while input arrives"),
+    choice(ON_TIMEOUT, &["FAIL", "BAD-ROW"], "`BAD-ROW` permits dead letters, also of late rows"),
+    choice(CASCADE, &["NONE", "UPDATES", "ALL"], "the changes that may cascade to them"),
     needless("connection.max-retry-timeout"),
     needless("driver"),
     needless("scan.auto-commit"),

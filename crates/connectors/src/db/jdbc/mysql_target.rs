@@ -1,9 +1,13 @@
 //! Reads the constraints of a sink's table from the information schema of MySQL or MariaDB.
 
+use std::collections::BTreeSet;
+
 use super::dialect::{JdbcWriteTarget, Session};
 use super::mysql::quoted;
 use super::mysql_writer::{on_duplicate_clause, split_tuple};
-use super::target::{ForeignKey, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows};
+use super::target::{
+    ForeignKey, LinkedTable, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows,
+};
 use crate::db::DatabaseError;
 
 pub(super) struct MySqlTarget;
@@ -85,6 +89,31 @@ fn foreign_keys_query(table: &str) -> String {
     )
 }
 
+/// Adds the views over these tables. MariaDB lists no dependencies, but a definition has qualified names.
+fn with_views(
+    session: &mut dyn Session,
+    mut unvisited: Vec<LinkedTable>,
+) -> Result<Vec<LinkedTable>, DatabaseError> {
+    let query = format!(
+        "SELECT {}, TABLE_SCHEMA, TABLE_NAME, VIEW_DEFINITION FROM information_schema.VIEWS \
+         WHERE TABLE_SCHEMA <> 'sys'",
+        qualified_sql("TABLE_SCHEMA", "TABLE_NAME")
+    );
+    let views = query_rows(session, &query)?;
+
+    let mut tables = Vec::new();
+    let mut found = BTreeSet::new();
+    while let Some(table) = unvisited.pop() {
+        for [name, schema, view, definition] in &views {
+            if definition.contains(&table.name) && found.insert((name, table.base.clone())) {
+                unvisited.push(LinkedTable::from_row([name, schema, view, &table.base].map(String::clone)));
+            }
+        }
+        tables.push(table);
+    }
+    Ok(tables)
+}
+
 impl TargetDialect for MySqlTarget {
     fn inspect(&self, session: &mut dyn Session, table: &str) -> Result<Option<TargetTable>, DatabaseError> {
         let is_table = names_table_sql("TABLE_SCHEMA", "TABLE_NAME", table);
@@ -111,7 +140,15 @@ impl TargetDialect for MySqlTarget {
         }))
     }
 
-    fn linked_tables_query(&self) -> String {
+    fn view_query(&self, view: &str) -> String {
+        format!(
+            "SELECT {}, VIEW_DEFINITION <> '' FROM information_schema.VIEWS WHERE {}",
+            qualified_sql("TABLE_SCHEMA", "TABLE_NAME"),
+            names_table_sql("TABLE_SCHEMA", "TABLE_NAME", view)
+        )
+    }
+
+    fn linked_tables(&self, session: &mut dyn Session) -> Result<Vec<LinkedTable>, DatabaseError> {
         let sides = [("TABLE_SCHEMA", "TABLE_NAME"), ("REFERENCED_TABLE_SCHEMA", "REFERENCED_TABLE_NAME")];
         // As binary strings, names that differ in case stay distinct.
         let selects = sides.map(|(schema, table)| {
@@ -121,7 +158,12 @@ impl TargetDialect for MySqlTarget {
                 qualified_sql(schema, table)
             )
         });
-        selects.join(" UNION ")
+
+        let mut tables = Vec::new();
+        for [name, schema, table] in query_rows(session, &selects.join(" UNION "))? {
+            tables.push(LinkedTable::from_row([name.clone(), schema, table, name]));
+        }
+        if tables.is_empty() { Ok(tables) } else { with_views(session, tables) }
     }
 
     fn foreign_keys_query(&self, table: &str) -> String {

@@ -2,7 +2,9 @@
 
 use super::dialect::{JdbcWriteTarget, Session};
 use super::postgres_writer::{on_conflict_clause, to_sql_literals};
-use super::target::{ForeignKey, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows};
+use super::target::{
+    ForeignKey, LinkedTable, TargetColumn, TargetDialect, TargetTable, UniqueKey, is_true, query_rows,
+};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::literal;
 
@@ -61,18 +63,26 @@ fn query_unique_keys(session: &mut dyn Session, oid: &str) -> Result<Vec<UniqueK
     Ok(query_rows(session, &query)?.chunk_by(|first, second| first[0] == second[0]).map(to_key).collect())
 }
 
-fn foreign_keys_query(oid: &str) -> String {
-    // A key to a partitioned table has a subordinate constraint for each partition. Also skip the keys that
-    // the session does not enforce, or whose parent rows it cannot see.
+/// The condition that the constraint `k` is no copy for a partition.
+const IS_DECLARED: &str = "coalesce(to_jsonb(k) ->> 'conparentid', '0') = '0'";
+
+/// The condition that the session can see the parent rows of the constraint `k`, and that it is no copy for a
+/// partition of the parent.
+const HAS_VISIBLE_PARENT: &str = "NOT row_security_active(confrelid) AND NOT EXISTS ( \
+    SELECT 1 FROM pg_constraint AS o \
+    WHERE o.oid = (to_jsonb(k) ->> 'conparentid')::oid AND o.conrelid = k.conrelid)";
+
+/// The query for the foreign keys that satisfy `condition`, if the session enforces them.
+fn foreign_keys_query(oid: &str, condition: &str) -> String {
     format!(
         "SELECT conname, {column}, confrelid::regclass, {parent_column}, CASE WHEN confdeltype IN ('a', 'r') THEN 'RESTRICT' \
            WHEN confdeltype = 'c' THEN 'CASCADE' WHEN confdeltype = 'n' AND to_jsonb(k) ->> 'confdelsetcols' IS NULL THEN 'SET NULL' END, \
-           CASE confupdtype WHEN 'c' THEN 'CASCADE' WHEN 'n' THEN 'SET NULL' WHEN 'd' THEN 'SET DEFAULT' END \
+           CASE confupdtype WHEN 'c' THEN 'CASCADE' WHEN 'n' THEN 'SET NULL' WHEN 'd' THEN 'SET DEFAULT' \
+           ELSE 'RESTRICT' END \
          FROM pg_constraint AS k, unnest(conkey, confkey) AS pair (child, parent), pg_attribute AS c, pg_attribute AS p \
          WHERE conrelid = {oid} AND contype = 'f' AND (c.attrelid, c.attnum) = (conrelid, pair.child) \
-           AND (p.attrelid, p.attnum) = (confrelid, pair.parent) AND NOT EXISTS ( \
-             SELECT 1 FROM pg_constraint AS o WHERE o.oid = (to_jsonb(k) ->> 'conparentid')::oid AND o.conrelid = k.conrelid) \
-           AND NOT row_security_active(confrelid) AND current_setting('session_replication_role') <> 'replica' \
+           AND (p.attrelid, p.attnum) = (confrelid, pair.parent) AND {condition} \
+           AND current_setting('session_replication_role') <> 'replica' \
          ORDER BY conname",
         column = quoted_sql("c.attname"),
         parent_column = quoted_sql("p.attname")
@@ -90,25 +100,49 @@ impl TargetDialect for PostgresTarget {
         );
         let Some([name, has_triggers]) = query_rows(session, &query)?.pop() else { return Ok(None) };
 
+        let foreign_keys = query_rows(session, &foreign_keys_query(&oid, HAS_VISIBLE_PARENT))?;
         Ok(Some(TargetTable {
             columns: query_columns(session, &oid)?,
             unique_keys: query_unique_keys(session, &oid)?,
-            foreign_keys: ForeignKey::from_rows(&name, &query_rows(session, &foreign_keys_query(&oid))?),
+            foreign_keys: ForeignKey::from_rows(&name, &foreign_keys),
             has_triggers: is_true(&has_triggers),
             is_transactional: true,
             name,
         }))
     }
 
-    fn linked_tables_query(&self) -> String {
-        "SELECT c.oid::regclass, nspname, relname FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace \
-         WHERE has_schema_privilege(n.oid, 'USAGE') \
-           AND c.oid IN (SELECT unnest(ARRAY[conrelid, confrelid]) FROM pg_constraint WHERE contype = 'f')"
-            .to_owned()
+    fn view_query(&self, view: &str) -> String {
+        let view = literal(view);
+        format!("SELECT oid::regclass, TRUE FROM pg_class WHERE oid = {view}::regclass AND relkind = 'v'")
+    }
+
+    fn linked_tables(&self, session: &mut dyn Session) -> Result<Vec<LinkedTable>, DatabaseError> {
+        let query = format!(
+            "WITH RECURSIVE partitions (id, base) AS ( \
+               SELECT id, id FROM pg_constraint AS k, unnest(ARRAY[conrelid, confrelid]) AS id \
+               WHERE contype = 'f' AND {IS_DECLARED} \
+               UNION SELECT inhrelid, base FROM partitions, pg_inherits, pg_class AS c \
+               WHERE inhparent = id AND c.oid = id AND relkind = 'p'), \
+             containers (container, part) AS ( \
+               SELECT inhparent, inhrelid FROM pg_inherits \
+               UNION SELECT ev_class, refobjid FROM pg_rewrite AS r JOIN pg_depend ON objid = r.oid \
+               WHERE ev_type = '1' AND classid = 'pg_rewrite'::regclass AND refclassid = 'pg_class'::regclass), \
+             linked (id, base) AS ( \
+               SELECT * FROM partitions UNION SELECT container, base FROM linked JOIN containers ON part = id) \
+             SELECT id::regclass, nspname, c.relname, base::regclass \
+             FROM linked, pg_class AS c, pg_namespace AS n \
+             WHERE c.oid = id AND n.oid = c.relnamespace AND has_schema_privilege(n.oid, 'USAGE')"
+        );
+        Ok(query_rows(session, &query)?.into_iter().map(LinkedTable::from_row).collect())
     }
 
     fn foreign_keys_query(&self, table: &str) -> String {
-        foreign_keys_query(&format!("{}::regclass", literal(table)))
+        // A cast of the name would need a privilege on its schema, which the user of a view may lack.
+        let oid = format!(
+            "(SELECT conrelid FROM pg_constraint WHERE contype = 'f' AND conrelid::regclass::text = {} LIMIT 1)",
+            literal(table)
+        );
+        foreign_keys_query(&oid, IS_DECLARED)
     }
 
     fn referenced_columns_query(&self, table: &str) -> String {

@@ -6,24 +6,26 @@
 //! Buffers, subtasks and replays reorder the changes of different keys. A change that a unique or foreign key
 //! rejects therefore *waits* until the other rows have changed too.
 //!
-//! Invariant: while any related table has input, only a change of its own key deletes a row of a table with updating
-//! input, or clears its reference.
+//! Invariant: while any related table has input, no foreign key's action changes a row of a table that the
+//! job writes, unless `sink.related-tables.cascade` permits it.
 //!
-//! A delete that would cascade waits like one that `RESTRICT` rejects, and no checkpoint completes while a change
-//! waits. So each key ends with its latest change, however the tables lag, replay or are spread over processes.
+//! A change that would cascade waits like one that `RESTRICT` rejects, and no checkpoint completes meanwhile.
+//! So each key ends with its latest change or the job fails, however the tables lag, replay or are
+//! distributed.
 //!
 //! - `subtask`: when to flush, retry and give up; `boundary`: the same at barriers
 //! - `registry`, `group`: the subtasks whose changes can conflict
 //! - `table_writer`: buffered changes; `waiting`: waiting changes; `replacement`: resnapshots
 //! - `rejection`: finds the rejected changes; `cycles`, `parking`: changes that wait for each other
 //! - `relations`: the foreign keys between the job's tables; `cascades`: their actions at the end of the input
-//! - `statements`: SQL for single rows; `connection`: retries
+//! - `inspection`: the checks at startup; `statements`: SQL for single rows; `connection`: retries
 
 mod boundary;
 mod cascades;
 mod connection;
 mod cycles;
 mod group;
+mod inspection;
 mod parking;
 mod registry;
 mod rejection;
@@ -39,28 +41,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Sink, SinkWriter};
-use streamkeeper_dataflow::{OperatorResult, notice};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
 use self::connection::SinkConnection;
+use self::inspection::Inspection;
 use self::registry::Registry;
-pub(super) use self::relations::{LAG_TIMEOUT, RELATED_TABLES};
-use self::relations::{Relations, TableGraph, TableList};
+pub(super) use self::relations::{CASCADE, LAG_TIMEOUT, ON_TIMEOUT, RELATED_TABLES};
+use self::relations::{Cascade, TableList};
 use self::replacement::Staging;
 use self::subtask::SubtaskWriter;
 use self::table_writer::{Buffer, TableWriter};
 use super::contents::create_staging;
 use super::database::JdbcTable;
 use super::dialect::JdbcWriteTarget;
-use super::pool::{ConnectionPool, Purpose, SharedConnection};
-use super::target::{CheckedTarget, ForeignKey};
+use super::pool::{ConnectionPool, Purpose};
 use crate::api::bad_rows::RowScreen;
 use crate::api::table::{SinkRequest, TableDescriptor};
-use crate::db::DatabaseError;
 use crate::flush_size::{FlushInterval, FlushSize};
 
 #[derive(Clone)]
@@ -78,8 +79,12 @@ pub(super) struct JdbcSink {
     retries: u32,
     /// The value of `table-name`.
     declared_name: String,
-    related_tables: TableList,
+    /// `None` in a job of an older plan version.
+    related_tables: Option<TableList>,
     lag_timeout: Duration,
+    /// Whether a change that has waited too long for related tables is a bad row. Otherwise it fails the job.
+    is_timeout_bad_row: bool,
+    cascade: Cascade,
     target: JdbcWriteTarget,
     screen: RowScreen,
     is_resnapshot: bool,
@@ -107,6 +112,18 @@ impl JdbcSink {
             has_other_unique_keys: false,
         };
 
+        let cascade = match options.get(CASCADE).map(str::to_ascii_uppercase).as_deref() {
+            None | Some("NONE") => Cascade::None,
+            Some("UPDATES") => Cascade::Updates,
+            Some("ALL") => Cascade::All,
+            Some(other) => return Err(options.invalid(CASCADE, other, "NONE, UPDATES or ALL")),
+        };
+        let is_timeout_bad_row = match options.get(ON_TIMEOUT).map(str::to_ascii_uppercase).as_deref() {
+            None | Some("FAIL") => false,
+            Some("BAD-ROW") => true,
+            Some(other) => return Err(options.invalid(ON_TIMEOUT, other, "FAIL or BAD-ROW")),
+        };
+
         let columns = table.columns.clone();
         let keys = table.primary_key.clone();
         Ok(Self {
@@ -119,8 +136,10 @@ impl JdbcSink {
             interval: FlushInterval::from_option(options, "sink.buffer-flush.interval")?,
             retries: options.number("sink.max-retries")?.unwrap_or(3),
             declared_name: options.required("table-name")?.to_owned(),
-            related_tables: TableList::new(options.get(RELATED_TABLES).unwrap_or_default()),
+            related_tables: options.get(RELATED_TABLES).map(TableList::new),
             lag_timeout: options.duration(LAG_TIMEOUT, Duration::from_secs(60))?,
+            is_timeout_bad_row,
+            cascade,
             target,
             screen: RowScreen::of_table(table, request),
             is_resnapshot,
@@ -139,50 +158,6 @@ impl JdbcSink {
             max_retries: if purpose == Purpose::Staging { 0 } else { self.retries },
             is_idempotent: !self.keys.is_empty(),
         })
-    }
-
-    /// Compares the table on the server with the declared one. Returns `None` if its constraints are unknown.
-    fn inspect(&self, connection: &SharedConnection) -> Result<Option<CheckedTarget>, DatabaseError> {
-        let dialect = self.database.dialect.target_dialect();
-        let name = &self.target.name;
-        let table = match connection.run(|session| dialect.inspect(session, name)) {
-            // Other databases speak the same protocols, but have other catalogs and error codes.
-            Err(failure) if failure.code.is_some() && !(failure.is_transient && failure.is_certain) => {
-                notice::warn(format_args!("cannot check the keys of table {name}: {}", failure.message));
-                None
-            }
-            inspected => inspected?,
-        };
-        let Some(table) = table else { return Ok(None) };
-
-        let checked = CheckedTarget::new(dialect, table, &self.target, self.changelog.is_some());
-        checked.map(Some).map_err(DatabaseError::settings)
-    }
-
-    fn find_relations(
-        &self,
-        connection: &SinkConnection,
-        registry: &Registry,
-        checked: &CheckedTarget,
-    ) -> OperatorResult<Relations> {
-        let table = &checked.table;
-        let list = &self.related_tables;
-        let is_unrelated = |name: &str| table.foreign_keys.is_empty() && name == self.declared_name;
-        if self.keys.is_empty() || list.names().all(is_unrelated) {
-            return Ok(Relations::default());
-        }
-
-        let query = || connection.write(|session| TableGraph::query(session, checked.dialect, list));
-        let graph = registry.table_graph(list, query)?;
-        if self.changelog.is_some() {
-            for ForeignKey { parent, child, .. } in graph.permitted_cascades_from(&table.name) {
-                notice::warn(format_args!(
-                    "table {parent}: deletes cascade at once to table {child}, which can lose newer rows if a deleted \
-                     key returns. To make the deletes wait instead, list that table in '{RELATED_TABLES}'"
-                ));
-            }
-        }
-        Ok(graph.relations_of(&table.name, &table.foreign_keys))
     }
 
     fn create_staging(&self, context: &OperatorContext) -> OperatorResult<Staging> {
@@ -205,32 +180,22 @@ impl Sink<RecordBatch> for JdbcSink {
         let connection = self.connect(context, Purpose::Writing)?;
         let stored =
             connection.read(|session| self.database.describe_target(session, &self.fields(&self.written)))?;
-        let mut checked = self
-            .inspect(&connection.shared)
-            .map_err(|failure| self.database.operation_error("cannot write", failure))?;
 
-        // Appended rows never wait, and no other thread may repeat their write.
-        let registry = if self.keys.is_empty() {
-            Arc::default()
-        } else {
-            Registry::of_job(&context.lineage, &self.database.connection_settings)
-        };
-        let mut relations = Relations::default();
-        if let Some(checked) = &mut checked {
-            relations = self.find_relations(&connection, &registry, checked)?;
-            checked.check_referrers(&relations.referrers);
-            for warning in &checked.warnings {
-                notice::warn(format_args!("table {}: {warning}", self.target.name));
-            }
+        let is_staged = self.is_resnapshot && context.is_fresh_start();
+        let mut registry = Registry::of_job(&context.lineage, &self.database.connection_settings);
+        let Inspection { name, checked, relations } = self.inspect(&connection, &registry, is_staged)?;
+        // Appended rows wait only for related tables.
+        if self.keys.is_empty() && relations.neighbors.is_empty() {
+            registry = Arc::default();
         }
 
         let mut sink = self.clone();
         sink.target.has_other_unique_keys =
             checked.as_ref().is_some_and(|checked| !checked.other_keys.is_empty());
 
-        let is_staged = self.is_resnapshot && context.is_fresh_start();
         let writer = TableWriter {
             sink,
+            name,
             checked: checked.map(Arc::new),
             connection,
             relations,
@@ -241,6 +206,7 @@ impl Sink<RecordBatch> for JdbcSink {
             buffer: Buffer::default(),
             flush_size: FlushSize::new(),
             waiting: BTreeMap::new(),
+            next_append_id: 0,
             resolved_at: Instant::now(),
             is_contended: false,
             is_replacing: false,

@@ -8,11 +8,12 @@ pub(super) trait TargetDialect: Sync {
     /// Describes a table. Returns `None` for a view or a remote table, whose constraints are not visible.
     fn inspect(&self, session: &mut dyn Session, table: &str) -> Result<Option<TargetTable>, DatabaseError>;
 
-    /// The query for the tables on either side of any foreign key. A row has the name as [`ForeignKey`] spells it,
-    /// and the unquoted schema and name.
-    fn linked_tables_query(&self) -> String;
+    /// The query for a view's name as [`LinkedTable`] spells it, and for whether its definition is visible.
+    fn view_query(&self, view: &str) -> String;
 
-    /// The query for the rows of [`ForeignKey::from_rows`].
+    fn linked_tables(&self, session: &mut dyn Session) -> Result<Vec<LinkedTable>, DatabaseError>;
+
+    /// The query for the foreign keys that a table declares, as rows for [`ForeignKey::from_rows`].
     fn foreign_keys_query(&self, table: &str) -> String;
 
     /// The query for the quoted names of the columns that foreign keys refer to.
@@ -40,6 +41,22 @@ pub(super) trait TargetDialect: Sync {
 
     /// The statement that makes a transaction check deferred constraints at once, if there are such constraints.
     fn immediate_constraints_sql(&self) -> Option<&'static str>;
+}
+
+/// A table, partition or view through which a sink can write rows on either side of a foreign key.
+pub(super) struct LinkedTable {
+    /// The qualified name, as foreign keys spell it.
+    pub(super) name: String,
+    pub(super) unquoted_schema: String,
+    pub(super) unquoted_name: String,
+    /// The table that the foreign key names.
+    pub(super) base: String,
+}
+
+impl LinkedTable {
+    pub(super) fn from_row([name, unquoted_schema, unquoted_name, base]: [String; 4]) -> Self {
+        Self { name, unquoted_schema, unquoted_name, base }
+    }
 }
 
 /// A table on the server. The names of tables and columns are quoted.
@@ -92,7 +109,7 @@ pub(super) struct ForeignKey {
     pub(super) parent: String,
     pub(super) parent_columns: Vec<String>,
     pub(super) on_delete: DeleteAction,
-    /// Whether updating the parent's columns is known to update the child rows.
+    /// Whether updating the parent's columns may update the child rows.
     pub(super) has_update_action: bool,
 }
 
@@ -151,6 +168,23 @@ impl ForeignKey {
         self.on_delete != DeleteAction::Restrict
     }
 
+    pub(super) fn may_delete_children(&self) -> bool {
+        matches!(self.on_delete, DeleteAction::Cascade | DeleteAction::Other)
+    }
+
+    /// Whether an action of this key can trigger an action of `next`, which refers to the child table.
+    pub(super) fn can_trigger(&self, next: &Self) -> bool {
+        let may_update =
+            self.has_update_action || matches!(self.on_delete, DeleteAction::SetNull | DeleteAction::Other);
+        (self.may_delete_children() && next.cascades())
+            || (may_update && self.columns.iter().any(|column| next.follows_updates_of(column)))
+    }
+
+    /// Whether updating this column of the parent may update the child rows.
+    pub(super) fn follows_updates_of(&self, column: &String) -> bool {
+        self.has_update_action && self.parent_columns.contains(column)
+    }
+
     /// Groups rows of a key's name, a column, the parent table, its column, and the `ON DELETE` and `ON UPDATE` actions.
     pub(super) fn from_rows(child: &str, rows: &[[String; 6]]) -> Vec<Self> {
         let to_key = |rows: &[[String; 6]]| Self {
@@ -165,7 +199,7 @@ impl ForeignKey {
                 "SET NULL" => DeleteAction::SetNull,
                 _ => DeleteAction::Other,
             },
-            has_update_action: matches!(rows[0][5].as_str(), "CASCADE" | "SET NULL" | "SET DEFAULT"),
+            has_update_action: !matches!(rows[0][5].as_str(), "RESTRICT" | "NO ACTION"),
         };
         rows.chunk_by(|first, second| first[0] == second[0]).map(to_key).collect()
     }
@@ -229,18 +263,9 @@ impl CheckedTarget {
         self.table.columns.iter().filter(|column| !contains(&self.written, &column.name))
     }
 
-    /// Warns of the foreign keys through which an upsert changes rows that the job writes too. Such an upsert cannot
-    /// wait for the child rows, because their changes need the new value.
-    pub(super) fn check_referrers(&mut self, referrers: &[ForeignKey]) {
-        for key in referrers.iter().filter(|key| key.has_update_action) {
-            let is_updated = |name: &&String| contains(&self.written, name) && !self.is_key_column(name);
-            let Some(column) = key.parent_columns.iter().find(is_updated) else { continue };
-            self.warnings.push(format!(
-                "if a value of column {column} moves to another row, foreign key {} can overwrite newer references in \
-                 table {}. Drop its ON UPDATE action to get an error instead, or drop the foreign key",
-                key.name, key.child
-            ));
-        }
+    /// Whether an upsert overwrites this column of an existing row.
+    pub(super) fn is_updated_column(&self, name: &str) -> bool {
+        !self.key.is_empty() && contains(&self.written, name) && !self.is_key_column(name)
     }
 
     fn check_columns(&mut self) -> Result<(), String> {

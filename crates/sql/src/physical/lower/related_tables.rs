@@ -1,15 +1,13 @@
-//! Lists a job's keyed target tables for the sinks whose writes can affect other tables, as through foreign keys.
+//! Lists a job's target tables for the sinks whose writes can affect other tables, as through foreign keys.
 //!
 //! A sink cannot discover them at runtime: their subtasks may run in other processes, or be restarting.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::plan::Table;
-use crate::plan::changelog::is_changelog;
 use crate::plan::sink::SinkPlan;
 
-/// The list of each connector. It names a table once for each of its sinks. `CASCADE` follows the name of a table
-/// with insert-only input, whose rows only the database can delete.
+/// The list of each connector. It names a table once for each of its sinks.
 #[derive(Default)]
 pub(super) struct RelatedTables(BTreeMap<String, String>);
 
@@ -17,13 +15,9 @@ impl RelatedTables {
     pub(super) fn new<'a>(sinks: impl Iterator<Item = &'a SinkPlan>) -> Self {
         let mut counts_by_target: BTreeMap<Vec<&str>, usize> = BTreeMap::new();
         let mut counts_by_name: BTreeMap<(&str, &str), usize> = BTreeMap::new();
-        let mut updated_names = BTreeSet::new();
-        for SinkPlan { table, plan, .. } in sinks.filter(|sink| !sink.table.primary_key.is_empty()) {
+        for SinkPlan { table, .. } in sinks {
             let Some((_, name_option)) = table.capabilities().related_tables_option else { continue };
             let Some(name) = table.options.get(name_option) else { continue };
-            if is_changelog(plan) {
-                updated_names.insert(name.as_str());
-            }
 
             // Tables of the same name in several databases count once.
             let target_count = counts_by_target.entry(table.target()).or_default();
@@ -34,11 +28,7 @@ impl RelatedTables {
 
         let mut lists: BTreeMap<String, String> = BTreeMap::new();
         for ((connector, name), count) in counts_by_name {
-            let action = if updated_names.contains(name) { "" } else { " CASCADE" };
-            lists
-                .entry(connector.to_owned())
-                .or_default()
-                .push_str(&format!("{name}{action};").repeat(count));
+            lists.entry(connector.to_owned()).or_default().push_str(&format!("{name};").repeat(count));
         }
         Self(lists)
     }

@@ -11,6 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
 use super::group::{Group, LockedMember, references_of};
 use super::registry::{Boundary, Member, MemberState, Registry};
+use super::waiting::Validity;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -83,7 +84,7 @@ fn publish_in_order(task: &[Arc<Member>], members: &[Arc<Member>], boundary: Bou
     Ok(())
 }
 
-/// Whether the deletes of `parent` can cascade to a member's table, because it does not list that as related.
+/// Whether the deletes of `parent` can cascade to a member's table, because it does not wait for that.
 fn can_cascade(parent: &Member, members: &[Arc<Member>]) -> bool {
     let neighbors = &parent.lock().writer.relations.neighbors;
     let mut keys = members.iter().flat_map(|member| &member.foreign_keys);
@@ -203,6 +204,7 @@ impl Wait<'_> {
         while group.retry()? {}
 
         let now = Instant::now();
+        let validity = group.validity();
         for LockedMember { state, .. } in group.locked.iter_mut().filter(|locked| self.is_own(locked)) {
             if state.writer.waiting.is_empty() {
                 continue;
@@ -212,9 +214,10 @@ impl Wait<'_> {
             // With a steady share of dead letters, each barrier finds a change that has not yet timed out.
             let declining_for = state.declining_since.get_or_insert(now).elapsed();
             let is_overdue = state.writer.screen.bad_rows().has_dead_letters()
+                && (state.writer.sink.is_timeout_bad_row || validity == Validity::Invalid)
                 && declining_for >= state.writer.sink.lag_timeout;
             if state.has_input_ended || is_overdue || !state.writer.has_related_tables() {
-                state.writer.report(|_| true)?;
+                state.writer.report(validity, |_| true)?;
             }
         }
         Ok(())

@@ -7,10 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::super::dialect::{Change, Session};
-use super::super::target::is_true;
 use super::parking::Parking;
-use super::rejection::{ChangeBatch, Steps, is_rejection, is_statement_error};
-use super::statements::{RowSql, children_condition};
+use super::rejection::{ChangeBatch, Steps, is_any_true, is_rejection, is_statement_error};
+use super::statements::{RowSql, cascade_condition};
 use crate::db::DatabaseError;
 
 /// After this time, no further subset of the changes is tried, except for the first [`MIN_TRANSACTIONS`].
@@ -106,9 +105,11 @@ fn delete_cycles(steps: &mut Steps<'_>, tables: &mut [TableChanges<'_>]) -> Resu
 
     let is_deleted = |table: &str| key_conditions.get(table).map(|conditions| conditions.join(" OR "));
     let mut obstacles = Vec::new();
-    for key in tables.iter().flat_map(|table| table.sql.referrers).filter(|key| key.cascades()) {
-        if let Some(is_parent) = is_deleted(&key.parent) {
-            obstacles.push(children_condition(key, &is_parent, is_deleted(&key.child).as_deref()));
+    for TableChanges { sql, .. } in tables.iter() {
+        let Some(is_parent) = is_deleted(&sql.checked.table.name) else { continue };
+        let parents = sql.rows_where(&is_parent);
+        for key in sql.referrers.iter().filter(|key| key.cascades()) {
+            obstacles.push(cascade_condition(key, &parents, is_deleted(&key.child).as_deref()));
         }
     }
     if obstacles.is_empty() {
@@ -116,8 +117,7 @@ fn delete_cycles(steps: &mut Steps<'_>, tables: &mut [TableChanges<'_>]) -> Resu
     }
 
     let deleted = steps.attempt(|session| {
-        let rows = session.query(&format!("SELECT {}", obstacles.join(" OR ")))?;
-        if rows.iter().flatten().flatten().any(|result| is_true(result)) {
+        if is_any_true(session, &obstacles)? {
             return Ok(false);
         }
         deletes.iter().try_for_each(|delete| session.execute(delete)).map(|()| true)
@@ -132,6 +132,40 @@ fn delete_cycles(steps: &mut Steps<'_>, tables: &mut [TableChanges<'_>]) -> Resu
         table.changes.retain(|change| change.row.is_some());
     }
     Ok(true)
+}
+
+/// Updates the referenced values of `parent`, if that cascades only to references that the changes of
+/// `tables` will overwrite. An earlier attempt in the same transaction must have locked the parent's rows.
+fn update_referenced_values(
+    steps: &mut Steps<'_>,
+    parent: &TableChanges<'_>,
+    tables: &[TableChanges<'_>],
+) -> Result<(), DatabaseError> {
+    let TableChanges { sql, changes, .. } = parent;
+    let mut obstacles = Vec::new();
+    for key in sql.update_referrers {
+        let is_replaced =
+            Vec::from_iter(changes.iter().filter_map(|change| sql.replaced_value_condition(key, change)));
+        if is_replaced.is_empty() {
+            return Ok(());
+        }
+
+        let child = tables.iter().find(|child| {
+            child.sql.checked.table.name == key.child
+                && !child.changes.is_empty()
+                && key.columns.iter().all(|column| child.sql.is_freely_updated(column))
+        });
+        let is_overwritten = child.map(|child| child.sql.keys_condition(&child.changes));
+        let parents = sql.rows_where(&is_replaced.join(" OR "));
+        obstacles.push(cascade_condition(key, &parents, is_overwritten.as_deref()));
+    }
+
+    match steps.attempt(|session| is_any_true(session, &obstacles)) {
+        Ok(false) => {}
+        Err(failure) if !is_statement_error(&failure) => return Err(failure),
+        _ => return Ok(()),
+    }
+    steps.execute_accepted(&Vec::from_iter(changes.iter().filter_map(|change| sql.update_referenced(change))))
 }
 
 /// Removes all obstacles between the changes and writes them, in the open transaction. Returns the rejected ones.
@@ -151,6 +185,9 @@ fn write_together<'a>(
             steps.execute_accepted(&Vec::from_iter(
                 table.changes.iter().filter_map(|change| table.sql.detach(change)),
             ))?;
+        }
+        for table in remaining.iter().filter(|table| !table.sql.update_referrers.is_empty()) {
+            update_referenced_values(&mut steps, table, &remaining)?;
         }
         if !write_accepted(&mut steps, &mut remaining)? && !delete_cycles(&mut steps, &mut remaining)? {
             return Ok(remaining);

@@ -9,7 +9,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::cycles::{Resolver, TableChanges, release_values, write_atomically};
 use super::registry::{Member, MemberState};
-use super::waiting::WaitingChange;
+use super::rejection::violates_foreign_key;
+use super::waiting::{Validity, WaitingChange};
 use crate::db::references::References;
 
 /// While input arrives, the time between two retries is this multiple of a retry's duration.
@@ -82,6 +83,23 @@ impl<'a> Group<'a> {
         neighbors.all(|(table, count)| sink_counts.get(table.as_str()) >= Some(count))
     }
 
+    pub(super) fn has_ended(&self) -> bool {
+        self.states().all(|state| state.has_input_ended && state.writer.staging.is_none())
+    }
+
+    /// What is known about the waiting changes. Even a duplicate is valid if the other row's change waits.
+    pub(super) fn validity(&self) -> Validity {
+        let has_ended = self.has_ended();
+        let may_be_valid = |WaitingChange { rejection, .. }: &WaitingChange| {
+            rejection.would_cascade || (!has_ended && violates_foreign_key(&rejection.failure))
+        };
+        if !self.is_whole() || self.waiting().any(may_be_valid) {
+            Validity::Unknown
+        } else {
+            Validity::Invalid
+        }
+    }
+
     /// The time since any member has processed input. It excludes the latest retry's backoff, because a long retry
     /// holds the input back.
     pub(super) fn idle_time(&self) -> Duration {
@@ -148,7 +166,9 @@ impl<'a> Group<'a> {
 
     fn may_be_in_cycle(&self, locked: &LockedMember<'a>) -> bool {
         let writer = &locked.state.writer;
-        !writer.waiting.is_empty() && (writer.sink.target.has_other_unique_keys || self.is_cyclic(locked))
+        let has_shared_values =
+            writer.sink.target.has_other_unique_keys || !writer.relations.update_referrers.is_empty();
+        !writer.waiting.is_empty() && (has_shared_values || self.is_cyclic(locked))
     }
 
     fn release_if_due(&mut self) -> OperatorResult<()> {
@@ -193,7 +213,7 @@ impl<'a> Group<'a> {
         let mut tables = Vec::new();
         for subtasks in &sinks {
             let member = subtasks[0].member;
-            let sql = subtasks[0].state.writer.row_sql();
+            let sql = subtasks[0].state.writer.row_sql().filter(|sql| !sql.target.keys.is_empty());
             let Some(sql) = sql.filter(|sql| sql.checked.table.is_transactional) else { continue };
 
             let waiting = subtasks.iter().flat_map(|locked| locked.state.writer.waiting.values());

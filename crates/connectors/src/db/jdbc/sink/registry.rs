@@ -79,7 +79,7 @@ impl Member {
             uid: context.uid.clone(),
             subtask: context.subtask,
             parallelism: context.parallelism,
-            table: table.map_or(&writer.sink.target.name, |table| &table.name).clone(),
+            table: writer.name.clone(),
             foreign_keys: table.map(|table| table.foreign_keys.clone()).unwrap_or_default(),
             task: context.waker.clone(),
             state: Mutex::new(MemberState {
@@ -145,11 +145,14 @@ impl Registry {
     }
 
     pub(super) fn add(&self, member: &Arc<Member>) {
+        let mut linked = Vec::from_iter(member.foreign_keys.iter().map(|key| key.parent.clone()));
+        linked.extend(member.lock().writer.relations.neighbors.keys().cloned());
+
         let mut tables = lock(&self.tables);
         tables.members.entry(member.table.clone()).or_default().push(Arc::clone(member));
-        for ForeignKey { child, parent, .. } in &member.foreign_keys {
-            tables.links.entry(child.clone()).or_default().insert(parent.clone());
-            tables.links.entry(parent.clone()).or_default().insert(child.clone());
+        for other in linked {
+            tables.links.entry(member.table.clone()).or_default().insert(other.clone());
+            tables.links.entry(other).or_default().insert(member.table.clone());
         }
     }
 

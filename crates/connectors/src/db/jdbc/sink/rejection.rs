@@ -9,12 +9,13 @@ use streamkeeper_dataflow::interrupt;
 
 use super::super::copy_text::describe_row;
 use super::super::dialect::{Change, JdbcWriteTarget, Rows, Session, UNIQUE_VIOLATION};
-use super::super::target::is_true;
-use super::relations::RELATED_TABLES;
+use super::super::target::{ForeignKey, is_true};
+use super::relations::CASCADE;
 use super::statements::{Obstacle, Probe, RowSql};
 use crate::db::DatabaseError;
 
 const FOREIGN_KEY_VIOLATION: &str = "23503";
+const EXCLUSION_VIOLATION: &str = "23P01";
 
 /// Maximum number of rows that one query asks about.
 pub(super) const MAX_QUERY_ROWS: usize = 50;
@@ -57,6 +58,21 @@ pub(super) fn is_conflict(failure: &DatabaseError) -> bool {
     rejection_kind(failure) == Some(RejectionKind::Conflict)
 }
 
+pub(super) fn violates_foreign_key(failure: &DatabaseError) -> bool {
+    is_conflict(failure) && !failure.is(UNIQUE_VIOLATION) && !failure.is(EXCLUSION_VIOLATION)
+}
+
+/// Whether any of the conditions is true.
+pub(super) fn is_any_true(session: &mut dyn Session, conditions: &[String]) -> Result<bool, DatabaseError> {
+    for conditions in conditions.chunks(MAX_QUERY_ROWS) {
+        let rows = session.query(&format!("SELECT {}", conditions.join(" OR ")))?;
+        if rows.iter().flatten().flatten().any(|result| is_true(result)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Whether the server has rejected a statement for good, and the connection is intact.
 pub(super) fn is_statement_error(failure: &DatabaseError) -> bool {
     !failure.is_transient && failure.code.is_some()
@@ -64,7 +80,7 @@ pub(super) fn is_statement_error(failure: &DatabaseError) -> bool {
 
 pub(super) struct Rejection {
     pub(super) failure: DatabaseError,
-    /// Whether this is a delete that the server would accept, but that would cascade to rows of the job.
+    /// Whether the server would accept the change, but it would cascade to rows of the job.
     pub(super) would_cascade: bool,
 }
 
@@ -147,12 +163,12 @@ impl<'a> Steps<'a> {
     }
 }
 
-/// Adds the remedy to the failure of a query for child rows. The delete must not proceed without that query.
-fn with_privilege_remedy(mut failure: DatabaseError) -> DatabaseError {
+/// Adds the remedy to the failure of a query for child rows. The change must not proceed without that query.
+pub(super) fn with_privilege_remedy(mut failure: DatabaseError) -> DatabaseError {
     if is_statement_error(&failure) {
         failure.message = format!(
-            "cannot check whether a delete would cascade: {}. Grant SELECT and UPDATE on the table and its child \
-             tables, or set '{RELATED_TABLES}' = '' to skip the check",
+            "cannot check whether a change would cascade: {}. Grant SELECT and UPDATE on the table and its child \
+             tables, or set '{CASCADE}' = 'ALL' to skip the check",
             failure.message
         );
     }
@@ -190,15 +206,23 @@ pub(super) struct ChangeBatch<'a> {
 impl<'a> ChangeBatch<'a> {
     /// Writes the changes that the table accepts.
     pub(super) fn apply(&self, steps: &mut Steps<'_>) -> Result<Rejections, DatabaseError> {
-        let Some(sql) = self.sql.filter(|sql| sql.referrers.iter().any(|key| key.cascades())) else {
+        let Some(sql) = self.sql else { return self.apply_except(steps, Rejections::new()) };
+        let guards_deletes = sql.referrers.iter().any(|key| key.cascades());
+        let guards_upserts = !sql.update_referrers.is_empty();
+        if !guards_deletes && !guards_upserts {
             return self.apply_except(steps, Rejections::new());
-        };
+        }
+
+        let (deletes, upserts): (Vec<_>, Vec<_>) =
+            (0..self.changes.len()).partition(|index| self.changes[*index].row.is_none());
+        let mut parts = vec![(deletes.as_slice(), guards_deletes)];
+        // Within one table, an upsert can add a child to the row that the next one updates.
+        let is_recursive = sql.update_referrers.iter().any(|key| key.child == key.parent);
+        let part_size = if is_recursive { 1 } else { usize::MAX };
+        parts.extend(upserts.chunks(part_size).map(|indices| (indices, guards_upserts)));
 
         let mut rejections = Rejections::new();
-        for is_delete in [true, false] {
-            let indices = Vec::from_iter(
-                (0..self.changes.len()).filter(|index| self.changes[*index].row.is_none() == is_delete),
-            );
+        for (indices, is_guarded) in parts {
             let changes = Vec::from_iter(indices.iter().map(|index| self.changes[*index]));
             let batch = ChangeBatch {
                 target: self.target,
@@ -206,8 +230,8 @@ impl<'a> ChangeBatch<'a> {
                 changes: &changes,
                 isolates_bad_rows: self.isolates_bad_rows,
             };
-            let rejected = if is_delete {
-                batch.delete_childless(steps, &sql)?
+            let rejected = if is_guarded {
+                batch.apply_guarded(steps, &sql)?
             } else {
                 batch.apply_except(steps, Rejections::new())?
             };
@@ -216,8 +240,8 @@ impl<'a> ChangeBatch<'a> {
         Ok(rejections)
     }
 
-    /// Writes the deletes that cascade to no row. It locks their rows first, so that no child is added meanwhile.
-    fn delete_childless(&self, steps: &mut Steps<'_>, sql: &RowSql<'_>) -> Result<Rejections, DatabaseError> {
+    /// Writes the changes that cascade to no row. It locks their rows first, so that these get no new child.
+    fn apply_guarded(&self, steps: &mut Steps<'_>, sql: &RowSql<'_>) -> Result<Rejections, DatabaseError> {
         let mut rejections = Rejections::new();
         if self.changes.is_empty() {
             return Ok(rejections);
@@ -227,9 +251,9 @@ impl<'a> ChangeBatch<'a> {
             if let Some(statement) = sql.checked.dialect.immediate_constraints_sql() {
                 steps.session.execute(statement)?;
             }
-            let deleted = self
-                .delete_childless(&mut Steps { session: &mut *steps.session, is_in_transaction: true }, sql);
-            return match deleted {
+            let applied =
+                self.apply_guarded(&mut Steps { session: &mut *steps.session, is_in_transaction: true }, sql);
+            return match applied {
                 Ok(rejections) => steps.session.execute("COMMIT").map(|()| rejections),
                 Err(failure) if is_statement_error(&failure) => {
                     steps.session.execute("ROLLBACK").and(Err(failure))
@@ -328,6 +352,13 @@ impl<'a> ChangeBatch<'a> {
     }
 }
 
+fn cascade_cause(change: &str, ForeignKey { name, child, .. }: &ForeignKey, mode: &str) -> String {
+    format!(
+        "{change} would cascade through foreign key constraint {name} to rows of table {child} that the job has \
+         not changed (to permit that, set '{CASCADE}' = '{mode}' on the parent table)"
+    )
+}
+
 fn rejection_by(obstacle: Obstacle<'_>, sql: &RowSql<'_>, change: &Change<'_>) -> Rejection {
     let (code, cause) = match obstacle {
         Obstacle::Duplicate(name) => {
@@ -340,14 +371,10 @@ fn rejection_by(obstacle: Obstacle<'_>, sql: &RowSql<'_>, change: &Change<'_>) -
                 key.parent, key.name
             ),
         ),
-        Obstacle::Children(key) if key.cascades() => (
-            FOREIGN_KEY_VIOLATION,
-            format!(
-                "a delete would cascade through foreign key constraint {} to rows of table {} that the input has \
-                 not changed (if it omits cascading actions, set '{RELATED_TABLES}' = '' on the parent table)",
-                key.name, key.child
-            ),
-        ),
+        Obstacle::UpdatedChildren(key) => (FOREIGN_KEY_VIOLATION, cascade_cause("an update", key, "UPDATES")),
+        Obstacle::Children(key) if key.cascades() => {
+            (FOREIGN_KEY_VIOLATION, cascade_cause("a delete", key, "ALL"))
+        }
         Obstacle::Children(key) => (
             FOREIGN_KEY_VIOLATION,
             format!("a delete violates foreign key constraint {} of table {}", key.name, key.child),
@@ -359,6 +386,7 @@ fn rejection_by(obstacle: Obstacle<'_>, sql: &RowSql<'_>, change: &Change<'_>) -
 
     Rejection {
         failure: DatabaseError { code: Some(code.to_owned()), ..DatabaseError::settings(message) },
-        would_cascade: matches!(obstacle, Obstacle::Children(key) if key.cascades()),
+        would_cascade: matches!(obstacle, Obstacle::Children(key) if key.cascades())
+            || matches!(obstacle, Obstacle::UpdatedChildren(_)),
     }
 }

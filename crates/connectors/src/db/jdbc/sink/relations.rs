@@ -6,15 +6,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use super::super::dialect::Session;
-use super::super::target::{ForeignKey, TargetDialect, query_rows};
+use super::super::target::{ForeignKey, LinkedTable, TargetDialect, query_rows};
 use crate::db::DatabaseError;
 use crate::db::references::References;
 
 pub(crate) const RELATED_TABLES: &str = "sink.related-tables";
 pub(crate) const LAG_TIMEOUT: &str = "sink.related-tables.timeout";
+pub(crate) const ON_TIMEOUT: &str = "sink.related-tables.on-timeout";
+pub(crate) const CASCADE: &str = "sink.related-tables.cascade";
 
-/// Follows the name of a table to which deletes may cascade.
-const CASCADE_SUFFIX: &str = " CASCADE";
+/// The changes of a table that may trigger the actions of related tables' foreign keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cascade {
+    None,
+    Updates,
+    All,
+}
 
 /// The `;`-separated names of tables, one for each sink.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,17 +42,13 @@ impl TableList {
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        self.entries().map(|entry| entry.trim_end_matches(CASCADE_SUFFIX))
-    }
-
-    fn entries(&self) -> impl Iterator<Item = &str> {
         self.0.split(';').map(str::trim).filter(|name| !name.is_empty())
     }
 
-    /// How often each entry occurs, in lowercase and without a qualifier before its schema.
+    /// How often each name occurs, in lowercase and without a qualifier before its schema.
     fn counts(&self) -> BTreeMap<String, usize> {
         let mut counts = BTreeMap::new();
-        for name in self.entries() {
+        for name in self.names() {
             let start = name.rmatch_indices('.').nth(1).map_or(0, |(dot, _)| dot + 1);
             *counts.entry(name[start..].to_lowercase()).or_default() += 1;
         }
@@ -53,14 +56,22 @@ impl TableList {
     }
 }
 
-/// The listed tables that have a part in a foreign key. Their names are spelled as in [`ForeignKey`].
+/// The foreign keys around the listed tables. All names are spelled as in [`ForeignKey`].
 #[derive(Default)]
 pub(super) struct TableGraph {
-    sink_counts: BTreeMap<String, usize>,
-    /// The foreign keys of the listed tables.
+    tables: Vec<LinkedTable>,
+    /// For each base table, the listed tables that write its rows, with their numbers of sinks.
+    writers: BTreeMap<String, BTreeMap<String, usize>>,
+    /// The foreign keys of these base tables, and those whose actions can reach them through other tables.
     foreign_keys: Vec<ForeignKey>,
-    /// The tables to which deletes may cascade.
-    unprotected: BTreeSet<String>,
+}
+
+fn query_foreign_keys(
+    session: &mut dyn Session,
+    dialect: &dyn TargetDialect,
+    table: &str,
+) -> Result<Vec<ForeignKey>, DatabaseError> {
+    Ok(ForeignKey::from_rows(table, &query_rows(session, &dialect.foreign_keys_query(table))?))
 }
 
 impl TableGraph {
@@ -73,50 +84,88 @@ impl TableGraph {
     ) -> Result<Self, DatabaseError> {
         let counts = list.counts();
         let count_of = |name: &str| counts.get(&name.to_lowercase()).copied().unwrap_or(0);
+        Self::query_with(session, dialect, |LinkedTable { unquoted_schema, unquoted_name, .. }| {
+            count_of(unquoted_name) + count_of(&format!("{unquoted_schema}.{unquoted_name}"))
+        })
+    }
 
-        let mut graph = Self::default();
-        for [name, schema, table] in query_rows(session, &dialect.linked_tables_query())? {
-            let count_with = |suffix: &str| {
-                count_of(&format!("{table}{suffix}")) + count_of(&format!("{schema}.{table}{suffix}"))
-            };
-            let protected_count = count_with("");
-            let sink_count = protected_count + count_with(CASCADE_SUFFIX);
-            if sink_count == 0 {
-                continue;
-            }
+    /// Queries the graph as if all tables were listed.
+    pub(super) fn query_all(
+        session: &mut dyn Session,
+        dialect: &dyn TargetDialect,
+    ) -> Result<Self, DatabaseError> {
+        Self::query_with(session, dialect, |_| 1)
+    }
 
-            let rows = query_rows(session, &dialect.foreign_keys_query(&name))?;
-            graph.foreign_keys.extend(ForeignKey::from_rows(&name, &rows));
-            if protected_count == 0 {
-                graph.unprotected.insert(name.clone());
+    fn query_with(
+        session: &mut dyn Session,
+        dialect: &dyn TargetDialect,
+        count_sinks: impl Fn(&LinkedTable) -> usize,
+    ) -> Result<Self, DatabaseError> {
+        let mut graph = Self { tables: dialect.linked_tables(session)?, ..Self::default() };
+        for table in &graph.tables {
+            let sink_count = count_sinks(table);
+            if sink_count > 0 {
+                graph.writers.entry(table.base.clone()).or_default().insert(table.name.clone(), sink_count);
             }
-            graph.sink_counts.insert(name, sink_count);
+        }
+
+        let mut unvisited = Vec::new();
+        for table in graph.writers.keys() {
+            unvisited.extend(query_foreign_keys(session, dialect, table)?);
+        }
+
+        let mut indirect_keys = BTreeSet::new();
+        while let Some(key) = unvisited.pop() {
+            if (key.cascades() || key.has_update_action) && !graph.writers.contains_key(&key.parent) {
+                for earlier in query_foreign_keys(session, dialect, &key.parent)? {
+                    if earlier.can_trigger(&key)
+                        && indirect_keys.insert([earlier.child.clone(), earlier.name.clone()])
+                    {
+                        unvisited.push(earlier);
+                    }
+                }
+            }
+            graph.foreign_keys.push(key);
         }
         Ok(graph)
     }
 
-    fn may_cascade(&self, key: &ForeignKey) -> bool {
-        key.cascades() && self.unprotected.contains(&key.child)
-    }
+    /// Finds the links of a table or view. `foreign_keys` are its own, because it may not be listed.
+    pub(super) fn relations_of(
+        &self,
+        table: &str,
+        foreign_keys: &[ForeignKey],
+        cascade: Cascade,
+    ) -> Relations {
+        let linked = self.tables.iter().filter(|linked| linked.name == table);
+        let bases = BTreeSet::from_iter(linked.map(|linked| &linked.base));
 
-    pub(super) fn permitted_cascades_from(&self, table: &str) -> impl Iterator<Item = &ForeignKey> {
-        self.foreign_keys.iter().filter(move |key| key.parent == table && self.may_cascade(key))
-    }
+        let mut relations = Relations::default();
+        for key in self.foreign_keys.iter().filter(|key| bases.contains(&key.parent)) {
+            if cascade == Cascade::All && key.cascades() {
+                continue;
+            }
+            relations.referrers.push(key.clone());
+            if cascade == Cascade::None && key.has_update_action {
+                relations.update_referrers.push(key.clone());
+            }
 
-    pub(super) fn relations_of(&self, table: &str, foreign_keys: &[ForeignKey]) -> Relations {
-        let referrers = Vec::from_iter(
-            self.foreign_keys.iter().filter(|key| key.parent == table && !self.may_cascade(key)).cloned(),
-        );
+            match self.writers.get(&key.child) {
+                Some(writers) => relations.neighbors.extend(writers.clone()),
+                // A table between two listed ones has a writer outside the job.
+                None => _ = relations.neighbors.insert(key.child.clone(), 1),
+            }
+        }
 
-        let children = referrers.iter().map(|key| &key.child);
-        let linked = children.chain(foreign_keys.iter().map(|key| &key.parent));
-        let neighbors =
-            linked.filter_map(|name| Some((name.clone(), *self.sink_counts.get(name)?))).collect();
+        for key in self.foreign_keys.iter().filter(|key| bases.contains(&key.child)).chain(foreign_keys) {
+            relations.neighbors.extend(self.writers.get(&key.parent).cloned().unwrap_or_default());
+        }
 
         let links = self.foreign_keys.iter().map(|key| (key.child.as_str(), key.parent.as_str()));
-        let is_cyclic =
-            !referrers.is_empty() && References::from_iter(links).ancestors(&table).contains(&table);
-        Relations { referrers, neighbors, is_cyclic }
+        relations.is_cyclic = !relations.referrers.is_empty()
+            && References::from_iter(links).ancestors(&table).contains(&table);
+        relations
     }
 }
 
@@ -125,6 +174,8 @@ impl TableGraph {
 pub(super) struct Relations {
     /// The foreign keys that refer to the table, except those through which deletes may cascade.
     pub(super) referrers: Vec<ForeignKey>,
+    /// The foreign keys whose `ON UPDATE` action an upsert could trigger, but must not.
+    pub(super) update_referrers: Vec<ForeignKey>,
     /// The parent and child tables, each with the number of its sinks.
     pub(super) neighbors: BTreeMap<String, usize>,
     /// Whether the table's foreign keys lead back to it.

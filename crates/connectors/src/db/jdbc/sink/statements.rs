@@ -1,7 +1,7 @@
 //! Builds the statements and conditions for single rows, with which conflicts are found and resolved.
 
 use super::super::dialect::{Change, JdbcWriteTarget};
-use super::super::target::{CheckedTarget, DeleteAction, ForeignKey, TargetColumn};
+use super::super::target::{CheckedTarget, ForeignKey, TargetColumn};
 
 pub(super) const NULL: &str = "NULL";
 
@@ -12,6 +12,8 @@ pub(super) enum Obstacle<'a> {
     Duplicate(&'a str),
     MissingParent(&'a ForeignKey),
     Children(&'a ForeignKey),
+    /// Rows refer to a value that an upsert replaces, and the key's action would update them.
+    UpdatedChildren(&'a ForeignKey),
 }
 
 /// An SQL condition that is true while the obstacle exists.
@@ -26,6 +28,7 @@ pub(super) struct RowSql<'a> {
     pub(super) target: &'a JdbcWriteTarget,
     pub(super) checked: &'a CheckedTarget,
     pub(super) referrers: &'a [ForeignKey],
+    pub(super) update_referrers: &'a [ForeignKey],
 }
 
 fn equalities(columns: &[String], values: &[String]) -> Vec<String> {
@@ -43,14 +46,34 @@ impl<'a> RowSql<'a> {
         equalities(&self.target.keys, &Vec::from_iter(values)).join(" AND ")
     }
 
+    /// The condition that a row has the key of one of the changes.
+    pub(super) fn keys_condition(&self, changes: &[Change<'_>]) -> String {
+        let [column] = self.checked.key.as_slice() else {
+            return Vec::from_iter(changes.iter().map(|change| self.key_condition(change.key))).join(" OR ");
+        };
+
+        let dialect = self.checked.dialect;
+        let literals = changes.iter().flat_map(|change| dialect.literals(change.key));
+        let values = Vec::from_iter(literals.map(|literal| dialect.stored_value_sql(&literal, column)));
+        format!("{} IN ({})", column.name, values.join(", "))
+    }
+
+    /// The FROM and WHERE clauses for the rows that satisfy a condition.
+    pub(super) fn rows_where(&self, condition: &str) -> String {
+        format!("{} WHERE {condition}", self.target.name)
+    }
+
     /// A condition whose evaluation locks the row of a key.
     pub(super) fn lock_condition(&self, key: &[u8]) -> String {
         format!("EXISTS (SELECT 1 FROM {} WHERE {} FOR UPDATE)", self.target.name, self.key_condition(key))
     }
 
     pub(super) fn upsert(&self, values: &[String]) -> String {
+        self.insert(values, &self.checked.dialect.upsert_clause(self.target))
+    }
+
+    fn insert(&self, values: &[String], clause: &str) -> String {
         let JdbcWriteTarget { name, columns, .. } = self.target;
-        let clause = self.checked.dialect.upsert_clause(self.target);
         format!("INSERT INTO {name} ({}) VALUES ({}){clause}", columns.join(", "), values.join(", "))
     }
 
@@ -75,7 +98,41 @@ impl<'a> RowSql<'a> {
     }
 
     pub(super) fn is_optional_reference(&self, column: &TargetColumn) -> bool {
-        column.is_nullable && self.is_foreign_key_column(column) && !self.checked.is_key_column(&column.name)
+        column.is_nullable && self.is_foreign_key_column(column) && self.is_freely_updated(&column.name)
+    }
+
+    /// Whether an upsert overwrites this column, and that triggers no action.
+    pub(super) fn is_freely_updated(&self, column: &String) -> bool {
+        self.checked.is_updated_column(column) && !self.triggers_action(column)
+    }
+
+    fn triggers_action(&self, column: &String) -> bool {
+        self.checked.is_updated_column(column)
+            && self.update_referrers.iter().any(|key| key.follows_updates_of(column))
+    }
+
+    /// The statement that writes only those values of an upsert that can trigger an action.
+    pub(super) fn update_referenced(&self, change: &Change<'_>) -> Option<String> {
+        let names = self.checked.written.iter().map(|column| column.name.clone());
+        let pairs = names.zip(self.checked.dialect.literals(change.row?));
+        let (names, values): (Vec<_>, Vec<_>) = pairs.filter(|(name, _)| self.triggers_action(name)).unzip();
+        Some(self.update(change.key, &names, &values))
+    }
+
+    /// The condition for the stored row of an upsert, if the upsert replaces a value that `referrer` refers
+    /// to.
+    pub(super) fn replaced_value_condition(
+        &self,
+        referrer: &ForeignKey,
+        change: &Change<'_>,
+    ) -> Option<String> {
+        let row = self.checked.dialect.literals(change.row?);
+        let mut columns = referrer.parent_columns.clone();
+        columns.retain(|column| self.checked.is_updated_column(column));
+
+        let has_key = self.key_condition(change.key);
+        let Some(values) = self.values_of(&columns, &row) else { return Some(has_key) };
+        Some(format!("{has_key} AND NOT ({})", equalities(&columns, &values).join(" AND ")))
     }
 
     /// The statement that makes the row of a change refer to no other row, as far as its columns allow NULL.
@@ -95,7 +152,10 @@ impl<'a> RowSql<'a> {
                 NULL.clone_into(value);
             }
         }
-        Some(self.upsert(&values))
+
+        let updated = JdbcWriteTarget { columns: names, ..self.target.clone() };
+        let updated = if self.update_referrers.is_empty() { self.target } else { &updated };
+        Some(self.insert(&values, &self.checked.dialect.upsert_clause(updated)))
     }
 
     /// The values of some columns of a row. `None` if one is NULL, or is not written.
@@ -114,7 +174,7 @@ impl<'a> RowSql<'a> {
         let row = self.checked.dialect.literals(change.row?);
         let keys = self.checked.table.foreign_keys.iter();
         let mut differences = Vec::new();
-        for key in keys.filter(|key| matches!(key.on_delete, DeleteAction::Cascade | DeleteAction::Other)) {
+        for key in keys.filter(|key| key.may_delete_children()) {
             differences.push(match self.values_of(&key.columns, &row) {
                 Some(values) => format!("NOT ({})", equalities(&key.columns, &values).join(" AND ")),
                 None => format!("{} IS NOT NULL", key.columns[0]),
@@ -139,10 +199,28 @@ impl<'a> RowSql<'a> {
         (!has_children.is_empty()).then(|| format!("{is_moving} AND ({has_children})"))
     }
 
-    /// The probes for the rows that deleting a key would delete or update too.
+    /// The probes for the rows that a change would delete or update too.
     pub(super) fn cascade_probes(&self, change: &Change<'_>) -> Vec<Probe<'a>> {
-        let cascading = self.referrers.iter().filter(|referrer| referrer.cascades() && change.row.is_none());
+        if change.row.is_some() {
+            return self.update_referrers.iter().filter_map(|key| self.update_probe(key, change)).collect();
+        }
+        let cascading = self.referrers.iter().filter(|referrer| referrer.cascades());
         cascading.map(|referrer| self.children_probe(referrer, change.key)).collect()
+    }
+
+    fn update_probe(&self, referrer: &'a ForeignKey, change: &Change<'_>) -> Option<Probe<'a>> {
+        let parent = self.rows_where(&self.replaced_value_condition(referrer, change)?);
+        let mut condition = cascade_condition(referrer, &parent, None);
+
+        // The new row may itself refer to the replaced value.
+        if referrer.child == referrer.parent
+            && let Some(values) =
+                self.values_of(&referrer.columns, &self.checked.dialect.literals(change.row?))
+        {
+            let is_referenced = equalities(&referrer.parent_columns, &values).join(" AND ");
+            condition = format!("{condition} OR EXISTS (SELECT 1 FROM {parent} AND {is_referenced})");
+        }
+        Some(Probe { obstacle: Obstacle::UpdatedChildren(referrer), condition })
     }
 
     /// The probes for the constraints that reject a change. Some constraints have none.
@@ -181,26 +259,32 @@ impl<'a> RowSql<'a> {
     fn children_probe(&self, referrer: &'a ForeignKey, key: &[u8]) -> Probe<'a> {
         let has_key = self.key_condition(key);
         let is_exempt = (referrer.child == referrer.parent).then_some(has_key.as_str());
-        Probe {
-            obstacle: Obstacle::Children(referrer),
-            condition: children_condition(referrer, &has_key, is_exempt),
-        }
+        let parent = self.rows_where(&has_key);
+        let condition = if referrer.cascades() {
+            cascade_condition(referrer, &parent, is_exempt)
+        } else {
+            format!("EXISTS ({})", children_query(referrer, &parent, is_exempt))
+        };
+        Probe { obstacle: Obstacle::Children(referrer), condition }
     }
 }
 
-/// The condition that a row refers to one that satisfies `is_parent`, and does not itself satisfy `is_exempt`.
-pub(super) fn children_condition(referrer: &ForeignKey, is_parent: &str, is_exempt: Option<&str>) -> String {
-    let ForeignKey { child, parent, .. } = referrer;
-    let mut is_child = format!(
-        "({}) IN (SELECT {} FROM {parent} WHERE {is_parent})",
+/// The query for the rows that refer to those of the FROM clause `parents`, and do not satisfy `is_exempt`.
+fn children_query(referrer: &ForeignKey, parents: &str, is_exempt: Option<&str>) -> String {
+    let query = format!(
+        "SELECT 1 FROM {} WHERE ({}) IN (SELECT {} FROM {parents})",
+        referrer.child,
         referrer.columns.join(", "),
         referrer.parent_columns.join(", ")
     );
-    if let Some(is_exempt) = is_exempt {
-        is_child = format!("{is_child} AND NOT ({is_exempt})");
+    match is_exempt {
+        Some(is_exempt) => format!("{query} AND ({is_exempt}) IS NOT TRUE"),
+        None => query,
     }
+}
 
+/// The condition that [`children_query`] finds a row. The transaction must have locked the parents.
+pub(super) fn cascade_condition(referrer: &ForeignKey, parents: &str, is_exempt: Option<&str>) -> String {
     // In a MySQL transaction, only a locking read sees the rows that others have committed since its start.
-    let lock = if referrer.cascades() { " FOR UPDATE" } else { "" };
-    format!("EXISTS (SELECT 1 FROM {child} WHERE {is_child}{lock})")
+    format!("EXISTS ({} FOR UPDATE)", children_query(referrer, parents, is_exempt))
 }

@@ -175,14 +175,15 @@ impl SubtaskWriter {
         let own = group.locked.iter().position(|locked| std::ptr::eq(locked.member, &*self.member));
         let own = own.expect("a subtask is a member of its group");
 
+        let validity = group.validity();
         let writer = &mut group.locked[own].state.writer;
         if writer.has_related_tables() {
             let timeout = writer.sink.lag_timeout.saturating_mul(factor);
-            writer.report(|waiting| waiting.since.elapsed() >= timeout)?;
+            writer.report(validity, |waiting| waiting.since.elapsed() >= timeout)?;
         } else {
             let timeout = if writer.defers_errors() { Duration::ZERO } else { INSERT_TIMEOUT * factor };
             let resolved_at = writer.resolved_at;
-            writer.report(|waiting| waiting.since.max(resolved_at).elapsed() >= timeout)?;
+            writer.report(validity, |waiting| waiting.since.max(resolved_at).elapsed() >= timeout)?;
         }
         writer.report_overflow()
     }

@@ -17,7 +17,7 @@ use super::super::dialect::{Change, JdbcWriteTarget, Rows};
 use super::super::target::CheckedTarget;
 use super::JdbcSink;
 use super::connection::{SinkConnection, is_deadlock};
-use super::rejection::{ChangeBatch, Rejections, Steps, is_conflict, is_rejection};
+use super::rejection::{ChangeBatch, Rejections, Steps, is_conflict, is_rejection, violates_foreign_key};
 use super::relations::Relations;
 use super::replacement::Staging;
 use super::statements::RowSql;
@@ -49,6 +49,8 @@ impl Buffer {
 
 pub(super) struct TableWriter {
     pub(super) sink: JdbcSink,
+    /// The name of the table or view, as foreign keys spell it.
+    pub(super) name: String,
     /// `None` if the table's constraints are unknown.
     pub(super) checked: Option<Arc<CheckedTarget>>,
     pub(super) connection: SinkConnection,
@@ -62,6 +64,8 @@ pub(super) struct TableWriter {
     pub(super) flush_size: FlushSize,
     /// The latest change of each key that has a conflict, by its [folded](Self::folded) key.
     pub(super) waiting: BTreeMap<Vec<u8>, WaitingChange>,
+    /// Numbers the waiting rows of a table without a key.
+    pub(super) next_append_id: u64,
     /// When a waiting change was last written.
     pub(super) resolved_at: Instant,
     /// Whether the group has had a conflict or a deadlock, so that its subtasks now flush together.
@@ -158,25 +162,36 @@ impl TableWriter {
         }
     }
 
-    fn write_appends(&self, buffer: &Buffer) -> OperatorResult<()> {
+    fn write_appends(&mut self, buffer: &Buffer) -> OperatorResult<()> {
         let (connection, target) = self.destination();
         let lines = &buffer.appended_rows;
+        let isolates_bad_rows = self.screen.bad_rows().is_tolerant();
+        let may_wait = self.has_related_tables();
+
+        let mut changes = Vec::new();
         let rejections = connection.write(|session| {
             match session.write(target, Rows::Appends { lines, count: buffer.appended_row_count }) {
-                Err(failure) if is_rejection(&failure) && self.screen.bad_rows().is_tolerant() => {
-                    session.roll_back()?
-                }
+                Err(failure) if isolates_bad_rows && is_rejection(&failure) => session.roll_back()?,
+                Err(failure) if may_wait && violates_foreign_key(&failure) => session.roll_back()?,
                 written => return written.map(|()| Rejections::new()),
             }
 
             let lines = lines.split_inclusive(|byte| *byte == b'\n');
-            let changes = Vec::from_iter(lines.map(|line| Change { key: &[], row: Some(line) }));
-            ChangeBatch { target, sql: None, changes: &changes, isolates_bad_rows: true }
+            changes = Vec::from_iter(lines.map(|line| Change { key: &[], row: Some(line) }));
+            let sql = self.row_sql().filter(|_| may_wait);
+            ChangeBatch { target, sql, changes: &changes, isolates_bad_rows }
                 .apply(&mut Steps::committing(session))
         })?;
 
         for (index, rejection) in rejections {
-            self.reject(&buffer.input.row(index as u64), &rejection)?;
+            let input = buffer.input.row(index as u64);
+            if may_wait && violates_foreign_key(&rejection.failure) {
+                let id = self.next_append_id.to_be_bytes();
+                self.next_append_id += 1;
+                self.start_waiting(Change { key: &id, row: changes[index].row }, input, rejection);
+            } else {
+                self.reject(&input, &rejection)?;
+            }
         }
         Ok(())
     }
@@ -211,13 +226,21 @@ impl TableWriter {
 
     pub(super) fn row_sql(&self) -> Option<RowSql<'_>> {
         let checked = self.checked.as_deref().filter(|_| self.staging.is_none())?;
-        Some(RowSql { target: &self.sink.target, checked, referrers: &self.relations.referrers })
+        let Relations { referrers, update_referrers, .. } = &self.relations;
+        Some(RowSql { target: &self.sink.target, checked, referrers, update_referrers })
     }
 
-    /// Writes the changes that the table accepts. No delete cascades to a related table.
+    /// Writes the changes that the table accepts. None cascades to a related table.
     pub(super) fn apply(&mut self, changes: &[Change<'_>]) -> OperatorResult<Rejections> {
         if changes.is_empty() {
             return Ok(Rejections::new());
+        }
+        if self.checked.is_none()
+            && self.staging.is_none()
+            && let Some(key) = self.relations.referrers.iter().find(|key| key.cascades())
+            && changes.iter().any(|change| change.row.is_none())
+        {
+            return Err(self.sink.view_cascade_error("a delete", key, "ALL"));
         }
 
         let (connection, target) = self.destination();

@@ -6,15 +6,23 @@
 use std::time::Instant;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::super::dialect::Change;
-use super::rejection::{Rejection, is_conflict};
-use super::relations::LAG_TIMEOUT;
+use super::rejection::Rejection;
+use super::relations::{CASCADE, LAG_TIMEOUT, ON_TIMEOUT};
 use super::table_writer::TableWriter;
 
 /// Maximum number of changes that wait without the limits of the policy for bad rows.
 const MAX_UNREPORTED_CHANGES: usize = 400_000;
+
+/// Whether changes that are given up are known to violate a constraint.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Validity {
+    Invalid,
+    /// They may be valid, and only ahead of a related table.
+    Unknown,
+}
 
 pub(super) struct WaitingChange {
     key: Vec<u8>,
@@ -57,7 +65,7 @@ impl TableWriter {
             rejection,
             since: Instant::now(),
             is_reported: false,
-            is_replacement: self.is_replacing,
+            is_replacement: self.is_replacing && !self.sink.keys.is_empty(),
         };
         self.waiting.insert(self.folded(change.key), waiting);
         self.is_contended = true;
@@ -116,15 +124,44 @@ impl TableWriter {
     }
 
     pub(super) fn reject(&self, input: &RecordBatch, rejection: &Rejection) -> OperatorResult<()> {
-        let mut failure = rejection.failure.clone();
-        if self.has_related_tables() && is_conflict(&failure) {
-            failure.message += &format!(". If the input of a related table lags, raise '{LAG_TIMEOUT}'");
-        }
-        self.screen.reject(input, self.sink.database.operation_error("cannot write", failure))
+        self.screen
+            .reject(input, self.sink.database.operation_error("cannot write", rejection.failure.clone()))
     }
 
-    /// Passes the errors of the selected changes to the policy for bad rows.
-    pub(super) fn report(&mut self, is_selected: impl Fn(&WaitingChange) -> bool) -> OperatorResult<()> {
+    fn lag_error(&self, waiting: &WaitingChange) -> OperatorError {
+        let cause = &waiting.rejection.failure.message;
+        let mut remedy = format!("If the input of a related table lags, raise '{LAG_TIMEOUT}'");
+        if !waiting.rejection.would_cascade {
+            remedy += &format!(". If the parent's change waits because it would cascade, see '{CASCADE}'");
+        }
+        if self.has_too_many_waiting() {
+            remedy = format!(
+                "Over {MAX_UNREPORTED_CHANGES} changes wait. {remedy}. For a resnapshot, empty the tables first"
+            );
+        }
+        self.sink.write_error(format!(
+            "{cause}. {remedy}. To send such rows to a dead-letter table, set '{ON_TIMEOUT}' = 'BAD-ROW'"
+        ))
+    }
+
+    /// Passes the errors of the selected changes to the policy for bad rows. Fails instead if they may be
+    /// valid.
+    pub(super) fn report(
+        &mut self,
+        validity: Validity,
+        is_selected: impl Fn(&WaitingChange) -> bool,
+    ) -> OperatorResult<()> {
+        if validity == Validity::Unknown && self.has_related_tables() && !self.sink.is_timeout_bad_row {
+            let selected =
+                self.waiting.values().filter(|waiting| !waiting.is_reported && is_selected(waiting));
+            // A cascade is the likely cause of the other conflicts.
+            if let Some(first) =
+                selected.min_by_key(|waiting| (!waiting.rejection.would_cascade, waiting.since))
+            {
+                return Err(self.lag_error(first));
+            }
+        }
+
         let mut all = std::mem::take(&mut self.waiting);
         let mut selected =
             Vec::from_iter(all.values_mut().filter(|waiting| !waiting.is_reported && is_selected(waiting)));
@@ -149,7 +186,7 @@ impl TableWriter {
         if !self.has_too_many_waiting() {
             return Ok(());
         }
-        self.report(|_| true)?;
+        self.report(Validity::Unknown, |_| true)?;
         self.drop_dead_letters()
     }
 

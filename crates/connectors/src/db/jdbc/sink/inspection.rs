@@ -1,0 +1,162 @@
+//! Inspects a sink's table or view at startup, and finds its related tables.
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+
+use super::super::dialect::Session;
+use super::super::target::{CheckedTarget, ForeignKey, TargetTable, is_true, query_rows};
+use super::JdbcSink;
+use super::connection::SinkConnection;
+use super::registry::Registry;
+use super::relations::{CASCADE, RELATED_TABLES, Relations, TableGraph, TableList};
+use crate::db::DatabaseError;
+
+enum TargetKind {
+    Table(TargetTable),
+    View { name: String, has_visible_definition: bool },
+    Unknown,
+}
+
+pub(super) struct Inspection {
+    /// The name of the table or view, as foreign keys spell it.
+    pub(super) name: String,
+    /// `None` if the table's constraints are unknown.
+    pub(super) checked: Option<CheckedTarget>,
+    pub(super) relations: Relations,
+}
+
+impl JdbcSink {
+    /// Compares the table on the server with the declared one. `is_staged` is set if its rows will be
+    /// replaced.
+    pub(super) fn inspect(
+        &self,
+        connection: &SinkConnection,
+        registry: &Registry,
+        is_staged: bool,
+    ) -> OperatorResult<Inspection> {
+        let kind = match connection.shared.run(|session| self.query_kind(session)) {
+            // Other databases speak the same protocols, but have other catalogs and error codes.
+            Err(failure) if failure.code.is_some() && !(failure.is_transient && failure.is_certain) => {
+                notice::warn(format_args!(
+                    "cannot check the keys of table {}: {}",
+                    self.target.name, failure.message
+                ));
+                TargetKind::Unknown
+            }
+            kind => kind.map_err(|failure| self.database.operation_error("cannot write", failure))?,
+        };
+
+        let mut target =
+            Inspection { name: self.target.name.clone(), checked: None, relations: Relations::default() };
+        let mut is_hidden = false;
+        match kind {
+            TargetKind::Table(table) => {
+                target.name.clone_from(&table.name);
+                target.checked = Some(self.check(table)?);
+            }
+            TargetKind::View { name, has_visible_definition } => {
+                target.name = name;
+                is_hidden = !has_visible_definition;
+            }
+            TargetKind::Unknown => return Ok(target),
+        }
+
+        let Some(list) = self.related_tables.as_ref().filter(|list| list.names().next().is_some()) else {
+            return Ok(target);
+        };
+        if is_hidden {
+            notice::warn(format_args!(
+                "view {}: cannot check whether changes cascade to or from its base tables. Grant SHOW VIEW",
+                target.name
+            ));
+        }
+        target.relations = self.find_relations(connection, registry, list, &target)?;
+
+        // Without a key, a replacement deletes even the rows that remain. That must not cascade to any table.
+        if is_staged && self.keys.is_empty() {
+            let dialect = self.database.dialect.target_dialect();
+            let graph = connection.write(|session| TableGraph::query_all(session, dialect))?;
+            target.relations.referrers = graph.relations_of(&target.name, &[], self.cascade).referrers;
+            target.relations.referrers.retain(|key| key.child != key.parent);
+        }
+        Ok(target)
+    }
+
+    fn query_kind(&self, session: &mut dyn Session) -> Result<TargetKind, DatabaseError> {
+        let dialect = self.database.dialect.target_dialect();
+        if let Some(table) = dialect.inspect(session, &self.target.name)? {
+            return Ok(TargetKind::Table(table));
+        }
+
+        Ok(match query_rows(session, &dialect.view_query(&self.target.name))?.pop() {
+            Some([name, is_visible]) => {
+                TargetKind::View { name, has_visible_definition: is_true(&is_visible) }
+            }
+            None => TargetKind::Unknown,
+        })
+    }
+
+    fn check(&self, table: TargetTable) -> OperatorResult<CheckedTarget> {
+        let dialect = self.database.dialect.target_dialect();
+        let checked = CheckedTarget::new(dialect, table, &self.target, self.changelog.is_some());
+        let checked = checked.map_err(|message| self.write_error(message))?;
+
+        let name = &self.target.name;
+        for warning in &checked.warnings {
+            notice::warn(format_args!("table {name}: {warning}"));
+        }
+        if self.related_tables.is_none()
+            && let Some(ForeignKey { parent, .. }) =
+                checked.table.foreign_keys.iter().find(|key| key.cascades())
+        {
+            notice::warn(format_args!(
+                "table {name}: if this job deletes rows of table {parent}, the cascade can remove newer rows. To \
+                 prevent that, list both tables in '{RELATED_TABLES}' of each"
+            ));
+        }
+        Ok(checked)
+    }
+
+    fn find_relations(
+        &self,
+        connection: &SinkConnection,
+        registry: &Registry,
+        list: &TableList,
+        Inspection { name, checked, .. }: &Inspection,
+    ) -> OperatorResult<Relations> {
+        let foreign_keys = checked.as_ref().map(|checked| checked.table.foreign_keys.as_slice());
+        if matches!(foreign_keys, Some([])) && list.names().all(|name| name == self.declared_name) {
+            return Ok(Relations::default());
+        }
+
+        let dialect = self.database.dialect.target_dialect();
+        let query = || connection.write(|session| TableGraph::query(session, dialect, list));
+        let graph = registry.table_graph(list, query)?;
+        let mut relations = graph.relations_of(name, foreign_keys.unwrap_or_default(), self.cascade);
+
+        // A view can rename any column of its base table.
+        let keys = &self.target.keys;
+        let may_be_updated = |column: &String| match checked {
+            Some(checked) => checked.is_updated_column(column),
+            None => !keys.is_empty() && !keys.iter().any(|key| dialect.is_same_column(key, column)),
+        };
+        relations.update_referrers.retain(|key| key.parent_columns.iter().any(may_be_updated));
+        match relations.update_referrers.first() {
+            Some(key) if checked.is_none() => Err(self.view_cascade_error("an update", key, "UPDATES")),
+            _ => Ok(relations),
+        }
+    }
+
+    /// The error for a change of a view, whose child rows no query can find. `mode` permits the change.
+    pub(super) fn view_cascade_error(&self, change: &str, key: &ForeignKey, mode: &str) -> OperatorError {
+        let ForeignKey { name, parent, child, .. } = key;
+        self.write_error(format!(
+            "{change} through this view could cascade through foreign key constraint {name} to newer rows of table \
+             {child}. Write to table {parent} instead, or permit it with '{CASCADE}' = '{mode}'"
+        ))
+    }
+
+    /// A permanent error that is no bad row.
+    pub(super) fn write_error(&self, message: String) -> OperatorError {
+        self.database.operation_error("cannot write", DatabaseError::settings(message))
+    }
+}
