@@ -38,6 +38,10 @@ pub struct ReaderRequest {
     pub parallelism: usize,
     /// Whether a later run can continue from the job's position.
     pub can_resume: bool,
+    /// Whether the job serves tables, and hides each checkpoint within a snapshot or transaction from readers.
+    pub hides_torn_checkpoints: bool,
+    /// Whether batches should be small, because sinks wait for a slow operator to finish each one.
+    pub cuts_frequently: bool,
     /// The options of each slot that a start without a checkpoint discards, for a resnapshot.
     pub reset_slots: Vec<OptionMap>,
     /// The options of the slot from which the [joining](ReaderTable::is_joining) tables come. The reader drops it

@@ -1,5 +1,5 @@
-//! Adapts CDC tables to the refresh job of a materialized table: the job checkpoints only at transaction
-//! boundaries, and uses its own replication slot.
+//! Adapts CDC tables to the refresh job of a materialized table: the job publishes only whole
+//! transactions, and uses its own replication slot.
 
 use crate::api::connector::OptionMap;
 #[cfg(feature = "db")]
@@ -10,10 +10,15 @@ use crate::db::{self, postgres};
 #[cfg_attr(not(feature = "db"), expect(unused_variables))]
 pub fn adapt_to_refresh_job(options: &mut OptionMap, slot_suffix: Option<&str>) {
     #[cfg(feature = "db")]
-    {
-        db::align_checkpoints(options);
-        slot_suffix.into_iter().for_each(|suffix| postgres::cdc::job_slot::assign(options, suffix));
-    }
+    slot_suffix.into_iter().for_each(|suffix| postgres::cdc::job_slot::assign(options, suffix));
+}
+
+/// Makes checkpoints wait for the snapshot and the transactions of a CDC table, for a refresh job that
+/// publishes every checkpoint. Other tables are left unchanged.
+#[cfg_attr(not(feature = "db"), expect(unused_variables))]
+pub fn align_checkpoints(options: &mut OptionMap) {
+    #[cfg(feature = "db")]
+    db::align_checkpoints(options);
 }
 
 /// Describes what happens to this table's replication slot when a materialized table that reads it is

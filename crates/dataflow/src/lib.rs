@@ -81,7 +81,7 @@ pub mod backfill {
 /// Sources that read several tables through one connection.
 #[doc(hidden)]
 pub mod shared_source {
-    pub use crate::api::shared_source::{SharedReader, SharedSource, TableBatch};
+    pub use crate::api::shared_source::{FREQUENT_CUT_ROWS, SharedReader, SharedSource, TableBatch};
     pub use crate::graph::shared_source::ScanChain;
     pub use crate::task::table_router::{SharedTable, TableRouter};
 }

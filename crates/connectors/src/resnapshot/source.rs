@@ -85,6 +85,10 @@ impl SourceReader<RecordBatch> for ResnapshotReader {
         self.inner.is_in_transaction()
     }
 
+    fn downstream_watermark(&self) -> Option<Timestamp> {
+        self.inner.downstream_watermark()
+    }
+
     fn snapshot_tables(&mut self) -> OperatorResult<Vec<(String, Split)>> {
         self.inner.snapshot_tables()
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::committer::Committer;
 use super::operator::OperatorFactory;
-use super::source::{Source, WatermarkStrategy};
+use super::source::{Source, WatermarkAlignment, WatermarkStrategy};
 
 /// An operator of a chain.
 pub struct OperatorNode<I, O> {
@@ -50,4 +50,13 @@ pub struct SourceNode<S> {
     pub source: Arc<dyn Source<S>>,
     /// The watermark strategy. With `None`, the only watermark is the one at the end of input.
     pub watermarks: Option<Arc<dyn WatermarkStrategy<S>>>,
+}
+
+impl<B> SourceNode<B> {
+    pub(crate) fn watermark_alignment(&self) -> Option<WatermarkAlignment> {
+        match &self.watermarks {
+            Some(strategy) => strategy.alignment(),
+            None => self.source.watermark_alignment(),
+        }
+    }
 }

@@ -45,3 +45,6 @@ pub trait SharedSource: Send + Sync {
     /// Whether the tables' input ends.
     fn is_bounded(&self) -> bool;
 }
+
+/// The size of the batches in a job that [cuts frequently](crate::graph::JobGraph::cut_frequently).
+pub const FREQUENT_CUT_ROWS: usize = 1024;

@@ -126,6 +126,13 @@ pub trait SourceReader<B> {
         false
     }
 
+    /// The watermark by which the reader is [aligned](Source::watermark_alignment), if other tasks generate
+    /// its watermarks. It is the maximum watermark while the reader is idle.
+    #[doc(hidden)]
+    fn downstream_watermark(&self) -> Option<Timestamp> {
+        None
+    }
+
     /// Whether an idle job must take a checkpoint even if the reader's snapshot is unchanged. If not, the task
     /// calls `snapshot` without a checkpoint, to compare it with the previous one.
     #[doc(hidden)]
@@ -195,6 +202,12 @@ pub trait Source<B>: Send + Sync {
     /// Whether the source is bounded. An unbounded job needs checkpoints for its sinks to commit.
     fn is_bounded(&self) -> bool {
         false
+    }
+
+    /// The watermark alignment of a source that has no watermark strategy of its own.
+    #[doc(hidden)]
+    fn watermark_alignment(&self) -> Option<WatermarkAlignment> {
+        None
     }
 
     /// The handler with which a Kafka source resumes from a Flink savepoint. `None` for other sources.

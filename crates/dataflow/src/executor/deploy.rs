@@ -207,6 +207,7 @@ impl ExecutorLoop {
                 reads_in_order: graph.has_ordered_gate(id.vertex) && !replays_watermarks,
                 first_input: graph.vertices[id.vertex].first_input,
                 aligns_transactions: vertex.aligns_transactions,
+                cuts_frequently: vertex.cuts_frequently,
                 marked_producers: graph.marked_producers(id.vertex),
                 tracks_activity: graph.stays,
                 pacing: PacingSetup::new(&graph, id.vertex, manifest.as_ref()),

@@ -190,6 +190,8 @@ pub struct Vertex {
     pub(crate) first_input: Option<usize>,
     /// Whether the vertex emits or forwards transaction boundaries. See [`JobGraph::align_transactions`].
     pub(crate) aligns_transactions: bool,
+    /// Whether a source emits few rows between two boundaries. See [`JobGraph::cut_frequently`].
+    pub(crate) cuts_frequently: bool,
     pub(crate) body: BodyFactory,
     pub(crate) enumerator: Option<EnumeratorFactory>,
     pub(crate) kafka_successor: Option<KafkaSuccessorFactory>,
@@ -236,6 +238,7 @@ impl Vertex {
             reads_in_order: false,
             first_input: None,
             aligns_transactions: false,
+            cuts_frequently: false,
             body: Arc::new(|_, _| Err(OperatorError::fatal("a vertex has no body"))),
             enumerator: None,
             kafka_successor: None,
@@ -376,7 +379,7 @@ impl JobGraph {
         let successor_source = source.source.clone();
         vertex.kafka_successor = Some(Arc::new(move || successor_source.kafka_successor()));
         vertex.unbounded = !source.source.is_bounded();
-        vertex.alignment = source.watermarks.as_ref().and_then(|strategy| strategy.alignment());
+        vertex.alignment = source.watermark_alignment();
         vertex.can_idle =
             source.watermarks.as_ref().is_some_and(|strategy| strategy.idle_timeout().is_some());
 

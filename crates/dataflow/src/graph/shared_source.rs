@@ -67,6 +67,20 @@ impl JobGraph {
         }
     }
 
+    /// Limits the rows between two transaction boundaries, all of which a slow operator must process before
+    /// a sink gets any result. Call it after [`Self::align_transactions`].
+    #[doc(hidden)]
+    pub fn cut_frequently(&mut self) {
+        let marked =
+            Vec::from_iter((0..self.vertices.len()).filter(|id| self.vertices[*id].aligns_transactions));
+        let reader_count = marked.iter().filter(|id| self.vertices[**id].is_source()).count();
+        for id in self.with_upstream(marked) {
+            // Several readers wait for each other's boundaries, so they must all follow the clock.
+            let vertex = &mut self.vertices[id];
+            vertex.cuts_frequently = !vertex.aligns_transactions || reader_count == 1;
+        }
+    }
+
     /// The producers whose transaction markers a vertex aligns.
     pub(crate) fn marked_producers(&self, vertex: VertexId) -> Vec<VertexId> {
         if !self.vertices[vertex].aligns_transactions {

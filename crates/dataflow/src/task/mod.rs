@@ -128,6 +128,8 @@ pub(crate) struct TaskSetup {
     pub(crate) first_input: Option<usize>,
     /// Whether the task emits or forwards transaction boundaries.
     pub(crate) aligns_transactions: bool,
+    /// Whether a source emits small batches, each followed by a transaction boundary if it emits any.
+    pub(crate) cuts_frequently: bool,
     /// The vertices whose transaction boundaries the task aligns.
     pub(crate) marked_producers: Vec<VertexId>,
     /// Whether the task reports changes and backlog, so that its job can skip checkpoints while it is idle.

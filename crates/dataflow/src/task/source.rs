@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use super::mailbox::Mail;
 use crate::api::node::{OperatorNode, SourceNode};
 use crate::api::operator::{Operator, OperatorContext, Output};
+use crate::api::shared_source::FREQUENT_CUT_ROWS;
 use crate::api::side_output::SideOutputs;
 use crate::api::source::{
     Assignment, Poll, SourceReader, Split, WatermarkCut, WatermarkGenerator, WatermarkStrategy,
@@ -16,7 +17,7 @@ use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
 use crate::base::monotonic;
 use crate::base::notice;
-use crate::base::time::Timestamp;
+use crate::base::time::{MAX_WATERMARK, Timestamp};
 use crate::data::batch::Batch;
 use crate::data::element::{Barrier, BarrierKind};
 use crate::data::transaction_marker::TransactionMarker;
@@ -38,6 +39,9 @@ const DEFERRAL_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between transaction boundaries. An idle source emits them too, because they release the rows of
 /// timers and of other sources.
 const TICK_MS: u64 = 200;
+
+/// The low bits of a tick number the further boundaries within one interval.
+const SUBTICK_BITS: u32 = 16;
 
 struct SourceTask<S, B> {
     shared: TaskCore<S, B>,
@@ -70,6 +74,9 @@ struct SourceTask<S, B> {
     boundary_at: Option<Instant>,
     /// The tick of the last transaction boundary.
     tick: u64,
+    cuts_frequently: bool,
+    /// Whether the reader has returned a batch since the task started.
+    has_read: bool,
     is_split_requested: bool,
     no_more_splits: bool,
     /// Whether the master has paused the source.
@@ -107,7 +114,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
     let watermarks = source.watermarks.clone();
     let is_waited_for = watermarks.as_ref().is_some_and(|strategy| strategy.is_waited_for());
     let idle_timeout = watermarks.as_ref().and_then(|strategy| strategy.idle_timeout());
-    let alignment = watermarks.as_ref().and_then(|strategy| strategy.alignment());
+    let alignment = source.watermark_alignment();
     Ok(Box::new(SourceTask {
         shared,
         uid: source.uid.clone(),
@@ -127,8 +134,11 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         early_barriers: Vec::new(),
         deferred_barriers: Vec::new(),
         report_deferral_at: None,
-        boundary_at: setup.aligns_transactions.then(monotonic::now),
+        // A job that serves a table publishes only at checkpoints.
+        boundary_at: (setup.aligns_transactions && !setup.tracks_activity).then(monotonic::now),
         tick: 0,
+        cuts_frequently: setup.cuts_frequently,
+        has_read: false,
         is_split_requested: false,
         no_more_splits: false,
         paused: false,
@@ -234,9 +244,10 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
 
     /// Forwards the pending barriers, unless the reader defers them.
     fn check_deferred(&mut self) -> OperatorResult<()> {
-        // Do not defer for a paused reader, which would never reach the end of its transaction.
+        // A pause may last forever, so a barrier waits for its end only if it would tear a transaction.
+        let would_tear = self.has_read && self.reader.is_in_transaction();
         if self.deferred_barriers.is_empty()
-            || self.paused
+            || (self.paused && !would_tear)
             || self.shared.is_barrier_urgent()
             || !self.reader.defers_checkpoint()
         {
@@ -289,7 +300,9 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         for split in &mut splits {
             split.watermark = self.splits.watermark_of(&split.id).unwrap_or(split.watermark);
         }
-        let has_backlog = self.catch_up.as_mut().is_none_or(|tracker| tracker.on_barrier(monotonic::now()));
+        let is_torn = self.reader.is_in_transaction();
+        let was_busy = self.catch_up.as_mut().is_none_or(|tracker| tracker.on_barrier(monotonic::now()));
+        let has_backlog = was_busy || is_torn;
         let writes_backlog = self.records_backlog && has_backlog && !self.shared.finished;
         let write: SnapshotFn = Box::new(move |writer| {
             if writes_backlog {
@@ -323,7 +336,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.shared.on_barrier(ArrivedBarrier {
             barrier,
             alignment_duration: Duration::ZERO,
-            is_torn: self.reader.is_in_transaction(),
+            is_torn,
             state,
             // A rescale reuses nothing here, because source readers are recreated from their splits.
             reusable_uids: BTreeSet::new(),
@@ -373,7 +386,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             // The batch is cut only where the reader's watermark advances, which another split may prevent.
             let Some(watermark) = self.splits.advance() else { continue };
             if row > begin {
-                self.shared.on_batch(0, batch.slice(begin, row - begin))?;
+                self.emit(batch.slice(begin, row - begin))?;
                 begin = row;
             }
             self.shared.on_watermark(watermark)?;
@@ -384,12 +397,21 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             batch = batch.slice(begin, rows - begin);
         }
         if begin < rows {
-            self.shared.on_batch(0, batch)?;
+            self.emit(batch)?;
         }
         if let Some(batch_watermark) = batch_watermark {
             self.splits.update_watermark(split, batch_watermark);
         }
         self.advance_watermark()
+    }
+
+    fn emit(&mut self, mut batch: S) -> OperatorResult<()> {
+        while self.cuts_frequently
+            && let Some(front) = batch.split_front(FREQUENT_CUT_ROWS)
+        {
+            self.shared.on_batch(0, front)?;
+        }
+        self.shared.on_batch(0, batch)
     }
 
     fn advance_watermark(&mut self) -> OperatorResult<()> {
@@ -438,7 +460,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     }
 
     fn progress(&self) -> Progress {
-        (!self.splits.is_idle()).then(|| self.splits.watermark())
+        match self.reader.downstream_watermark() {
+            Some(MAX_WATERMARK) => None,
+            Some(watermark) => Some(watermark),
+            None => (!self.splits.is_idle()).then(|| self.splits.watermark()),
+        }
     }
 
     /// Reports progress for watermark alignment. Returns whether this reader is too far ahead.
@@ -448,7 +474,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         if let Some(watermark) = aligned.take_due_report(progress, monotonic::now()) {
             self.shared.report(TaskEvent::Progress { task: self.shared.id, watermark });
         }
-        aligned.is_ahead(self.splits.watermark())
+        if self.reader.downstream_watermark().is_none() {
+            return aligned.is_ahead(self.splits.watermark());
+        }
+        // Sinks and other readers wait for the end of the transaction.
+        !self.reader.is_in_transaction() && progress.is_some_and(|watermark| aligned.is_ahead(watermark))
     }
 
     /// When the next progress or deferral report is due.
@@ -501,7 +531,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     /// Emits a transaction boundary. The next one is due when the clock's next tick starts, as in all readers.
     fn emit_boundary(&mut self) -> OperatorResult<()> {
         let now_ms = self.shared.clock.now_ms().unsigned_abs();
-        self.tick = (now_ms / TICK_MS).max(self.tick + 1);
+        self.tick = ((now_ms / TICK_MS) << SUBTICK_BITS).max(self.tick + 1);
         self.boundary_at = Some(monotonic::now() + Duration::from_millis(TICK_MS - now_ms % TICK_MS + 1));
         self.shared.pass_marker(TransactionMarker::Boundary(self.tick))
     }
@@ -521,7 +551,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.paused_at = Some(monotonic::now());
         // Measure the backlog here too, because it grows while the task is backpressured.
         self.measure_backlog(true);
-        let until = self.report_at().into_iter().chain(self.backlog.refresh_at()).min();
+        let boundary_at = if reason == WaitFor::Alignment { self.next_boundary_at() } else { None };
+        let until = self.report_at().into_iter().chain(self.backlog.refresh_at()).chain(boundary_at).min();
         self.shared.wait(reason, until.map(|at| self.processing_time_at(at)))
     }
 
@@ -552,6 +583,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
 
         match polled {
             Poll::Batch { split, batch } => {
+                self.has_read = true;
+                if self.cuts_frequently && self.boundary_at.is_some() {
+                    self.boundary_at = Some(monotonic::now());
+                }
+
                 // Report a change even for an empty batch, because the reader's position has changed.
                 self.shared.note_change();
                 // Emit a restored watermark just before the first record after it, and no sooner: until then,
@@ -645,6 +681,9 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
         if self.paused || self.shared.is_fenced() || self.stop_barrier.is_some() {
             return self.pause(WaitFor::Input);
         }
+        if self.next_boundary_at().is_some_and(|due| due <= monotonic::now()) {
+            self.emit_boundary()?;
+        }
         // Keep reading while a barrier is deferred: the lagging sources may be blocked by that checkpoint.
         if ahead && self.deferred_barriers.is_empty() {
             return self.pause(WaitFor::Alignment);
@@ -653,9 +692,6 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
             return self.pause(WaitFor::Response);
         }
 
-        if self.next_boundary_at().is_some_and(|due| due <= monotonic::now()) {
-            self.emit_boundary()?;
-        }
         if let Some(split) = self.reader.found() {
             self.add_split(split)?;
             return Ok(Step::Continue);

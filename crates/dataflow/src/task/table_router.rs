@@ -1,6 +1,7 @@
 //! Runs a [`SharedSource`] in a source task, and routes each table's rows to the task that scans it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
@@ -12,16 +13,20 @@ use crate::api::bad_rows::BadRows;
 use crate::api::operator::OperatorContext;
 use crate::api::shared_source::{SharedReader, SharedSource, TableBatch};
 use crate::api::side_output::SideOutput;
-use crate::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator, WatermarkStrategy};
+use crate::api::source::{
+    Poll, Source, SourceReader, Split, SplitEnumerator, WatermarkAlignment, WatermarkStrategy,
+};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
 use crate::base::monotonic;
-use crate::base::time::Timestamp;
+use crate::base::notice;
+use crate::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use crate::data::batch::{Batch, Rows};
 use crate::monitoring::metrics::TaskMetrics;
 use crate::snapshot::state::{SnapshotFn, items};
 
-/// How often idle timeouts are checked. A longer pause between two polls is backpressure, and does not count.
+/// How often idle timeouts and aligned watermarks are checked. A longer pause between two polls is
+/// backpressure, and does not count towards a timeout.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A table of a shared source.
@@ -35,23 +40,51 @@ pub struct SharedTable {
     pub watermarks: Option<Arc<dyn WatermarkStrategy<RecordBatch>>>,
 }
 
+impl SharedTable {
+    fn alignment(&self) -> Option<WatermarkAlignment> {
+        self.watermarks.as_ref()?.alignment()
+    }
+}
+
 /// Adapts a [`SharedSource`] to a source vertex.
 pub struct TableRouter {
     pub(crate) source: Arc<dyn SharedSource>,
     /// The tables that other tasks scan. Empty if the vertex itself emits the source's only table.
     pub(crate) tables: Vec<SharedTable>,
+    /// The watermark that each table's scan has emitted. The scans run in the reader's process.
+    pub(super) scan_watermarks: Vec<Arc<AtomicI64>>,
 }
 
 impl TableRouter {
     /// A source whose `tables` are [scanned](crate::graph::JobGraph::add_table_scans) by other tasks. It must be
     /// unbounded, and have one subtask.
     pub fn new(source: Arc<dyn SharedSource>, tables: Vec<SharedTable>) -> Self {
-        Self { source, tables }
+        let scan_watermarks = tables.iter().map(|_| Arc::new(AtomicI64::new(MIN_WATERMARK))).collect();
+        Self { source, tables, scan_watermarks }
     }
 
     /// An ordinary source, which emits the only table of `source`.
     pub fn of_single_table(source: Arc<dyn SharedSource>) -> Self {
-        Self { source, tables: Vec::new() }
+        Self::new(source, Vec::new())
+    }
+
+    /// The tables in the reader's alignment group, by index, each with the watermark of its scan.
+    fn aligned_tables(&self) -> Vec<(usize, Arc<AtomicI64>)> {
+        let Some(WatermarkAlignment { group, .. }) = self.watermark_alignment() else { return Vec::new() };
+        let mut aligned = Vec::new();
+        for (index, table) in self.tables.iter().enumerate() {
+            let Some(alignment) = table.alignment() else { continue };
+            if alignment.group == group {
+                aligned.push((index, Arc::clone(&self.scan_watermarks[index])));
+            } else {
+                notice::warn(format_args!(
+                    "a table is not aligned with watermark group '{}', because it shares its reader with a \
+                     table of group '{group}'. Use one group for all tables of a database",
+                    alignment.group
+                ));
+            }
+        }
+        aligned
     }
 }
 
@@ -75,6 +108,7 @@ impl Source<RecordBatch> for TableRouter {
             source: Arc::clone(&self.source),
             inner: self.source.reader(context, &uids, restored)?,
             routes: self.tables.iter().map(Route::new).collect(),
+            aligned_tables: self.aligned_tables(),
             context: context.without_state(),
             bad_rows: context.bad_rows(),
             split: None,
@@ -85,6 +119,11 @@ impl Source<RecordBatch> for TableRouter {
 
     fn is_bounded(&self) -> bool {
         self.source.is_bounded()
+    }
+
+    /// A log cannot pause for one table, so the whole reader takes the strictest alignment of its tables.
+    fn watermark_alignment(&self) -> Option<WatermarkAlignment> {
+        self.tables.iter().filter_map(SharedTable::alignment).min_by_key(|alignment| alignment.max_drift)
     }
 }
 
@@ -101,6 +140,10 @@ impl Route {
     fn new(table: &SharedTable) -> Self {
         let idle_timeout = table.watermarks.as_ref().and_then(|strategy| strategy.idle_timeout());
         Self { table: table.clone(), output: None, idle_timeout, idle_after: idle_timeout }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.idle_timeout.is_some() && self.idle_after.is_none()
     }
 
     fn send(&self, event: TableEvent) -> OperatorResult<()> {
@@ -122,6 +165,7 @@ struct RoutingReader {
     source: Arc<dyn SharedSource>,
     inner: SharedReader,
     routes: Vec<Route>,
+    aligned_tables: Vec<(usize, Arc<AtomicI64>)>,
     context: OperatorContext,
     bad_rows: BadRows,
     /// The assigned split, without its payload.
@@ -150,7 +194,7 @@ impl RoutingReader {
             return Ok(None);
         }
 
-        let mut next_poll = None;
+        let mut next_poll = (!self.aligned_tables.is_empty()).then_some(IDLE_CHECK_INTERVAL);
         for route in &mut self.routes {
             let Some(remaining) = route.idle_after else { continue };
             route.idle_after = remaining.checked_sub(elapsed);
@@ -227,6 +271,13 @@ impl SourceReader<RecordBatch> for RoutingReader {
 
     fn is_in_transaction(&self) -> bool {
         self.inner.is_in_transaction()
+    }
+
+    fn downstream_watermark(&self) -> Option<Timestamp> {
+        let watermarks = self.aligned_tables.iter().map(|(table, watermark)| {
+            if self.routes[*table].is_idle() { MAX_WATERMARK } else { watermark.load(Ordering::Relaxed) }
+        });
+        watermarks.min()
     }
 
     fn pending_records(&self) -> Option<u64> {

@@ -7,6 +7,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use arrow::array::RecordBatch;
 
@@ -80,6 +81,8 @@ impl TableScan {
 struct ScanWatermarks {
     generator: Box<dyn WatermarkGenerator<RecordBatch>>,
     emitted: Timestamp,
+    /// The copy of `emitted` by which the reader is aligned.
+    published: Arc<AtomicI64>,
     /// The watermark of all rows so far. It exceeds `emitted` only during a snapshot.
     highest: Timestamp,
     /// The restored watermark, until it has been emitted again.
@@ -89,6 +92,7 @@ struct ScanWatermarks {
 impl ScanWatermarks {
     fn restore(
         strategy: &dyn WatermarkStrategy<RecordBatch>,
+        published: Arc<AtomicI64>,
         context: &OperatorContext,
     ) -> OperatorResult<Self> {
         let stored: [Timestamp; 2] = match context.restored.list(WATERMARKS.0, WATERMARKS.1)?.next() {
@@ -103,8 +107,9 @@ impl ScanWatermarks {
             notice::warn(warning);
         }
 
+        published.store(emitted, Ordering::Relaxed);
         let restored = (emitted > MIN_WATERMARK).then_some(emitted);
-        Ok(Self { generator: strategy.generator(highest), emitted, highest, restored })
+        Ok(Self { generator: strategy.generator(highest), emitted, published, highest, restored })
     }
 
     fn advance(&mut self, watermark: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
@@ -112,6 +117,7 @@ impl ScanWatermarks {
             return Ok(());
         }
         self.emitted = watermark;
+        self.published.store(watermark, Ordering::Relaxed);
         out.watermark(watermark)
     }
 
@@ -143,11 +149,12 @@ impl ScanWatermarks {
 
 impl Operator<TableEvents, RecordBatch> for TableScan {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        for (table, branch) in &mut self.branches {
-            let table = &self.router.tables[*table];
+        for (index, branch) in &mut self.branches {
+            let table = &self.router.tables[*index];
             branch.bad_rows = context.bad_rows_of(&table.uid);
             if let Some(strategy) = &table.watermarks {
-                self.watermarks = Some(ScanWatermarks::restore(&**strategy, context)?);
+                let published = Arc::clone(&self.router.scan_watermarks[*index]);
+                self.watermarks = Some(ScanWatermarks::restore(&**strategy, published, context)?);
             }
         }
         debug_assert!(

@@ -38,9 +38,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often a changelog reader checks whether the table has moved.
 pub(super) const LOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long a barrier waits for the end of a version. A large initial snapshot must not prevent checkpoints.
-const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// What the source reads: all rows, specific keys, or the changelog.
 #[derive(Debug, Clone)]
 #[doc(hidden)]
@@ -199,6 +196,8 @@ impl BatchSender {
             });
         };
 
+        // The shards of earlier releases report no versions.
+        let has_versions = responses.iter().all(|response| response.details().is_some());
         let aligner = ShardAligner::new(responses.len());
         let checked_at = Mutex::new(Instant::now());
         // Check the table's location, because a TaskManager that is partitioned from its leader would keep
@@ -216,6 +215,9 @@ impl BatchSender {
             // An empty batch would mark a version boundary.
             ShardChunk::Rows(rows) if rows.num_rows() == 0 => Ok(true),
             ShardChunk::Rows(rows) => Ok(self.send(Message::Rows(rows))),
+            ShardChunk::Whole if has_versions && received.reached_version.is_none() => {
+                Err(ShardError::Passing("the job has fallen behind its versions".into()))
+            }
             ShardChunk::Whole => {
                 let should_continue = || self.should_continue() && !(received.has_ended)();
                 aligner.on_version(received.shard, received.reached_version, &report, &should_continue);
@@ -250,8 +252,8 @@ struct TableReader {
 #[derive(PartialEq)]
 enum Position {
     Start,
-    /// The reader has been emitting the rows of a version since this time.
-    Within(Instant),
+    /// The reader has emitted a part of a version.
+    Within,
     Boundary(Option<InputVersions>),
 }
 
@@ -288,8 +290,8 @@ impl SourceReader<RecordBatch> for TableReader {
         match read.receiver.try_recv() {
             Ok(Message::Rows(batch)) => {
                 read.split.payload.resize(usize::from(self.source.is_bounded()), 1);
-                if !self.source.is_bounded() && !matches!(self.position, Position::Within(_)) {
-                    self.position = Position::Within(Instant::now());
+                if !self.source.is_bounded() {
+                    self.position = Position::Within;
                 }
                 Ok(Poll::Batch { split, batch })
             }
@@ -319,15 +321,20 @@ impl SourceReader<RecordBatch> for TableReader {
         !matches!(self.position, Position::Boundary(_))
     }
 
+    fn is_in_transaction(&self) -> bool {
+        self.position == Position::Within
+    }
+
+    /// A checkpoint within a version would show half a transaction, and a restore rereads the table anyway.
     fn defers_checkpoint(&mut self) -> bool {
-        matches!(self.position, Position::Within(since) if since.elapsed() < BOUNDARY_TIMEOUT)
+        self.is_in_transaction()
     }
 
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
         if let ReadMode::Changes { followed: (tables, source), .. } = &self.source.reads {
             let versions = match &self.position {
                 Position::Boundary(versions) => versions.clone(),
-                Position::Start | Position::Within(_) => None,
+                Position::Start | Position::Within => None,
             };
             tables.record(*source, checkpoint, versions);
         }

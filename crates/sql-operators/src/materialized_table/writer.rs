@@ -1,5 +1,8 @@
 //! The final operator of a materialized table's job: applies the changelog to the table's state, and serves
 //! the rows to readers.
+//!
+//! Invariant: a checkpoint that is not a consistent cut of the source databases is never served, not even
+//! after a restore.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -38,6 +41,10 @@ const SEQUENCES_FINGERPRINT: &str = "sequence limits v1";
 const PREPARED_STATE: &str = "table-prepared-write";
 const PREPARED_FINGERPRINT: &str = "prepared write v1";
 
+/// The name of the state that marks a checkpoint within a snapshot or transaction.
+const TORN_STATE: &str = "table-torn";
+const TORN_FINGERPRINT: &str = "marker v1";
+
 /// While clients look up keys, the writer releases the shard's lock after this many rows. Applying them takes
 /// about half a millisecond.
 const ROWS_PER_LOCK: usize = 512;
@@ -57,6 +64,10 @@ pub struct ShardWriter {
     /// The checkpoint on which the next incremental snapshot builds.
     builds_on: Option<CheckpointId>,
     has_ended: bool,
+    /// Whether only the checkpoints at consistent cuts become versions.
+    waits_for_cuts: bool,
+    /// Whether the current barrier is a consistent cut.
+    is_at_cut: bool,
     unmatched: UnmatchedRetractions,
 }
 
@@ -85,8 +96,14 @@ impl ShardWriter {
             open_shard: None,
             builds_on: None,
             has_ended: false,
+            waits_for_cuts: false,
+            is_at_cut: false,
             unmatched: UnmatchedRetractions::default(),
         }
+    }
+
+    pub fn for_query(shape: Shape, followed: Arc<FollowedTables>) -> Self {
+        Self { waits_for_cuts: true, ..Self::new(shape, followed) }
     }
 
     pub fn for_copy(shape: Shape, copy: Arc<SourceCopy>) -> Self {
@@ -139,7 +156,8 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
                 state.prepared = Some(Arc::new(PreparedWrite::decode(&frame?.1, &self.schema)?));
             }
         }
-        if !context.restored.is_empty() {
+        let is_torn = context.restored.union(TORN_STATE, TORN_FINGERPRINT)?.next().is_some();
+        if !context.restored.is_empty() && !is_torn {
             state.end_epoch(0, false, self.followed_tables.versions_at(0))?;
             state.history.publish_checkpoint(0);
         }
@@ -197,6 +215,15 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         Ok(watermark)
     }
 
+    fn waits_for_cuts(&self) -> bool {
+        self.waits_for_cuts
+    }
+
+    fn on_consistent_cut(&mut self, _out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.is_at_cut = true;
+        Ok(())
+    }
+
     fn builds_on(&mut self, checkpoint: CheckpointId) {
         self.builds_on = Some(checkpoint);
     }
@@ -210,10 +237,13 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
 
         let builds_on = self.builds_on.take();
         let has_ended = self.has_ended;
+        let is_torn = self.waits_for_cuts && !std::mem::take(&mut self.is_at_cut);
         let inputs = self.followed_tables.versions_at(checkpoint);
         let (rows, writes, sequences, prepared) = self.with_state(|state| {
             builds_on.into_iter().for_each(|latest| state.rows.builds_on(latest));
-            state.end_epoch(checkpoint, has_ended, inputs)?;
+            if !is_torn {
+                state.end_epoch(checkpoint, has_ended, inputs)?;
+            }
             Ok((
                 state.rows.snapshot_with_summary(checkpoint)?,
                 state.writes.snapshot(),
@@ -221,6 +251,12 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
                 state.prepared.clone(),
             ))
         })?;
+        if is_torn {
+            return Ok(Some(Box::new(move |state| {
+                state.union(TORN_STATE, TORN_FINGERPRINT, Vec::new());
+                rows.map_or(Ok(()), |write_rows| write_rows(state))
+            })));
+        }
         if self.committer.is_none() {
             return Ok(rows);
         }

@@ -15,7 +15,6 @@ use streamkeeper_dataflow::plan::{PlanRecord, READERS, SEPARATE_READERS};
 use super::delivery::{Delivery, SinkKind};
 use super::mirrors::snapshot_id;
 use super::tables::tables;
-use super::watermark_options;
 use crate::plan::changelog::is_changelog;
 use crate::plan::digest::{fingerprint, table_text};
 use crate::plan::features::Feature;
@@ -58,12 +57,14 @@ pub(crate) struct ReaderGroup {
     needs_scan_tasks: bool,
     /// Whether a sink that other sinks may refer to waits for transaction boundaries.
     delays_related_table: bool,
+    /// Whether the job serves a table that must show only whole transactions of this reader.
+    pub(crate) hides_torn_checkpoints: bool,
 }
 
 impl ReaderGroup {
     /// Whether the reader has a task of its own. Otherwise it is an ordinary source.
     pub(crate) fn has_own_task(&self) -> bool {
-        self.needs_scan_tasks || self.scans.len() > 1
+        self.needs_scan_tasks || self.hides_torn_checkpoints || self.scans.len() > 1
     }
 
     pub(crate) fn scan_count(&self) -> usize {
@@ -118,18 +119,14 @@ fn declared_slot(table: &Table) -> Option<&String> {
 pub(crate) fn tears_transactions(table: &Table, config: &PlannerConfig) -> bool {
     match table.options.get(MAX_CHECKPOINT_DELAY) {
         Some(delay) => parse_duration(delay).is_ok_and(|delay| delay.is_zero()),
-        None => config.pacing.is_unaligned == Some(true),
+        // The checkpoints of a refresh job are always aligned.
+        None => config.pacing.is_unaligned == Some(true) && config.refresh_job.is_none(),
     }
 }
 
 fn can_have_related_tables(sink: &SinkPlan) -> bool {
     let Some((option, _)) = sink.table.capabilities().related_tables_option else { return false };
     !sink.is_query() && sink.table.options.get(option).is_none_or(|tables| !tables.is_empty())
-}
-
-fn is_remote_lookup(plan: &Plan) -> bool {
-    let Node::LookupJoin { table, .. } = &plan.node else { return false };
-    tables(table).into_iter().any(|table| table.capabilities().is_remote)
 }
 
 impl Readers {
@@ -149,11 +146,6 @@ impl Readers {
         self.keeps_separate_slots || !self.recorded.is_empty()
     }
 
-    /// Whether the table needs a reader of its own. A shared reader cannot pause one table.
-    fn is_separate(&self, table: &Table) -> bool {
-        watermark_options::is_aligned(table) || (self.keeps_separate_slots && declared_slot(table).is_some())
-    }
-
     /// The key of the table's group, if it has one.
     pub(crate) fn key(&self, table: &Table, config: &PlannerConfig) -> Option<String> {
         if !config.features.has(Feature::SharedReaders) || table.jar.is_some() {
@@ -162,7 +154,7 @@ impl Readers {
 
         let database = (table.capabilities().sharing?.key)(&table.options)?;
         let mut key = format!("{} {database}", table.provider.definition?.name);
-        if self.is_separate(table) {
+        if self.keeps_separate_slots && declared_slot(table).is_some() {
             key += &format!(" {} {} {:?}", config.generation, table.name(), declared_slot(table));
         }
         Some(fingerprint(&key))
@@ -184,7 +176,7 @@ impl Readers {
         for plan in sink.plan.nodes() {
             match &plan.node {
                 Node::Scan { table, .. } if self.key(table, config).is_some() => {
-                    if tears_transactions(table, config) || watermark_options::is_aligned(table) {
+                    if tears_transactions(table, config) {
                         return false;
                     }
                     has_reader = true;
@@ -213,11 +205,11 @@ impl Readers {
     }
 
     /// Whether each checkpoint should reflect whole transactions, so that the sink's buffer is empty at it. Otherwise
-    /// checkpoints need not wait for the backlog of another source or of a slow lookup.
+    /// checkpoints need not wait for the backlog of another source.
     pub(crate) fn prefers_aligned_checkpoints(&self, sink: &SinkPlan, config: &PlannerConfig) -> bool {
         let has_own_backlog = |plan: &Plan| match &plan.node {
             Node::Scan { table, .. } => self.key(table, config).is_none(),
-            _ => is_remote_lookup(plan),
+            _ => false,
         };
         !sink.plan.nodes().into_iter().any(has_own_backlog)
     }
@@ -232,8 +224,9 @@ impl Readers {
             let group = self.groups.entry(key).or_default();
             group.scans.insert(format!("{generation} {snapshot_id:?} {}", table_text(table)));
             group.delays_related_table |= has_boundaries && can_have_related_tables(sink);
-            group.needs_scan_tasks |=
-                has_boundaries || (table.watermark.is_some() && !watermark_options::is_aligned(table));
+            group.needs_scan_tasks |= has_boundaries || table.watermark.is_some();
+            group.hides_torn_checkpoints |=
+                config.refresh_job.is_some() && !tears_transactions(table, config);
 
             let Some(declared_name) = declared_slot(table).cloned() else { continue };
             group.members.push(Member {

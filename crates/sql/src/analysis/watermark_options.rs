@@ -27,11 +27,6 @@ pub(crate) fn is_watermark_option(key: &str) -> bool {
     key.starts_with(OPTION_PREFIX)
 }
 
-/// Whether the table's source pauses while its watermark is ahead of others.
-pub(crate) fn is_aligned(table: &Table) -> bool {
-    table.watermark.is_some() && table.options.contains_key(&format!("{OPTION_PREFIX}alignment.group"))
-}
-
 /// Warns that the watermark options of a table without a watermark have no effect.
 pub(crate) fn warn_of_ignored_options(table: &Table, warnings: &Warnings) {
     let ignored = table.options.keys().filter(|key| is_watermark_option(key));

@@ -51,6 +51,8 @@ pub(crate) struct PhysicalPlan {
     pub(crate) pacing: Option<PacingSettings>,
     /// Whether each checkpoint must reflect all input before its barrier.
     pub(crate) requires_alignment: bool,
+    /// Whether sinks wait for transaction boundaries that pass a slow operator.
+    pub(crate) cuts_frequently: bool,
 }
 
 /// The reader of a database, which sends each table's rows to the table's source node.
@@ -60,6 +62,8 @@ pub(crate) struct ReaderTask {
     pub(crate) source: Arc<dyn SharedSource>,
     /// The source node of each table.
     pub(crate) scans: Vec<NodeId>,
+    /// Whether the job's materialized table must learn which barriers fall within a snapshot or transaction.
+    pub(crate) marks_torn_barriers: bool,
 }
 
 /// A chain of operators that becomes one vertex of the job graph.

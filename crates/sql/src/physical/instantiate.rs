@@ -47,8 +47,6 @@ impl PhysicalPlan {
         }
 
         let scans = self.add_readers(graph);
-        let readers =
-            Vec::from_iter(self.readers.iter().map(|reader| scans[&reader.scans[0]].reader.vertex()));
         let mut first_inputs = Vec::new();
         let mut dead_letters = Vec::new();
         for task in &self.tasks {
@@ -57,9 +55,7 @@ impl PhysicalPlan {
             } else {
                 self.add_vertex(task, &ports, &dead_letters, graph)
             };
-            if task.nodes.iter().any(|id| self.nodes[*id].kind == OperatorKind::TransactionBuffer) {
-                graph.align_transactions(&readers, port.vertex());
-            }
+            self.route_transaction_markers(task, port.vertex(), &scans, graph);
 
             let nodes = task.nodes.iter().map(|id| &self.nodes[*id]);
             let policies = nodes.filter_map(|node| Some((node.uid.clone(), node.bad_row_policy.clone()?)));
@@ -74,6 +70,9 @@ impl PhysicalPlan {
             }
         }
         graph.read_inputs_first(&first_inputs);
+        if self.cuts_frequently {
+            graph.cut_frequently();
+        }
 
         self.describe_operators(graph);
         self.describe_pacing(graph);
@@ -89,6 +88,25 @@ impl PhysicalPlan {
 
         graph.validate().map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?;
         Ok(self.outputs.iter().map(|output| ports[&output.node]).collect())
+    }
+
+    /// Sends the readers' transaction markers to the vertex of `task`, if it needs them.
+    fn route_transaction_markers(
+        &self,
+        task: &Task,
+        vertex: VertexId,
+        scans: &HashMap<NodeId, SharedScan>,
+        graph: &mut JobGraph,
+    ) {
+        let has = |kind| task.nodes.iter().any(|id| self.nodes[*id].kind == kind);
+        let readers = self.readers.iter().filter(|reader| {
+            has(OperatorKind::TransactionBuffer)
+                || (reader.marks_torn_barriers && has(OperatorKind::MaterializedTable))
+        });
+        let readers = Vec::from_iter(readers.map(|reader| scans[&reader.scans[0]].reader.vertex()));
+        if !readers.is_empty() {
+            graph.align_transactions(&readers, vertex);
+        }
     }
 
     /// Adds the vertices of the shared readers. Returns their tables by source node.

@@ -1,7 +1,7 @@
 //! Aligns checkpoints with transaction boundaries: decides whether a barrier waits. Does no I/O.
 //!
-//! A snapshot can count as one transaction. The wait is bounded, so that a huge transaction neither stops
-//! checkpoints nor fills memory: a materialized table retains all rows replaced since the last checkpoint.
+//! A snapshot can count as one transaction. The wait can be bounded by time, and by size: a table retains all
+//! rows that were replaced since its last published checkpoint.
 
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,8 @@ pub(super) enum Phase {
 pub(super) struct CheckpointAlignment {
     max_delay: Duration,
     max_bytes: usize,
+    /// Whether readers see whole transactions even if a limit is exceeded.
+    hides_torn_checkpoints: bool,
     phase: Phase,
     /// The size of the rows emitted for the current transaction.
     transaction_bytes: usize,
@@ -31,11 +33,12 @@ pub(super) struct CheckpointAlignment {
 }
 
 impl CheckpointAlignment {
-    pub(super) fn new(max_delay: Duration, max_bytes: usize) -> Self {
+    pub(super) fn new(max_delay: Duration, max_bytes: usize, hides_torn_checkpoints: bool) -> Self {
         let phase = Phase::Boundary;
         Self {
             max_delay,
             max_bytes,
+            hides_torn_checkpoints,
             phase,
             transaction_bytes: 0,
             waiting_since: None,
@@ -47,7 +50,7 @@ impl CheckpointAlignment {
     pub(super) fn advance(&mut self, phase: Phase, bytes: usize) {
         self.phase = phase;
         match phase {
-            Phase::Boundary => *self = Self::new(self.max_delay, self.max_bytes),
+            Phase::Boundary => *self = Self::new(self.max_delay, self.max_bytes, self.hides_torn_checkpoints),
             Phase::InTransaction => self.transaction_bytes += bytes,
             // Snapshot rows do not count toward `max_bytes`: they are only inserts, so a table retains no old
             // row versions for them.
@@ -69,9 +72,12 @@ impl CheckpointAlignment {
             return true;
         };
         let what = if self.phase == Phase::Snapshot { "the initial snapshot" } else { "a transaction" };
-        notice::warn(format_args!(
-            "{what} of {source} {reason}: checkpoints no longer wait for its end, so readers see it in parts"
-        ));
+        if !self.hides_torn_checkpoints {
+            notice::warn(format_args!(
+                "{what} of {source} {reason}: checkpoints no longer wait for its end, so readers see it in \
+                 parts"
+            ));
+        }
         (self.has_stopped_deferring, self.waiting_since) = (true, None);
         false
     }
@@ -85,7 +91,7 @@ mod tests {
 
     #[test]
     fn barrier_waits_for_a_transaction_boundary_until_the_delay_or_size_limit() {
-        let mut alignment = CheckpointAlignment::new(MINUTE, 100);
+        let mut alignment = CheckpointAlignment::new(MINUTE, 100, false);
         let start = Instant::now();
         alignment.advance(Phase::Snapshot, 1000);
         assert!(alignment.defers_barrier(start, "t") && alignment.defers_barrier(start + MINUTE / 2, "t"));
@@ -103,7 +109,7 @@ mod tests {
 
     #[test]
     fn zero_delay_never_defers_a_barrier() {
-        let mut alignment = CheckpointAlignment::new(Duration::ZERO, 100);
+        let mut alignment = CheckpointAlignment::new(Duration::ZERO, 100, false);
         alignment.advance(Phase::InTransaction, 1);
         assert!(!alignment.defers_barrier(Instant::now(), "t"));
     }

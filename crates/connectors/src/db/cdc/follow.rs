@@ -159,6 +159,8 @@ pub(crate) struct ChangeSender<P> {
     pub(crate) is_first_attempt: bool,
     /// The number of connections that may read snapshots at once.
     pub(crate) parallelism: usize,
+    /// The number of buffered rows from which they are sent at the end of the current transaction.
+    pub(crate) flush_rows: usize,
     /// Whether a later run can continue from this job's position.
     pub(crate) can_resume: bool,
     /// Each table's keyed state. Empty in a plan without shared readers.

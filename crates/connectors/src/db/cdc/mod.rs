@@ -43,9 +43,9 @@ pub(crate) const APPEND_ONLY: OptionSpec = flag(
 /// The option that aligns checkpoints with transactions, shared by both CDC connectors.
 pub(crate) const MAX_CHECKPOINT_DELAY: OptionSpec = text(
     sharing::MAX_CHECKPOINT_DELAY,
-    "1 d",
-    "how long a checkpoint waits for the end of the current transaction. If it is set, and in a materialized \
-     table, checkpoints also wait for the snapshot",
+    "unlimited",
+    "how long a checkpoint waits for the end of the current transaction. If it is set, checkpoints also wait \
+     for the snapshot",
 );
 
 /// The option that requests a new snapshot of one table. The planner implements it.

@@ -27,6 +27,10 @@ use crate::api::sharing::ReaderObserver;
 
 const SPLIT_ID: &str = "log";
 
+/// If a job hides the checkpoints within a snapshot, they start this long after the snapshot's first rows. A
+/// short snapshot is thus published by the first checkpoint.
+const SNAPSHOT_CHECKPOINT_DELAY: Duration = Duration::from_secs(5);
+
 pub(super) fn log_split(payload: Vec<u8>) -> Split {
     Split { id: SPLIT_ID.to_owned(), payload, watermark: MIN_WATERMARK }
 }
@@ -37,6 +41,12 @@ pub(super) struct ReaderSpec<L: ChangeLogReader> {
     /// How long a checkpoint waits for a transaction, for a table that sets no delay.
     pub(super) default_checkpoint_delay: Duration,
     pub(super) snapshot_parallelism: usize,
+    /// Whether a checkpoint may fall within a transaction that exceeds half of the state memory.
+    pub(super) splits_large_transactions: bool,
+    /// Whether no reader sees a checkpoint that falls within a snapshot or transaction.
+    pub(super) hides_torn_checkpoints: bool,
+    /// The number of buffered rows from which they are sent at the end of the current transaction.
+    pub(super) flush_rows: usize,
     pub(super) can_resume: bool,
     /// Whether the tables have keyed state.
     pub(super) has_stores: bool,
@@ -62,8 +72,8 @@ pub(super) struct Reader<L: ChangeLogReader> {
     alignment: CheckpointAlignment,
     /// Whether checkpoints wait for any snapshot as they do for a transaction.
     aligns_snapshots: bool,
-    /// Whether the observer has yet to see a consistent barrier after an inconsistent one.
-    owes_checkpoint: bool,
+    /// When the current snapshot emitted its first rows.
+    snapshot_started_at: Option<Instant>,
     status: StatusPublisher,
     former_slot: Option<OptionMap>,
     /// The pending checkpoints, each with the oldest log position that it needs.
@@ -102,7 +112,7 @@ impl<L: ChangeLogReader> Reader<L> {
         let delays = || spec.tables.iter().map(|table| table.max_checkpoint_delay);
         let max_delay = delays().map(|delay| delay.unwrap_or(spec.default_checkpoint_delay)).max();
         let aligns_snapshots = delays().flatten().any(|delay| !delay.is_zero());
-        let max_bytes = if aligns_snapshots { context.memory.limit() / 2 } else { usize::MAX };
+        let max_bytes = if spec.splits_large_transactions { context.memory.limit() / 2 } else { usize::MAX };
 
         Self {
             context: context.without_state(),
@@ -112,9 +122,13 @@ impl<L: ChangeLogReader> Reader<L> {
             thread: None,
             has_unread: false,
             awaited_tables: BTreeSet::new(),
-            alignment: CheckpointAlignment::new(max_delay.unwrap_or_default(), max_bytes),
+            alignment: CheckpointAlignment::new(
+                max_delay.unwrap_or_default(),
+                max_bytes,
+                spec.hides_torn_checkpoints,
+            ),
             aligns_snapshots,
-            owes_checkpoint: false,
+            snapshot_started_at: None,
             status: StatusPublisher::default(),
             former_slot: spec.former_slot.clone(),
             checkpoints: VecDeque::new(),
@@ -138,6 +152,10 @@ impl<L: ChangeLogReader> Reader<L> {
 
     fn is_catching_up(&self) -> bool {
         self.stage().is_some_and(|stage| stage.until.is_some())
+    }
+
+    fn is_snapshot_starting(&self) -> bool {
+        self.has_unread && self.snapshot_started_at.is_none_or(|at| at.elapsed() < SNAPSHOT_CHECKPOINT_DELAY)
     }
 
     fn warn_if_suspended(&self, table: usize) {
@@ -184,6 +202,7 @@ impl<L: ChangeLogReader> Reader<L> {
                 memory: Arc::clone(&self.context.memory),
                 is_first_attempt,
                 parallelism: self.spec.snapshot_parallelism,
+                flush_rows: self.spec.flush_rows,
                 can_resume: self.spec.can_resume,
                 stores: stage
                     .tables
@@ -211,6 +230,11 @@ impl<L: ChangeLogReader> Reader<L> {
             self.awaited_tables.clear();
         }
         self.has_unread = has_unread;
+        if !has_unread {
+            self.snapshot_started_at = None;
+        } else if bytes > 0 {
+            self.snapshot_started_at.get_or_insert_with(Instant::now);
+        }
 
         let phase = if has_unread && self.aligns_snapshots {
             Phase::Snapshot
@@ -326,12 +350,6 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
             return Ok(Poll::NeedSplit);
         }
 
-        if self.owes_checkpoint && !self.is_in_transaction() {
-            // A job without new batches is idle, and takes no checkpoint.
-            self.owes_checkpoint = false;
-            return Ok(Poll::Batch { split: SPLIT_ID.to_owned(), batch: Vec::new() });
-        }
-
         let polled = self.receive(now_ms)?;
         self.publish_status(now_ms);
         Ok(match (polled, self.status.due_at) {
@@ -351,6 +369,7 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
     fn defers_checkpoint(&mut self) -> bool {
         self.is_catching_up()
             || !self.awaited_tables.is_empty()
+            || (self.spec.hides_torn_checkpoints && self.is_snapshot_starting())
             || self.alignment.defers_barrier(Instant::now(), &self.context.name)
     }
 
@@ -380,8 +399,7 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
 
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
         if let Some(observer) = &self.spec.observer {
-            self.owes_checkpoint = self.stored.0.is_empty() || self.is_in_transaction();
-            observer.on_barrier(checkpoint, !self.owes_checkpoint);
+            observer.on_barrier(checkpoint, !self.stored.0.is_empty() && !self.is_in_transaction());
         }
         if let Some(position) = self.stage().map(Stage::position)
             && !self.is_catching_up()

@@ -8,8 +8,11 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::shared_source::{SharedReader, SharedSource, TableBatch, TableRouter};
+use streamkeeper_dataflow::shared_source::{
+    FREQUENT_CUT_ROWS, SharedReader, SharedSource, TableBatch, TableRouter,
+};
 use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
+use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
@@ -25,7 +28,10 @@ use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::split_queue::SplitQueue;
 
 /// A transaction is read only once it has committed, so the wait for its end is bounded by its size.
-const DEFAULT_CHECKPOINT_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DEFAULT_CHECKPOINT_DELAY: Duration = Duration::MAX;
+
+/// Half a batch, so that only large transactions are sent in parts.
+const DEFAULT_FLUSH_ROWS: usize = BATCH_ROWS / 2;
 
 struct CdcSource<L: ChangeLogReader> {
     spec: Arc<ReaderSpec<L>>,
@@ -63,6 +69,9 @@ pub(crate) fn table_source<L: ChangeLogReader>(
         tables: vec![table],
         default_checkpoint_delay: Duration::ZERO,
         snapshot_parallelism: 1,
+        splits_large_transactions: true,
+        hides_torn_checkpoints: false,
+        flush_rows: DEFAULT_FLUSH_ROWS,
         can_resume: true,
         has_stores: false,
         former_slot: None,
@@ -95,6 +104,10 @@ pub(crate) fn shared_source<L: ChangeLogReader>(
         tables,
         default_checkpoint_delay: DEFAULT_CHECKPOINT_DELAY,
         snapshot_parallelism: request.parallelism,
+        // The subscribers of copies wait for a committed state themselves.
+        splits_large_transactions: request.observer.is_some(),
+        hides_torn_checkpoints: request.hides_torn_checkpoints,
+        flush_rows: if request.cuts_frequently { FREQUENT_CUT_ROWS } else { DEFAULT_FLUSH_ROWS },
         can_resume: request.can_resume,
         has_stores: L::STORES_ROWS,
         former_slot: request.former_slot,

@@ -131,7 +131,11 @@ impl queryable::Shard for ShardHandle {
             Ok(Some(ShardResponse { head, details, body }))
         });
 
-        let no_checkpoint = || ShardError::Passing("its job has not completed a checkpoint yet".into());
+        let no_checkpoint = || {
+            ShardError::Passing(
+                "its job has not completed a checkpoint yet, or only within a source's snapshot".into(),
+            )
+        };
         Ok(Box::new(response.map_err(transient_error)?.ok_or_else(no_checkpoint)?))
     }
 }

@@ -99,7 +99,7 @@ impl Lowering<'_> {
         let followed = self.table_reads.followed.clone();
         let ttl_options = self.config.ttl_options(plan);
         let make = move || {
-            let mut writer = ShardWriter::new(writer_shape.clone(), followed.clone());
+            let mut writer = ShardWriter::for_query(writer_shape.clone(), followed.clone());
             writer.set_ttl_options(ttl_options);
             writer
         };

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_connectors::change_logs::align_checkpoints;
 use streamkeeper_connectors::connector::OptionMap;
 use streamkeeper_connectors::sharing::{ReaderRequest, ReaderTable};
 use streamkeeper_connectors::table::{ScanRequest, TableDescriptor};
@@ -13,6 +14,7 @@ use streamkeeper_dataflow::shared_source::TableRouter;
 
 use super::Lowering;
 use super::stream::Stream;
+use super::transactions::has_slow_cuts;
 use crate::analysis::readers::ReaderGroup;
 use crate::error::{ErrorKind, SqlError};
 use crate::physical::dag::{PhysicalPlan, ReaderTask, Task};
@@ -68,6 +70,9 @@ impl Lowering<'_> {
             options.insert(option.to_owned(), slot.name.clone());
         }
         if let Some(job) = &self.config.refresh_job {
+            if self.reader_of(table).is_none() {
+                align_checkpoints(options);
+            }
             job.adapt_source_options(options);
         }
         isolate(table, options, self.slot_generation(table));
@@ -190,6 +195,11 @@ impl Lowering<'_> {
             _ => !sink.is_query() || self.plan.has_periodic_checkpoints,
         });
 
+        let scans = self.planned_readers.values().flat_map(|reader| reader.scans.iter().copied());
+        self.plan.cuts_frequently = has_slow_cuts(&self.plan, scans.collect());
+        // An overtaking barrier would skip all the boundaries that wait for the slow operator.
+        self.plan.requires_alignment |= self.plan.cuts_frequently;
+
         for (key, reader) in std::mem::take(&mut self.planned_readers) {
             let PlannedReader { table, tables, scans, reset_slots, shadow_table, .. } = reader;
             let (Some(sharing), Some(connector)) = (table.capabilities().sharing, table.provider.definition)
@@ -197,6 +207,8 @@ impl Lowering<'_> {
                 continue;
             };
             let observer = self.copies.observer();
+            let hides_torn_checkpoints = self.readers.groups[&key].hides_torn_checkpoints;
+            let marks_torn_barriers = hides_torn_checkpoints && observer.is_none();
             let request = ReaderRequest {
                 tables,
                 parallelism: if observer.is_some() {
@@ -206,6 +218,8 @@ impl Lowering<'_> {
                 },
                 observer,
                 can_resume,
+                hides_torn_checkpoints,
+                cuts_frequently: self.plan.cuts_frequently,
                 reset_slots: reset_slots.into_values().collect(),
                 former_slot: shadow_table.as_ref().map(|table| table.options.clone()),
             };
@@ -220,6 +234,7 @@ impl Lowering<'_> {
                     name: format!("{}[Reader]", connector.name),
                     source,
                     scans,
+                    marks_torn_barriers,
                 });
             } else if let Implementation::Source(spec) = &mut self.plan.nodes[scans[0]].implementation {
                 assert_eq!(scans.len(), 1, "a table is scanned once for all its consumers");

@@ -252,7 +252,8 @@ impl Lowering<'_> {
             if changelog::is_changelog(&sink.plan) && !accepts_updates {
                 return Err(unsupported_updates_error("An insert-only stream", &sink.plan, sink.span));
             }
-            // The program adds the consumers.
+            // The program adds the consumers, which may commit at checkpoints.
+            self.align_commits(sink);
             let stream = self.build(&sink.plan, true).map_err(|e| e.at(sink.span))?;
             return Ok(self.hide_torn_rows(sink, delivery, stream, &mut None));
         }

@@ -129,6 +129,7 @@ impl Lowering<'_> {
                 name: "shared reader[Subscription]".to_owned(),
                 source,
                 scans,
+                marks_torn_barriers: false,
             });
         }
     }

@@ -1,14 +1,17 @@
 //! Keeps parts of source transactions from a sink's readers, with a [`TransactionBuffer`] or aligned checkpoints.
 
+use std::collections::BTreeSet;
+
 use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
 use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::readers::tears_transactions;
 use crate::analysis::tables::tables;
 use crate::operators::transaction_buffer::{Netting, TransactionBuffer, TransactionBufferSpec};
+use crate::physical::dag::PhysicalPlan;
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
-use crate::physical::node::PhysicalNode;
+use crate::physical::node::{NodeId, PhysicalNode};
 use crate::plan::changelog::is_changelog;
 use crate::plan::keys::Keys;
 use crate::plan::sink::{ResultDestination, SinkPlan};
@@ -43,6 +46,25 @@ fn partition_key(sink: &SinkPlan, delivery: &Delivery, writer_keys: Option<&[usi
         Some(key) => key.iter().copied().collect(),
         None => Vec::from_iter(0..sink.plan.schema.len()),
     }
+}
+
+/// Whether an operator that may be slow lies between the `scans` of database readers and a buffer.
+pub(super) fn has_slow_cuts(plan: &PhysicalPlan, scans: BTreeSet<NodeId>) -> bool {
+    let mut after_scan = scans;
+    let mut after_slow_operator = BTreeSet::new();
+    // A producer has a lower id than its consumers.
+    for (id, node) in plan.nodes.iter().enumerate() {
+        let reads_any = |nodes: &BTreeSet<NodeId>| node.inputs.iter().any(|edge| nodes.contains(&edge.from));
+        if !reads_any(&after_scan) {
+            continue;
+        }
+
+        after_scan.insert(id);
+        if node.pacing.may_be_slow || reads_any(&after_slow_operator) {
+            after_slow_operator.insert(id);
+        }
+    }
+    after_slow_operator.iter().any(|id| plan.nodes[*id].kind == OperatorKind::TransactionBuffer)
 }
 
 impl Lowering<'_> {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_formats::codec::BATCH_ROWS;
 
 use super::binlog_position::{Gtid, Offset};
 use super::emitter::ChangeEmitter;
@@ -91,8 +90,8 @@ impl BufferFill {
     }
 
     /// Whether to send the rows between two transactions, so that only large transactions are sent in parts.
-    pub(super) fn is_half_full(&self) -> bool {
-        self.max_rows >= BATCH_ROWS / 2 || self.bytes >= MAX_BUFFERED_BYTES / 2
+    pub(super) fn should_flush(&self, flush_rows: usize) -> bool {
+        self.max_rows >= flush_rows || self.bytes >= MAX_BUFFERED_BYTES / 2
     }
 }
 

@@ -237,7 +237,7 @@ impl<'a> Session<'a> {
         }
 
         // Send as soon as a partly emitted transaction ends, because a checkpoint may be waiting for that.
-        if self.changes.fill.is_half_full()
+        if self.changes.fill.should_flush(self.sender.flush_rows)
             || (self.emitted.is_in_transaction && self.changes.is_at_boundary())
         {
             self.send()?;

@@ -125,8 +125,8 @@ impl Changes {
         self.buffers.max_rows >= BATCH_ROWS || self.buffers.num_bytes >= MAX_BATCH_BYTES
     }
 
-    pub(super) fn is_half_full(&self) -> bool {
-        self.buffers.max_rows >= BATCH_ROWS / 2 || self.buffers.num_bytes >= MAX_BATCH_BYTES / 2
+    pub(super) fn should_flush(&self, flush_rows: usize) -> bool {
+        self.buffers.max_rows >= flush_rows || self.buffers.num_bytes >= MAX_BATCH_BYTES / 2
     }
 
     /// Whether the next change is the relation's first in this stream, and is new to the member.

@@ -180,7 +180,9 @@ impl Attempt<'_> {
                 is_due |= if changes.is_empty() {
                     now - sent_at > IDLE_PROGRESS_INTERVAL && changes.progress.next > emitted.next
                 } else {
-                    changes.is_half_full() || now - sent_at > MAX_BATCH_DELAY || !stream.has_more()?
+                    changes.should_flush(self.sender.flush_rows)
+                        || now - sent_at > MAX_BATCH_DELAY
+                        || !stream.has_more()?
                 };
             }
             if !is_due && end.is_none() {
