@@ -6,6 +6,7 @@ use super::Fit;
 
 /// No database type has more digits before the point, except for PostgreSQL's `numeric`.
 const MAX_WHOLE_DIGITS: i64 = 309;
+const MAX_I64_DIGITS: u8 = 18;
 
 /// A finite number such as `-12.50` or `1.5E10`.
 #[derive(Clone, Copy)]
@@ -77,6 +78,14 @@ impl<'a> Number<'a> {
 
     /// The unscaled value, rounded half up. `None` if it exceeds the precision.
     pub(crate) fn to_decimal(self, precision: u8, scale: u8) -> Option<(i128, Fit)> {
+        // A database prints a column's values at its scale, and most of them need no 128-bit arithmetic.
+        let is_short = self.whole.len() + self.fraction.len() <= usize::from(precision.min(MAX_I64_DIGITS));
+        if is_short && self.exponent == 0 && self.fraction.len() == usize::from(scale) {
+            let magnitude = self.digits().fold(0, |value, digit| value * 10 + i64::from(digit - b'0'));
+            let unscaled = if self.text.starts_with(b"-") { -magnitude } else { magnitude };
+            return Some((unscaled.into(), Fit::Exact));
+        }
+
         match parse_decimal(self.text, precision, scale)? {
             Decimal::Value(unscaled) => Some((unscaled, self.fit_at_scale(scale.into()))),
             Decimal::Overflow => None,
@@ -153,6 +162,26 @@ mod tests {
 
     fn number(text: &str) -> Number<'_> {
         Number::parse(text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn short_decimals_equal_those_with_leading_zeros() {
+        for text in
+            ["0", "-0.00", "+7.", ".5", "-12.50", "099.9", "999999999999999999", "-99999999999999999.99"]
+        {
+            let padded = format!("0000000000000000000{}", text.trim_start_matches(['+', '-']));
+            let sign = if text.starts_with('-') { -1 } else { 1 };
+            for (precision, scale) in (2..=20).flat_map(|precision| [0, 1, 2].map(|scale| (precision, scale)))
+            {
+                let expected =
+                    number(&padded).to_decimal(precision, scale).map(|(value, fit)| (sign * value, fit));
+                assert_eq!(
+                    number(text).to_decimal(precision, scale),
+                    expected,
+                    "{text} ({precision}, {scale})"
+                );
+            }
+        }
     }
 
     #[test]
