@@ -37,6 +37,7 @@ pub(crate) mod job_slot;
 mod membership;
 mod options;
 pub mod orphaned_slots;
+mod pacing;
 mod pgoutput;
 mod progress;
 mod publication;

@@ -12,6 +12,7 @@ use bytes::{Buf, Bytes};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::Settings;
+use super::pacing::Pacing;
 use super::pgoutput::{Lsn, format_lsn};
 use super::setup::first_value;
 use super::temporary_slot::TemporarySlot;
@@ -34,10 +35,6 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const MAX_IDLE_STATUS_REQUESTS: u32 = 3;
 /// How long to wait for a message before doing other work.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
-/// The server sends each change on its own. After a read of fewer bytes than this, the reader pauses for
-/// [`READ_PAUSE`], so that it does not wake up for every row.
-const MIN_READ_BYTES: usize = 16 << 10;
-const READ_PAUSE: Duration = Duration::from_millis(1);
 /// The SQLSTATEs of a server that is shutting down or starting up.
 const SHUTDOWN_CODES: [&str; 3] = ["57P01", "57P02", "57P03"];
 /// PostgreSQL's epoch (2000-01-01) in Unix seconds.
@@ -56,8 +53,7 @@ pub(super) struct Stream<'a> {
     signals: &'a ReaderSignals,
     connection: Connection,
     pub(super) slot: String,
-    /// The size of the messages since the last read from the socket.
-    read_bytes: usize,
+    pacing: Pacing,
     /// The LSN up to which the stream was read.
     pub(super) read_lsn: Lsn,
     /// The LSN that was confirmed in the last status update.
@@ -105,7 +101,7 @@ impl<'a> Stream<'a> {
                         signals,
                         connection,
                         slot,
-                        read_bytes: 0,
+                        pacing: Pacing::new(now),
                         read_lsn: next,
                         confirmed: 0,
                         status_sent_at: now,
@@ -133,7 +129,7 @@ impl<'a> Stream<'a> {
     pub(super) fn next(&mut self) -> OperatorResult<Option<ReplicationEvent>> {
         let message = if self.has_more()? { self.receive()? } else { self.await_message()? };
         let Some(mut message) = message else { return Ok(None) };
-        self.read_bytes += message.len();
+        self.pacing.count_message(message.len());
         match (message.first(), message.len()) {
             (Some(b'w'), 25..) => {
                 message.advance(25);
@@ -163,8 +159,8 @@ impl<'a> Stream<'a> {
 
     /// Reads from the socket, and does the stream's periodic work.
     fn await_message(&mut self) -> OperatorResult<Option<Bytes>> {
-        if (1..MIN_READ_BYTES).contains(&std::mem::take(&mut self.read_bytes)) {
-            std::thread::sleep(READ_PAUSE);
+        if let Some(pause) = self.pacing.pause_before_read(Instant::now()) {
+            std::thread::sleep(pause);
         }
         let message = self.receive()?;
         self.keep_alive()?;

@@ -1,0 +1,64 @@
+//! Decides how long the reader pauses before it reads the replication stream's socket.
+//!
+//! The server sends each change on its own, so a reader that keeps up would pay for a wakeup, a system call
+//! and a small batch every few rows.
+
+use std::time::{Duration, Instant};
+
+/// A read of fewer bytes has drained the socket. Over TLS, a read returns no more than this.
+const MIN_READ_BYTES: usize = 16 << 10;
+const QUIET_PAUSE: Duration = Duration::from_millis(1);
+const BUSY_PAUSE: Duration = Duration::from_millis(10);
+/// From this rate on, a long pause gathers about a hundred rows or more.
+const BUSY_BYTES_PER_SECOND: f64 = 2e6;
+
+pub(super) struct Pacing {
+    bytes_since_read: usize,
+    bytes_since_pause: usize,
+    paused_at: Instant,
+}
+
+impl Pacing {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { bytes_since_read: 0, bytes_since_pause: 0, paused_at: now }
+    }
+
+    pub(super) fn count_message(&mut self, bytes: usize) {
+        self.bytes_since_read += bytes;
+    }
+
+    /// `None` if the socket may have more data, or if the last read completed no message.
+    pub(super) fn pause_before_read(&mut self, now: Instant) -> Option<Duration> {
+        let read_bytes = std::mem::take(&mut self.bytes_since_read);
+        self.bytes_since_pause += read_bytes;
+        if !(1..MIN_READ_BYTES).contains(&read_bytes) {
+            return None;
+        }
+
+        let elapsed = now - std::mem::replace(&mut self.paused_at, now);
+        let bytes = std::mem::take(&mut self.bytes_since_pause);
+        let is_busy = bytes as f64 >= BUSY_BYTES_PER_SECOND * elapsed.as_secs_f64();
+        Some(if is_busy { BUSY_PAUSE } else { QUIET_PAUSE })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_busy_and_drained_stream_has_long_pauses() {
+        let start = Instant::now();
+        let mut pacing = Pacing::new(start);
+        let mut read = |ms, bytes| {
+            pacing.count_message(bytes);
+            pacing.pause_before_read(start + Duration::from_millis(ms))
+        };
+
+        assert_eq!(read(100, 0), None);
+        assert_eq!(read(150, 300), Some(QUIET_PAUSE));
+        assert_eq!(read(151, 64 << 10), None);
+        assert_eq!(read(152, 300), Some(BUSY_PAUSE));
+        assert_eq!(read(162, 300), Some(QUIET_PAUSE));
+    }
+}
