@@ -19,6 +19,13 @@ from harness.postgres import Postgres
 pytestmark = pytest.mark.needs("postgres", "mariadb", "kafka")
 
 
+def configure_mysql(server):
+    """The server is never killed, so it needs no durability. MySQL's log writers spin while they wait."""
+    server.create_users()
+    if not server.is_mariadb:
+        server.ask("SET GLOBAL sync_binlog = 0, GLOBAL innodb_log_writer_threads = OFF")
+
+
 @pytest.fixture(scope="module")
 def server(module_directory):
     """Returns the server of a kind, which is started on first use."""
@@ -34,7 +41,7 @@ def server(module_directory):
             prepare = configure
         else:
             started = BinlogServer(kind, f"{module_directory}/{kind}")
-            prepare = BinlogServer.create_users
+            prepare = configure_mysql
         cleanup.callback(started.stop)
         started.start()
         prepare(started)
