@@ -19,6 +19,7 @@ from harness.job import KEYS, Job
 from harness.runner import with_clause
 from processes import Cluster
 
+COLUMNS = "id STRING, a STRING, b STRING"
 CASCADE = "ON DELETE CASCADE ON UPDATE CASCADE"
 FAMILY = f"""CREATE TABLE parent (id int PRIMARY KEY); INSERT INTO parent VALUES (1), (2), (3), (4), (5), (6), (7);
     CREATE TABLE child (id int PRIMARY KEY, a int, b int, CONSTRAINT up FOREIGN KEY (a) REFERENCES parent (id) {CASCADE});
@@ -56,13 +57,20 @@ class Copy:
     def kill(self):
         self.job.kill()
 
+    def sink_options(self, table):
+        return {"connector": "filesystem", "path": f"{self.directory}/rows/{table}", "format": "json", "sink.rolling-policy.file-size": "1b"}
+
+    def table_statements(self, table):
+        source = self.server.log(table, f"{KIND}, {COLUMNS}", self.options, table)
+        return f"{source} CREATE TABLE {table}_log (what STRING, {COLUMNS}) {with_clause(self.sink_options(table))};"
+
+    def parse(self, event):
+        """Returns a row, and the change of its count."""
+        return event, 1 if event["what"].startswith("+") else -1
+
     def start(self, parallelism=1):
-        columns = "id STRING, a STRING, b STRING"
         script = KEYS.format(directory=self.directory) + f"SET 'parallelism.default' = '{parallelism}'; {self.settings}"
-        for table in self.tables:
-            sink = {"connector": "filesystem", "path": f"{self.directory}/rows/{table}", "format": "json", "sink.rolling-policy.file-size": "1b"}
-            script += self.server.log(table, f"{KIND}, {columns}", self.options, table)
-            script += f"CREATE TABLE {table}_log (what STRING, {columns}) {with_clause(sink)};"
+        script += "".join(map(self.table_statements, self.tables))
         inserts = "".join(f"INSERT INTO {table}_log SELECT * FROM {table};" for table in self.tables)
 
         self.kill()
@@ -73,9 +81,10 @@ class Copy:
         self.job.check()
         for file in set(Path(self.directory).glob("rows/*/[!._]*")) - self.read_files:
             self.read_files.add(file)
-            for row in map(json.loads, file.read_text().splitlines()):
+            for line in file.read_text().splitlines():
+                row, delta = self.parse(json.loads(line))
                 values = [row.get(column) or "NULL" for column in ("id", "a", "b")]
-                self.rows["\t".join([file.parent.name, *values])] += 1 if row["what"].startswith("+") else -1
+                self.rows["\t".join([file.parent.name, *values])] += delta
         return self.rows
 
     def follows(self, statements="DO 1"):
@@ -88,6 +97,18 @@ class Copy:
 
     def prints(self, text):
         until(f"the job prints {text}", lambda: text in Path(self.job.log).read_text(), 120)
+
+
+class Changelog(Copy):
+    """Reads the tables with the default options, as changelogs, so that a missed cascade would fail the job."""
+
+    def table_statements(self, table):
+        sink = self.sink_options(table) | {"format": "debezium-json"}
+        options = {name: value for name, value in self.options.items() if name not in APPEND}
+        return f"{self.server.log(table, COLUMNS, options, table)} CREATE TABLE {table}_log ({COLUMNS}) {with_clause(sink)};"
+
+    def parse(self, event):
+        return (event["after"], 1) if event["op"] == "c" else (event["before"], -1)
 
 
 class Schema:
@@ -143,6 +164,16 @@ class Schema:
             f"UPDATE {table} SET {self.chance.choice('ab')} = {self.key()} WHERE id = {self.key()}",
         ], [8, 1, 1, 5, 3])[0]
 
+    def migration(self, captured):
+        """DDL after which the job must index some tables again."""
+        table = self.chance.choice(self.tables)
+        name = f"k{self.chance.getrandbits(32)}"
+        add_key = f"ALTER TABLE {table} ADD CONSTRAINT {name} {self.reference('b', CASCADE)}"
+        choices = [add_key, f"{add_key}; ALTER TABLE {table} DROP FOREIGN KEY {name}", f"ALTER TABLE {table} ADD {name} int FIRST; {add_key}"]
+        if table not in captured:
+            choices.append(f"RENAME TABLE {table} TO {name}; RENAME TABLE {name} TO {table}")
+        return f"SET foreign_key_checks = 0; {self.chance.choice(choices)}"
+
     def run_transactions(self, server, count):
         """Calls a procedure that skips the statements which violate a constraint."""
         body = "".join(f"START TRANSACTION; {self.statement()}; {self.statement()}; COMMIT; DO SLEEP(0.003);" for _ in range(count))
@@ -170,6 +201,61 @@ def test_changelogs_add_up_under_random_cascades_and_kills(binary, server, direc
         schema.run_transactions(server, settings.keys // 2)
         copy.follows()
         copy.kill()
+
+
+@pytest.mark.nightly
+def test_changelogs_add_up_when_random_cascades_overtake_the_index(binary, server, directory, cleanup, parameters):
+    settings = parameters(rounds=(2, 10), keys=300)
+    for seed in range(settings.seed, settings.seed + settings.rounds):
+        chance = random.Random(seed)
+        schema = Schema(chance, settings.keys)
+        copy = Changelog(binary, server, f"{directory}/seed{seed}", cleanup, schema.ddl(), chance.sample(schema.tables, chance.randint(1, 3)))
+        copy.options["scan.incremental.snapshot.chunk.size"] = chance.choice([9, 40, 1000])
+        copy.options["scan.transaction.max-checkpoint-delay"] = chance.choice(["0", "5 min"])
+        copy.start()
+        copy.follows()
+
+        for _ in range(6):
+            server.ask(schema.migration(copy.tables))
+            schema.run_transactions(server, chance.choice([10, 60]))
+            if chance.random() < 0.4:
+                copy.start(chance.randint(1, 3))
+            if chance.random() < 0.3:
+                copy.follows()
+        copy.follows()
+        copy.kill()
+
+
+NEW_KEY = f"FOREIGN KEY (b) REFERENCES parent (id) {CASCADE}"
+MIGRATIONS = {
+    "replaced key": f"ALTER TABLE child DROP FOREIGN KEY up; ALTER TABLE child ADD {NEW_KEY}",
+    "temporary key": f"ALTER TABLE child ADD CONSTRAINT brief {NEW_KEY}; DELETE FROM parent WHERE id = 4; "
+                     "ALTER TABLE child DROP FOREIGN KEY brief, DROP FOREIGN KEY up",
+    "converted column": "ALTER TABLE child MODIFY b decimal(5, 1)",
+    "new primary key": "ALTER TABLE child DROP PRIMARY KEY, ADD PRIMARY KEY (b)",
+    "dropped primary key": "ALTER TABLE child DROP PRIMARY KEY; INSERT INTO child SELECT * FROM child",
+    "renamed parent": "RENAME TABLE parent TO elder; DELETE FROM elder WHERE id = 4; RENAME TABLE elder TO parent",
+    "renamed child": "RENAME TABLE child TO child2; DELETE FROM parent WHERE id = 4; RENAME TABLE child2 TO child",
+    "new ancestor": "CREATE TABLE root (id int PRIMARY KEY) SELECT id FROM parent; "
+                    f"ALTER TABLE parent ADD FOREIGN KEY (id) REFERENCES root (id) {CASCADE}; DELETE FROM root WHERE id = 4; INSERT INTO root VALUES (9)",
+    "new child": f"CREATE TABLE child2 (id int PRIMARY KEY, a int, b int, {NEW_KEY}); INSERT INTO child2 VALUES (8, 1, 1)",
+    "online schema change": f"CREATE TABLE _child_new (id int PRIMARY KEY, a int, b int, {NEW_KEY}); INSERT INTO _child_new SELECT * FROM child; "
+                            "RENAME TABLE child TO _child_old, _child_new TO child; DROP TABLE _child_old",
+}
+
+
+@pytest.mark.parametrize("migration", [pytest.param(name, marks=() if name == "replaced key" else pytest.mark.nightly) for name in MIGRATIONS])
+def test_cascade_before_the_new_index_reaches_the_sink(binary, server, directory, cleanup, migration):
+    copy = Changelog(binary, server, directory, cleanup, FAMILY, ["child"])
+    copy.options["table-name"] = "child2?"
+    copy.start()
+    copy.follows()
+    copy.kill()
+
+    server.ask(f"{MIGRATIONS[migration]}; DELETE FROM parent WHERE id = 1; UPDATE parent SET id = 9 WHERE id = 2; UPDATE child SET id = 0 WHERE id = 3")
+    copy.start()
+    copy.follows()
+    copy.follows("DELETE FROM parent WHERE id = 5; DELETE FROM child WHERE id = 6")
 
 
 @pytest.mark.nightly
@@ -222,15 +308,16 @@ def test_cascade_that_cannot_be_derived_is_a_divergence(binary, server, director
 
 
 @pytest.mark.nightly
-def test_large_cascade_spills_and_resumes_in_its_middle(binary, server, directory, cleanup):
+@pytest.mark.parametrize(("kind", "ddl"), [(Copy, "DO 1"), (Changelog, MIGRATIONS["converted column"])], ids=["derived", "resynced"])
+def test_large_cascade_spills_and_resumes_in_its_middle(binary, server, directory, cleanup, kind, ddl):
     doublings = "".join(f"INSERT INTO child SELECT id + {7 << n}, 1, b FROM child;" for n in range(14))
-    copy = Copy(binary, server, directory, cleanup, FAMILY + doublings, ["child"])
+    copy = kind(binary, server, directory, cleanup, FAMILY + doublings, ["child"])
     copy.options["scan.transaction.max-checkpoint-delay"] = "0"
     copy.settings = "SET 'taskmanager.memory.managed.size' = '16 mb';"
     copy.start()
     copy.follows()
 
-    server.ask("UPDATE parent SET id = 9 WHERE id = 1")
+    server.ask(f"{ddl}; UPDATE parent SET id = 9 WHERE id = 1")
     until("a part of the cascade", lambda: 0 in copy.read_changes().values(), 120)
     copy.start(2)
     copy.follows()

@@ -101,6 +101,9 @@ impl Cascades {
         }
 
         debug_assert!(!self.is_busy(), "an event overtakes a cascade");
+        if self.graph.resyncs.iter().any(|resync| resync.time < time) {
+            Arc::make_mut(&mut self.graph).resyncs.iter_mut().for_each(|resync| resync.time = time);
+        }
         self.events.event = Some(QueuedEvent {
             header: event.with_rows(&[]),
             table: Arc::clone(table),
@@ -112,7 +115,9 @@ impl Cascades {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.events.event.is_some() || !self.graph.actions.is_empty()
+        self.events.event.is_some()
+            || !self.graph.actions.is_empty()
+            || self.graph.running_replacement().is_some()
     }
 
     /// Reports the nodes that need an event, but cannot decode it.
@@ -123,6 +128,12 @@ impl Cascades {
         }
 
         for id in nodes {
+            let is_unread = |node: &&Node| node.scan == ScanProgress::Waiting;
+            if self.graph.is_resynced(id) && self.graph.reachable_from(id).iter().all(is_unread) {
+                self.window = None;
+                continue;
+            }
+
             let node = self.graph.node(id);
             let has_index = node.is_indexed() && node.scan != ScanProgress::Waiting;
             let may_cascade = event.header.has_old && !self.rules(id, event.header.has_new).is_empty();
@@ -186,12 +197,15 @@ impl Cascades {
 }
 
 impl ChangeEmitter {
-    /// Continues a cascade, or processes one row of the queued event. Returns false if there is neither.
+    /// Continues a cascade, a replacement or the queued event. Returns false if there is none.
     pub(super) fn step_cascades(&mut self, server: &mut Server) -> OperatorResult<bool> {
         let is_new = self.counter.is_next_change_new();
         let Some((cascades, mut output)) = self.cascade_parts(server) else { return Ok(false) };
         if !cascades.graph.actions.is_empty() {
             return cascades.continue_action(&mut output).map(|()| true);
+        }
+        if let Some(resync) = cascades.graph.running_replacement() {
+            return cascades.continue_replacement(resync, &mut output).map(|()| true);
         }
         let Some(mut event) = cascades.events.event.take() else { return Ok(false) };
 

@@ -31,6 +31,36 @@ pub(super) struct CascadeGraph {
     last_id: NodeId,
     /// The stack of the unfinished cascades of the last counted change.
     pub(super) actions: Vec<Action>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) resyncs: Vec<Resync>,
+}
+
+/// A captured table whose changes are [withheld](super::cascade_resync) while it is indexed again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Resync {
+    /// The table's current name.
+    pub(super) table: Name,
+    /// The table's former leaf, which no longer changes.
+    pub(super) old: Node,
+    pub(super) step: ResyncStep,
+    pub(super) cursor: RowCursor,
+    /// The time of the latest event that may have changed the table.
+    pub(super) time: i64,
+}
+
+/// Deletes come first, because a new row can have the declared key of an old one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ResyncStep {
+    Indexing,
+    Deleting,
+    Upserting,
+}
+
+/// The index key at which a pass over a node's stored rows continues. The default precedes all rows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RowCursor {
+    pub(super) position: u64,
+    pub(super) suffix: Vec<u8>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,6 +135,14 @@ impl Node {
         self.is_leaf() && !self.is_late && matches!(self.scan, ScanProgress::Reading(_))
     }
 
+    /// Whether a row has the same identity in both nodes.
+    pub(super) fn has_identities_of(&self, other: &Self) -> bool {
+        let names = |node: &Self| Vec::from_iter(node.key.iter().map(|column| column.name.to_lowercase()));
+        self.table == other.table
+            && names(self) == names(other)
+            && (!self.key.is_empty() || self.columns == other.columns)
+    }
+
     /// The columns by which rows are found.
     pub(super) fn key_columns(&self) -> Vec<String> {
         let keys = self.key.iter().chain(self.foreign_keys.iter().flat_map(|key| &key.columns));
@@ -134,17 +172,66 @@ impl CascadeGraph {
         *self == Self::default()
     }
 
-    fn position(&self, id: NodeId) -> usize {
-        self.nodes.iter().position(|node| node.id == id).expect("no id outlives its node")
+    /// The current nodes, and the old leaves of resyncs.
+    pub(super) fn stored_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().chain(self.resyncs.iter().map(|resync| &resync.old))
     }
 
     pub(super) fn node(&self, id: NodeId) -> &Node {
-        &self.nodes[self.position(id)]
+        self.stored_nodes().find(|node| node.id == id).expect("no id outlives its node")
     }
 
     pub(super) fn node_mut(&mut self, id: NodeId) -> &mut Node {
-        let position = self.position(id);
-        &mut self.nodes[position]
+        self.nodes.iter_mut().find(|node| node.id == id).expect("no id outlives its node")
+    }
+
+    pub(super) fn leaf_of(&self, table: &Name) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.is_leaf() && node.table == *table)
+    }
+
+    /// A node, and all nodes that its cascades can reach.
+    pub(super) fn reachable_from(&self, id: NodeId) -> Vec<&Node> {
+        let mut reached = vec![self.node(id)];
+        let mut next = 0;
+        while let Some(&parent) = reached.get(next) {
+            for child in &self.nodes {
+                let is_child = child.foreign_keys.iter().any(|key| parent.is_parent_of(key));
+                if is_child && reached.iter().all(|known| known.id != child.id) {
+                    reached.push(child);
+                }
+            }
+            next += 1;
+        }
+        reached
+    }
+
+    /// Whether a resync withholds the table's changes.
+    pub(super) fn withholds(&self, table: &Name) -> bool {
+        self.resyncs.iter().any(|resync| resync.table == *table)
+    }
+
+    /// Whether resyncs replace all emitted rows that a cascade through this node can change.
+    pub(super) fn is_resynced(&self, id: NodeId) -> bool {
+        !self.resyncs.is_empty()
+            && self.reachable_from(id).iter().all(|node| !node.is_leaf() || self.withholds(&node.table))
+    }
+
+    /// The index of the resync that emits rows next.
+    pub(super) fn running_replacement(&self) -> Option<usize> {
+        self.resyncs.iter().position(|resync| resync.step != ResyncStep::Indexing)
+    }
+
+    /// Withholds the changes of a table whose emitted rows are those of `old`.
+    pub(super) fn begin_resync(&mut self, mut old: Node) {
+        debug_assert!(old.is_leaf() && !self.withholds(&old.table));
+        old.foreign_keys.clear();
+        self.resyncs.push(Resync {
+            table: old.table.clone(),
+            old,
+            step: ResyncStep::Indexing,
+            cursor: RowCursor::default(),
+            time: 0,
+        });
     }
 
     /// Adds the missing nodes, from the server's current definitions.
@@ -152,10 +239,15 @@ impl CascadeGraph {
         for table in &tables.read {
             if self.inspected.insert(table.name.clone()) {
                 self.assumed.insert(table.name.clone());
-                let definition = server.current_definition(&table.name)?;
-                if !definition.foreign_keys.is_empty() {
+                let mut definition = server.current_definition(&table.name)?;
+                let is_withheld = self.withholds(&table.name);
+                if is_withheld && definition.key.is_empty() && !definition.layout.columns.is_empty() {
+                    definition.key = server.query_key_columns(&table.name)?;
+                }
+                if is_withheld || !definition.foreign_keys.is_empty() {
                     let is_late = table.read != SnapshotProgress::Nothing;
-                    self.add_node(table.name.clone(), Vec::new(), definition, is_late);
+                    let leaf = self.new_node(table.name.clone(), Vec::new(), definition, is_late);
+                    self.nodes.push(leaf);
                 }
             }
         }
@@ -179,7 +271,8 @@ impl CascadeGraph {
                     || inner.columns.iter().any(|column| key.referenced.contains(&column.name))
             });
             self.assumed.insert(key.parent.clone());
-            self.add_node(key.parent, key.referenced, definition, tables.has_emitted());
+            let link = self.new_node(key.parent, key.referenced, definition, tables.has_emitted());
+            self.nodes.push(link);
         }
         Ok(())
     }
@@ -189,14 +282,20 @@ impl CascadeGraph {
         keys.find(|key| !self.nodes.iter().any(|node| node.is_parent_of(key)))
     }
 
-    fn add_node(&mut self, table: Name, referenced: Vec<String>, definition: TableDefinition, is_late: bool) {
+    pub(super) fn new_node(
+        &mut self,
+        table: Name,
+        referenced: Vec<String>,
+        definition: TableDefinition,
+        is_late: bool,
+    ) -> Node {
         self.last_id = self.last_id.wrapping_add(1);
-        while self.nodes.iter().any(|node| node.id == self.last_id) {
+        while self.stored_nodes().any(|node| node.id == self.last_id) {
             self.last_id = self.last_id.wrapping_add(1);
         }
 
         let TableDefinition { layout, key, has_primary_key, foreign_keys } = definition;
-        self.nodes.push(Node {
+        Node {
             id: self.last_id,
             table,
             layout: Arc::new(layout),
@@ -207,14 +306,19 @@ impl CascadeGraph {
             foreign_keys,
             scan: ScanProgress::Waiting,
             is_late,
-        });
+        }
     }
 
     /// Puts parents before their children, and removes the nodes that no captured table needs. Returns their ids.
-    pub(super) fn sort_and_prune(&mut self, tables: &Tables) -> Vec<NodeId> {
+    ///
+    /// With `can_resync`, a complete leaf outlasts its last foreign key, which a migration may add again.
+    pub(super) fn sort_and_prune(&mut self, tables: &Tables, can_resync: bool) -> Vec<NodeId> {
         self.inspected.retain(|name| tables.position(name).is_some());
         let is_needed_leaf = |node: &Node| {
-            let has_work = !node.foreign_keys.is_empty() || node.is_taking_snapshot();
+            let has_work = !node.foreign_keys.is_empty()
+                || node.is_taking_snapshot()
+                || (can_resync && node.scan == ScanProgress::Complete)
+                || self.resyncs.iter().any(|resync| resync.table == node.table);
             node.is_leaf() && has_work && self.inspected.contains(&node.table)
         };
 

@@ -19,7 +19,7 @@ use streamkeeper_dataflow::spill::runs::{KeyRange, OwnedKey};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::zone::Zone;
 
-use super::cascade_graph::{Action, Node, NodeId};
+use super::cascade_graph::{Action, Node, NodeId, RowCursor};
 use super::collations::Collations;
 use super::foreign_keys::ForeignKey;
 use super::layout::TableLayout;
@@ -137,6 +137,10 @@ fn position(node: NodeId, hash: u64) -> u64 {
     u64::from(node) << 32 | hash >> 32
 }
 
+fn node_range(node: NodeId) -> KeyRange {
+    KeyRange::positions(position(node, 0)..position(node, u64::MAX) + 1)
+}
+
 fn marker_key(node: NodeId) -> OwnedKey {
     OwnedKey { position: position(node, 0), suffix: Vec::new() }
 }
@@ -197,7 +201,7 @@ impl RowIndex {
     }
 
     pub(super) fn drop_node(&mut self, node: NodeId) {
-        self.store.discard(KeyRange::positions(position(node, 0)..position(node, u64::MAX) + 1));
+        self.store.discard(node_range(node));
     }
 
     /// Folds the values of a foreign key into bytes that are equal for a parent and its children. A key with a
@@ -296,6 +300,43 @@ impl RowIndex {
         Ok(())
     }
 
+    /// A page of a node's rows, and the cursor of the next page, if there is one.
+    pub(super) fn next_rows(
+        &self,
+        format: &RowFormat,
+        cursor: RowCursor,
+    ) -> OperatorResult<(Vec<StoredRow>, Option<RowCursor>)> {
+        let mut range = node_range(format.node);
+        range.start = range.start.max(OwnedKey { position: cursor.position, suffix: cursor.suffix });
+        let mut keys = self.store.next_keys(&mut range, PAGE_ROWS)?;
+        keys.retain(|key| key.suffix.first() == Some(&ROW_TAG));
+
+        let rows = self.rows_at(format, &keys)?.into_iter().flatten().collect();
+        if range.is_empty() {
+            return Ok((rows, None));
+        }
+        Ok((rows, Some(RowCursor { position: range.start.position, suffix: range.start.suffix })))
+    }
+
+    /// For each of `rows`, the row of the node `other` that has its identity.
+    pub(super) fn rows_with_identities(
+        &self,
+        rows: &[StoredRow],
+        format: &RowFormat,
+        other: &RowFormat,
+    ) -> OperatorResult<Vec<Option<StoredRow>>> {
+        let mut keys = Vec::from_iter(rows.iter().map(|row| format.row_key(row.values.row())));
+        for key in &mut keys {
+            key.position = position(other.node, hash_bytes(&key.suffix));
+        }
+        self.rows_at(other, &keys)
+    }
+
+    fn rows_at(&self, format: &RowFormat, keys: &[OwnedKey]) -> OperatorResult<Vec<Option<StoredRow>>> {
+        let values = self.store.get(keys)?;
+        values.into_iter().map(|value| value.map(|bytes| format.decode(&bytes)).transpose()).collect()
+    }
+
     /// The next rows to which an action applies. Advances its cursor, which is empty after the last rows.
     pub(super) fn next_children(
         &mut self,
@@ -318,8 +359,7 @@ impl RowIndex {
             key.position = position(format.node, hash_bytes(&key.suffix));
         }
         let mut children = Vec::new();
-        for bytes in self.store.get(&keys)?.into_iter().flatten() {
-            let child = format.decode(&bytes)?;
+        for child in self.rows_at(format, &keys)?.into_iter().flatten() {
             let reference = self.reference_of(format, action.foreign_key, child.values.row(), server)?;
             if reference.as_ref() == Some(&action.reference) {
                 children.push(child);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::cascades::Cascades;
 use super::failure::{ReadFailure, ReadResult, for_each_output};
 use super::follow::Session;
 
@@ -20,6 +21,18 @@ impl Session<'_> {
             // Each step counts, because it may have emitted rows without writing to the index.
             self.changes.fill.add(emitter.unstaged_bytes() - bytes_before + 1, emitter);
             if self.changes.fill.is_full() {
+                self.send()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the rows of the tables that were indexed again. Must be called between transactions.
+    pub(super) fn finish_resyncs(&mut self) -> ReadResult<()> {
+        for output in 0..self.outputs.len() {
+            if self.changes.outputs[output].cascades.as_mut().is_some_and(Cascades::start_replacements) {
+                self.changes.busy_outputs.push(output);
+                self.run_cascades()?;
                 self.send()?;
             }
         }

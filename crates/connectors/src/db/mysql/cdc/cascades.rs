@@ -3,8 +3,10 @@
 //! Once a parent's change is read, the server no longer has the children's old rows. Each output therefore stores
 //! the rows that a cascade can reach, and repeats the cascade on them.
 //!
-//! Invariant: all cascades of a change are emitted before the next change, or are reported as a divergence.
+//! Invariant: all cascades of a change are emitted before the next change, are part of a
+//! [resync](super::cascade_resync), or are reported as a divergence.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
 use std::sync::Arc;
@@ -61,13 +63,15 @@ pub(super) struct Cascades {
     pub(super) needs_discovery: bool,
     /// Whether any table may have had an update or delete while definitions were assumed.
     pub(super) has_unchecked_changes: bool,
+    /// Whether a missed cascade would fail the job, and the output may skip intermediate changes instead.
+    pub(super) prefers_resyncs: bool,
     formats: HashMap<NodeId, Arc<RowFormat>>,
     projections: HashMap<NodeId, LeafProjection>,
     reported_nodes: HashSet<NodeId>,
 }
 
 impl Cascades {
-    pub(super) fn new(graph: Arc<CascadeGraph>, store: TableStore) -> Self {
+    pub(super) fn new(graph: Arc<CascadeGraph>, store: TableStore, prefers_resyncs: bool) -> Self {
         Self {
             graph,
             index: RowIndex::new(StoreWriter::new(store)),
@@ -75,6 +79,7 @@ impl Cascades {
             window: None,
             needs_discovery: true,
             has_unchecked_changes: true,
+            prefers_resyncs,
             formats: HashMap::new(),
             projections: HashMap::new(),
             reported_nodes: HashSet::new(),
@@ -150,7 +155,8 @@ impl Cascades {
         for (node, foreign_key, rule) in self.rules(change.node, change.new.is_some()) {
             let child = self.graph.node(node);
             let is_waiting = child.scan == ScanProgress::Waiting;
-            if is_uncertain || (child.is_late && child.scan != ScanProgress::Complete) {
+            let is_unindexed = child.is_late && child.scan != ScanProgress::Complete;
+            if (is_uncertain || is_unindexed) && !self.graph.is_resynced(node) {
                 self.report_missed(
                     node,
                     "it happened before the job had indexed the table's new definition",
@@ -240,33 +246,12 @@ impl Cascades {
         output: &mut CascadeOutput<'_>,
     ) -> OperatorResult<()> {
         let node = self.graph.node(change.node);
-        if !node.is_leaf() {
+        if !node.is_leaf() || self.graph.withholds(&node.table) {
             return Ok(());
         }
-        let Some(LeafProjection { projection, positions, buffer }) = self.projections.get_mut(&node.id)
-        else {
-            let CascadeOutput { spec, tables, zone, .. } = *output;
-            let table = Table {
-                name: node.table.clone(),
-                layout: Arc::clone(&node.layout),
-                assumed: None,
-                read: SnapshotProgress::All,
-            };
-            let projection = TableProjection::new(
-                &table,
-                &spec.projection.columns,
-                &spec.key,
-                &tables.awaited_columns,
-                zone,
-                output.server,
-            )?;
-            let positions = spec.column_names().iter().map(|name| node.column_position(name)).collect();
-            self.projections
-                .insert(node.id, LeafProjection { projection, positions, buffer: TextRows::default() });
-            return self.emit(change, output);
-        };
 
-        let key = &positions[projection.key_start..];
+        let leaf = self.leaf_projection(change.node, output)?;
+        let key = &leaf.positions[leaf.projection.key_start..];
         let kinds = match change.old.zip(change.new) {
             Some((old, new)) if key.iter().all(|column| old.value(*column) == new.value(*column)) => {
                 [UPDATE_BEFORE, UPDATE_AFTER]
@@ -275,11 +260,76 @@ impl Cascades {
         };
         for (row, kind) in [change.old, change.new].into_iter().zip(kinds) {
             let Some(row) = row else { continue };
-            buffer.clear();
-            positions.iter().for_each(|column| buffer.push(row.value(*column)));
-            projection.emit(buffer.row(), kind, change.time, output.rows, output.scratch)?;
+            leaf.emit(row, kind, change.time, output)?;
         }
         Ok(())
+    }
+
+    /// Emits a row of a leaf, even if its table's changes are withheld.
+    pub(super) fn emit_row(
+        &mut self,
+        leaf: NodeId,
+        row: Row<'_>,
+        kind: i8,
+        time: i64,
+        output: &mut CascadeOutput<'_>,
+    ) -> OperatorResult<()> {
+        self.leaf_projection(leaf, output)?.emit(row, kind, time, output)
+    }
+
+    fn leaf_projection(
+        &mut self,
+        leaf: NodeId,
+        output: &mut CascadeOutput<'_>,
+    ) -> OperatorResult<&mut LeafProjection> {
+        Ok(match self.projections.entry(leaf) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(LeafProjection::new(&self.graph, leaf, output)?),
+        })
+    }
+}
+
+impl LeafProjection {
+    fn new(graph: &CascadeGraph, leaf: NodeId, output: &mut CascadeOutput<'_>) -> OperatorResult<Self> {
+        let CascadeOutput { spec, tables, zone, .. } = *output;
+        let node = graph.node(leaf);
+        let mut optional_columns = tables.awaited_columns.clone();
+        // An old leaf lacks the columns that were added after it was replaced.
+        if graph.resyncs.iter().any(|resync| resync.old.id == leaf) {
+            optional_columns.extend(node.columns.iter().map(|name| (node.table.clone(), name.clone())));
+        }
+
+        let table = Table {
+            name: node.table.clone(),
+            layout: Arc::clone(&node.layout),
+            assumed: None,
+            read: SnapshotProgress::All,
+        };
+        let columns = &spec.projection.columns;
+        Ok(Self {
+            projection: TableProjection::new(
+                &table,
+                columns,
+                &spec.key,
+                &optional_columns,
+                zone,
+                output.server,
+            )?,
+            positions: spec.column_names().iter().map(|name| node.column_position(name)).collect(),
+            buffer: TextRows::default(),
+        })
+    }
+
+    fn emit(
+        &mut self,
+        row: Row<'_>,
+        kind: i8,
+        time: i64,
+        output: &mut CascadeOutput<'_>,
+    ) -> OperatorResult<()> {
+        self.buffer.clear();
+        self.positions.iter().for_each(|column| self.buffer.push(row.value(*column)));
+        self.projection.emit(self.buffer.row(), kind, time, output.rows, output.scratch)
     }
 }
 

@@ -219,7 +219,7 @@ impl Changes {
     /// Stores the position after the rows of [`Self::take_batches`] in `reader`.
     pub(super) fn store_progress(&self, reader: &mut ReaderProgress) {
         reader.at.clone_from(&self.log.at);
-        reader.is_in_transaction = !self.is_at_boundary();
+        reader.is_in_transaction = !self.is_consistent();
         for (output, emitter) in self.outputs.iter().enumerate() {
             let stored = &reader.outputs[output];
             let cascades =
@@ -250,6 +250,12 @@ impl Changes {
     /// Whether all outputs have emitted the same transactions, and each of them completely.
     pub(super) fn is_at_boundary(&self) -> bool {
         self.ahead.is_empty() && self.outputs.iter().all(|output| output.counter.is_at_boundary())
+    }
+
+    /// Whether the outputs are at a boundary, and withhold no changes.
+    pub(super) fn is_consistent(&self) -> bool {
+        let mut cascades = self.outputs.iter().filter_map(|output| output.cascades.as_ref());
+        self.is_at_boundary() && cascades.all(|cascades| cascades.graph.resyncs.is_empty())
     }
 
     /// Whether all changes before `offset` were emitted, and no transaction is partly emitted.

@@ -58,7 +58,7 @@ impl Session<'_> {
     pub(super) fn read_tables(&mut self) -> ReadResult<()> {
         self.confirm_definitions()?;
         if self.changes.outputs.iter().all(|output| output.next_scan().is_none()) {
-            return Ok(());
+            return self.finish_resyncs();
         }
 
         let mut workers = Vec::new();
@@ -74,7 +74,7 @@ impl Session<'_> {
         for outputs in self.outputs_by_level()?.into_values() {
             self.read_outputs(outputs, &mut workers)?;
         }
-        Ok(())
+        self.finish_resyncs()
     }
 
     /// Groups the outputs so that referenced tables come first, because a sink may have the same foreign keys.

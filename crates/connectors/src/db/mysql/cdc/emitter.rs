@@ -341,6 +341,9 @@ impl ChangeEmitter {
         })?;
         self.window.is_invalidated |= map.table.is_some() && self.window.keyless_table == map.table;
 
+        let is_withheld = table
+            .zip(self.cascades.as_ref())
+            .is_some_and(|(table, cascades)| cascades.graph.withholds(&table.name));
         let mut no_longer_null = Vec::new();
         while !rest.0.is_empty() {
             let sides = [event.has_old, event.has_new];
@@ -352,7 +355,7 @@ impl ChangeEmitter {
 
             no_longer_null
                 .extend(map.null_columns.extract_if(.., |(at, _)| self.value_ranges.get(*at) != Some(&None)));
-            let is_new = self.counter.count_change() && !is_emitted;
+            let is_new = self.counter.count_change() && !is_emitted && !is_withheld;
             let (true, Some(projection), Some(table)) = (is_new, &map.projection, table) else { continue };
             // An update that changes the key is emitted as a delete and an insert.
             let [old, new] = self.row_images.each_ref().map(TextRows::row);

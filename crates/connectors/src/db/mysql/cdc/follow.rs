@@ -128,8 +128,12 @@ impl<'a> Session<'a> {
             let mut emitter = ChangeEmitter::new(&settings.spec, zone, progress);
             emitter.is_restored = emitted.outputs[output].progress.has_started();
             if let Some(store) = sender.stores.get(output) {
-                let cascades =
-                    emitter.cascades.insert(Cascades::new(Arc::clone(&progress.cascades), store.clone()));
+                let prefers_resyncs = settings.derives_cascades
+                    && !server.logs_cascades()
+                    && settings.spec.projection.has_kinds
+                    && settings.spec.divergence_of(&progress.tables) == DivergenceMode::Fail;
+                let graph = Arc::clone(&progress.cascades);
+                let cascades = emitter.cascades.insert(Cascades::new(graph, store.clone(), prefers_resyncs));
                 cascades.resume(&settings.spec, &progress.tables).map_err(ReadFailure::of_output(output))?;
             }
 
@@ -238,7 +242,7 @@ impl<'a> Session<'a> {
 
         // Send as soon as a partly emitted transaction ends, because a checkpoint may be waiting for that.
         if self.changes.fill.should_flush(self.sender.flush_rows)
-            || (self.emitted.is_in_transaction && self.changes.is_at_boundary())
+            || (self.emitted.is_in_transaction && self.changes.is_consistent())
         {
             self.send()?;
         }

@@ -15,7 +15,7 @@
 //! - `binlog_values`, `packed`, `json`: decode binlog values into text; `projection`: converts that to batches
 //! - `cascades`: derives the changes of `foreign_keys`, from the tables in `cascade_graph` and their rows in
 //!   `cascade_index`, compared by `collations`; `cascade_events`, `cascade_scan` and `cascade_ddl` feed it, and
-//!   `cascade_session` drives it
+//!   `cascade_session` drives it; `cascade_resync` replaces the rows of a table that was indexed again
 //! - `offline`: decodes a binlog without a server
 
 mod added_columns;
@@ -25,6 +25,7 @@ mod cascade_ddl;
 mod cascade_events;
 mod cascade_graph;
 mod cascade_index;
+mod cascade_resync;
 mod cascade_scan;
 mod cascade_session;
 mod cascades;

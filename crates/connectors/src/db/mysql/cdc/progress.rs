@@ -55,7 +55,9 @@ impl Progress {
     }
 
     pub(super) fn has_unread(&self) -> bool {
-        !self.has_started() || self.tables.read.iter().any(|table| table.read != SnapshotProgress::All)
+        !self.has_started()
+            || !self.cascades.resyncs.is_empty()
+            || self.tables.read.iter().any(|table| table.read != SnapshotProgress::All)
     }
 }
 

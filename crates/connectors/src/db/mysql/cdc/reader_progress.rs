@@ -31,9 +31,12 @@ impl ReaderProgress {
     pub(super) fn new(outputs: Vec<Progress>) -> Self {
         let started: Vec<_> = outputs.iter().filter(|output| output.has_started()).collect();
         let at = started.first().map(|output| output.at.clone()).unwrap_or_default();
-        let is_in_transaction = started
-            .iter()
-            .any(|output| output.within > 0 || !output.at.covers(&at) || !at.covers(&output.at));
+        let is_in_transaction = started.iter().any(|output| {
+            output.within > 0
+                || !output.cascades.resyncs.is_empty()
+                || !output.at.covers(&at)
+                || !at.covers(&output.at)
+        });
 
         let outputs =
             outputs.into_iter().map(|progress| Arc::new(OutputProgress { progress, follows_reader: false }));

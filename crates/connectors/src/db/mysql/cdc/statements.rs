@@ -47,11 +47,13 @@ pub(super) struct Statement<'a> {
 
 /// What a statement does to a table, captured or not.
 pub(super) enum TableChange {
-    /// The table is created or dropped, or gains or loses rows.
+    /// The table is dropped, or gains or loses rows.
     Replaced(Name),
+    /// CREATE TABLE, with its definition.
+    Created(Name, Vec<Token>),
     CreatedIfAbsent(Name),
-    /// The table no longer has this name.
-    Renamed(Name),
+    /// The table no longer has the first name. The second is its new name, if that is captured.
+    Renamed(Name, Option<Name>),
     /// ALTER TABLE, with its clauses.
     Altered(Name, Vec<Token>),
     DatabaseDropped(String),
@@ -303,7 +305,7 @@ impl DdlApplier<'_> {
             self.changes.push(TableChange::CreatedIfAbsent(name));
             return Ok(());
         }
-        self.changes.push(TableChange::Replaced(name.clone()));
+        self.changes.push(TableChange::Created(name.clone(), words.0.to_vec()));
 
         let mut inner = { words }.take_parenthesized().unwrap_or(words);
         let layout = match inner.take("LIKE") {
@@ -446,13 +448,14 @@ impl DdlApplier<'_> {
     fn rename_tables(&mut self, pairs: Vec<(Name, Name)>) -> OperatorResult<()> {
         let mut renamed_away: Vec<Table> = Vec::new();
         for (from, to) in pairs {
-            self.changes.extend([TableChange::Renamed(from.clone()), TableChange::Replaced(to.clone())]);
             let layout = self.layout(&from);
             let moved = self.remove_table(&from)?;
             let original =
                 renamed_away.iter().position(|table| table.name == to).map(|at| renamed_away.remove(at));
             let overwritten = self.remove_table(&to)?;
             let is_captured = self.pattern.matches_table(&to.database, &to.table);
+            self.changes.push(TableChange::Renamed(from.clone(), is_captured.then(|| to.clone())));
+            self.changes.push(TableChange::Replaced(to.clone()));
             // An uncaptured table that replaces a captured one is assumed to be a copy, and inherits its
             // snapshot progress.
             let read =
