@@ -15,7 +15,7 @@ use streamkeeper_dataflow::table_status::TableStatus;
 
 use super::backfill::BackfillScope;
 use super::documents::desired::{UpgradeRequest, UpgradeState, last_upgrade, upgrade_request};
-use super::documents::retained_spec;
+use super::documents::retained_spec::{self, RESUMES_KEY};
 use super::handle::JobManagerHandle;
 use super::view::JobView;
 use crate::error::{Error, Result};
@@ -30,8 +30,9 @@ use crate::sealed::open_pipeline;
 use crate::spec_details::set_detail;
 use crate::time::now_ms;
 
-/// A job that has failed this recently is resumed if its source's schema has changed, which may be the cause.
-const RESUME_PERIOD_MS: u64 = 300_000;
+/// A failed job is resumed if its source's schema has changed, which may be the cause. A new leader repeats
+/// this check for the jobs that have failed this recently. A check that has begun outlasts any outage.
+const RESUME_PERIOD_MS: u64 = 3_600_000;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// How long a user's request waits for an upgrade that is in progress.
@@ -77,9 +78,9 @@ impl PipelineSupervisor {
             !thread.is_finished() || (*is_for_failure && jobs.job(&id.to_string()).is_some())
         });
 
-        for (id, documents) in jobs.jobs().filter(|(_, documents)| needs_controller(documents)) {
+        for (id, documents) in jobs.jobs() {
             let Ok(job) = id.parse::<JobId>() else { continue };
-            if self.threads.contains_key(&job) {
+            if self.threads.contains_key(&job) || !needs_controller(documents) {
                 continue;
             }
             let handle = handle.clone();
@@ -113,10 +114,10 @@ impl JobManagerHandle {
             && let Ok(Some(jobs)) = self.job_documents()
             && let Some(documents) = jobs.job(&job.to_string())
             && documents.result.is_some() == has_failed
-            && needs_controller(documents)
+            && (has_failed || needs_controller(documents))
         {
-            let checked = if has_failed {
-                self.resume_pipeline(job, &mut *controller)
+            let checked = if let Some(result) = &documents.result {
+                self.resume_pipeline(job, result.value.ended_ms, &mut *controller)
             } else if last_upgrade(documents).is_some_and(|last| !last.has_ended()) {
                 std::thread::sleep(controller.interval());
                 continue;
@@ -174,17 +175,41 @@ impl JobManagerHandle {
         }
     }
 
-    fn resume_pipeline(&self, job: JobId, controller: &mut dyn PipelineController) -> Result<()> {
+    fn resume_pipeline(
+        &self,
+        job: JobId,
+        ended_ms: u64,
+        controller: &mut dyn PipelineController,
+    ) -> Result<()> {
         let Some(spec) = self.spec_of(job)? else { return Ok(()) };
-        let is_successor =
-            |other: &JobView| other.name == spec.name && other.submitted_ms > spec.submitted_ms;
-        if self.view()?.jobs.iter().any(is_successor) {
+        if self.is_superseded(job, &spec, ended_ms)? {
             return Ok(());
         }
+        // The controller would take the job for a running one, and wait for it.
+        if self.job(job)?.is_some_and(|view| !view.state.is_terminal()) {
+            return Err(invalid(&spec, "the job is still ending".to_owned()));
+        }
+
         match self.run_controller(controller, job, &spec, RevisionCause::Check)? {
             PipelineAction::Fail(_) => Ok(()),
             action => self.apply_revision(action, job, &spec, JobId::random(), true).map(drop),
         }
+    }
+
+    /// Whether another job has taken an ended job's place. Unrelated pipelines often have the same name.
+    fn is_superseded(&self, job: JobId, spec: &JobSpec, ended_ms: u64) -> Result<bool> {
+        let view = self.view()?;
+        let later =
+            view.jobs.iter().filter(|other| other.name == spec.name && other.submitted_ms >= ended_ms);
+        for id in later.filter_map(|other| other.id.parse().ok()) {
+            let Some(other) = self.spec_of(id)? else { return Ok(true) };
+            // A rerun inherits this detail.
+            let resumed = &other.details[RESUMES_KEY];
+            if resumed.is_null() || *resumed == *job.to_string() || *resumed == spec.details[RESUMES_KEY] {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Serves a user's request as the upgrade `id`, which also becomes the id of a job that had ended.
@@ -290,6 +315,10 @@ impl JobManagerHandle {
         self.check_is_current(job, current)?;
         tracing::info!("the pipeline of job {job} ({}) has changed: {reason}", spec.name);
 
+        if resumes {
+            // The new job gets a submission time of its own.
+            spec.submitted_ms = 0;
+        }
         // The upgrade derives the decisions from those of the current version.
         set_detail(&mut spec, PLAN_DECISIONS, Value::Null);
         let request =

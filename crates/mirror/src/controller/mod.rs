@@ -172,7 +172,8 @@ impl Controller {
     /// Returns the job's next version, if the one with `state` no longer fits.
     ///
     /// # Errors
-    /// If a system fails, or the schema has changed under `schema.change.behavior: exception`.
+    /// If a system fails, or the schema has changed under `schema.change.behavior: exception`. For a job
+    /// that has ended, also while no table can be mirrored.
     pub fn step(&mut self, state: &State, job: &JobObservation) -> Result<Option<Revision>> {
         if self.definition.is_bounded() {
             return Ok(None);
@@ -193,8 +194,12 @@ impl Controller {
         self.settled = None;
         let may_wait =
             job.is_running && self.waiting_since.is_none_or(|since| since.elapsed() < SUSPENSION_TIMEOUT);
-        let revision =
-            self.reconcile(&tables, Some(state), job, may_wait)?.filter(|next| next.state != *state);
+        let expanded = self.reconcile(&tables, Some(state), job, may_wait)?;
+        if expanded.is_none() && !job.is_running {
+            return Err(Error::invalid("the job cannot resume until a table can be mirrored"));
+        }
+
+        let revision = expanded.filter(|next| next.state != *state);
         if revision.is_none() && self.waiting_since.is_none() {
             self.settled = Some(SettledStep {
                 tables,
