@@ -24,7 +24,8 @@ from harness.mirrors.databases import IcebergDatabase, Target, create_database
 from harness.mirrors.scenario import EVENT_WEIGHTS, Scenario
 from harness.postgres import Postgres
 
-PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "targets": "kafka,iceberg,other,same,same", "foreign_keys": 0.4, "kills": 0.3, "concurrency": 4, "timeout": 180}
+PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "targets": "kafka,iceberg,other,same,same", "foreign_keys": 0.4, "kills": 0.3, "burst": 0,
+              "concurrency": 4, "timeout": 180}
 
 
 @dataclass(frozen=True)
@@ -75,7 +76,7 @@ class Round:
                 with contextlib.closing(Cluster(context, roles, self.args.timeout, lambda: None)) as cluster:
                     journal = cluster.journal
                     scenario = Scenario(seed, cluster, source, target, self.args.foreign_keys)
-                    scenario.run(self.args.events.split(","), self.args.kills)
+                    scenario.run(self.args.events.split(","), self.args.kills, self.args.burst)
         except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  it fails the round, after the other seeds have run
             is_violation = isinstance(error, HistoryError)
             report = "\n".join([f"\nseed {seed}: {error if is_violation else traceback.format_exc()}", f"files and logs: {directory}", *journal])

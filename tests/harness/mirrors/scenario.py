@@ -55,13 +55,14 @@ class Scenario:
         self.total_reader = None
         cluster.on_pause = self.raise_background_error
 
-    def run(self, event_kinds: list[str], kill_share: float) -> None:
+    def run(self, event_kinds: list[str], kill_share: float, burst_size: int) -> None:
         rng = self.rng
         with self.repeating(self.write, TRANSACTION_INTERVAL_S):
             self.cluster.await_leader()
             self.start_total()
             self.start_pipeline()
             with self.repeating(self.read_total, READ_INTERVAL_S):
+                self.apply_burst(event_kinds, burst_size)
                 for kind in rng.choices(event_kinds, [EVENT_WEIGHTS[kind] for kind in event_kinds], k=rng.randint(2, 6)):
                     self.apply(kind, has_kill=rng.random() < kill_share)
 
@@ -76,6 +77,14 @@ class Scenario:
         self.total_reader.close()
         self.check_injected_differences()
         self.counts["kills"] = self.cluster.kill_count
+
+    def apply_burst(self, event_kinds: list[str], size: int) -> None:
+        """Runs DDL faster than the mirror can follow, as a migration does, from the job's start on."""
+        ddl_kinds = [kind for kind in event_kinds if hasattr(self.workload, kind)]
+        for kind in self.rng.choices(ddl_kinds, k=size):
+            with self.source_lock:
+                getattr(self.workload, kind)()
+            self.cluster.pause(self.rng.choice([0, 0.05, 0.2, 1]))
 
     def apply(self, kind: str, has_kill: bool) -> None:
         """An event meets a mirror that is up to date, or one that is still starting or following earlier events."""
