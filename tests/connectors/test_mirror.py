@@ -533,6 +533,44 @@ def test_failing_reread_pauses_only_its_table(request, create, mirror, place, si
 
 
 @nightly
+def test_long_reread_outlasts_the_checkpoint_timeout_with_a_warning(create, mirror, cluster):
+    psycopg = pytest.importorskip("psycopg")
+    source = create("postgres")
+    target = create("postgres")
+    source.run(table("slow") + table("other"))
+    mirror.define(source, target)
+    address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+    job = json.loads(mirror.run("run", "pipeline.yaml", "-d", "--json", "--set=execution.checkpointing.timeout=8 s", *address))["jobid"]
+    mirror.await_copy(source, target, "slow", "other")
+
+    with psycopg.connect(source.url) as connection:
+        connection.execute("ALTER TABLE slow ADD w int DEFAULT 7; COMMIT; BEGIN; LOCK slow")
+        source.run("DELETE FROM other WHERE id = 1")
+        until("the warning", lambda: time.sleep(1) or "checkpoints wait for the new snapshot" in mirror.run("info", job, *address), 120)
+    mirror.await_copy(source, target, "slow", "other")
+    assert cluster.job(job)["state"] == "RUNNING"
+
+
+@nightly
+def test_failed_jobs_of_the_same_name_are_each_resumed_once(create, mirror, cluster):
+    address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+    pairs = [(create("postgres"), create("postgres")) for _ in range(2)]
+    for source, target in pairs:
+        source.run(table("t"))
+        mirror.define(source, target, pipeline={"schema.change.behavior": "evolve", "schema.check.interval": "2 h", "parallelism": 1})
+        mirror.run("run", "pipeline.yaml", "-d", "--set=restart-strategy.type=none", *address)
+        mirror.await_copy(source, target, "t")
+
+    # A migration that reaches the target first fails the job.
+    for source, target in pairs:
+        target.run("ALTER TABLE t DROP v")
+        source.run(f"{table('added')} UPDATE t SET n = 7")
+        mirror.await_copy(source, target, "t", "added")
+    states = collections.Counter(job["status"] for job in cluster.ask("/jobs", timeout=60)["jobs"])
+    assert states == {"FAILED": 2, "RUNNING": 2}
+
+
+@nightly
 def test_job_with_a_large_spec_is_upgraded_and_rerun(create, mirror, cluster):
     source, target = create("postgres"), create("postgres")
     # Each name occurs four times in the spec, which then exceeds a znode's 256 KiB.

@@ -80,9 +80,17 @@ impl PipelineSupervisor {
 
         for (id, documents) in jobs.jobs() {
             let Ok(job) = id.parse::<JobId>() else { continue };
-            if self.threads.contains_key(&job) || !needs_controller(documents) {
+            if let Some((thread, is_for_failure)) = self.threads.get(&job) {
+                // A long check interval must not delay the thread that resumes the job.
+                if !is_for_failure && documents.result.is_some() {
+                    thread.thread().unpark();
+                }
                 continue;
             }
+            if !needs_controller(documents) {
+                continue;
+            }
+
             let handle = handle.clone();
             let has_failed = documents.result.is_some();
             let follow = move || handle.follow_pipeline(job, has_failed);
@@ -119,7 +127,7 @@ impl JobManagerHandle {
             let checked = if let Some(result) = &documents.result {
                 self.resume_pipeline(job, result.value.ended_ms, &mut *controller)
             } else if last_upgrade(documents).is_some_and(|last| !last.has_ended()) {
-                std::thread::sleep(controller.interval());
+                std::thread::park_timeout(controller.interval());
                 continue;
             } else {
                 self.check_pipeline(job, documents, &mut *controller)
@@ -139,7 +147,7 @@ impl JobManagerHandle {
                 }
             }
             self.report_problems(job, problems);
-            std::thread::sleep(controller.interval().max(delay));
+            std::thread::park_timeout(controller.interval().max(delay));
         }
         lock(&self.pipeline_problems).remove(&job);
     }

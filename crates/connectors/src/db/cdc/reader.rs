@@ -27,6 +27,11 @@ use crate::api::sharing::ReaderObserver;
 
 const SPLIT_ID: &str = "log";
 
+/// A warning explains why a barrier has waited this long for tables that are read again.
+const REREAD_WARNING_DELAY: Duration = Duration::from_secs(10);
+const REREAD_WARNING_INTERVAL: Duration = Duration::from_secs(300);
+const MAX_LISTED_TABLES: usize = 5;
+
 /// If a job hides the checkpoints within a snapshot, they start this long after the snapshot's first rows. A
 /// short snapshot is thus published by the first checkpoint.
 const SNAPSHOT_CHECKPOINT_DELAY: Duration = Duration::from_secs(5);
@@ -69,6 +74,7 @@ pub(super) struct Reader<L: ChangeLogReader> {
     has_unread: bool,
     /// The tables whose snapshot must precede the first barrier.
     awaited_tables: BTreeSet<usize>,
+    next_reread_warning_at: Option<Instant>,
     alignment: CheckpointAlignment,
     /// Whether checkpoints wait for any snapshot as they do for a transaction.
     aligns_snapshots: bool,
@@ -122,6 +128,7 @@ impl<L: ChangeLogReader> Reader<L> {
             thread: None,
             has_unread: false,
             awaited_tables: BTreeSet::new(),
+            next_reread_warning_at: None,
             alignment: CheckpointAlignment::new(
                 max_delay.unwrap_or_default(),
                 max_bytes,
@@ -168,6 +175,24 @@ impl<L: ChangeLogReader> Reader<L> {
             notice::warn(format_args!(
                 "table `{name}` is suspended: {cause}. A mirror reads it again by itself; any other job must \
                  resume with a new '{option}'"
+            ));
+        }
+    }
+
+    fn warn_of_long_reread(&mut self, now: Instant) {
+        if now < *self.next_reread_warning_at.get_or_insert(now + REREAD_WARNING_DELAY) {
+            return;
+        }
+        self.next_reread_warning_at = Some(now + REREAD_WARNING_INTERVAL);
+
+        let unread = self.stage().into_iter().flat_map(Stage::unread_tables);
+        let awaited = unread.filter(|table| self.awaited_tables.contains(table)).take(MAX_LISTED_TABLES);
+        let names = Vec::from_iter(awaited.map(|table| format!("`{}`", self.spec.tables[table].name)));
+        if !names.is_empty() {
+            notice::warn(format_args!(
+                "checkpoints wait for the new snapshot of {}, which replaces the contents of a sink. If its \
+                 row count does not grow, check the source for locks and open transactions, and the sink",
+                names.join(", ")
             ));
         }
     }
@@ -367,6 +392,9 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
     }
 
     fn defers_checkpoint(&mut self) -> bool {
+        if !self.awaited_tables.is_empty() {
+            self.warn_of_long_reread(Instant::now());
+        }
         self.is_catching_up()
             || !self.awaited_tables.is_empty()
             || (self.spec.hides_torn_checkpoints && self.is_snapshot_starting())
