@@ -372,6 +372,8 @@ def test_backfill_is_refused_if_a_file_was_edited_in_the_middle(shop, options, p
 
     def export(ids):
         staged.write_text("".join(f"{n},1,{'x' * padding}\n" for n in ids))
+        if file.exists():
+            shutil.copystat(file, staged)
         staged.rename(file)
 
     export(range(1, 301 if options else 401))
@@ -382,13 +384,16 @@ def test_backfill_is_refused_if_a_file_was_edited_in_the_middle(shop, options, p
         export(range(1, 401))
     shop.follows(a="SELECT generate_series(1, 400), 1")
     shop.command("checkpoint", shop.job)
-    shutil.copy2(file, staged).rename(file)
+    has_checksum = options or file.stat().st_size < 2**20
+    if has_checksum:
+        shutil.copy2(file, staged).rename(file)
     assert "a: is backfilled" in shop.upgrade("--dry-run", a="SELECT id, -v FROM files", b=COPY).stdout
 
     export(999 if n == 200 else n for n in range(1, rows + 1))
     shop.follows(a=f"SELECT generate_series(1, {rows}), 1")
     shop.command("checkpoint", shop.job)
     assert "overwritten" in shop.upgrade(a="SELECT id, -v FROM files", b=COPY, code=2).stderr
+    assert shop.holds("a", f"SELECT generate_series(1, {rows}), 1")
 
 
 @pytest.mark.parametrize("loss", ["deleted", pytest.param("rotated", marks=pytest.mark.nightly)])

@@ -4,18 +4,17 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
 
 use streamkeeper_dataflow::backfill::SourceProgress;
 use streamkeeper_dataflow::source::Split;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_files::disk;
+use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::file::files::{self, InputFile};
 use streamkeeper_types::ConnectorError;
 
 use super::digest::FileDigest;
-use super::relocation::{ListedObject, root};
-use super::shares::{FileNameHash, FileShare, name_hash};
+use super::relocation::root;
+use super::shares::{FileNameHash, FileShare, MAX_TAILS, name_hash};
 use super::source::{FileEnumeratorState, decode_split};
 use super::version::Version;
 
@@ -25,8 +24,8 @@ struct KnownFile {
     version: Option<Version>,
     min_length: u64,
     digest: Option<FileDigest>,
-    /// The location and the listing of a bounded table's object. A copy at another location is newer.
-    object: Option<(PathBuf, ListedObject)>,
+    /// Whether the file may have been read, although it has neither a version nor a digest.
+    may_be_evicted: bool,
 }
 
 impl KnownFile {
@@ -35,23 +34,16 @@ impl KnownFile {
             return Ok(false);
         }
 
-        if let Some(digest) = self.digest
-            && !digest.matches_file(&file.path)?
-        {
-            return Ok(false);
+        let path = &file.path;
+        match (self.digest, &self.version) {
+            (_, Some(version)) if !version.is_current(path)? => Ok(false),
+            (Some(digest), _) => digest.matches_file(path),
+            (None, Some(Version::Tagged(_))) => Ok(is_remote(path)),
+            (None, Some(Version::Begins(length, crc))) => Ok(self.min_length <= *length
+                && FileDigest::of_fingerprint((*length, *crc)).matches_file(path)?),
+            (None, None) => Ok(!self.may_be_evicted),
         }
-        if let Some((path, listed)) = &self.object
-            && (file.length != listed.length || (file.path == *path && is_modified_since(path, listed)?))
-        {
-            return Ok(false);
-        }
-        self.version.as_ref().map_or(Ok(true), |version| version.is_current(&file.path))
     }
-}
-
-fn is_modified_since(path: &Path, listed: &ListedObject) -> std::io::Result<bool> {
-    let listed_at = UNIX_EPOCH + Duration::from_millis(listed.listed_ms.unsigned_abs());
-    Ok(disk::about(path)?.modified > Some(listed_at))
 }
 
 type KnownFiles = HashMap<FileNameHash, KnownFile>;
@@ -77,7 +69,8 @@ pub(super) fn describe(
             if !missing.is_empty() {
                 let directory = old_root.display();
                 return Ok(Some(format!(
-                    "{directory} lacks {} of the {known_count} files that the job has read, as they were deleted or overwritten",
+                    "{directory} lacks {} of the {known_count} files that the job has read, as they were \
+                     deleted or overwritten, or cannot be shown to be unchanged",
                     missing.len()
                 )));
             }
@@ -93,14 +86,8 @@ fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, Know
     match source.enumerator.as_deref().and_then(|state| serde_json::from_slice(state).ok()) {
         Some(FileEnumeratorState::Files { known, .. }) => {
             let of_root = files.entry(known.root.clone()).or_default();
-            for (name, (bytes, checksum)) in known.files {
-                let path = known.root.join(&name);
-                let file = KnownFile {
-                    version: Some(Version::Begins(bytes, checksum)),
-                    min_length: 0,
-                    digest: known.digests.get(&name).copied(),
-                    object: known.objects.get(&name).map(|listed| (path.clone(), *listed)),
-                };
+            for (path, digest) in known.digests() {
+                let file = KnownFile { digest: Some(digest), ..KnownFile::default() };
                 of_root.insert(name_hash(&known.root, &path), file);
             }
         }
@@ -111,11 +98,10 @@ fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, Know
     for split in source.splits.iter().chain(&unassigned) {
         if let Some(share) = FileShare::of(split)? {
             let of_root = files.entry(share.root.clone()).or_default();
+            let may_be_evicted = share.known.len() > 2 * MAX_TAILS;
             for name in share.known {
-                of_root.insert(
-                    name,
-                    KnownFile { digest: share.digests.get(&name).copied(), ..KnownFile::default() },
-                );
+                let digest = share.digests.get(&name).copied();
+                of_root.insert(name, KnownFile { digest, may_be_evicted, ..KnownFile::default() });
             }
             for payload in share.open {
                 let range =
@@ -127,7 +113,7 @@ fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, Know
             for (name, tail) in share.tails {
                 let min_length = tail.position.unwrap_or(0);
                 let digest = share.digests.get(&name).copied();
-                of_root.insert(name, KnownFile { version: tail.version, min_length, digest, object: None });
+                of_root.insert(name, KnownFile { version: tail.version, min_length, digest, may_be_evicted });
             }
         }
     }

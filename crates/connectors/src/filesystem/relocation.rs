@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::source::Split;
-use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::file::files::{InputFile, is_glob};
 
@@ -24,19 +24,21 @@ pub(super) struct FileFingerprints {
     /// The table's path.
     path: PathBuf,
     pub(super) root: PathBuf,
-    pub(super) files: BTreeMap<PathBuf, PrefixChecksum>,
-    /// The digests of the local files that are longer than their fingerprints.
+    files: BTreeMap<PathBuf, PrefixChecksum>,
+    /// The digests of the files that their fingerprints do not cover.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) digests: BTreeMap<PathBuf, FileDigest>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) objects: BTreeMap<PathBuf, ListedObject>,
+    contents: BTreeMap<PathBuf, FileDigest>,
 }
 
-/// What a listing has shown of an object. Its ETag would take a request for each object.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ListedObject {
-    pub(super) length: u64,
-    pub(super) listed_ms: Timestamp,
+/// The digests of remote files, from one listing of their common directory.
+fn object_digests(files: &[InputFile]) -> std::io::Result<BTreeMap<PathBuf, FileDigest>> {
+    let Some(first) = files.first().filter(|file| is_remote(&file.path)) else { return Ok(BTreeMap::new()) };
+    let is_common = |directory: &&Path| files.iter().all(|file| file.path.starts_with(directory));
+    let objects = match first.path.ancestors().find(is_common) {
+        Some(directory) if files.len() > 1 => disk::all_below(directory)?,
+        _ => vec![(first.path.clone(), disk::about(&first.path)?)],
+    };
+    Ok(objects.into_iter().map(|(path, object)| (path, FileDigest::of_tag(object.tag.as_deref()))).collect())
 }
 
 /// The directory to which file names are relative: the table's directory, the parent of its single file, or
@@ -58,9 +60,14 @@ impl FileFingerprints {
         Ok(fingerprints)
     }
 
-    /// The paths of the fingerprinted files.
-    pub(super) fn paths(&self) -> Vec<PathBuf> {
-        self.files.keys().map(|name| self.root.join(name)).collect()
+    /// The path and the digest of each file.
+    pub(super) fn digests(&self) -> Vec<(PathBuf, FileDigest)> {
+        let mut digests = Vec::new();
+        for (name, fingerprint) in &self.files {
+            let digest = self.contents.get(name).copied().unwrap_or(FileDigest::of_fingerprint(*fingerprint));
+            digests.push((self.root.join(name), digest));
+        }
+        digests
     }
 
     /// Whether the fingerprints were taken for the table path `path`, even if the files no longer exist.
@@ -69,27 +76,27 @@ impl FileFingerprints {
     }
 
     fn add_all(&mut self, files: &[InputFile]) -> OperatorResult<()> {
+        let objects = object_digests(files)
+            .map_err(|error| OperatorError::io(format!("cannot list {}", self.path.display()), &error))?;
+
         let mut budget_bytes = CHECKSUM_BUDGET_BYTES;
-        files.iter().try_for_each(|file| self.add(file, &mut budget_bytes))
-    }
+        for InputFile { path, .. } in files {
+            let read_error =
+                |error| OperatorError::recoverable(format!("cannot read {}: {error}", path.display()));
+            let fingerprint = prefix_checksum(path, FINGERPRINT_BYTES).map_err(read_error)?;
+            let digest = if fingerprint.0 == FINGERPRINT_BYTES {
+                FileDigest::of_file(path, &mut budget_bytes).map_err(read_error)?
+            } else {
+                objects.get(path).copied()
+            };
 
-    fn add(&mut self, file: &InputFile, budget_bytes: &mut u64) -> OperatorResult<()> {
-        let path = &file.path;
-        let read_error =
-            |error| OperatorError::recoverable(format!("cannot read {}: {error}", path.display()));
-        let name = path.strip_prefix(&self.root).unwrap_or(path).to_owned();
-
-        self.digests.remove(&name);
-        self.objects.remove(&name);
-        if is_remote(path) {
-            self.objects
-                .insert(name.clone(), ListedObject { length: file.length, listed_ms: SystemClock.now_ms() });
-        } else if file.length > FINGERPRINT_BYTES
-            && let Some(digest) = FileDigest::of_file(path, budget_bytes).map_err(read_error)?
-        {
-            self.digests.insert(name.clone(), digest);
+            let name = path.strip_prefix(&self.root).unwrap_or(path).to_owned();
+            match digest {
+                Some(digest) => self.contents.insert(name.clone(), digest),
+                None => self.contents.remove(&name),
+            };
+            self.files.insert(name, fingerprint);
         }
-        self.files.insert(name, prefix_checksum(path, FINGERPRINT_BYTES).map_err(read_error)?);
         Ok(())
     }
 

@@ -20,7 +20,10 @@ const MAGIC: &[u8] = b"share2";
 /// The magic bytes of earlier builds, which did not tail files.
 const MAGIC_V1: &[u8] = b"share1";
 /// The magic bytes before the digests of a share.
-const DIGESTS_MAGIC: [u8; 8] = *b"digests1";
+const DIGESTS_MAGIC: [u8; 8] = *b"digests2";
+
+/// Maximum number of tailed files per share. The most recently changed are kept.
+pub(super) const MAX_TAILS: usize = 100_000;
 
 /// Identifies a file by a hash of its name.
 pub(super) type FileNameHash = [u8; 16];
@@ -91,7 +94,7 @@ impl FileShare {
     pub(super) fn initial_splits(
         path: &Path,
         readers: usize,
-        known: &[PathBuf],
+        known: &[(PathBuf, FileDigest)],
     ) -> OperatorResult<Vec<Split>> {
         let root = root(path);
         let of = u32::try_from(readers.max(1)).unwrap_or(u32::MAX);
@@ -108,8 +111,13 @@ impl FileShare {
                 tails,
                 digests: HashMap::new(),
             };
-            share.known =
-                known.iter().map(|path| name_hash(&root, path)).filter(|name| share.owns(name)).collect();
+            for (path, digest) in known {
+                let name = name_hash(&root, path);
+                if share.owns(&name) {
+                    share.known.push(name);
+                    share.digests.insert(name, *digest);
+                }
+            }
             share.to_split()
         };
         (0..of).map(share).collect()

@@ -155,7 +155,7 @@ impl FileSource {
             Some(FileEnumeratorState::Splits(splits)) => splits.into(),
             // The table was not monitored when the checkpoint was taken, so create the shares now.
             Some(FileEnumeratorState::Files { known, splits }) => {
-                let mut all = FileShare::initial_splits(&self.path, readers, &known.paths())?;
+                let mut all = FileShare::initial_splits(&self.path, readers, &known.digests())?;
                 all.extend(splits);
                 all
             }

@@ -24,15 +24,13 @@ use streamkeeper_types::ConnectorError;
 use super::digest::{CHECKSUM_BUDGET_BYTES, FileDigest};
 use super::reader::{FileReader, FinishedFile};
 use super::relocation::root;
-use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, name_hash, replaced_hash};
+use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, MAX_TAILS, name_hash, replaced_hash};
 use super::source::{FileRange, FileSource, decode_split, encode_split};
 use super::tail::{Change, Tail};
 use crate::rate_limit::MonotonicTime;
 
 /// Maximum number of files per share. That many name hashes take 160 MB in each checkpoint.
 const MAX_FILES: usize = 10_000_000;
-/// Maximum number of tailed files per share. The most recently changed are kept.
-const MAX_TAILS: usize = 100_000;
 
 /// The reader's state for one [`FileShare`].
 struct MonitoredShare {
