@@ -11,7 +11,7 @@ import pytest
 from harness.bad_rows import KEY, LONG_TIMEOUT, SHORT_TIMEOUT, committed, events, files, net_rows, policy
 from harness.connector_jars import await_checkpoints
 from harness.job import KEYS, Job, wait_for
-from harness.local_sql import sql_error, sql_rows
+from harness.local_sql import run_sql, sql_error, sql_rows
 
 FUNCTIONS = """
 from pyflink.table.udf import AggregateFunction, udaf, udf
@@ -151,6 +151,36 @@ def test_failed_condition_or_several_rows_admit_no_outer_row(binary: str, direct
 def test_failed_aggregate_that_cannot_reach_its_outer_rows_fails_the_job(binary: str, directory: str) -> None:
     subqueries = Subqueries(binary, directory, "overflow", {"(SELECT @ + RAND() FROM s) FROM o": set()})
     assert "cannot be a dead letter" in sql_error(binary, policy(directory) + subqueries.bounded_script("batch", subqueries.bad_writes))
+
+
+@pytest.mark.parametrize(("version", "query"), [
+    (3, f"(SELECT @ {OWN}) FROM o"),
+    (3, f"(SELECT COUNT(*) {OWN} GROUP BY g HAVING @ > o.id) FROM o"),
+    (4, "(SELECT @ + FLOOR(RAND()) FROM s) FROM o"),
+])
+def test_failed_expression_that_cannot_reach_its_outer_rows_fails_the_job(binary: str, directory: str, version: int, query: str) -> None:
+    subqueries = Subqueries(binary, directory, "expression", {query: set()})
+    settings = f"SET 'table.plan.version' = '{version}';" + policy(directory)
+    assert "cannot be a dead letter" in sql_error(binary, settings + subqueries.bounded_script("updating", subqueries.bad_writes))
+    assert not net_rows(directory)
+
+    assert subqueries.run(LONG_TIMEOUT + settings, "updating", subqueries.all_writes) == subqueries.valid_rows
+    subqueries.aggregate = "TRY_" + subqueries.aggregate
+    assert len(subqueries.run(settings, "updating", subqueries.bad_writes)) == 3
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(("version", "suffix"), [(3, ""), (4, " + RAND_INTEGER(1)")])
+def test_failed_expression_never_yields_a_wrong_row(binary: str, directory: str, version: int, suffix: str, mode: str) -> None:
+    settings = f"SET 'table.plan.version' = '{version}';" + policy(directory)
+    for query, absent in QUERIES.items():
+        subqueries = Subqueries(binary, directory, "expression", {query: absent})
+        subqueries.aggregate += suffix
+        done = run_sql(binary, settings + subqueries.bounded_script(mode, subqueries.bad_writes), "-p", "1")
+        assert done.returncode == 0 or "cannot be a dead letter" in done.stderr, query
+        assert net_rows(directory) == ([] if done.returncode else subqueries.remaining_rows), query
+        shutil.rmtree(Path(directory, "t"), ignore_errors=True)
 
 
 @pytest.mark.nightly

@@ -16,6 +16,7 @@ const MAX_SAFE_DIGITS: u8 = 23;
 // The fields of a call are released API, so a logical plan stores `OnFailure` in the otherwise empty origin.
 const REQUIRED_ORIGIN: &str = "required";
 const FORWARDED_ORIGIN: &str = "forwarded";
+const STRICT_SUFFIX: &str = " strict";
 
 impl AggregateCall {
     /// The way in which the call can fail, if it has failed results.
@@ -37,7 +38,7 @@ impl AggregateCall {
     /// What happens to a row on which this call of a logical plan fails.
     #[doc(hidden)]
     pub fn on_failure(&self) -> OnFailure {
-        match self.origin.as_str() {
+        match self.origin.trim_end_matches(STRICT_SUFFIX) {
             REQUIRED_ORIGIN => OnFailure::FailJob,
             FORWARDED_ORIGIN => OnFailure::Forward,
             _ => OnFailure::DropRow,
@@ -52,10 +53,25 @@ impl AggregateCall {
         }
     }
 
+    /// Makes a required or forwarded call [strict](Self::is_strict). This changes no uid.
+    #[doc(hidden)]
+    pub fn make_strict(&mut self) {
+        if self.on_failure() != OnFailure::DropRow && !self.is_strict() {
+            self.origin.push_str(STRICT_SUFFIX);
+        }
+    }
+
+    /// Whether an expression that fails on the call's result must fail the job.
+    #[doc(hidden)]
+    pub fn is_strict(&self) -> bool {
+        self.origin.ends_with(STRICT_SUFFIX)
+    }
+
     /// Sets [`OnFailure::Forward`].
     #[doc(hidden)]
     pub fn forward_failures(&mut self) {
-        FORWARDED_ORIGIN.clone_into(&mut self.origin);
+        let suffix = if self.is_strict() { STRICT_SUFFIX } else { "" };
+        self.origin = format!("{FORWARDED_ORIGIN}{suffix}");
     }
 
     /// Whether every row changes the result, as for `COUNT(*)`.

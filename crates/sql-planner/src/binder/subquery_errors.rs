@@ -16,12 +16,9 @@ use crate::plan::features::Feature;
 use crate::plan::spec::JoinKind;
 use crate::plan::subquery_errors::{
     CapturedPlan, Consumer, SubqueryUse, UncheckedPlan, capture_errors, has_fallible_results,
-    require_inner_results, require_results,
+    require_inner_results, require_results, with_strict_results,
 };
 use crate::plan::{Plan, column};
-
-const DROPPED_ROW_WARNING: &str = "if an expression fails on an aggregated row of this subquery, the row becomes a \
-    dead letter, and the outer rows are computed without it; use TRY_CAST or NULLIF, or catch the error in the UDF";
 
 impl Binder<'_> {
     pub(super) fn has_lazy_errors(&self) -> bool {
@@ -39,13 +36,14 @@ impl Binder<'_> {
             _ => require_results(subquery.clone()),
         };
 
-        let captured = if self.has_lazy_errors() {
+        let mut captured = if self.has_lazy_errors() {
             capture_errors(&marked, usage, width, &left.schema, &|| *is_bounded, &|text| self.ctx.warn(text))
         } else {
             UncheckedPlan::plain(marked).into()
         };
-        if self.names.has_dead_letters() && captured.drops_required_rows() {
-            self.ctx.warn(DROPPED_ROW_WARNING.to_owned());
+        if requires_results {
+            let join_checks_pairs = self.has_lazy_errors() && usage == SubqueryUse::SemiJoin;
+            captured.rows.plan = with_strict_results(captured.rows.plan, join_checks_pairs);
         }
         captured
     }

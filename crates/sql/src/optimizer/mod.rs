@@ -31,6 +31,7 @@ use crate::plan::Plan;
 use crate::plan::batch::{finalize, limit_sorts, scan_snapshots};
 use crate::plan::features::Feature;
 use crate::plan::sink::SinkPlan;
+use crate::plan::spec::AggregateCall;
 use crate::planner_config::PlannerConfig;
 
 /// What a job is planned for.
@@ -52,6 +53,8 @@ pub(crate) struct OptimizedJob {
     /// The queries before they were adapted to their sinks.
     pub(crate) queries: Vec<Plan>,
     pub(crate) sinks: Vec<(SinkPlan, Delivery)>,
+    /// The names of the sinks whose queries have a strict aggregate, on whose rows no error is a dead letter.
+    pub(crate) strict_sinks: Vec<String>,
     /// The joins that are or may be quadratic.
     pub(crate) advice: Vec<JoinAdvice>,
     /// The settings, with the plan record that reproduces these plans.
@@ -75,6 +78,9 @@ pub(crate) fn optimize(
     purpose: Purpose,
 ) -> Result<OptimizedJob, SqlError> {
     let is_legacy_stream = sinks.iter().any(|sink| is_legacy_stream(sink, &config));
+    // The rules that replace an aggregate do not preserve its mark.
+    let strict_sinks =
+        sinks.iter().filter(|sink| has_strict_aggregate(&sink.plan)).map(|sink| sink.table.name()).collect();
     let bound = Vec::from_iter(sinks.iter().map(|sink| sink.plan.clone()));
     let statistics = ConnectorStatistics { base_dir: config.base_dir.clone(), purpose };
     let mut optimizer = new_optimizer(&bound, &config, &statistics);
@@ -98,6 +104,7 @@ pub(crate) fn optimize(
     let mut job = OptimizedJob {
         queries,
         sinks: Vec::new(),
+        strict_sinks,
         advice: Vec::new(),
         lost_times: Vec::new(),
         has_batch_windows: config.batch,
@@ -121,6 +128,10 @@ pub(crate) fn optimize(
         job.sinks.push((sink, delivery));
     }
     Ok(job)
+}
+
+fn has_strict_aggregate(query: &Plan) -> bool {
+    query.nodes().iter().flat_map(|plan| plan.aggregate_calls().0).any(AggregateCall::is_strict)
 }
 
 /// Optimizes a query without statistics, for a caller that only inspects the result.

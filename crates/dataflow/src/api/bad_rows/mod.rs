@@ -67,6 +67,8 @@ pub enum Disposal {
     Fail,
     /// The job fails, and the error recommends a dead-letter table.
     FailWithRemedy,
+    /// The job fails despite its dead-letter table, because the row may be the result of a subquery.
+    FailForSubquery,
     DeadLetter,
 }
 

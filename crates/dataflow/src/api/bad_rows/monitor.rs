@@ -88,10 +88,16 @@ impl OperatorErrors {
     /// Finalizes an error, so that no upstream operator of the chain takes it for the error of its own row.
     pub(super) fn with_remedy(&self, error: OperatorError) -> OperatorError {
         let error = error.of_task();
-        if self.policy.disposal != Disposal::FailWithRemedy {
-            return error;
+        match self.policy.disposal {
+            Disposal::Fail | Disposal::DeadLetter => error,
+            Disposal::FailWithRemedy => error.with_message(format_args!(
+                "{error} (to continue without such rows, set '{DEAD_LETTER_TABLE}')"
+            )),
+            Disposal::FailForSubquery => error.with_message(format_args!(
+                "{error} (the row cannot be a dead letter, because a subquery could be wrong without it; \
+                 correct the value at its source, use TRY_CAST or NULLIF, or catch the error in the UDF)"
+            )),
         }
-        error.with_message(format_args!("{error} (to continue without such rows, set '{DEAD_LETTER_TABLE}')"))
     }
 
     fn check(&self, now_ms: Timestamp, is_replaying: bool) -> OperatorResult<()> {

@@ -64,7 +64,7 @@ impl From<UncheckedPlan> for CapturedPlan {
 
 impl CapturedPlan {
     /// Whether the policy for bad rows can drop a [required row](super::results) inside the subquery.
-    pub(crate) fn drops_required_rows(&self) -> bool {
+    fn drops_required_rows(&self) -> bool {
         drops_required_rows(&self.rows.plan)
     }
 

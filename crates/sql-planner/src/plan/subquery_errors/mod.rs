@@ -33,5 +33,7 @@ mod unchecked;
 
 pub(crate) use self::capture::{CapturedPlan, Consumer, SubqueryUse, capture_errors};
 pub(crate) use self::postpone::postpone_checks;
-pub(crate) use self::results::{has_fallible_results, require_inner_results, require_results};
+pub(crate) use self::results::{
+    has_fallible_results, require_inner_results, require_results, with_strict_results,
+};
 pub(crate) use self::unchecked::UncheckedPlan;

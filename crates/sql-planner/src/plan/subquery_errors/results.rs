@@ -55,11 +55,27 @@ pub(super) fn has_required_rows(plan: &Plan) -> bool {
         || plan.input_refs().into_iter().any(of_input)
 }
 
+/// The conjuncts and outputs that can raise an error on a required row.
+fn raising_expressions(subquery: &Plan) -> Vec<ScalarExpr> {
+    let required = subquery.nodes().into_iter().filter(|plan| has_required_rows(plan));
+    required.flat_map(|plan| plan.node.expressions()).flat_map(conjuncts).filter(can_raise).collect()
+}
+
 /// Whether an error is still raised on a required row before that row meets the outer rows.
 pub(super) fn drops_required_rows(subquery: &Plan) -> bool {
-    let required = subquery.nodes().into_iter().filter(|plan| has_required_rows(plan));
-    let mut parts = required.flat_map(|plan| plan.node.expressions()).flat_map(conjuncts);
-    parts.any(|part| can_raise(&part) && !part.reads_outer())
+    raising_expressions(subquery).iter().any(|part| !part.reads_outer())
+}
+
+/// Makes the required aggregates [strict](AggregateCall::is_strict) if an expression can still fail on their
+/// rows. With `join_checks_pairs`, the join with the outer rows handles the errors of correlated expressions.
+pub(crate) fn with_strict_results(subquery: Plan, join_checks_pairs: bool) -> Plan {
+    if raising_expressions(&subquery).iter().all(|part| join_checks_pairs && part.reads_outer()) {
+        return subquery;
+    }
+    subquery.rewrite_up(&mut |mut plan| {
+        plan.aggregate_calls_mut().iter_mut().for_each(AggregateCall::make_strict);
+        plan
+    })
 }
 
 /// Whether the call is required, and has failed results of its own type.

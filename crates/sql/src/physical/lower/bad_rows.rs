@@ -78,17 +78,22 @@ fn letter_column(Field { name, data_type }: &Field) -> Result<ScalarExpr, String
     cast(column, data_type.clone().with_nullable(true), false).map_err(|error| error.to_string())
 }
 
-/// The sources of `table` upstream of a node.
-fn upstream_sources(nodes: &[PhysicalNode], id: NodeId, table: &str) -> Vec<NodeId> {
-    let mut sources = Vec::new();
+/// A node and all nodes upstream of it, consumers first.
+fn upstream_nodes(nodes: &[PhysicalNode], id: NodeId) -> Vec<NodeId> {
+    let mut upstream = Vec::new();
     // Inputs precede their consumers, so each node is visited once.
     let mut pending = BTreeSet::from([id]);
     while let Some(id) = pending.pop_last() {
-        if nodes[id].source_table.as_deref() == Some(table) {
-            sources.push(id);
-        }
+        upstream.push(id);
         pending.extend(nodes[id].inputs.iter().map(|edge| edge.from));
     }
+    upstream
+}
+
+/// The sources of `table` upstream of a node.
+fn upstream_sources(nodes: &[PhysicalNode], id: NodeId, table: &str) -> Vec<NodeId> {
+    let mut sources = upstream_nodes(nodes, id);
+    sources.retain(|id| nodes[*id].source_table.as_deref() == Some(table));
     sources
 }
 
@@ -140,6 +145,36 @@ impl Lowering<'_> {
                 copied_sources: Vec::new(),
                 inexact_columns: node.inexact_columns.clone(),
             });
+        }
+    }
+
+    /// Makes the expressions on the aggregated rows of an output fail the job. The optimizer mixes those of a
+    /// subquery with those of its outer query, so both do.
+    pub(super) fn fail_on_aggregated_rows(&mut self, output: usize) {
+        use OperatorKind as K;
+
+        let nodes = &mut self.plan.nodes;
+        let mut aggregated = BTreeSet::new();
+        for id in upstream_nodes(nodes, self.plan.outputs[output].node).into_iter().rev() {
+            let node = &mut nodes[id];
+            let is_aggregate = matches!(
+                node.kind,
+                K::GroupAggregate | K::WindowAggregate | K::GlobalWindowAggregate | K::OverAggregate
+            );
+            let reads_aggregated = node.inputs.iter().any(|edge| aggregated.contains(&edge.from));
+            if is_aggregate || reads_aggregated {
+                aggregated.insert(id);
+            }
+
+            if let Some(policy) = &mut node.bad_row_policy
+                && (reads_aggregated || node.result_screen.is_some())
+                && policy.stage == Stage::Expression
+            {
+                policy.disposal = match policy.disposal {
+                    Disposal::Fail | Disposal::FailWithRemedy => Disposal::Fail,
+                    Disposal::DeadLetter | Disposal::FailForSubquery => Disposal::FailForSubquery,
+                };
+            }
         }
     }
 

@@ -135,6 +135,11 @@ pub(crate) fn lower(
     lowering.config = config;
     lowering.add_copy_tasks();
     lowering.plan_bad_rows(sinks().all(|(sink, _)| sink.is_query()))?;
+    for (output, (sink, _)) in sinks().enumerate() {
+        if jobs.iter().any(|job| job.strict_sinks.contains(&sink.table.name())) {
+            lowering.fail_on_aggregated_rows(output);
+        }
+    }
     lowering.trace_copied_sources(sinks().map(|(sink, _)| &sink.plan));
     lowering.enable_write_ahead();
     let sink_plans = Vec::from_iter(sinks().map(|(sink, _)| sink));
