@@ -2,6 +2,7 @@
 
 import random
 import re
+import shutil
 import subprocess
 from collections import Counter
 from pathlib import Path
@@ -155,17 +156,17 @@ def test_restore_backfills_a_table_that_the_job_has_replaced_since(job, event):
 
 
 @pytest.mark.nightly
-def test_restore_deletes_from_a_shared_table_only_on_request(job):
+def test_restore_follows_the_policy_after_a_changed_query(job):
     savepoint = run_another_query(job, "--from-now")
     job.database.execute(f"INSERT INTO {job.name} VALUES (9, 9)")
     assert "REREAD" in job.command("run -d -f job.sql -s", savepoint, POLICY + "FAIL", succeeds=False)
 
-    assert "its query has since changed" in job.run("-s", savepoint)
+    assert "its query has since changed" in job.run("-s", savepoint, POLICY + "warn")
     job.await_rows({1: 1, 2: 2, -2: 2, 9: 9})
     assert not job.details()["backfill"]
     job.command("cancel JOB")
 
-    job.run("-s", savepoint, POLICY + "reread")
+    job.run("-s", savepoint)
     job.await_rows({1: 1, 2: 2})
 
 
@@ -173,21 +174,71 @@ def test_restore_deletes_from_a_shared_table_only_on_request(job):
 def test_restore_does_not_backfill_from_an_incomplete_input(job):
     savepoint = run_another_query(job)
     min(job.input.iterdir()).unlink()
-    assert "no longer complete" in job.command("run -d -f job.sql -s", savepoint, POLICY + "REREAD", succeeds=False)
-    assert "A backfill is impossible" in job.run("-s", savepoint)
+    assert "no longer complete" in job.command("run -d -f job.sql -s", savepoint, succeeds=False)
+    assert job.rows() == {-1: "1", -2: "2"}
+    assert "A backfill is impossible" in job.run("-s", savepoint, POLICY + "WARN")
     job.await_rows({-1: 1, -2: 2, 2: 2})
     assert not job.details()["backfill"]
 
 
+def write_beyond_a_savepoint(job):
+    """Returns a savepoint with key 1. The sink also has key 2, which a replay omits."""
+    job.put({"op": "c", "after": {"k": 1, "v": 1}})
+    sums = Sums(job, 0)
+    job.await_rows({1: 1})
+    savepoint = sums.save("savepoint")
+
+    job.put({"op": "c", "after": {"k": 2, "v": 2}})
+    job.await_rows({1: 1, 2: 2})
+    sums.save("stop")
+    max(job.input.iterdir()).unlink()
+    return savepoint
+
+
+@pytest.mark.parametrize("loss", ["corrupt record", *(pytest.param(loss, marks=pytest.mark.nightly) for loss in ("records", "logs"))])
+def test_restore_backfills_if_its_history_is_lost(job, directory, loss):
+    job.set("execution.checkpointing.dir", directory)
+    savepoint = write_beyond_a_savepoint(job)
+    if loss == "corrupt record":
+        next(Path(directory).glob("_history/records/*")).write_text("{")
+    else:
+        shutil.rmtree(Path(directory, "_history", loss))
+
+    assert "The job backfills it" in job.run("-s", savepoint)
+    job.await_rows({1: 1})
+
+
 @pytest.mark.nightly
-def test_local_restore_warns_without_the_history(job, binary, directory, cleanup):
-    savepoint = Sums(job, 0).save("savepoint")
-    job.command("cancel JOB")
-    log = Path(directory, "log")
-    process = subprocess.Popen([binary, "sql", "-e", job.script, "--from-savepoint", savepoint], stderr=cleanup.enter_context(log.open("w")))
+def test_corrupt_record_of_another_job_does_not_prevent_a_revert(job, directory):
+    job.set("execution.checkpointing.dir", directory)
+    savepoint = write_beyond_a_savepoint(job)
+    own_records = set(Path(directory).glob("_history/records/*"))
+
+    other = Job(job.cluster, job.database, "SELECT k, CAST(v AS STRING) FROM src")
+    other.set("execution.checkpointing.dir", directory)
+    other.run()
+    until("the other job runs", lambda: other.details()["state"] == "RUNNING")
+    other.command("savepoint JOB")
+    other.checkpoint()
+    other.command("cancel JOB")
+    record, = set(Path(directory).glob("_history/records/*")) - own_records
+    record.write_text("{")
+
+    assert "can retain" not in job.run("-s", savepoint)
+    job.await_rows({1: 1})
+
+
+@pytest.mark.nightly
+def test_local_restore_without_the_history_is_rejected_before_any_write(job, binary, cleanup):
+    command = [binary, "sql", "--from-savepoint", write_beyond_a_savepoint(job), "-e", job.script]
+    job.put({"op": "c", "after": {"k": 3, "v": 3}})
+    assert "to WARN" in subprocess.run(command, capture_output=True, text=True, timeout=120, check=False).stderr
+    assert job.rows() == {1: "1", 2: "2"}
+
+    process = subprocess.Popen([*command, POLICY + "WARN"])
     cleanup.callback(process.wait)
     cleanup.callback(process.kill)
-    until("the warning", lambda: "has no readable record" in log.read_text())
+    job.await_rows({1: 1, 2: 2, 3: 3})
 
 
 @pytest.mark.nightly
@@ -210,5 +261,5 @@ def test_restore_rereads_a_transactional_sink_only_after_later_commits(job, bina
     job.command("cancel JOB")
 
     max(job.input.iterdir()).unlink()
-    assert "it has no undo log" in job.run("-s", savepoint, POLICY + "REREAD")
+    assert "it has no undo log" in job.run("-s", savepoint)
     await_keys(1)

@@ -43,8 +43,9 @@ pub(crate) fn start_job(
     }
     let mut graph = planned.graph;
     max_parallelism::resolve(&mut graph, config, restore_path);
+    let reset = config.event_time_reset();
     let mut job =
-        launch_with_reset(graph, &name, settings, restore_path, snapshot, config.event_time_reset())
+        launch_with_reset(graph, &name, settings, restore_path, snapshot, reset, config.stale_sink_policy())
             .map_err(Failure::job)?;
     if let Some(live_config) = live_config {
         let subscription = live_config.follow(job.reconfigurer()).map_err(Failure::live_config)?;

@@ -488,6 +488,7 @@ impl StreamExecutionEnvironment {
             restore_path.as_deref(),
             initial_documents,
             config.event_time_reset(),
+            config.stale_sink_policy(),
         )
         .map_err(job_error)?;
         feeds.into_iter().for_each(|feed| feed.connect(&mut job, settings.checkpoint_timeout));

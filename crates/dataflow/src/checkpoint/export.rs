@@ -9,6 +9,7 @@ use super::import::copy_checkpoint;
 use super::location::CheckpointLocation;
 use super::savepoint;
 use super::storage::CheckpointStorage;
+use super::undo_log::CONFIRMATION_KEY;
 use crate::base::error::Error;
 use crate::data::element::BarrierKind;
 use crate::snapshot::manifest::Manifest;
@@ -20,12 +21,15 @@ use crate::snapshot::state::SnapshotFn;
 /// When the checkpoint cannot be read, or the savepoint cannot be written. No savepoint is left then.
 pub fn export(from: &CheckpointLocation, to: &Path) -> Result<(), Error> {
     let target = CheckpointStorage::savepoint(to)?;
-    let written = copy_checkpoint(&target, from).and_then(|manifest| {
+    let written = copy_checkpoint(&target, from).and_then(|mut manifest| {
         if let Err(error) =
             CheckpointStorage::unchecked(&from.directory, &from.lineage)?.retain_history(&manifest)
         {
             tracing::warn!("cannot retain the undo log that follows the savepoint: {error}");
         }
+
+        // This savepoint carries its own undo log, so it can be resumed without a history.
+        manifest.names.remove(CONFIRMATION_KEY);
         target.write_manifest(&Manifest { kind: BarrierKind::Savepoint, origin: None, ..manifest })
     });
     if written.is_err() {

@@ -226,7 +226,7 @@ pub const JOBS: &[Setting] = &[
         super::STALE_SINKS,
         Kind::OneOf(&["AUTO", "REREAD", "WARN", "FAIL"]),
         "AUTO",
-        "how a cluster treats a keyed sink that a restore \
+        "how a restore treats a keyed sink that it \
          [cannot revert](../operations/job-upgrades.md#restoring-an-older-savepoint)",
     ),
 ];

@@ -14,6 +14,7 @@ mod reporters;
 mod scaling;
 pub mod secret;
 mod setting;
+mod stale_sinks;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -35,6 +36,8 @@ pub use self::ports::parse_ports;
 #[doc(hidden)]
 pub use self::scaling::{AUTOSCALER, SCHEDULER};
 pub use self::setting::{Kind, Setting, ignored, setting};
+#[doc(hidden)]
+pub use self::stale_sinks::StaleSinkPolicy;
 use crate::base::time::{Clock, SystemClock};
 use crate::checkpoint::event_time::EventTimeReset;
 pub use crate::checkpoint::location::without_scheme;
@@ -207,6 +210,12 @@ impl Config {
         if self.setting(key).is_some_and(|setting| setting.check(key, value).is_ok()) {
             self.inherited.insert(key.to_owned(), value.to_owned());
         }
+    }
+
+    /// How a restore treats the keyed sinks that it cannot revert.
+    #[doc(hidden)]
+    pub fn stale_sink_policy(&self) -> StaleSinkPolicy {
+        StaleSinkPolicy::of(self.get(STALE_SINKS))
     }
 
     /// The reset of event time that a restore at this moment applies.

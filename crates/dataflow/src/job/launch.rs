@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{JobConfig, JobHandle, start};
+use super::{JobConfig, JobHandle, open, start};
 use crate::base::error::Error;
 use crate::base::random::new_lineage;
 use crate::base::time::{Clock, SystemClock};
@@ -16,7 +16,8 @@ use crate::checkpoint::import::import;
 use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_pointer};
 use crate::checkpoint::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint};
 use crate::checkpoint::takeover::{ResumePoint, Takeover};
-use crate::config::JobSettings;
+use crate::checkpoint::undo_log::find_stale_sinks;
+use crate::config::{JobSettings, StaleSinkPolicy};
 use crate::data::live_config::ConfigSnapshot;
 use crate::graph::JobGraph;
 
@@ -44,10 +45,11 @@ pub fn launch(
     from: Option<&Path>,
     config: Arc<ConfigSnapshot>,
 ) -> Result<JobHandle, Error> {
-    launch_with_reset(graph, name, settings, from, config, None)
+    // `JobSettings` cannot hold the policy, so the caller could not override a rejection.
+    launch_with_reset(graph, name, settings, from, config, None, StaleSinkPolicy::Warn)
 }
 
-/// Like [`launch`], with an optional reset of the restored event time.
+/// Like [`launch`], with an optional reset of the restored event time, and a policy for stale sinks.
 ///
 /// # Errors
 /// As [`launch`].
@@ -59,6 +61,7 @@ pub fn launch_with_reset(
     from: Option<&Path>,
     config: Arc<ConfigSnapshot>,
     reset: Option<EventTimeReset>,
+    policy: StaleSinkPolicy,
 ) -> Result<JobHandle, Error> {
     if let Some(flink) = from.map(FlinkRestore::open).transpose()?.flatten() {
         let (storage, lineage) = create_lineage(settings)?;
@@ -66,12 +69,17 @@ pub fn launch_with_reset(
         let manifest = storage.manifest(flink.import(&storage, &graph, &job)?)?;
         return start(graph, job, storage, Some(RestoredCheckpoint { manifest, segments: Arc::default() }));
     }
+
+    let checked_import = |path: &Path| {
+        check_stale_sinks(&graph, path, settings, policy)?;
+        import_into_new_lineage(path, settings)
+    };
     let (storage, lineage, restore) = match from {
         Some(path) => match find(path)? {
             RestoreSource::Checkpoint(location)
                 if has_pointer(&location.directory.join(&location.lineage))? =>
             {
-                resume_or_fork(path, location, settings)?
+                resume_or_fork(path, location, settings, checked_import)?
             }
             RestoreSource::Checkpoint(location) if settings.claim => {
                 return Err(Error::InvalidJob(format!(
@@ -81,7 +89,7 @@ pub fn launch_with_reset(
                 )));
             }
             _ => {
-                let imported = import_into_new_lineage(path, settings)?;
+                let imported = checked_import(path)?;
                 tracing::info!(path = %path.display(), lineage = imported.1, "starting from a savepoint or a cluster job's checkpoint");
                 imported
             }
@@ -124,6 +132,7 @@ fn resume_or_fork(
     path: &Path,
     location: CheckpointLocation,
     settings: &JobSettings,
+    checked_import: impl Fn(&Path) -> Result<StartingPoint, Error>,
 ) -> Result<StartingPoint, Error> {
     let storage = CheckpointStorage::directory(&location.directory, &location.lineage)?;
     let resume = match is_specific_checkpoint(path) {
@@ -150,12 +159,12 @@ fn resume_or_fork(
         )));
     }
 
-    let mut fork = import_into_new_lineage(path, settings);
+    let mut fork = checked_import(path);
     if matches!(resume, ResumePoint::Latest) {
         // Retry after a read error, because the live run may replace its latest checkpoint during the import.
         for _ in 1..MAX_FORK_ATTEMPTS {
             if matches!(fork, Err(Error::CheckpointRead { .. })) {
-                fork = import_into_new_lineage(&location.directory.join(&location.lineage), settings);
+                fork = checked_import(&location.directory.join(&location.lineage));
             }
         }
     }
@@ -167,6 +176,27 @@ fn resume_or_fork(
         fork_directory.map_or_else(|| "memory".into(), |directory| directory.display().to_string())
     );
     Ok(fork)
+}
+
+/// Rejects a restore that can leave stale rows, unless the policy accepts them. Only a cluster can backfill.
+fn check_stale_sinks(
+    graph: &JobGraph,
+    path: &Path,
+    settings: &JobSettings,
+    policy: StaleSinkPolicy,
+) -> Result<(), Error> {
+    let Some(plan) = graph.plan_info() else { return Ok(()) };
+    if policy == StaleSinkPolicy::Warn || !plan.results.iter().any(|sink| sink.is_upserted) {
+        return Ok(());
+    }
+
+    let (_, manifest) = open(path)?;
+    let mut stale = find_stale_sinks(plan, path, &manifest, settings.checkpoint_directory.as_deref())?;
+    stale.retain(|sink| !policy.accepts(sink));
+    if stale.is_empty() {
+        return Ok(());
+    }
+    Err(Error::InvalidJob(StaleSinkPolicy::rejection(&stale, ". A cluster can backfill the sink")))
 }
 
 /// Begins a new lineage with the savepoint or checkpoint that `path` names. The tasks read its state.

@@ -1,18 +1,18 @@
 //! Handles the sinks that a restored job cannot revert to its savepoint: backfills them, warns, or rejects the job.
 //!
-//! Invariant: a backfill deletes the rows of other writers. Unless the user asks for one, it therefore applies only
-//! to a table whose whole contents the job has replaced since the savepoint.
+//! Invariant: a backfill deletes the rows of other writers. By default, it therefore needs evidence that the
+//! job has run beyond its savepoint, or that its history is corrupt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
-use streamkeeper_dataflow::backfill::{
-    SinkAction, SinkResult, StaleCause, StaleSink, find_stale_sinks, source_progress,
-};
+use streamkeeper_dataflow::backfill::{SinkAction, SinkResult, StaleSink, find_stale_sinks, source_progress};
 use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::config::{JobSettings, RECOVERY_PATH, RESET_EVENT_TIME, STALE_SINKS};
+use streamkeeper_dataflow::config::{
+    JobSettings, RECOVERY_PATH, RESET_EVENT_TIME, STALE_SINKS, StaleSinkPolicy,
+};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::open;
 
@@ -29,31 +29,6 @@ use crate::time::now_ms;
 
 /// A backfill is stored before its job. It is abandoned if the job does not follow within this time.
 const SUBMISSION_TIMEOUT_MS: i64 = 300_000;
-
-/// The value of [`STALE_SINKS`].
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Policy {
-    Auto,
-    Reread,
-    Warn,
-    Fail,
-}
-
-impl Policy {
-    fn of(spec: &JobSpec) -> Self {
-        match spec.configuration.get(STALE_SINKS).map(|value| value.trim().to_ascii_uppercase()).as_deref() {
-            Some("REREAD") => Self::Reread,
-            Some("WARN") => Self::Warn,
-            Some("FAIL") => Self::Fail,
-            _ => Self::Auto,
-        }
-    }
-
-    fn backfills(self, sink: &StaleSink) -> bool {
-        let is_wanted = self == Self::Reread || (self == Self::Auto && sink.cause == StaleCause::Replaced);
-        is_wanted && sink.obstacle.is_none()
-    }
-}
 
 /// A job that is being submitted, and the state that it restores.
 struct Restore<'a> {
@@ -91,8 +66,8 @@ impl JobManagerHandle {
         let Ok((storage, manifest)) = open(path) else { return Ok(Vec::new()) };
 
         let directory = settings.checkpoint_directory.as_deref().unwrap_or(self.checkpoint_directory());
-        let mut stale =
-            find_stale_sinks(plan, &manifest, directory).map_err(|error| invalid(spec, error.to_string()))?;
+        let mut stale = find_stale_sinks(plan, path, &manifest, Some(directory))
+            .map_err(|error| invalid(spec, error.to_string()))?;
         let restore = Restore { job, spec, graph, storage, manifest };
         // A pipeline's controller reads its tables again, without a shadow job.
         let is_pipeline = spec.details.get(PIPELINE).is_some();
@@ -100,11 +75,14 @@ impl JobManagerHandle {
             self.find_obstacles(&restore, &mut stale)?;
         }
 
-        let policy = Policy::of(spec);
-        let (backfilled, remaining): (Vec<_>, Vec<_>) =
-            stale.into_iter().partition(|sink| !is_pipeline && policy.backfills(sink));
-        if !remaining.is_empty() && matches!(policy, Policy::Reread | Policy::Fail) {
-            return Err(invalid(spec, rejection(&remaining, is_pipeline)));
+        let policy = StaleSinkPolicy::of(spec.configuration.get(STALE_SINKS).map(String::as_str));
+        let may_backfill = !is_pipeline && policy != StaleSinkPolicy::Fail;
+        let (accepted, unaccepted): (Vec<_>, Vec<_>) =
+            stale.into_iter().partition(|sink| policy.accepts(sink));
+        let (backfilled, rejected): (Vec<_>, Vec<_>) =
+            unaccepted.into_iter().partition(|sink| may_backfill && sink.obstacle.is_none());
+        if !rejected.is_empty() {
+            return Err(invalid(spec, StaleSinkPolicy::rejection(&rejected, backfill_advice(is_pipeline))));
         }
         if !backfilled.is_empty() {
             self.store_restore_backfill(&restore, &backfilled)?;
@@ -116,7 +94,7 @@ impl JobManagerHandle {
                  `streamkeeper upgrade {job} --cancel` prevents that"
             )
         };
-        Ok(backfilled.iter().map(announce).chain(remaining.iter().map(StaleSink::warning)).collect())
+        Ok(backfilled.iter().map(announce).chain(accepted.iter().map(StaleSink::warning)).collect())
     }
 
     /// Adds the reasons for which `upgrade --reread` would be refused.
@@ -223,14 +201,10 @@ fn invalid(spec: &JobSpec, reason: String) -> Error {
     Error::InvalidJob { job: spec.name.clone(), reason }
 }
 
-fn rejection(sinks: &[StaleSink], is_pipeline: bool) -> String {
-    let problems = Vec::from_iter(sinks.iter().map(ToString::to_string)).join("; ");
-    let backfill = match sinks.iter().find_map(|sink| sink.obstacle.as_ref()) {
-        Some(obstacle) => format!(". A backfill is impossible: {obstacle}"),
-        None if is_pipeline => ", and then run `streamkeeper verify JOB --repair`".to_owned(),
-        None => ", or to REREAD for a backfill, which also deletes the rows of other writers".to_owned(),
-    };
-    format!(
-        "{problems}. Resume the job's latest state instead, or set '{STALE_SINKS}' to WARN to accept this{backfill}"
-    )
+fn backfill_advice(is_pipeline: bool) -> &'static str {
+    if is_pipeline {
+        ", and then run `streamkeeper verify JOB --repair`"
+    } else {
+        ", or to REREAD for a backfill, which also deletes the rows of other writers"
+    }
 }

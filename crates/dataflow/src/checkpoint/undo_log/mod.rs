@@ -22,7 +22,7 @@ use object_store::{ObjectMeta, ObjectStoreExt};
 use streamkeeper_files::{disk, explain};
 
 pub(crate) use self::history::HistoryRecorder;
-pub(super) use self::history::RestorePoint;
+pub(super) use self::history::{CONFIRMATION_KEY, RestorePoint};
 pub use self::history::{StaleCause, StaleSink, find_stale_sinks};
 use self::segment::SegmentName;
 pub use self::subtask_log::StoredUndoLogs;

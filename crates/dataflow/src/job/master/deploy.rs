@@ -135,7 +135,7 @@ impl Master {
                 self.coordinator.start_replay(config, self.clock.steady_ms());
             }
         }
-        self.restore_history(latest.as_ref().map(|latest| &latest.manifest));
+        self.restore_history(latest.as_ref().map(|latest| &latest.manifest))?;
         let splits = self.track_lost_commits(|master| master.prepare_all(vertices, latest.as_ref()))?;
 
         let mut limits = BTreeMap::new();
@@ -193,11 +193,13 @@ impl Master {
         Ok(true)
     }
 
-    /// A savepoint is complete without its history, so a failure does not prevent the restore.
-    fn restore_history(&self, restored: Option<&Manifest>) {
-        let Some(history) = &self.history else { return };
+    /// Fails only if the undo log that reverts the sinks cannot be imported.
+    fn restore_history(&self, restored: Option<&Manifest>) -> Result<(), Error> {
+        let Some(history) = &self.history else { return Ok(()) };
         let warn = |sink: StaleSink| {
-            if sink.cause == StaleCause::Replaced && sink.obstacle.is_none() && !self.workers.is_in_process()
+            if sink.cause != StaleCause::UnknownHistory
+                && sink.obstacle.is_none()
+                && !self.workers.is_in_process()
             {
                 self.notices
                     .warn(format_args!("{sink}. This applies until the job has completed a backfill"));
@@ -206,7 +208,10 @@ impl Master {
             }
         };
 
-        let Err(error) = lock(history).on_restore(restored, self.clock.now_ms(), warn) else { return };
+        let Err(error) = lock(history).on_restore(restored, self.clock.now_ms(), warn) else { return Ok(()) };
+        if restored.is_some_and(|manifest| lock(history).awaits_import(manifest)) {
+            return Err(error);
+        }
         if restored.is_some() {
             self.notices.warn(format_args!(
                 "cannot access the history of the job's keyed sinks, so a restored savepoint can leave later rows \
@@ -215,6 +220,7 @@ impl Master {
         } else {
             tracing::warn!("cannot access the history of the job's keyed sinks: {error}");
         }
+        Ok(())
     }
 
     /// The live configuration with which restored tasks start. It is the newest one, because the checkpointed

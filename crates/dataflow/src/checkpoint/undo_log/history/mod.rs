@@ -19,7 +19,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-pub(in crate::checkpoint) use self::record::RestorePoint;
+pub(in crate::checkpoint) use self::record::{CONFIRMATION_KEY, RestorePoint};
 pub(crate) use self::recorder::HistoryRecorder;
 pub use self::rollback::find_stale_sinks;
 pub use self::stale_sink::{StaleCause, StaleSink};

@@ -14,7 +14,7 @@ use crate::snapshot::manifest::{Manifest, PLAN_KEY};
 use crate::snapshot::sink_results::SinkResult;
 
 /// This key in [`Manifest::names`] confirms that the lineage's record is valid up to the manifest's barrier.
-pub(super) const CONFIRMATION_KEY: &str = "$undo-history";
+pub(in crate::checkpoint) const CONFIRMATION_KEY: &str = "$undo-history";
 
 /// The key in [`Manifest::names`] that holds the [`RestorePoint`] of an import.
 const IMPORT_KEY: &str = "$imported";
@@ -82,6 +82,8 @@ pub(super) struct HistoryRecord {
     pub(super) abandoned: Vec<RangeInclusive<CheckpointId>>,
     /// The last checkpoint, or 0, once the job has ended and the archive has the rest of its log.
     pub(super) ended_at: Option<CheckpointId>,
+    /// The number of files in the archive when the job ended.
+    pub(super) archived_files: usize,
     /// Whether the job has run without periodic checkpoints.
     pub(super) lacks_checkpoints: bool,
     /// The keyed sinks, by [target](SinkResult::target).

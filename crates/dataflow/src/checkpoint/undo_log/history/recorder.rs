@@ -103,7 +103,7 @@ impl HistoryRecorder {
             if self.record.is_none()
                 && let Some(parent) = RestorePoint::imported_as(manifest)
             {
-                self.import(manifest, parent, now_ms).into_iter().for_each(on_stale);
+                self.import(manifest, parent, now_ms)?.into_iter().for_each(on_stale);
             }
             self.record_rewrites(manifest);
         }
@@ -111,6 +111,11 @@ impl HistoryRecorder {
             self.edit().add_restart(checkpoint.unwrap_or(0));
         }
         self.save(now_ms)
+    }
+
+    /// Whether the history that follows the imported checkpoint has yet to be taken over.
+    pub(crate) fn awaits_import(&self, restored: &Manifest) -> bool {
+        self.is_loaded && self.record.is_none() && RestorePoint::imported_as(restored).is_some()
     }
 
     /// Extends the history up to the barrier of `manifest`, and confirms that in it. `latest` is the last completed
@@ -197,11 +202,14 @@ impl HistoryRecorder {
         Ok(())
     }
 
-    fn import(&mut self, manifest: &Manifest, parent: RestorePoint, now_ms: Timestamp) -> Vec<StaleSink> {
-        let mut rollback = Rollback::plan(&self.storage, &self.plan, manifest, &parent, now_ms);
-        if let Err(error) = rollback.import_logs(&self.storage, &parent) {
-            rollback = Rollback::unreadable(&self.plan, manifest, &parent, &error);
-        }
+    fn import(
+        &mut self,
+        manifest: &Manifest,
+        parent: RestorePoint,
+        now_ms: Timestamp,
+    ) -> Result<Vec<StaleSink>, Error> {
+        let rollback = Rollback::plan(&self.storage, &self.plan, manifest, &parent, now_ms)?;
+        rollback.import_logs(&self.storage, &parent)?;
 
         self.delete_expired_histories(now_ms);
 
@@ -210,7 +218,7 @@ impl HistoryRecorder {
         record.parent = Some(parent);
         record.family = rollback.family;
         record.imported_ms = now_ms;
-        rollback.stale_sinks
+        Ok(rollback.stale_sinks)
     }
 
     /// Records the sinks that do not continue the result of the `restored` checkpoint.

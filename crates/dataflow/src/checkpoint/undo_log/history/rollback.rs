@@ -7,33 +7,63 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::record::{HistoryRecord, RETENTION_MS, RestorePoint, log_hashes};
+use super::record::{CONFIRMATION_KEY, HistoryRecord, RETENTION_MS, RestorePoint, log_hashes};
 use super::stale_sink::{StaleCause, StaleSink};
+use super::store::CorruptRecord;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::base::time::{Clock, SystemClock, Timestamp};
 use crate::checkpoint::backfill::rewritten_sinks;
+use crate::checkpoint::location::{RestoreSource, find};
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::checkpoint::undo_log::segment::SegmentName;
 use crate::checkpoint::undo_log::{LOG_DIRECTORY, child, group_segments};
 use crate::data::element::BarrierKind;
 use crate::snapshot::generations::Generations;
-use crate::snapshot::manifest::Manifest;
+use crate::snapshot::manifest::{Manifest, StoredPlan};
 use crate::snapshot::plan::PlanInfo;
 use crate::snapshot::sink_results::SinkResult;
 
-/// The sinks that a new job with this checkpoint `directory` could not revert to `manifest`.
+/// The tolerated difference between the clocks of a job master and its storage.
+const MAX_CLOCK_SKEW_MS: i64 = 15 * 60_000;
+
+/// The sinks that a new job with this checkpoint `directory` could not revert to the `manifest` at `path`.
 ///
 /// # Errors
-/// When the directory is invalid.
+/// When the storage fails.
 pub fn find_stale_sinks(
     plan: &PlanInfo,
+    path: &Path,
     manifest: &Manifest,
-    directory: &Path,
+    directory: Option<&Path>,
 ) -> Result<Vec<StaleSink>, Error> {
-    let storage = CheckpointStorage::unchecked(directory, &manifest.lineage)?;
-    Ok(Rollback::plan(&storage, plan, manifest, &RestorePoint::of(manifest), SystemClock.now_ms())
-        .stale_sinks)
+    let point = RestorePoint::of(manifest);
+    let plan_in = |storage| Rollback::plan(&storage, plan, manifest, &point, SystemClock.now_ms());
+    let rollback = plan_in(match directory {
+        Some(directory) => CheckpointStorage::unchecked(directory, &point.lineage)?,
+        None => CheckpointStorage::in_memory(&point.lineage)?,
+    })?;
+    let RestoreSource::Checkpoint(source) = find(path)? else { return Ok(rollback.stale_sinks) };
+    if directory == Some(source.directory.as_path()) {
+        return Ok(rollback.stale_sinks);
+    }
+
+    // The checkpoint's own directory can show later runs, whose history the new job does not import.
+    let mut at_source = plan_in(CheckpointStorage::unchecked(&source.directory, &point.lineage)?)?;
+    let is_imported = |run: &LaterRun| {
+        rollback.runs.iter().any(|own| own.record.lineage == run.record.lineage && own.has_log)
+    };
+    if at_source.runs.iter().any(|run| run.has_continued() && run.needs_history(&point) && !is_imported(run))
+    {
+        for sink in continued_sinks(plan, manifest).into_iter().filter(|sink| sink.replay_can_skip_keys) {
+            at_source.add_stale_sink(sink, StaleCause::LostHistory);
+        }
+    }
+
+    let mut stale = [rollback.stale_sinks, at_source.stale_sinks].concat();
+    stale.sort_by(|a, b| a.name.cmp(&b.name).then(b.cause.cmp(&a.cause)));
+    stale.dedup_by(|a, b| a.name == b.name);
+    Ok(stale)
 }
 
 /// How a lineage is related to the restored state.
@@ -66,17 +96,31 @@ impl LaterRun {
         start: CheckpointId,
     ) -> Result<Self, Error> {
         let mut latest = record.ended_at.unwrap_or(0);
-        let mut has_end = true;
-        if record.ended_at.is_none() {
+        let mut has_files;
+        if record.ended_at.is_some() {
+            has_files = storage.count_archived_files(&record.lineage)? >= record.archived_files;
+        } else {
             let storage = storage.of_lineage(&record.lineage)?;
             let listing = storage.list()?;
-            has_end = !listing.files.is_empty();
+            has_files = !listing.files.is_empty();
             if let Some(checkpoint) = listing.manifests.last() {
-                record.verify(&storage.manifest(*checkpoint)?);
+                match storage.manifest(*checkpoint) {
+                    Ok(manifest) => record.verify(&manifest),
+                    // A corrupt checkpoint may be the reason for restoring an older one.
+                    Err(error) => {
+                        tracing::warn!("cannot read what was written after the restored state: {error}");
+                        has_files = false;
+                    }
+                }
                 latest = *checkpoint;
             }
         }
-        Ok(Self { has_log: has_end && record.covers(start), record, relation, start, latest })
+        Ok(Self { has_log: has_files && record.covers(start), record, relation, start, latest })
+    }
+
+    /// Whether the run is known to have gone beyond the restored state.
+    fn has_continued(&self) -> bool {
+        self.relation != Relation::Origin || self.latest > self.start
     }
 
     /// Why this run's writes to `sink` cannot be reverted to `point`, if they cannot.
@@ -138,25 +182,25 @@ impl Rollback {
         manifest: &Manifest,
         point: &RestorePoint,
         now_ms: Timestamp,
-    ) -> Self {
-        let runs = match read_later_runs(storage, point) {
-            Ok(runs) => runs,
-            Err(error) => return Self::unreadable(plan, manifest, point, &error),
-        };
-        let origin = &runs[0].record;
-        let is_unrecorded = origin.updated_ms == 0 && point.kind == BarrierKind::Savepoint;
-        let is_unknown = is_unrecorded || now_ms - origin.updated_ms.max(point.taken_ms) > RETENTION_MS;
+    ) -> Result<Self, Error> {
+        let (records, corrupt) = storage.read_histories()?;
+        let runs = read_later_runs(storage, records, point)?;
+        let mut gap = find_gap(storage, &runs, manifest, point, now_ms)?;
+        if corrupt.iter().any(|record| may_hide_writes(storage, record, plan, point)) {
+            gap = Some(StaleCause::LostHistory);
+        }
 
         let generations = Generations::of(&plan.record);
         let current_logs =
             BTreeSet::from_iter(plan.results.iter().flat_map(|sink| log_hashes(sink, &generations)));
-        let mut rollback = Self { family: origin.family.clone(), runs, ..Self::default() };
+        let mut rollback = Self { family: runs[0].record.family.clone(), runs, ..Self::default() };
         for sink in continued_sinks(plan, manifest) {
             let cause = rollback.runs.iter().filter_map(|run| run.stale_cause(sink, point)).max();
             if let Some(cause) = cause {
                 rollback.add_stale_sink(sink, cause);
-            } else if is_unknown {
-                rollback.add_stale_sink(sink, StaleCause::UnknownHistory);
+            } else if let Some(gap) = gap {
+                let cause = if sink.replay_can_skip_keys { gap } else { StaleCause::UnknownHistory };
+                rollback.add_stale_sink(sink, cause);
             } else if let Some(logs) = rollback.map_logs(sink, &log_hashes(sink, &generations), &current_logs)
             {
                 rollback.logs.extend(logs);
@@ -164,22 +208,7 @@ impl Rollback {
                 rollback.add_stale_sink(sink, StaleCause::IncompleteLog);
             }
         }
-        rollback
-    }
-
-    /// Reverts nothing. A savepoint is complete without its history, so `error` does not prevent the restore.
-    pub(super) fn unreadable(
-        plan: &PlanInfo,
-        manifest: &Manifest,
-        point: &RestorePoint,
-        error: &Error,
-    ) -> Self {
-        tracing::warn!("cannot read what was written after the restored state: {error}");
-        let mut rollback = Self { family: point.lineage.clone(), ..Self::default() };
-        for sink in continued_sinks(plan, manifest) {
-            rollback.add_stale_sink(sink, StaleCause::UnknownHistory);
-        }
-        rollback
+        Ok(rollback)
     }
 
     fn add_stale_sink(&mut self, sink: &SinkResult, cause: StaleCause) {
@@ -253,9 +282,68 @@ fn continued_sinks<'a>(plan: &'a PlanInfo, manifest: &Manifest) -> Vec<&'a SinkR
     plan.results.iter().filter(|sink| sink.is_upserted && !rewritten.contains(&sink.name)).collect()
 }
 
+/// Why the origin's history does not lead back to `point`, if it does not.
+fn find_gap(
+    storage: &CheckpointStorage,
+    runs: &[LaterRun],
+    manifest: &Manifest,
+    point: &RestorePoint,
+    now_ms: Timestamp,
+) -> Result<Option<StaleCause>, Error> {
+    let origin = &runs[0];
+    if !point.is_savepoint()
+        && origin.has_continued()
+        && !storage.of_lineage(&point.lineage)?.has_log_after(point.checkpoint)?
+    {
+        return Ok(Some(StaleCause::IncompleteLog));
+    }
+
+    let has_outlived_savepoint =
+        point.kind == BarrierKind::Savepoint || (point.is_savepoint() && origin.has_continued());
+    let is_unrecorded = origin.record.updated_ms == 0 && has_outlived_savepoint;
+    let has_expired = now_ms - origin.record.updated_ms.max(point.taken_ms) > RETENTION_MS;
+    if !is_unrecorded && !has_expired {
+        return Ok(None);
+    }
+
+    // The savepoints of releases up to 0.2.0 never had a history.
+    let had_history = manifest.names.contains_key(CONFIRMATION_KEY);
+    let is_lost = runs.len() > 1 || (had_history && has_outlived_savepoint);
+    Ok(Some(if is_lost { StaleCause::LostHistory } else { StaleCause::UnknownHistory }))
+}
+
+/// Whether a corrupt record may be that of a run which wrote the plan's sinks after `point`.
+fn may_hide_writes(
+    storage: &CheckpointStorage,
+    record: &CorruptRecord,
+    plan: &PlanInfo,
+    point: &RestorePoint,
+) -> bool {
+    let read_latest = || {
+        let storage = storage.of_lineage(&record.lineage).ok()?;
+        storage.manifest(*storage.list().ok()?.manifests.last()?).ok()
+    };
+    if record.lineage == point.lineage {
+        return point.is_savepoint()
+            && read_latest().is_none_or(|latest| latest.checkpoint != point.checkpoint);
+    }
+    if record.modified_ms + MAX_CLOCK_SKEW_MS < point.taken_ms {
+        return false;
+    }
+
+    let Some(stored) = read_latest().and_then(|latest| StoredPlan::from_manifest(&latest)) else {
+        return true;
+    };
+    let is_shared = |written: &SinkResult| plan.results.iter().any(|sink| sink.target == written.target);
+    stored.results.is_empty() || stored.results.iter().any(is_shared)
+}
+
 /// Reads the runs that may have written after `point`, starting with its origin.
-fn read_later_runs(storage: &CheckpointStorage, point: &RestorePoint) -> Result<Vec<LaterRun>, Error> {
-    let mut records = storage.read_histories()?;
+fn read_later_runs(
+    storage: &CheckpointStorage,
+    mut records: Vec<HistoryRecord>,
+    point: &RestorePoint,
+) -> Result<Vec<LaterRun>, Error> {
     let origin = match records.iter().position(|record| record.lineage == point.lineage) {
         Some(position) => records.swap_remove(position),
         None => HistoryRecord::new(&point.lineage),

@@ -5,8 +5,10 @@ use std::fmt;
 /// Why a sink can retain rows that were written after the restored state. Later variants take precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StaleCause {
-    /// The history is in another directory, has expired, or is unreadable.
+    /// There is no history, but nothing indicates a later write that the replay could skip.
     UnknownHistory,
+    /// The job has continued, but its history is in another directory, has expired, or is corrupt.
+    LostHistory,
     /// A part of the undo log is gone.
     IncompleteLog,
     /// The sink was written without an undo log, as a transactional sink is.
@@ -53,6 +55,9 @@ impl fmt::Display for StaleSink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cause = match self.cause {
             StaleCause::UnknownHistory => "this checkpoint directory has no readable record of them",
+            StaleCause::LostHistory => {
+                "their history is corrupt, has expired, or is in another checkpoint directory"
+            }
             StaleCause::IncompleteLog => "their undo log is no longer complete",
             StaleCause::Unlogged => "it has no undo log, and the replay can skip their keys",
             StaleCause::Diverged => "the job has since continued from another checkpoint",

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use streamkeeper_files::explain;
@@ -23,6 +24,18 @@ const ARCHIVE_DIRECTORY: &str = "_history/logs";
 /// An archive is dropped if it would delay a checkpoint for longer.
 const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A record that cannot be parsed.
+pub(super) struct CorruptRecord {
+    pub(super) lineage: String,
+    pub(super) modified_ms: Timestamp,
+}
+
+/// Whether the job of a manifest can update or delete rows of a sink.
+fn has_updating_sink(manifest: &Manifest) -> bool {
+    StoredPlan::from_manifest(manifest)
+        .is_some_and(|plan| plan.results.iter().any(|sink| !sink.is_append_only))
+}
+
 impl CheckpointStorage {
     pub(super) fn archive_directory(&self, lineage: &str) -> Path {
         child(&self.root, format_args!("{ARCHIVE_DIRECTORY}/{lineage}"))
@@ -32,11 +45,9 @@ impl CheckpointStorage {
         child(&self.root, format_args!("{RECORD_DIRECTORY}/{lineage}"))
     }
 
-    fn read_history_at(&self, path: &Path) -> Result<Option<HistoryRecord>, Error> {
+    fn read_history_at(&self, path: &Path) -> Result<Option<Bytes>, Error> {
         match self.runtime.block_on(async { self.store.get(path).await?.bytes().await }) {
-            Ok(bytes) => {
-                serde_json::from_slice(&bytes).map_err(|error| self.read_error(path.as_ref(), error))
-            }
+            Ok(bytes) => Ok(Some(bytes)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.read_error(path.as_ref(), explain(&error))),
         }
@@ -48,18 +59,48 @@ impl CheckpointStorage {
         lineage: &str,
         latest: Option<CheckpointId>,
     ) -> Result<Option<HistoryRecord>, Error> {
-        let mut record = self.read_history_at(&self.history_path(lineage))?;
-        if let (Some(record), Some(latest)) = (&mut record, latest) {
+        let path = self.history_path(lineage);
+        let Some(bytes) = self.read_history_at(&path)? else { return Ok(None) };
+        let mut record: HistoryRecord =
+            serde_json::from_slice(&bytes).map_err(|error| self.read_error(path.as_ref(), error))?;
+        if let Some(latest) = latest {
             record.verify(&self.manifest(latest)?);
         }
-        Ok(record)
+        Ok(Some(record))
     }
 
     /// The unverified records of all lineages in the checkpoint directory.
-    pub(super) fn read_histories(&self) -> Result<Vec<HistoryRecord>, Error> {
+    pub(super) fn read_histories(&self) -> Result<(Vec<HistoryRecord>, Vec<CorruptRecord>), Error> {
         let files = self.list_log_files(&child(&self.root, RECORD_DIRECTORY))?;
-        let records = self.request_all(&files, |file| self.read_history_at(&file.location))?;
-        Ok(records.into_iter().flatten().collect())
+        let contents = self.request_all(&files, |file| self.read_history_at(&file.location))?;
+
+        let mut records = Vec::new();
+        let mut corrupt = Vec::new();
+        for (file, bytes) in files.iter().zip(contents) {
+            let (Some(bytes), Some(lineage)) = (bytes, file.location.filename()) else { continue };
+            match serde_json::from_slice(&bytes) {
+                Ok(record) => records.push(record),
+                Err(error) => {
+                    tracing::warn!("{} in the checkpoint directory is corrupt: {error}", file.location);
+                    let modified_ms = file.last_modified.timestamp_millis();
+                    corrupt.push(CorruptRecord { lineage: lineage.to_owned(), modified_ms });
+                }
+            }
+        }
+        Ok((records, corrupt))
+    }
+
+    pub(super) fn count_archived_files(&self, lineage: &str) -> Result<usize, Error> {
+        Ok(self.list_segments(&self.archive_directory(lineage))?.len())
+    }
+
+    /// Whether this lineage still has the log after `checkpoint`. It is deleted when a later one expires.
+    pub(super) fn has_log_after(&self, checkpoint: CheckpointId) -> Result<bool, Error> {
+        let later = self.list()?.manifests.into_iter().filter(|id| *id > checkpoint);
+        match later.zip(checkpoint + 1..).find(|(id, expected)| id != expected) {
+            Some((after_gap, _)) => Ok(!self.logged_segments(0..after_gap)?.is_empty()),
+            None => Ok(true),
+        }
     }
 
     pub(super) fn write_history(&self, record: &mut HistoryRecord, now_ms: Timestamp) -> Result<(), Error> {
@@ -68,6 +109,9 @@ impl CheckpointStorage {
             record.savepoints.clear();
         }
         record.updated_ms = now_ms;
+        if record.ended_at.is_some() {
+            record.archived_files = self.count_archived_files(&record.lineage)?;
+        }
 
         let text = serde_json::json!(record).to_string();
         let checkpoint = record.savepoints.last().copied().unwrap_or(0);
@@ -105,8 +149,7 @@ impl CheckpointStorage {
 
     /// Retains the history after the last checkpoint of a stopped job, which has become a savepoint.
     pub(in crate::checkpoint) fn retain_history(&self, latest: &Manifest) -> Result<(), Error> {
-        let sinks = StoredPlan::from_manifest(latest).map(|plan| plan.results).unwrap_or_default();
-        if sinks.iter().all(|sink| sink.is_append_only) {
+        if !has_updating_sink(latest) {
             return Ok(());
         }
 
@@ -122,7 +165,18 @@ impl CheckpointStorage {
     /// When the storage fails.
     #[doc(hidden)]
     pub fn complete_history(&self, lineage: &str, latest: Option<CheckpointId>) -> Result<(), Error> {
-        let Some(mut record) = self.read_history(lineage, latest)? else { return Ok(()) };
+        let mut record = match (self.read_history(lineage, latest)?, latest) {
+            (Some(record), _) => record,
+            // Without a record, the manifest of an incomplete checkpoint would suggest later commits.
+            (None, Some(latest))
+                if self.list()?.manifests.last() > Some(&latest)
+                    && has_updating_sink(&self.manifest(latest)?) =>
+            {
+                HistoryRecord::new(lineage)
+            }
+            (None, _) => return Ok(()),
+        };
+
         let latest = latest.unwrap_or(0);
         if let Some(first) = record.savepoints.first() {
             self.archive(lineage, self.logged_segments(latest.max(*first)..CheckpointId::MAX)?)?;

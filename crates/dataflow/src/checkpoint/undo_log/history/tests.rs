@@ -134,7 +134,7 @@ fn each_gap_in_a_history_is_reported() {
     assert_eq!(restore_after(|_| ()), Ok(vec![1]));
 
     let expiry = restore_after(|job| job.now_ms += 31 * DAY_MS);
-    assert_eq!(expiry, Err(StaleCause::UnknownHistory));
+    assert_eq!(expiry, Err(StaleCause::LostHistory));
 
     let restart = restore_after(|job| job.recorder.on_restore(None, job.now_ms, drop).unwrap());
     assert_eq!(restart, Err(StaleCause::Diverged));

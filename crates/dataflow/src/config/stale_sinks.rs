@@ -1,0 +1,47 @@
+//! The policy for keyed sinks that a restore cannot revert.
+
+use super::STALE_SINKS;
+use crate::checkpoint::undo_log::{StaleCause, StaleSink};
+
+/// The value of [`STALE_SINKS`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StaleSinkPolicy {
+    /// Like `Reread`, but only warns if nothing indicates later writes.
+    Auto,
+    /// Backfills the sink, or else rejects the job.
+    Reread,
+    /// Accepts stale rows.
+    Warn,
+    /// Rejects the job.
+    Fail,
+}
+
+impl StaleSinkPolicy {
+    /// Parses a validated value.
+    pub fn of(value: Option<&str>) -> Self {
+        match value.map(|value| value.trim().to_ascii_uppercase()).as_deref() {
+            Some("REREAD") => Self::Reread,
+            Some("WARN") => Self::Warn,
+            Some("FAIL") => Self::Fail,
+            _ => Self::Auto,
+        }
+    }
+
+    /// Whether a warning about the sink is enough.
+    pub fn accepts(self, sink: &StaleSink) -> bool {
+        self == Self::Warn || (self == Self::Auto && sink.cause == StaleCause::UnknownHistory)
+    }
+
+    /// The error for a rejected restore. It ends with `backfill_advice` if the sinks can be backfilled.
+    pub fn rejection(sinks: &[StaleSink], backfill_advice: &str) -> String {
+        let problems = Vec::from_iter(sinks.iter().map(ToString::to_string)).join("; ");
+        let backfill = match sinks.iter().find_map(|sink| sink.obstacle.as_ref()) {
+            Some(obstacle) => format!(". A backfill is impossible: {obstacle}"),
+            None => backfill_advice.to_owned(),
+        };
+        format!(
+            "{problems}. Resume the job's latest state instead, run it without state into an empty table, \
+             or set '{STALE_SINKS}' to WARN to accept this{backfill}"
+        )
+    }
+}
