@@ -322,6 +322,7 @@ def test_cascade_to_a_written_table_fails_before_any_harm_unless_permitted(binar
     assert f"'sink.related-tables.cascade' = '{mode}'" in error
     assert server.ask(f"SELECT id FROM {child} WHERE p = 1") == ["1"]
 
+    server.ask(f"DELETE FROM {child} WHERE id = 2")
     job = start_job(binary, directory, cleanup, with_option(script, "sink.related-tables.cascade", mode))
     wait_for(lambda: not server.ask(f"SELECT id FROM {child} WHERE p = 1"), "the change cascades", job)
 

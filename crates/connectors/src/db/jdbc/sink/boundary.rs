@@ -198,10 +198,26 @@ impl Wait<'_> {
         Ok(false)
     }
 
+    /// The last task to arrive writes for all, before its later input can obstruct them. The others retry only
+    /// if their changes cannot wait any longer, because a retry for each task would starve the input.
+    fn retry_before_leaving(&self, group: &mut Group<'_>) -> OperatorResult<()> {
+        let have_all_arrived = !group.locked.iter().any(|locked| self.lags(locked));
+        let has_retried = group.states().all(|state| state.retried_boundary == Some(self.boundary));
+        let is_final =
+            self.blocked(group).any(|state| state.has_input_ended || !state.writer.has_related_tables());
+        if is_final || (have_all_arrived && !has_retried) {
+            while group.retry()? {}
+        }
+
+        if have_all_arrived {
+            group.locked.iter_mut().for_each(|locked| locked.state.retried_boundary = Some(self.boundary));
+        }
+        Ok(())
+    }
+
     /// Reports the task's changes that still cannot be written, unless they may wait for related tables.
     fn give_up(&self, group: &mut Group<'_>) -> OperatorResult<()> {
-        // The last task to arrive also writes for the others, before its later input can obstruct them.
-        while group.retry()? {}
+        self.retry_before_leaving(group)?;
 
         let now = Instant::now();
         let validity = group.validity();

@@ -52,6 +52,8 @@ pub(super) struct MemberState {
     pub(super) active_at: Instant,
     /// When the latest retry has ended.
     pub(super) retried_at: Instant,
+    /// The latest boundary at which the group has retried with all members present.
+    pub(super) retried_boundary: Option<Boundary>,
     /// Retries back off until this time, while input arrives.
     pub(super) next_retry_at: Instant,
     pub(super) next_release_at: Instant,
@@ -90,6 +92,7 @@ impl Member {
                 declining_since: None,
                 active_at: now,
                 retried_at: now,
+                retried_boundary: None,
                 next_retry_at: now,
                 next_release_at: now,
             }),
