@@ -26,9 +26,6 @@ use super::rows::{Epoch, EpochChanges, counts_and_epochs};
 /// have failed, or are about to be confirmed.
 const MAX_PENDING_BARRIERS: usize = 4;
 
-/// Maximum size of the log of changed keys. A subscriber that misses evicted keys rereads all rows.
-const MAX_KEY_LOG_BYTES: usize = 64 << 20;
-
 /// How long a superseded version is retained. It must outlast the checkpoint intervals of derived tables.
 const VERSION_RETENTION: Duration = Duration::from_secs(30);
 
@@ -110,6 +107,8 @@ pub(super) struct History {
     /// When the index was last used, and the key columns of the rows.
     last_lookup: Option<(Instant, Vec<usize>)>,
     changed_keys: EpochLog,
+    /// Maximum size of `changed_keys`. A subscriber that misses evicted keys rereads all rows.
+    key_log_bytes: usize,
     /// The last epoch whose changed keys have been evicted.
     evicted_through: Epoch,
     /// The last epoch that each follower has received, by follower id.
@@ -117,8 +116,8 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn new(retention_bytes: usize) -> Self {
-        Self { retention_bytes, ..Self::default() }
+    pub(super) fn new(retention_bytes: usize, key_log_bytes: usize) -> Self {
+        Self { retention_bytes, key_log_bytes, ..Self::default() }
     }
 
     /// The latest completed version.
@@ -167,7 +166,7 @@ impl History {
             self.changed_keys.push(epoch, changed.keys);
         }
         while let Some((oldest, _)) = self.changed_keys.batches.front()
-            && self.changed_keys.bytes > MAX_KEY_LOG_BYTES
+            && self.changed_keys.bytes > self.key_log_bytes
         {
             self.evicted_through = *oldest;
             self.changed_keys.drop_through(self.evicted_through);

@@ -39,6 +39,11 @@ const LOOKUP_ACTIVITY_PERIOD: Duration = Duration::from_secs(10);
 const RETENTION_MEMORY_DIVISOR: usize = 16;
 const RETENTION_BYTES_BOUNDS: (usize, usize) = (8 << 20, 256 << 20);
 
+/// All shards together may use the state memory divided by this for their logs of changed keys, which cannot
+/// spill. Each shard's part is clamped to [`KEY_LOG_BYTES_BOUNDS`].
+const KEY_LOG_MEMORY_DIVISOR: usize = 4;
+const KEY_LOG_BYTES_BOUNDS: (usize, usize) = (4 << 20, 64 << 20);
+
 /// The state that the shard's lock protects.
 pub(super) struct ShardState {
     pub(super) rows: KeyedOperator<TableRows>,
@@ -55,7 +60,10 @@ impl ShardState {
         let rows =
             KeyedOperator::open_and_restore(&shape.columns, shape.kept_by(), shape.key.is_empty(), context)?;
         let (min, max) = RETENTION_BYTES_BOUNDS;
-        let history = History::new((context.memory.limit() / RETENTION_MEMORY_DIVISOR).clamp(min, max));
+        let retention_bytes = (context.memory.limit() / RETENTION_MEMORY_DIVISOR).clamp(min, max);
+        let (min, max) = KEY_LOG_BYTES_BOUNDS;
+        let key_log_bytes = context.memory.limit() / KEY_LOG_MEMORY_DIVISOR / context.parallelism;
+        let history = History::new(retention_bytes, key_log_bytes.clamp(min, max));
         Ok(Self {
             rows,
             history,
