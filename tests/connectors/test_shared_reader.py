@@ -20,6 +20,9 @@ pytestmark = pytest.mark.needs("postgres")
 
 SCHEMAS = (f"shared{n}" for n in itertools.count())
 LOGIN = {"username": "postgres", "password": "secret"}
+BALANCES = "SELECT d.id, d.v + c.v FROM debits d LEFT JOIN credits c ON d.id = c.id"
+ENTRIES = "SELECT -id, v FROM debits UNION ALL SELECT id, v FROM credits"
+ALIGNED = {"scan.watermark.alignment.group": "all", "scan.watermark.alignment.max-drift": "1 s", "scan.watermark.alignment.update-interval": "50 ms"}
 
 
 class Database:
@@ -89,6 +92,11 @@ class Database:
         for sink, query in queries.items():
             self.wait(f"{sink} equals {query}", lambda sink=sink, query=query: self.rows(f"TABLE {sink}") == self.rows(query))
 
+    def book(self, first, count):
+        """Commits one transaction that adds `count` debits, and then their credits."""
+        sides = ("debits", -1), ("credits", 1)
+        self.execute(";".join(f"INSERT INTO {table} SELECT generate_series({first}, {first + count - 1}), {sign}" for table, sign in sides))
+
     def checkpoint(self):
         pointers = set()
         self.wait("two checkpoints", lambda: pointers.update(path.read_text() for path in Path(self.job.checkpoints).glob("*/_latest")) or len(pointers) > 2)
@@ -117,7 +125,7 @@ def test_sinks_get_no_row_of_a_torn_transaction(db, parameters, request, is_loca
     db.source("debits", "SELECT generate_series(0, 9), 0")
     db.source("credits", "SELECT generate_series(0, 9), 0")
     queries = {
-        "joined": "SELECT d.id, d.v + c.v FROM debits d LEFT JOIN credits c ON d.id = c.id",
+        "joined": BALANCES,
         "totals": "SELECT MOD(id, 3), SUM(v) FROM (SELECT * FROM debits UNION ALL SELECT * FROM credits) AS entries GROUP BY MOD(id, 3)",
     }
     for sink in queries:
@@ -271,7 +279,7 @@ def test_changelog_of_a_total_is_always_in_balance(db, parameters, entries, sink
 
 
 @pytest.mark.nightly
-def test_sink_advances_while_another_source_keeps_checkpoints_unaligned(db):
+def test_sink_advances_while_another_source_floods_a_slow_lookup(db):
     db.source("a", "VALUES (1, 1)")
     db.slow_lookup_table()
     db.sink("counts")
@@ -282,6 +290,114 @@ def test_sink_advances_while_another_source_keeps_checkpoints_unaligned(db):
 
     counts = set()
     db.wait("four different counts", lambda: counts.update(db.rows("TABLE counts")) or len(counts) >= 4)
+
+
+@pytest.mark.nightly
+def test_backlog_of_transactions_passes_a_slow_lookup_in_small_steps(db):
+    db.source("a", "VALUES (0, 0)", clauses=", pt AS PROCTIME()")
+    db.slow_lookup_table()
+    db.tables += "CREATE TABLE print (n BIGINT, balance INT) WITH ('connector' = 'print');"
+    db.start({"print": "SELECT COUNT(*) - COUNT(slow.v), SUM(a.v) FROM a LEFT JOIN slow FOR SYSTEM_TIME AS OF a.pt ON a.id = slow.id"})
+    db.wait("the snapshot", db.printed)
+
+    db.execute("""DO 'BEGIN FOR n IN 0..299 LOOP
+        INSERT INTO a SELECT n * 100 + i, sign(i - 50.5) FROM generate_series(1, 100) i; COMMIT; END LOOP; END'""")
+    db.wait("the last total", lambda: ("30001", "0") in db.printed())
+    counts = sorted(int(count) for count, _ in db.printed())
+    assert max(after - before for before, after in itertools.pairwise(counts)) <= 1100
+    assert {balance for _, balance in db.printed()} == {"0"}
+
+
+def test_watermark_alignment_pauses_the_whole_reader_between_transactions(db):
+    time_column = ", t AS TO_TIMESTAMP_LTZ(id, 0), WATERMARK FOR t AS t"
+    for name in "debits", "credits":
+        db.source(name, "VALUES (1, 0)", clauses=time_column, options=ALIGNED)
+    db.source("clock", "VALUES (1, 0)", clauses=time_column, options=ALIGNED | {"debezium.publication.name": f"{db.schema}_clock"})
+    queries = {"balances": f"{BALANCES} UNION ALL SELECT -id, v FROM clock"}
+    db.sink("balances")
+    db.audit("balances")
+    db.start(queries)
+    db.converge(queries)
+    assert len(db.slots()) == 2
+
+    # More than a batch, so that the reader is ahead within the transaction.
+    db.book(10, 8300)
+    db.converge(queries)
+    db.checkpoint()
+
+    db.book(9000, 1)
+    db.execute("INSERT INTO clock VALUES (2, 0)")
+    db.wait("the other reader's row", lambda: db.rows("SELECT 1 FROM balances WHERE id = -2"))
+    db.checkpoint()
+    assert not db.rows("SELECT 1 FROM balances WHERE id = 9000")
+
+    db.execute("INSERT INTO clock VALUES (9000, 0)")
+    db.converge(queries)
+    assert not db.rows("TABLE torn")
+
+
+@pytest.mark.nightly
+def test_each_iceberg_snapshot_has_whole_transactions(db):
+    from harness.iceberg_reader import read_table, summaries
+
+    for name in "debits", "credits":
+        db.source(name, "SELECT 1, 0 WHERE false", options={"scan.transaction.max-checkpoint-delay": "1 h"})
+    queries = {"lake.db.balances": BALANCES, "lake.db.entries": ENTRIES}
+    db.tables += f"""SET 'taskmanager.memory.managed.size' = '1 mb';
+        CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{db.directory}/lake'); CREATE DATABASE IF NOT EXISTS lake.db;"""
+    db.tables += "".join(f"CREATE TABLE IF NOT EXISTS {sink} (id INT PRIMARY KEY NOT ENFORCED, v INT);" for sink in queries)
+    db.start(queries)
+    db.checkpoint()
+
+    db.book(1, 40_000)
+    db.start(queries, 3)
+    db.book(40_001, 40_000)
+    for table, query, transaction_rows in ("balances", BALANCES, 40_000), ("entries", ENTRIES, 80_000):
+        path = Path(db.directory, "lake/db", table)
+
+        def row_counts(path=path):
+            return {int(summary["total-records"]) for summary in summaries(path)}
+
+        db.wait(table, lambda rows=2 * transaction_rows: max(row_counts(), default=0) >= rows)
+        assert row_counts() <= {0, transaction_rows, 2 * transaction_rows}
+        assert {(row["id"], row["v"]) for row in read_table(path)} == db.rows(query)
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("kafka")
+def test_kafka_topics_get_no_row_of_a_torn_transaction(db, cleanup):
+    from harness.kafka import Broker
+
+    topics = {
+        "upserts": {"connector": "upsert-kafka", "key.format": "json", "value.format": "json"},
+        "events": {"connector": "kafka", "key.format": "json", "key.fields": "id", "value.format": "debezium-json",
+                   "sink.delivery-guarantee": "exactly-once", "sink.transactional-id-prefix": "events"},
+    }
+    broker = Broker(db.directory)
+    cleanup.callback(broker.stop)
+    broker.start()
+    broker.wait()
+    broker.create(*topics, partitions=2)
+    for topic, options in topics.items():
+        clause = with_clause(options | {"topic": topic, "properties.bootstrap.servers": broker.address})
+        db.tables += f"CREATE TABLE {topic} (id INT PRIMARY KEY NOT ENFORCED, v INT) {clause};"
+    for name in "debits", "credits":
+        db.source(name, "VALUES (1, 0)")
+
+    def contents(topic):
+        rows = {}
+        for message in broker.read(topic):
+            value = json.loads(message.value() or "{}")
+            rows[message.key()] = row = value.get("after", value)
+            assert not row or row["v"] == 0
+        return {(row["id"], row["v"]) for row in rows.values() if row}
+
+    for parallelism in 2, 3:
+        db.start(dict.fromkeys(topics, BALANCES), parallelism)
+        db.checkpoint()
+        db.book(10_000 * parallelism, 8500)
+        db.wait("both topics", lambda: all(contents(topic) == db.rows(BALANCES) for topic in topics))
+        db.execute("DELETE FROM credits WHERE id % 2 = 0; DELETE FROM debits WHERE id % 2 = 0; UPDATE debits SET v = 2 * v; UPDATE credits SET v = 2 * v")
 
 
 @pytest.mark.nightly

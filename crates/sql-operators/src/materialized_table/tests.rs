@@ -256,3 +256,22 @@ proptest! {
         check_against_model(&steps, has_key, memory_limit);
     }
 }
+
+#[test]
+fn checkpoint_that_is_no_cut_is_not_served_even_after_a_restore() {
+    let _lineage = lock_harness_lineage();
+    let columns = vec![Field::new("k", TypeKind::Int.into()), Field::new("v", DataType::string())];
+    let shape = Shape { columns, key: vec![0] };
+    let new_writer = || ShardWriter::for_query(shape.clone(), Arc::default());
+
+    // The harness reports no cuts.
+    let mut writer = Harness::open(new_writer()).unwrap();
+    writer.push(0, batch(&shape.columns, true, &["+I|1|a"]).unwrap()).unwrap();
+    let state = writer.snapshot().unwrap();
+    writer.complete().unwrap();
+    assert!(matches!(query_shard(&shape, ShardQuery::All), Err(ShardError::Passing(_))));
+
+    drop(writer);
+    let _restored = Harness::restore(new_writer(), &state, 0, 1).unwrap();
+    assert!(matches!(query_shard(&shape, ShardQuery::All), Err(ShardError::Passing(_))));
+}

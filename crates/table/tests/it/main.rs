@@ -6,3 +6,4 @@ extern crate streamkeeper_types as streamkeeper;
 mod bridge;
 mod environment;
 mod support;
+mod transactions;

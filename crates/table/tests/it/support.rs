@@ -2,13 +2,14 @@
 
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::{Batch, Records};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph};
-use streamkeeper_dataflow::job::{JobStatus, launch};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{self, Committable, Sink, SinkWriter};
 use streamkeeper_dataflow::source::{
@@ -78,20 +79,48 @@ impl Job {
     }
 
     /// Runs the job, and returns the output of `stream`.
-    pub(crate) fn collect<T>(mut self, stream: &Output<T>) -> Vec<(T, Timestamp)>
+    pub(crate) fn collect<T>(self, stream: &Output<T>) -> Vec<(T, Timestamp)>
     where
         Records<T>: Batch,
         T: Clone + Send + Sync + 'static,
     {
         let collected = Arc::new(Mutex::new(Vec::new()));
-        let parallelism = self.graph.vertices[stream.port.vertex()].parallelism;
-        let node = sink::node("collect", "collect", Arc::new(CollectSink(collected.clone())));
-        let input = Input { from: stream.port, exchange: Exchange::Forward, index: 0 };
-        self.graph.add_operator(parallelism, vec![input], node, vec![]);
-        let job = launch(self.graph, "test", &Config::default().job(), None, Arc::default()).unwrap();
+        let job = self.start(stream, CollectSink(collected.clone()));
         assert_eq!(job.wait().unwrap(), JobStatus::Finished);
         let records = collected.lock().unwrap();
         records.clone()
+    }
+
+    /// Runs an unbounded job until `stream` has `count` records, and returns its output.
+    pub(crate) fn collect_at_least<T>(self, stream: &Output<T>, count: usize) -> Vec<(T, Timestamp)>
+    where
+        Records<T>: Batch,
+        T: Clone + Send + Sync + 'static,
+    {
+        let collected = Arc::new(Mutex::new(Vec::new()));
+        let job = self.start(stream, CollectSink(collected.clone()));
+        let deadline = Instant::now() + Duration::from_secs(120);
+        while collected.lock().unwrap().len() < count && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        job.cancel();
+        job.wait().unwrap();
+
+        let records = collected.lock().unwrap();
+        assert!(records.len() >= count, "the stream has stalled");
+        records.clone()
+    }
+
+    fn start<T>(mut self, stream: &Output<T>, collector: CollectSink<T>) -> JobHandle
+    where
+        Records<T>: Batch,
+        T: Clone + Send + Sync + 'static,
+    {
+        let parallelism = self.graph.vertices[stream.port.vertex()].parallelism;
+        let node = sink::node("collect", "collect", Arc::new(collector));
+        let input = Input { from: stream.port, exchange: Exchange::Forward, index: 0 };
+        self.graph.add_operator(parallelism, vec![input], node, vec![]);
+        launch(self.graph, "test", &Config::default().job(), None, Arc::default()).unwrap()
     }
 }
 
@@ -118,7 +147,8 @@ struct FixedSource<T> {
 }
 
 /// Assigns a single split. The field is whether that split has been assigned.
-struct SingleSplitEnumerator(bool);
+#[derive(Default)]
+pub(crate) struct SingleSplitEnumerator(bool);
 
 impl SplitEnumerator for SingleSplitEnumerator {
     fn next_split(&mut self, _: usize) -> Assignment {

@@ -174,3 +174,21 @@ impl StoreWriter {
             .collect())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_thread_sees_only_committed_writes() {
+        let store = TableStore::open(&OperatorContext::detached("scan", 0, 1)).unwrap();
+        let mut ended = StoreWriter::new(store.for_new_thread());
+        ended.set(OwnedKey::default(), Some(vec![1]));
+        ended.stage().unwrap().commit().unwrap();
+        ended.set(OwnedKey::default(), Some(vec![2]));
+        assert!(ended.stage().is_some());
+
+        let next = StoreWriter::new(store.for_new_thread());
+        assert_eq!(next.get(&[OwnedKey::default()]).unwrap(), [Some(vec![1])]);
+    }
+}
