@@ -571,6 +571,32 @@ def test_failed_jobs_of_the_same_name_are_each_resumed_once(create, mirror, clus
 
 
 @nightly
+@pytest.mark.needs("kafka")
+def test_open_transaction_of_a_replaced_sink_does_not_block_the_reread(create, mirror, kafka):
+    source = create("postgres")
+    target = create("debezium-json")
+    source.run(table("t"))
+    mirror.define(source, target)
+    mirror.start()
+    mirror.await_copy(source, target, "t")
+    mirror.kill()
+
+    # A writer on another machine leaves such a transaction when its checkpoint is aborted.
+    topic = f"{target.schema}.t"
+    pipeline = json.loads((mirror.directory / "pipeline.mirror/pipeline.json").read_text())["state"]["id"]
+    lineage = next(mirror.directory.glob("*.mirror/*/*/_latest")).parent.name
+    producer = kafka.producer(**{"transactional.id": f"{pipeline}-{topic}-{lineage[:16]}-olduid-a0-0-remote-0-0-1", "transaction.timeout.ms": 900_000})
+    producer.init_transactions(120)
+    producer.begin_transaction()
+    producer.produce(topic, "{}", "{}")
+    assert producer.flush(120) == 0
+
+    source.run("ALTER TABLE t ADD w int DEFAULT 7")
+    mirror.start()
+    mirror.await_copy(source, target, "t")
+
+
+@nightly
 def test_job_with_a_large_spec_is_upgraded_and_rerun(create, mirror, cluster):
     source, target = create("postgres"), create("postgres")
     # Each name occurs four times in the spec, which then exceeds a znode's 256 KiB.

@@ -115,6 +115,7 @@ impl Code {
     pub(crate) const RECORD_LIST_TOO_LARGE: Self = Self(18);
     pub(crate) const CLUSTER_AUTHORIZATION_FAILED: Self = Self(31);
     pub(crate) const INVALID_TIMESTAMP: Self = Self(32);
+    pub(crate) const CONCURRENT_TRANSACTIONS: Self = Self(51);
     pub(crate) const DUPLICATE_SEQUENCE_NUMBER: Self = Self(46);
     pub(crate) const OPERATION_NOT_ATTEMPTED: Self = Self(55);
     pub(crate) const INVALID_RECORD: Self = Self(87);

@@ -230,7 +230,11 @@ impl Producer {
         let mut client =
             Client::new(Settings { patience: ABORT_TIMEOUT, request_timeout: ABORT_TIMEOUT, ..settings });
         // Bumping the epoch aborts the open transaction, and fences its batches that are still in flight.
-        client.producer_id(Some(&transaction.id)).map(drop)
+        match client.producer_id(Some(&transaction.id)) {
+            // The broker has begun the abort. A cancelled task does not wait for its end.
+            Err(error) if error.code() == Some(Code::CONCURRENT_TRANSACTIONS) => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// The estimated size of the records that were pushed since the last send.

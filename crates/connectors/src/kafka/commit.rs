@@ -91,6 +91,14 @@ fn belongs_to_writer(id: &str, prefix: &str) -> bool {
     id.strip_prefix(prefix).is_some_and(|number| number.starts_with('-'))
 }
 
+/// The sinks of a job whose lingering transactions a committer aborts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AbortScope {
+    Sink,
+    /// Also the sinks with the same transactional id prefix, which an upgrade has replaced.
+    Prefix,
+}
+
 pub(super) struct KafkaCommitter {
     prefix: String,
     uid: String,
@@ -164,7 +172,20 @@ impl Committer for KafkaCommitter {
         attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()> {
-        self.commit_and_abort_lingering(lineage, attempt, committables, &[])
+        self.commit_and_abort_lingering(lineage, attempt, committables, &[], AbortScope::Sink)
+    }
+
+    fn output_namespace(&self) -> Option<&str> {
+        Some(&self.prefix)
+    }
+
+    fn recover_namespace(
+        &self,
+        lineage: &str,
+        attempt: Option<u32>,
+        committables: &[Committable],
+    ) -> OperatorResult<()> {
+        self.commit_and_abort_lingering(lineage, attempt, committables, &[], AbortScope::Prefix)
     }
 
     /// The broker aborts a transaction after `transaction.timeout.ms`.
@@ -179,7 +200,7 @@ impl Committer for KafkaCommitter {
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        self.commit_and_abort_lingering(lineage, Some(attempt), committables, held)
+        self.commit_and_abort_lingering(lineage, Some(attempt), committables, held, AbortScope::Sink)
     }
 }
 
@@ -191,6 +212,7 @@ impl KafkaCommitter {
         attempt: Option<u32>,
         committables: &[Committable],
         held: &[Committable],
+        scope: AbortScope,
     ) -> OperatorResult<()> {
         // The ids are not returned to the pool, because their writers no longer exist.
         self.commit_transactions(committables, |_, _| {})?;
@@ -212,11 +234,16 @@ impl KafkaCommitter {
         };
 
         let run_prefix = ids::run_prefix(&self.prefix, lineage, &self.uid);
+        let lineage_prefix = ids::lineage_prefix(&self.prefix, lineage);
         let is_lingering = |id: &String| {
-            id.strip_prefix(&run_prefix).is_some_and(|rest| {
-                let writer_attempt = rest.split('-').next().and_then(|number| number.parse::<u32>().ok());
-                !retained_ids.contains(id) && is_stale_output(writer_attempt, attempt)
-            })
+            let writer_attempt = match id.strip_prefix(&run_prefix) {
+                Some(rest) => rest.split('-').next().and_then(|number| number.parse::<u32>().ok()),
+                None if scope == AbortScope::Prefix && id.starts_with(&lineage_prefix) => {
+                    ids::parse_attempt(id)
+                }
+                None => return false,
+            };
+            !retained_ids.contains(id) && is_stale_output(writer_attempt, attempt)
         };
         for (id, _) in open.iter().filter(|(id, has_records)| *has_records && is_lingering(id)) {
             // Initializing a new producer for an id aborts its open transaction.

@@ -9,8 +9,21 @@ use streamkeeper_dataflow::time::Timestamp;
 
 /// The id prefix of a sink in one run of a job and its restores. The attempt number follows it.
 pub(super) fn run_prefix(prefix: &str, lineage: &str, uid: &str) -> String {
-    let short = |text: &str| text.get(..16).unwrap_or(text).to_owned();
-    format!("{prefix}-{}-{}-a", short(lineage), short(uid))
+    format!("{}{}-a", lineage_prefix(prefix, lineage), shorten(uid))
+}
+
+/// The start of [`run_prefix`] for any uid.
+pub(super) fn lineage_prefix(prefix: &str, lineage: &str) -> String {
+    format!("{prefix}-{}-", shorten(lineage))
+}
+
+fn shorten(text: &str) -> &str {
+    text.get(..16).unwrap_or(text)
+}
+
+/// The attempt of the writer that owns this id. It is parsed from the end, because a uid may contain `-`.
+pub(super) fn parse_attempt(id: &str) -> Option<u32> {
+    id.rsplit('-').nth(5)?.strip_prefix('a')?.parse().ok()
 }
 
 /// A unique id prefix for a new writer.
@@ -68,6 +81,7 @@ mod tests {
         assert!(prefix.starts_with("shop-a-0123456789abcdef-my-sink-a3-1-"), "{prefix}");
         let id = format!("{prefix}-17");
         assert_eq!(parse_writer(&id), Some((prefix.as_str(), false)));
+        assert_eq!(parse_attempt(&id), Some(3));
         let process = process_identity(std::process::id()).unwrap();
         let is_dead = |other: &str| parse_writer(&id.replace(&process, other)).unwrap().1;
         assert!(is_dead(&format!("{process}0")), "another process has reused the pid");

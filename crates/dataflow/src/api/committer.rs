@@ -39,6 +39,24 @@ pub trait Committer: Send + Sync {
         committables: &[Committable],
     ) -> OperatorResult<()>;
 
+    /// The name under which the target lists the sink's pending output, whatever the sink's uid.
+    #[doc(hidden)]
+    fn output_namespace(&self) -> Option<&str> {
+        None
+    }
+
+    /// Replaces [`Self::recover`] if no other sink of the job has this [namespace](Self::output_namespace).
+    /// It also aborts the pending output of the sinks that had the namespace in earlier versions of the job.
+    #[doc(hidden)]
+    fn recover_namespace(
+        &self,
+        lineage: &str,
+        attempt: Option<u32>,
+        committables: &[Committable],
+    ) -> OperatorResult<()> {
+        self.recover(lineage, attempt, committables)
+    }
+
     /// Whether uncommitted output can expire, as a Kafka transaction does. If so, the previous checkpoint is
     /// retained too, so that the lost rows can be replayed.
     fn expires(&self) -> bool {

@@ -346,11 +346,25 @@ impl Master {
                 }
                 let committer = committer.clone();
                 let lineage = self.config.lineage.clone();
-                let recover = move || committer.recover(&lineage, before_attempt, &committables);
+                let owns_namespace = self.owns_namespace(&*committer);
+                let recover = move || {
+                    if owns_namespace {
+                        committer.recover_namespace(&lineage, before_attempt, &committables)
+                    } else {
+                        committer.recover(&lineage, before_attempt, &committables)
+                    }
+                };
                 self.run_committer(recover).map_err(fail)?;
             }
         }
         Ok(restored_split_count)
+    }
+
+    /// Whether a sink has an output namespace, and shares it with no other sink of the job.
+    fn owns_namespace(&self, committer: &dyn Committer) -> bool {
+        let Some(namespace) = committer.output_namespace() else { return false };
+        let committers = self.graph.vertices.iter().flat_map(|vertex| &vertex.committers);
+        committers.filter(|(_, other)| other.output_namespace() == Some(namespace)).count() == 1
     }
 
     /// The state with which a new enumerator was first deployed, if its start position has moved since.
