@@ -4,6 +4,8 @@
 //! It must not drop an aggregated row: the subquery would be NULL or empty although its table has rows. Such results
 //! are marked as [required](OnFailure::FailJob), and the capture [forwards](OnFailure::Forward) those that it reaches.
 
+use std::collections::{BTreeSet, HashSet};
+
 use crate::expr::error_values::{can_raise, is_aggregate_udf};
 use crate::expr::failed_results::{OnFailure, ResultFailure, valid_result};
 use crate::expr::{ScalarExpr, conjuncts};
@@ -55,15 +57,42 @@ pub(super) fn has_required_rows(plan: &Plan) -> bool {
         || plan.input_refs().into_iter().any(of_input)
 }
 
-/// The conjuncts and outputs that can raise an error on a required row.
-fn raising_expressions(subquery: &Plan) -> Vec<ScalarExpr> {
-    let required = subquery.nodes().into_iter().filter(|plan| has_required_rows(plan));
-    required.flat_map(|plan| plan.node.expressions()).flat_map(conjuncts).filter(can_raise).collect()
-}
-
 /// Whether an error is still raised on a required row before that row meets the outer rows.
 pub(super) fn drops_required_rows(subquery: &Plan) -> bool {
-    raising_expressions(subquery).iter().any(|part| !part.reads_outer())
+    let required = subquery.nodes().into_iter().filter(|plan| has_required_rows(plan));
+    let mut parts = required.flat_map(|plan| plan.node.expressions()).flat_map(conjuncts);
+    parts.any(|part| can_raise(&part) && !part.reads_outer())
+}
+
+/// The conjuncts and outputs that can raise an error on a required row. Omits the outputs that the projection
+/// or aggregation above does not read, because the optimizer prunes them.
+fn raising_expressions(subquery: &Plan) -> Vec<ScalarExpr> {
+    let every_column = |plan: &Plan| BTreeSet::from_iter(0..plan.schema.len());
+    let mut evaluated: Vec<&ScalarExpr> = Vec::new();
+    let mut visited = HashSet::new();
+    let mut pending = vec![(subquery, every_column(subquery))];
+    while let Some((plan, read)) = pending.pop() {
+        if !has_required_rows(plan) || !visited.insert((std::ptr::from_ref(plan), read.clone())) {
+            continue;
+        }
+
+        match &plan.node {
+            Node::Calc { input, filter, projection } => {
+                let expressions = read.iter().map(|at| &projection[*at]).chain(filter);
+                pending.push((&**input, expressions.clone().flat_map(ScalarExpr::columns).collect()));
+                evaluated.extend(expressions);
+            }
+            Node::Aggregate { input, keys, calls, .. } => {
+                let arguments = calls.iter().flat_map(|call| call.args.iter().chain(&call.filter));
+                pending.push((&**input, arguments.chain(keys).copied().collect()));
+            }
+            node => {
+                pending.extend(plan.inputs().into_iter().map(|input| (input, every_column(input))));
+                evaluated.extend(node.expressions());
+            }
+        }
+    }
+    evaluated.into_iter().flat_map(conjuncts).filter(can_raise).collect()
 }
 
 /// Makes the required aggregates [strict](AggregateCall::is_strict) if an expression can still fail on their
