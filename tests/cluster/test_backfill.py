@@ -324,7 +324,7 @@ def test_files_and_tables_are_read_again(any_memory, shop):
     files = {"connector": "filesystem", "path": f"{shop.directory}/in", "format": "csv"}
     shop.declare("watched", "v INT", files | {"source.monitor-interval": "200 ms"})
     shop.declare("bounded", "v INT", files)
-    shop.command("sql", "-e", "CREATE TABLE IF NOT EXISTS plain (id INT PRIMARY KEY NOT ENFORCED, v INT); INSERT INTO plain VALUES (1, 1), (2, 2)")
+    shop.command("sql", "-e", "CREATE TABLE IF NOT EXISTS plain (id INT PRIMARY KEY NOT ENFORCED, v INT); DELETE FROM plain; INSERT INTO plain VALUES (1, 1), (2, 2)")
     shop.run(a=COPY, b=COPY)
 
     numbers = f"SELECT n, n % 7 FROM generate_series(0, {rows - 1}) n"
@@ -461,7 +461,7 @@ def test_requested_backfill_removes_the_rows_from_after_a_restored_savepoint(sho
     shop.command("cancel", shop.job)
 
     (inbox / "2").unlink()
-    shop.tables += f"SET 'execution.checkpointing.dir' = '{shop.directory}/without-history';"
+    shop.tables += f"SET 'execution.checkpointing.dir' = '{shop.directory}/without-history'; SET 'execution.state-recovery.stale-sinks' = 'WARN';"
     assert "--reread" in shop.resume("run", "-d", "-e", shop.script(a="SELECT * FROM files"), "--from-savepoint", savepoint).stderr
     shop.upgrade("--reread", a="SELECT * FROM files")
     assert shop.holds("a", "VALUES (1, 1)")

@@ -109,9 +109,10 @@ impl CheckpointStorage {
             record.savepoints.clear();
         }
         record.updated_ms = now_ms;
-        if record.ended_at.is_some() {
-            record.archived_files = self.count_archived_files(&record.lineage)?;
-        }
+        record.archived_files = match record.ended_at {
+            Some(_) => record.archived_files.max(self.count_archived_files(&record.lineage)?),
+            None => 0,
+        };
 
         let text = serde_json::json!(record).to_string();
         let checkpoint = record.savepoints.last().copied().unwrap_or(0);
