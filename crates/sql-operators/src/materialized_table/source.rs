@@ -91,6 +91,8 @@ enum Message {
     /// A version boundary: the rows sent so far reflect these versions of the table and its inputs, if they
     /// are known.
     Boundary(Option<InputVersions>),
+    /// The table cannot be read, and may never return.
+    Unavailable,
     End(OperatorResult<()>),
 }
 
@@ -149,6 +151,7 @@ impl BatchSender {
                             reader.to_operator_error(&error)
                         ));
                     }
+                    self.send(Message::Unavailable);
                     std::thread::sleep(RETRY_DELAY);
                     continue;
                 }
@@ -254,6 +257,8 @@ enum Position {
     Start,
     /// The reader has emitted a part of a version.
     Within,
+    /// The table has become unavailable within a version.
+    Interrupted,
     Boundary(Option<InputVersions>),
 }
 
@@ -306,6 +311,12 @@ impl SourceReader<RecordBatch> for TableReader {
                     _ => Ok(Poll::WaitUntil(now_ms)),
                 }
             }
+            Ok(Message::Unavailable) => {
+                if self.position == Position::Within {
+                    self.position = Position::Interrupted;
+                }
+                Ok(Poll::WaitUntil(now_ms))
+            }
             Ok(Message::End(result)) => {
                 self.active_read = None;
                 result.map(|()| Poll::SplitEnd(split))
@@ -334,13 +345,21 @@ impl SourceReader<RecordBatch> for TableReader {
         if let ReadMode::Changes { followed: (tables, source), .. } = &self.source.reads {
             let versions = match &self.position {
                 Position::Boundary(versions) => versions.clone(),
-                Position::Start | Position::Within => None,
+                Position::Start | Position::Within | Position::Interrupted => None,
             };
             tables.record(*source, checkpoint, versions);
         }
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
+        // The restored job is at a boundary, where it can wait for the table and still take checkpoints.
+        if self.position == Position::Interrupted {
+            return Err(OperatorError::recoverable(format!(
+                "cannot checkpoint: table `{}` became unavailable after a part of its changes was read. The \
+                 job must restart from its last checkpoint, and then waits for the table",
+                self.source.reader.name()
+            )));
+        }
         Ok(self.active_read.iter().map(|reading| reading.split.clone()).collect())
     }
 }
