@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::{ArrayRef, RecordBatch};
+use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
@@ -28,10 +28,10 @@ use streamkeeper_types::schema::Field;
 use super::calc::changelog_schema;
 use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds};
 use super::join::keyed_rows::{KeyedRows, LoadedRows};
-use super::join::row_store::CapturedChunk;
-use super::join::{key_types, placeholder_key_table};
-use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, state_names};
-use super::keys::{GroupTable, key_columns};
+use super::join::placeholder_key_table;
+use super::keyed::containers::{Container, Containers, delegate_storage};
+use super::keyed::{KeyedLogic, KeyedOperator, LastAccess, state_names};
+use super::keys::GroupTable;
 use crate::expr::shown;
 use crate::parser::OnConflict;
 use crate::spec::{Multiplicity, RowIdentity};
@@ -121,57 +121,19 @@ impl ConflictState {
             _ => {}
         }
     }
-
-    fn intern_keys(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
-        let mut keys = Vec::new();
-        self.table.intern(&key_columns(rows, &self.stored.keys)?, rows.num_rows(), &mut keys)?;
-        self.stored.reserve_keys(self.table.capacity());
-        Ok(keys)
-    }
 }
 
 impl KeyedLogic for ConflictState {
-    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![self.stored.descriptor()])
-    }
+    delegate_storage!(table, stored, [bytes, rows, captured]);
 
     fn clear(&mut self) -> OperatorResult<()> {
-        self.table = GroupTable::new(&key_types(&self.stored.columns, &self.stored.keys))?;
         self.unchecked_keys.clear();
-        self.stored.clear()
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
-    }
-
-    fn key_columns(&self, _input: usize) -> &[usize] {
-        &self.stored.keys
-    }
-
-    fn rows_kept(&self) -> usize {
-        self.stored.rows.len()
-    }
-
-    fn bytes(&self, new_keys: usize) -> usize {
-        self.table.bytes(new_keys) + self.stored.memory_bytes()
-    }
-
-    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        self.stored.export_rows(ids, owners)
-    }
-
-    fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
-        Some(self.stored.capture_rows(None))
+        self.stored.reset(&mut self.table)
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
         let LoadedRows { rows, slots, stored_numbers: numbers } = self.stored.load(rows)?;
-        let keys = self.intern_keys(&rows)?;
+        let keys = self.stored.intern_keys(&mut self.table, 0, &rows)?;
         let contents = self.stored.content_hashes(&rows)?;
         self.stored.reserve_slots();
         for (((slot, key), content), number) in slots.into_iter().zip(&keys).zip(contents).zip(numbers) {
@@ -187,14 +149,9 @@ impl KeyedLogic for ConflictState {
 
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
-            self.stored.clear_key(*id);
             self.unchecked_keys.remove(id);
         }
-        self.table.remove_all(ids);
-    }
-
-    fn compact(&mut self) -> OperatorResult<()> {
-        self.stored.rows.compact()
+        self.stored.remove_keys(&mut self.table, ids);
     }
 
     /// A key with an unchecked conflict is pending until the next watermark, which reports the conflict.
@@ -255,7 +212,7 @@ impl KeyedLogic for ConflictState {
             (batch.clone(), inserts.as_slice())
         };
 
-        let mut keys = self.intern_keys(&rows)?;
+        let mut keys = self.stored.intern_keys(&mut self.table, 0, &rows)?;
         access.touch(0, &keys);
         let identities = self.stored.content_hashes(&rows)?;
         let slots = self.stored.add_additions(&rows, kinds)?;

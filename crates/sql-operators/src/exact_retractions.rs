@@ -8,12 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::{ArrayRef, RecordBatch};
+use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_types::row_kind::{UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
@@ -21,10 +20,10 @@ use streamkeeper_types::schema::Field;
 use super::calc::changelog_schema;
 use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds};
 use super::join::keyed_rows::KeyedRows;
-use super::join::row_store::CapturedChunk;
-use super::join::{key_types, placeholder_key_table};
-use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
-use super::keys::{GroupTable, key_columns};
+use super::join::placeholder_key_table;
+use super::keyed::containers::{Container, Containers, delegate_storage};
+use super::keyed::{KeyedLogic, KeyedOperator, LastAccess};
+use super::keys::GroupTable;
 use crate::spec::{Multiplicity, RowIdentity};
 
 const ROWS_STATE: &str = "retractable-rows";
@@ -67,69 +66,11 @@ impl ExactRetractions {
     }
 }
 
-impl RetractableRows {
-    fn intern_keys(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
-        let mut keys = Vec::new();
-        self.table.intern(&key_columns(rows, &self.stored.keys)?, rows.num_rows(), &mut keys)?;
-        self.stored.reserve_keys(self.table.capacity());
-        Ok(keys)
-    }
-}
-
 impl KeyedLogic for RetractableRows {
-    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![self.stored.descriptor()])
-    }
-
-    fn clear(&mut self) -> OperatorResult<()> {
-        self.table = GroupTable::new(&key_types(&self.stored.columns, &self.stored.keys))?;
-        self.stored.clear()
-    }
+    delegate_storage!(table, stored);
 
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         self.may_have_skipped_rows = bad_rows.is_tolerant();
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
-    }
-
-    fn key_columns(&self, _input: usize) -> &[usize] {
-        &self.stored.keys
-    }
-
-    fn rows_kept(&self) -> usize {
-        self.stored.rows.len()
-    }
-
-    fn bytes(&self, new_keys: usize) -> usize {
-        self.table.bytes(new_keys) + self.stored.memory_bytes()
-    }
-
-    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        self.stored.export_rows(ids, owners)
-    }
-
-    fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
-        Some(self.stored.capture_rows(None))
-    }
-
-    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let keys = self.intern_keys(&rows)?;
-        self.stored.restore(rows, |row| keys[row]).map(drop)
-    }
-
-    fn forget(&mut self, ids: &[u32]) {
-        ids.iter().for_each(|id| self.stored.clear_key(*id));
-        self.table.remove_all(ids);
-    }
-
-    fn compact(&mut self) -> OperatorResult<()> {
-        self.stored.rows.compact()
     }
 
     fn is_passive(&self) -> bool {
@@ -163,10 +104,6 @@ impl KeyedLogic for RetractableRows {
         std::mem::take(&mut self.stored.unmatched_retractions)
     }
 
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.stored.renumber(keys)
-    }
-
     fn on_batch(
         &mut self,
         _input: usize,
@@ -175,7 +112,7 @@ impl KeyedLogic for RetractableRows {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (rows, kinds) = split_kinds(&batch, "the matching of retractions")?;
-        let mut keys = self.intern_keys(&rows)?;
+        let mut keys = self.stored.intern_keys(&mut self.table, 0, &rows)?;
         last_access.touch(0, &keys);
         let identities = self.stored.content_hashes(&rows)?;
         let slots = self.stored.add_additions(&rows, kinds)?;

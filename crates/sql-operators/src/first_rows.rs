@@ -21,6 +21,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::join::row_store::RowStore;
 use super::join::{fingerprint, key_types, millis, placeholder_key_table};
+use super::keyed::containers::{key_table, list_by_key};
 use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
 
@@ -178,6 +179,8 @@ impl FirstRowsState {
 }
 
 impl KeyedLogic for FirstRowsState {
+    key_table!(table);
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let fingerprint = fingerprint(&self.columns, &self.key_indices);
         let descriptor = |name, keys, schema| KeyedStateDescriptor {
@@ -201,14 +204,6 @@ impl KeyedLogic for FirstRowsState {
         Ok(())
     }
 
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
-    }
-
     fn key_columns(&self, _input: usize) -> &[usize] {
         &self.key_indices
     }
@@ -222,27 +217,19 @@ impl KeyedLogic for FirstRowsState {
     }
 
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let mut keys = Vec::new();
-        let mut times = Vec::new();
-        let mut slots = Vec::new();
-        for (owner, id) in (0u32..).zip(ids) {
-            match self.statuses[*id as usize] {
-                FirstRowStatus::Emitted(time) if state == 0 => {
-                    keys.push(*id);
-                    times.push(time);
-                    owners.push(owner);
-                }
-                FirstRowStatus::Pending { slot, .. } if state == 1 => {
-                    slots.push(slot);
-                    owners.push(owner);
-                }
-                _ => {}
-            }
+        if state == 1 {
+            let slots = list_by_key(ids, owners, |id| match self.statuses[id as usize] {
+                FirstRowStatus::Pending { slot, .. } => Some(slot),
+                _ => None,
+            });
+            return self.rows.export(&slots, None);
         }
 
-        if state == 1 {
-            return self.rows.gather(&slots);
-        }
+        let emitted = list_by_key(ids, owners, |id| match self.statuses[id as usize] {
+            FirstRowStatus::Emitted(time) => Some((id, time)),
+            _ => None,
+        });
+        let (keys, times): (Vec<u32>, Vec<Timestamp>) = emitted.into_iter().unzip();
         let mut columns = self.table.key_columns(&keys)?;
         columns.push(Arc::new(Int64Array::from(times)));
         Ok(columns)

@@ -15,6 +15,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 use super::early_retractions::EarlyRetractions;
 use super::join::keyed_rows::KeyedRows;
 use super::join::row_store::CapturedChunk;
+use crate::keyed::containers::Container;
 
 /// The current rows of a changelog.
 pub struct MaterializedChangelog {

@@ -19,19 +19,18 @@ use arrow::datatypes::{Int8Type, SchemaRef};
 use foldhash::HashMap;
 use streamkeeper_connector_api::table::UNCHANGED_COLUMN;
 use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
-use streamkeeper_types::schema::{Field, to_arrow_schema};
+use streamkeeper_types::schema::Field;
 
 use super::aggregate::mark_differences;
 use super::calc::{changelog_schema, missing_row_kind};
 use super::change_buffer::{ChangeBuffer, RowLocation};
-use super::join::row_store::{CapturedChunk, NO_ROW, RowStore};
-use super::join::{fingerprint, key_types, placeholder_key_table};
-use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, state_names};
-use super::keys::{GroupTable, key_columns};
+use super::join::placeholder_key_table;
+use super::join::row_store::NO_ROW;
+use super::keyed::containers::{Container, Containers, UniqueRows, delegate_storage};
+use super::keyed::{KeyedLogic, KeyedOperator, LastAccess, state_names};
+use super::keys::GroupTable;
 use crate::expr::shown;
 use crate::zone::Zone;
 
@@ -44,12 +43,9 @@ pub type Normalize = KeyedOperator<NormalizeState>;
 pub struct NormalizeState {
     /// The schema of the output changelog.
     schema: SchemaRef,
-    columns: Vec<Field>,
-    key_indices: Vec<usize>,
     table: GroupTable,
-    rows: RowStore,
-    /// By key: the slot of its last row, or `NO_ROW`.
-    last_slots: Vec<u32>,
+    /// The last row of each key.
+    stored: UniqueRows,
     /// Whether the input has UPDATE_BEFORE rows.
     has_update_before: bool,
     /// Whether an update that changes no value is dropped.
@@ -65,15 +61,11 @@ impl Normalize {
     /// Creates the operator for input with these columns followed by a row kind, whose primary key is the
     /// columns `keys`. A key expires after `ttl` without a row; a zero `ttl` disables expiry.
     pub fn new(columns: Vec<Field>, keys: Vec<usize>, ttl: Duration) -> Self {
-        let rows = RowStore::new(&to_arrow_schema(&columns));
         let schema = changelog_schema(&columns, true);
         Self::from_logic(NormalizeState {
             schema,
-            columns,
-            key_indices: keys,
             table: placeholder_key_table(),
-            rows,
-            last_slots: Vec::new(),
+            stored: UniqueRows::new(ROWS_STATE, columns, keys),
             has_update_before: false,
             skips_unchanged: false,
             skips_placeholders: false,
@@ -109,15 +101,6 @@ impl Normalize {
     }
 }
 
-impl NormalizeState {
-    fn intern_keys(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
-        let mut keys = Vec::new();
-        self.table.intern(&key_columns(rows, &self.key_indices)?, rows.num_rows(), &mut keys)?;
-        self.last_slots.resize(self.table.capacity().max(self.last_slots.len()), NO_ROW);
-        Ok(keys)
-    }
-}
-
 /// The location of a value: the current batch (0) or the stored rows (1), and the row index.
 type ValueLocation = (usize, usize);
 
@@ -138,7 +121,7 @@ impl NormalizeState {
         for (row, key) in (0u32..).zip(keys) {
             let at = row as usize;
             if unchanged.is_valid(at) {
-                let before = match (newest.get(key), self.last_slots[*key as usize]) {
+                let before = match (newest.get(key), self.stored.slots[*key as usize]) {
                     (Some(Some(before)), _) => (0, *before),
                     (None, slot) if slot != NO_ROW => {
                         slots.push(slot);
@@ -166,7 +149,7 @@ impl NormalizeState {
             newest.insert(*key, is_new(&row).then_some(at));
         }
 
-        let stored = self.rows.gather(&slots)?;
+        let stored = self.stored.rows.gather(&slots)?;
         let column = |(at, locations): (usize, Option<Vec<ValueLocation>>)| -> OperatorResult<ArrayRef> {
             let Some(locations) = locations else { return Ok(rows.column(at).clone()) };
             Ok(interleave(&[rows.column(at).as_ref(), stored[at].as_ref()], &locations)?)
@@ -177,8 +160,8 @@ impl NormalizeState {
 
     /// The error for an update that omits values, when the previous row is not in state.
     fn missing_row_error(&self, rows: &RecordBatch, row: usize) -> OperatorError {
-        let key = self.key_indices.iter().map(|column| {
-            let Field { name, data_type } = &self.columns[*column];
+        let key = self.stored.keys.iter().map(|column| {
+            let Field { name, data_type } = &self.stored.columns[*column];
             let value = shown(rows.column(*column), data_type, row, Zone::UTC);
             format!("{name} = {}", value.as_deref().unwrap_or("NULL"))
         });
@@ -212,74 +195,10 @@ fn without_unchanged(changes: &RecordBatch) -> OperatorResult<RecordBatch> {
 }
 
 impl KeyedLogic for NormalizeState {
-    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![KeyedStateDescriptor {
-            name: ROWS_STATE,
-            fingerprint: fingerprint(&self.columns, &self.key_indices),
-            keys: self.key_indices.clone(),
-            schema: to_arrow_schema(&self.columns),
-            layout: None,
-        }])
-    }
-
-    fn clear(&mut self) -> OperatorResult<()> {
-        self.table = GroupTable::new(&key_types(&self.columns, &self.key_indices))?;
-        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
-        self.last_slots = Vec::new();
-        Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
-    }
-
-    fn key_columns(&self, _input: usize) -> &[usize] {
-        &self.key_indices
-    }
-
-    fn bytes(&self, more: usize) -> usize {
-        let keys = self.table.capacity_with(more);
-        self.table.bytes(more) + vector_bytes(&self.last_slots, keys) + self.rows.memory_bytes()
-    }
-
-    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        owners.extend(0..ids.len() as u32);
-        self.rows.gather(&ids.iter().map(|id| self.last_slots[*id as usize]).collect::<Vec<_>>())
-    }
-
-    fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
-        Some(self.rows.capture(None))
-    }
-
-    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let keys = self.intern_keys(&rows)?;
-        let slots = self.rows.add(rows)?;
-        keys.into_iter().zip(slots).for_each(|(key, slot)| self.last_slots[key as usize] = slot);
-        Ok(())
-    }
-
-    fn forget(&mut self, ids: &[u32]) {
-        for id in ids {
-            self.rows.remove(std::mem::replace(&mut self.last_slots[*id as usize], NO_ROW));
-        }
-        self.table.remove_all(ids);
-    }
-
-    fn compact(&mut self) -> OperatorResult<()> {
-        self.rows.compact()
-    }
+    delegate_storage!(table, stored);
 
     fn is_passive(&self) -> bool {
         true
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        keys.apply(&mut self.last_slots);
-        self.rows.retain_slots(self.last_slots.iter_mut()).map(drop)
     }
 
     fn on_batch(
@@ -289,11 +208,11 @@ impl KeyedLogic for NormalizeState {
         access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let width = self.columns.len();
+        let width = self.stored.columns.len();
         let kinds = batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
         let kinds = kinds.ok_or_else(|| missing_row_kind("changelog normalization"))?.clone();
         let mut rows = batch.project(&(0..width).collect::<Vec<_>>())?;
-        let keys = self.intern_keys(&rows)?;
+        let keys = self.stored.intern_keys(&mut self.table, 0, &rows)?;
         access.touch(0, &keys);
 
         let is_new = |row: &u32| matches!(kinds.value(*row as usize), INSERT | UPDATE_AFTER);
@@ -304,7 +223,7 @@ impl KeyedLogic for NormalizeState {
         }
 
         let additions = UInt32Array::from_iter_values((0..keys.len() as u32).filter(is_new));
-        let mut new_slots = self.rows.add(take_record_batch(&rows, &additions)?)?.into_iter();
+        let mut new_slots = self.stored.rows.add(take_record_batch(&rows, &additions)?)?.into_iter();
 
         let mut changes = ChangeBuffer::default();
         let mut freed_slots = Vec::new();
@@ -320,7 +239,7 @@ impl KeyedLogic for NormalizeState {
                 continue;
             }
 
-            let last = &mut self.last_slots[*key as usize];
+            let last = &mut self.stored.slots[*key as usize];
             let next = if is_new(&row) { new_slots.next().unwrap_or(NO_ROW) } else { NO_ROW };
             if self.skips_placeholders
                 && kinds.value(at) == INSERT
@@ -347,15 +266,15 @@ impl KeyedLogic for NormalizeState {
             }
         }
 
-        let changes = changes.into_batch(Arc::clone(&self.schema), &rows, &self.rows)?;
+        let changes = changes.into_batch(Arc::clone(&self.schema), &rows, &self.stored.rows)?;
         let changes = if self.skips_unchanged { without_unchanged(&changes)? } else { changes };
         if changes.num_rows() > 0 {
             out.emit(changes)?;
         }
 
-        self.rows.remove_all(&freed_slots);
+        self.stored.rows.remove_all(&freed_slots);
         let mut deleted_keys = keys;
-        deleted_keys.retain(|key| self.last_slots[*key as usize] == NO_ROW);
+        deleted_keys.retain(|key| self.stored.slots[*key as usize] == NO_ROW);
         deleted_keys.sort_unstable();
         deleted_keys.dedup();
         deleted_keys.into_iter().for_each(|key| self.table.remove(key));

@@ -28,6 +28,7 @@ use self::stored::StoredRows;
 use super::calc::{changelog_schema, missing_row_kind};
 use super::change_buffer::is_retraction;
 use super::join::{key_types, placeholder_key_table};
+use super::keyed::containers::key_table;
 use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
 use super::write_times::WriteTimes;
@@ -170,6 +171,8 @@ impl RankState {
 }
 
 impl KeyedLogic for RankState {
+    key_table!(keys);
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![self.stored.descriptor(&self.spec)])
     }
@@ -179,14 +182,6 @@ impl KeyedLogic for RankState {
         self.partitions = self.empty_partitions();
         self.stored.clear(&self.spec);
         Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.keys
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.keys
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {

@@ -23,11 +23,12 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER};
-use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::account::{Footprint, SqlOperator};
 use super::calc::changelog_schema;
-use super::join::{fingerprint, key_types, placeholder_key_table};
+use super::join::{key_types, placeholder_key_table};
+use super::keyed::containers::key_table;
 use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::GroupTable;
 use crate::expr::clock_bound::{ClockBound, ordinals};
@@ -229,28 +230,16 @@ impl UnpassedRows {
 }
 
 impl KeyedLogic for UnpassedRows {
+    key_table!(table);
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![KeyedStateDescriptor {
-            name: ROWS_STATE,
-            fingerprint: fingerprint(&self.columns, &self.key),
-            keys: self.key.clone(),
-            schema: to_arrow_schema(&self.columns),
-            layout: None,
-        }])
+        Ok(vec![KeyedStateDescriptor::for_rows(ROWS_STATE, &self.columns, &self.key)])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.table = GroupTable::new(&key_types(&self.columns, &self.key))?;
         (self.entries, self.due_order) = Default::default();
         Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {

@@ -33,6 +33,7 @@ use super::bad_rows::row_ids;
 use super::calc::changelog_schema;
 use super::group_rows::{GroupChange, GroupRows, GroupSlots};
 use super::join::{key_types, placeholder_key_table};
+use super::keyed::containers::key_table;
 use super::keyed::{
     DeferredColumns, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, WideSource,
 };
@@ -418,15 +419,11 @@ impl GroupAggregateState {
 }
 
 impl KeyedLogic for GroupAggregateState {
+    key_table!(table);
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        let layout = self.layout()?;
-        Ok(vec![KeyedStateDescriptor {
-            name: STATE,
-            fingerprint: layout.fingerprint.clone(),
-            keys: (0..self.spec.keys.len()).collect(),
-            schema: layout.schema.clone(),
-            layout: Some(layout),
-        }])
+        let keys = (0..self.spec.keys.len()).collect();
+        Ok(vec![KeyedStateDescriptor::for_accumulators(STATE, self.layout()?, keys)])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
@@ -439,16 +436,8 @@ impl KeyedLogic for GroupAggregateState {
         Ok(())
     }
 
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         self.errors = bad_rows.is_tolerant().then_some(bad_rows);
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {

@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, Int32Array, RecordBatch, UInt32Array};
+use arrow::array::{ArrayRef, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::bad_rows::BadRows;
@@ -21,13 +21,13 @@ use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::output::{
-    JoinOutputBuilder, OUTPUT_ROWS, RowSource, key_types, pair_ranges, placeholder_key_table, rows_with_null,
-    take_rows,
+    JoinOutputBuilder, OUTPUT_ROWS, RowSource, pair_ranges, placeholder_key_table, rows_with_null, take_rows,
 };
 use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::{fingerprint, millis};
 use crate::batch_size;
+use crate::keyed::containers::{Container, Containers, delegate_storage};
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{IntervalJoinSpec, JoinKind};
@@ -125,17 +125,6 @@ impl IntervalJoin {
 }
 
 impl IntervalJoinState {
-    /// Interns the keys of a batch without NULL keys, and returns each row's key id.
-    fn intern_keys(&mut self, input: usize, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
-        let columns = key_columns(batch, &self.sides[input].key_columns)?;
-        let mut keys = Vec::new();
-        self.keys.intern(&columns, batch.num_rows(), &mut keys)?;
-        for side in &mut self.sides {
-            side.by_key.resize_with(self.keys.capacity(), VecDeque::new);
-        }
-        Ok(keys)
-    }
-
     /// Removes the rows with a NULL key, which match nothing. An outer side emits them padded with NULLs.
     fn without_null_keys(
         &self,
@@ -285,27 +274,6 @@ impl IntervalJoinState {
 }
 
 impl Side {
-    fn descriptor(&self) -> KeyedStateDescriptor {
-        KeyedStateDescriptor {
-            name: self.name,
-            fingerprint: self.fingerprint.clone(),
-            keys: self.key_columns.clone(),
-            schema: RowStore::stored_schema(&to_arrow_schema(&self.columns)),
-            layout: None,
-        }
-    }
-
-    fn clear(&mut self) {
-        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
-        (self.by_key, self.state, self.by_time) = (Vec::new(), Vec::new(), BinaryHeap::new());
-    }
-
-    fn memory_bytes(&self) -> usize {
-        self.rows.memory_bytes()
-            + self.rows.len() * INDEX_ENTRY_BYTES
-            + vector_bytes(&self.by_key, self.by_key.len())
-    }
-
     fn rows_of_key(&self, key: u32) -> impl Iterator<Item = &(i64, u32)> {
         self.by_key.get(key as usize).into_iter().flatten()
     }
@@ -315,36 +283,6 @@ impl Side {
         self.rows_of_key(key)
             .next()
             .map_or(Timestamp::MAX, |(time, _)| time.saturating_add(self.match_reach_ms))
-    }
-
-    /// Removes all rows of a key.
-    fn remove_key(&mut self, key: u32) {
-        for (_, slot) in self.by_key.get_mut(key as usize).map(std::mem::take).into_iter().flatten() {
-            self.state[slot as usize].key = NO_GROUP;
-            self.rows.remove(slot);
-        }
-
-        if self.by_time.len() > 2 * self.rows.len() + OUTPUT_ROWS {
-            let is_live = |Reverse((time, slot)): &Reverse<(i64, u32)>| {
-                let row = &self.state[*slot as usize];
-                row.key != NO_GROUP && row.time == *time
-            };
-            self.by_time.retain(is_live);
-        }
-    }
-
-    /// Moves the rows of the remaining keys to their new ids, and drops the others.
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        keys.apply(&mut self.by_key);
-        let slots = self.rows.retain_slots(self.by_key.iter_mut().flatten().map(|(_, slot)| slot))?;
-        slots.apply(&mut self.state);
-        for row in &mut self.state {
-            row.key = keys.get(row.key).unwrap_or(NO_GROUP);
-        }
-        let by_time = std::mem::take(&mut self.by_time).into_vec().into_iter();
-        self.by_time =
-            by_time.filter_map(|Reverse((time, slot))| Some(Reverse((time, slots.get(slot)?)))).collect();
-        Ok(())
     }
 
     /// Stores all rows of `batch`, and indexes them by key and by time.
@@ -371,76 +309,96 @@ impl Side {
     }
 }
 
-impl KeyedLogic for IntervalJoinState {
-    fn set_bad_rows(&mut self, bad_rows: BadRows) {
-        self.output_builder.bad_rows = bad_rows;
+impl Container for Side {
+    fn descriptor(&self) -> KeyedStateDescriptor {
+        KeyedStateDescriptor {
+            name: self.name,
+            fingerprint: self.fingerprint.clone(),
+            keys: self.key_columns.clone(),
+            schema: RowStore::stored_schema(&to_arrow_schema(&self.columns)),
+            layout: None,
+        }
     }
 
-    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(self.sides.iter().map(Side::descriptor).collect())
+    fn columns_and_keys(&self) -> (&[Field], &[usize]) {
+        (&self.columns, &self.key_columns)
+    }
+
+    fn store(&self) -> &RowStore {
+        &self.rows
+    }
+
+    fn store_mut(&mut self) -> &mut RowStore {
+        &mut self.rows
+    }
+
+    fn bytes(&self, _key_capacity: usize) -> usize {
+        self.rows.memory_bytes()
+            + self.rows.len() * INDEX_ENTRY_BYTES
+            + vector_bytes(&self.by_key, self.by_key.len())
+    }
+
+    fn reserve_keys(&mut self, capacity: usize) {
+        self.by_key.resize_with(capacity, VecDeque::new);
+    }
+
+    fn export(&self, keys: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        self.rows.export_numbered(keys, owners, |key| {
+            self.rows_of_key(key).map(|(_, slot)| (*slot, i32::from(self.state[*slot as usize].matched)))
+        })
+    }
+
+    fn capture(&self) -> Vec<CapturedChunk> {
+        self.rows.capture(Some(&|slot| i32::from(self.state[slot as usize].matched)))
+    }
+
+    fn import(&mut self, keys: &[u32], rows: RecordBatch) -> OperatorResult<()> {
+        let (rows, matched) = split_extra(&rows)?;
+        let matched: Vec<bool> = matched.into_iter().map(|matched| matched > 0).collect();
+        let times = millis(rows.column(self.time_column), EVENT_TIME_LABEL)?;
+        self.insert_rows(rows, keys, &times, &matched)
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
-        self.keys = GroupTable::new(&key_types(&self.sides[0].columns, &self.sides[0].key_columns))?;
-        self.sides.iter_mut().for_each(Side::clear);
+        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
+        (self.by_key, self.state, self.by_time) = (Vec::new(), Vec::new(), BinaryHeap::new());
         Ok(())
     }
 
-    fn table(&self) -> &GroupTable {
-        &self.keys
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.keys
-    }
-
-    fn key_columns(&self, input: usize) -> &[usize] {
-        &self.sides[input].key_columns
-    }
-
-    fn rows_kept(&self) -> usize {
-        self.sides.iter().map(|side| side.rows.len()).sum()
-    }
-
-    fn bytes(&self, extra_keys: usize) -> usize {
-        self.keys.bytes(extra_keys) + self.sides.iter().map(Side::memory_bytes).sum::<usize>()
-    }
-
-    fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let side = &self.sides[state];
-        let mut slots = Vec::new();
-        for (owner, id) in (0..).zip(ids) {
-            slots.extend(side.rows_of_key(*id).map(|(_, slot)| *slot));
-            owners.resize(slots.len(), owner);
+    fn clear_key(&mut self, key: u32) {
+        for (_, slot) in self.by_key.get_mut(key as usize).map(std::mem::take).into_iter().flatten() {
+            self.state[slot as usize].key = NO_GROUP;
+            self.rows.remove(slot);
         }
-        let mut columns = side.rows.gather(&slots)?;
-        let matched = slots.iter().map(|slot| i32::from(side.state[*slot as usize].matched));
-        columns.push(Arc::new(Int32Array::from_iter_values(matched)));
-        Ok(columns)
-    }
 
-    fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
-        let side = &self.sides[state];
-        Some(side.rows.capture(Some(&|slot| i32::from(side.state[slot as usize].matched))))
-    }
-
-    fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let (rows, matched) = split_extra(&rows)?;
-        let matched: Vec<bool> = matched.into_iter().map(|matched| matched > 0).collect();
-        let times = millis(rows.column(self.sides[state].time_column), EVENT_TIME_LABEL)?;
-        let keys = self.intern_keys(state, &rows)?;
-        self.sides[state].insert_rows(rows, &keys, &times, &matched)
-    }
-
-    fn forget(&mut self, ids: &[u32]) {
-        for id in ids {
-            self.sides.iter_mut().for_each(|side| side.remove_key(*id));
+        if self.by_time.len() > 2 * self.rows.len() + OUTPUT_ROWS {
+            let is_live = |Reverse((time, slot)): &Reverse<(i64, u32)>| {
+                let row = &self.state[*slot as usize];
+                row.key != NO_GROUP && row.time == *time
+            };
+            self.by_time.retain(is_live);
         }
-        self.keys.remove_all(ids);
     }
 
-    fn compact(&mut self) -> OperatorResult<()> {
-        self.sides.iter_mut().try_for_each(|side| side.rows.compact())
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.by_key);
+        let slots = self.rows.retain_slots(self.by_key.iter_mut().flatten().map(|(_, slot)| slot))?;
+        slots.apply(&mut self.state);
+        for row in &mut self.state {
+            row.key = keys.get(row.key).unwrap_or(NO_GROUP);
+        }
+        let by_time = std::mem::take(&mut self.by_time).into_vec().into_iter();
+        self.by_time =
+            by_time.filter_map(|Reverse((time, slot))| Some(Reverse((time, slots.get(slot)?)))).collect();
+        Ok(())
+    }
+}
+
+impl KeyedLogic for IntervalJoinState {
+    delegate_storage!(keys, sides);
+
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.output_builder.bad_rows = bad_rows;
     }
 
     /// A late row stays in memory until the next watermark.
@@ -450,10 +408,6 @@ impl KeyedLogic for IntervalJoinState {
 
     fn due(&self, id: u32) -> Timestamp {
         self.sides[0].next_expiry(id).min(self.sides[1].next_expiry(id))
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.sides.iter_mut().try_for_each(|side| side.renumber(keys))
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -483,7 +437,7 @@ impl KeyedLogic for IntervalJoinState {
             millis(batch.column(self.sides[input].time_column), EVENT_TIME_LABEL)?
         };
 
-        let keys = self.intern_keys(input, &batch)?;
+        let keys = self.sides.intern_keys(&mut self.keys, input, &batch)?;
         access.touch(input, &keys);
 
         let mut matched = vec![false; batch.num_rows()];

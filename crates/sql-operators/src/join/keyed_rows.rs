@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, Int32Array, RecordBatch, new_empty_array};
+use arrow::array::{ArrayRef, RecordBatch, new_empty_array};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, from_here, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
@@ -24,6 +24,7 @@ use super::state::fingerprint;
 use crate::change_buffer::is_retraction;
 use crate::expr::equality::{holds_maps, in_order};
 use crate::keyed::KeyedStateDescriptor;
+use crate::keyed::containers::{Container, list_by_key};
 use crate::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
 
 /// Maximum number of rows that are prefetched for each key.
@@ -176,20 +177,6 @@ impl KeyedRows {
         Ok(())
     }
 
-    /// Describes these rows as a checkpointed state.
-    pub(crate) fn descriptor(&self) -> KeyedStateDescriptor {
-        KeyedStateDescriptor {
-            name: self.name,
-            fingerprint: match self.rows.write_times {
-                Some(_) => timed_fingerprint(&self.fingerprint),
-                None => self.fingerprint.clone(),
-            },
-            keys: self.keys.clone(),
-            schema: self.stored_schema(),
-            layout: None,
-        }
-    }
-
     /// The schema of checkpointed rows: the input columns, then the match count or sequence number, and the
     /// write time, if those are stored.
     pub(crate) fn stored_schema(&self) -> SchemaRef {
@@ -240,38 +227,10 @@ impl KeyedRows {
         slots
     }
 
-    /// Captures all rows for a checkpoint. `numbers` is indexed by slot, and overrides the rows' match counts
-    /// or sequence numbers.
-    pub(crate) fn capture_rows(&self, numbers: Option<&[i32]>) -> Vec<CapturedChunk> {
-        let numbers = numbers.unwrap_or(&self.associations);
-        let number = |slot: u32| numbers[slot as usize];
-        self.rows.capture(if self.counts_associations { Some(&number) } else { None })
-    }
-
-    /// Exports the rows of these keys in the stored schema. `owners` receives each row's index in `keys`.
-    pub(crate) fn export_rows(&self, keys: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let mut slots = Vec::new();
-        for (owner, key) in (0u32..).zip(keys) {
-            slots.extend(self.slots_of_key(*key));
-            owners.resize(slots.len(), owner);
-        }
-        self.stored_rows(&slots, || slots.iter().map(|slot| self.associations[*slot as usize]).collect())
-    }
-
     /// Exports the rows in these slots in the stored schema.
-    pub(crate) fn stored_rows(
-        &self,
-        slots: &[u32],
-        numbers: impl FnOnce() -> Vec<i32>,
-    ) -> OperatorResult<Vec<ArrayRef>> {
-        let mut columns = self.rows.gather(slots)?;
-        if self.counts_associations {
-            columns.push(Arc::new(Int32Array::from(numbers())));
-        }
-        if let Some(times) = &self.rows.write_times {
-            columns.push(Arc::new(times.column(slots)));
-        }
-        Ok(columns)
+    pub(crate) fn stored_rows(&self, slots: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let numbers = || slots.iter().map(|slot| self.associations(*slot)).collect();
+        self.rows.export(slots, self.counts_associations.then(numbers))
     }
 
     /// Adds rows from a checkpoint or a spill file to the row store. To link them, call
@@ -301,15 +260,6 @@ impl KeyedRows {
         self.rows.memory_bytes() + key_bytes + link_bytes + index
     }
 
-    /// Removes all rows, and frees their memory.
-    pub(crate) fn clear(&mut self) -> OperatorResult<()> {
-        let write_times = self.rows.write_times.as_ref().map(WriteTimes::empty_with_same_clock);
-        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
-        self.rows.write_times = write_times;
-        (self.heads_and_tails, self.links, self.associations) = Default::default();
-        self.open()
-    }
-
     /// The content hash of each row of `batch`. The result is empty if there is no content index.
     pub(crate) fn content_hashes(&self, batch: &RecordBatch) -> OperatorResult<Vec<u128>> {
         if self.index.is_none() {
@@ -318,14 +268,6 @@ impl KeyedRows {
         let columns = self.identity_columns.iter().map(|column| in_order(batch.column(*column)));
         let columns = columns.collect::<Result<Vec<_>, _>>()?;
         Ok(self.hasher.hash_rows(&columns, batch.num_rows())?)
-    }
-
-    /// Makes room for keys below `capacity`.
-    pub(crate) fn reserve_keys(&mut self, capacity: usize) {
-        self.heads_and_tails.resize(capacity.max(self.heads_and_tails.len()), (NO_ROW, NO_ROW));
-        if let Some(index) = &mut self.index {
-            index.reserve_keys(self.heads_and_tails.len());
-        }
     }
 
     /// Prefetches the list tails of these keys.
@@ -596,8 +538,74 @@ impl KeyedRows {
         }
     }
 
-    /// Removes all rows of a key.
-    pub(crate) fn clear_key(&mut self, key: u32) {
+    /// The match count or sequence number of the row in `slot`.
+    pub(crate) fn associations(&self, slot: u32) -> i32 {
+        self.associations[slot as usize]
+    }
+
+    /// Adds `change` to the match count of the row in `slot`.
+    pub(crate) fn add_association(&mut self, slot: u32, change: i32) {
+        self.associations[slot as usize] += change;
+    }
+}
+
+impl Container for KeyedRows {
+    fn descriptor(&self) -> KeyedStateDescriptor {
+        KeyedStateDescriptor {
+            name: self.name,
+            fingerprint: match self.rows.write_times {
+                Some(_) => timed_fingerprint(&self.fingerprint),
+                None => self.fingerprint.clone(),
+            },
+            keys: self.keys.clone(),
+            schema: self.stored_schema(),
+            layout: None,
+        }
+    }
+
+    fn columns_and_keys(&self) -> (&[Field], &[usize]) {
+        (&self.columns, &self.keys)
+    }
+
+    fn store(&self) -> &RowStore {
+        &self.rows
+    }
+
+    fn store_mut(&mut self) -> &mut RowStore {
+        &mut self.rows
+    }
+
+    fn bytes(&self, _key_capacity: usize) -> usize {
+        self.memory_bytes()
+    }
+
+    fn reserve_keys(&mut self, capacity: usize) {
+        self.heads_and_tails.resize(capacity.max(self.heads_and_tails.len()), (NO_ROW, NO_ROW));
+        if let Some(index) = &mut self.index {
+            index.reserve_keys(self.heads_and_tails.len());
+        }
+    }
+
+    fn export(&self, keys: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        self.stored_rows(&list_by_key(keys, owners, |key| self.slots_of_key(key)))
+    }
+
+    fn capture(&self) -> Vec<CapturedChunk> {
+        let number = |slot: u32| self.associations(slot);
+        self.rows.capture(if self.counts_associations { Some(&number) } else { None })
+    }
+
+    fn import(&mut self, keys: &[u32], rows: RecordBatch) -> OperatorResult<()> {
+        self.restore(rows, |row| keys[row]).map(drop)
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.rows.clear(&to_arrow_schema(&self.columns));
+        (self.heads_and_tails, self.links, self.associations) = Default::default();
+        self.open()
+    }
+
+    fn clear_key(&mut self, key: u32) {
         let slots: Vec<u32> = self.slots_of_key(key).collect();
         for slot in slots {
             // Pop one equal row per listed row. That removes exactly the listed rows: equal rows share a key,
@@ -611,8 +619,7 @@ impl KeyedRows {
         self.reset_key(key);
     }
 
-    /// Moves the rows of the remaining keys to their new ids, and drops the others.
-    pub(crate) fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         let mut is_retained = vec![false; self.rows.capacity()];
         for key in (0..self.heads_and_tails.len() as u32).filter(|key| keys.get(*key).is_some()) {
             self.slots_of_key(key).for_each(|slot| is_retained[slot as usize] = true);
@@ -632,16 +639,6 @@ impl KeyedRows {
             index.renumber(keys, &slots);
         }
         Ok(())
-    }
-
-    /// The match count or sequence number of the row in `slot`.
-    pub(crate) fn associations(&self, slot: u32) -> i32 {
-        self.associations[slot as usize]
-    }
-
-    /// Adds `change` to the match count of the row in `slot`.
-    pub(crate) fn add_association(&mut self, slot: u32, change: i32) {
-        self.associations[slot as usize] += change;
     }
 }
 

@@ -27,6 +27,7 @@ use super::output::{
 use super::row_store::NO_ROW;
 use crate::account::{Footprint, SqlOperator};
 use crate::calc::{Calc, FailedRowMatch, missing_row_kind};
+use crate::keyed::containers::Container;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{JoinKind, LookupJoinSpec};
 

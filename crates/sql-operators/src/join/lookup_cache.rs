@@ -19,6 +19,7 @@ use super::keyed_rows::KeyedRows;
 use super::lookup::apply_calcs;
 use super::output::{rows_with_null, take_rows};
 use crate::calc::Calc;
+use crate::keyed::containers::Container;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::JoinSpec;
 

@@ -136,6 +136,12 @@ impl RowStore {
         Self { has_short_pauses: true, ..self }
     }
 
+    /// Removes all rows and frees their memory, but retains the store's settings.
+    pub(crate) fn clear(&mut self, schema: &Schema) {
+        let write_times = self.write_times.as_ref().map(WriteTimes::empty_with_same_clock);
+        *self = Self { write_times, has_short_pauses: self.has_short_pauses, ..Self::new(schema) };
+    }
+
     /// The approximate memory of the store, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let slots = vector_bytes(&self.positions, self.positions.len()) + self.rows * size_of::<u32>();
@@ -372,21 +378,6 @@ impl RowStore {
             return columns.iter().map(|column| Ok(take(only.column(*column), &rows)?)).collect();
         }
         columns.iter().map(|column| self.interleave_column(*column, &located)).collect()
-    }
-
-    /// Sorts `(owner, sequence number, slot)` entries and gathers their rows, with the sequence numbers as
-    /// the last column.
-    pub(crate) fn gather_with_sequence_numbers(
-        &self,
-        mut entries: Vec<(u32, i32, u32)>,
-        owners: &mut Vec<u32>,
-    ) -> OperatorResult<Vec<ArrayRef>> {
-        entries.sort_unstable();
-        owners.extend(entries.iter().map(|(owner, ..)| *owner));
-        let slots: Vec<u32> = entries.iter().map(|(.., slot)| *slot).collect();
-        let mut columns = self.gather(&slots)?;
-        columns.push(Arc::new(Int32Array::from_iter_values(entries.iter().map(|(_, number, _)| *number))));
-        Ok(columns)
     }
 
     /// The array and the position of one value of a live row; `None` for [`NO_ROW`].

@@ -16,10 +16,9 @@
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
 use std::collections::{BinaryHeap, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::{ArrayRef, AsArray, Int32Array, RecordBatch, UInt32Array};
+use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{interleave_record_batch, take_record_batch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_dataflow::OperatorResult;
@@ -38,6 +37,7 @@ use super::row_store::{CapturedChunk, RowStore, split_extra};
 use super::state::{fingerprint, millis};
 use super::versions::{VersionValidity, Versions};
 use crate::calc::{changelog_schema, missing_row_kind};
+use crate::keyed::containers::key_table;
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{JoinKind, TemporalJoinSpec};
@@ -328,6 +328,8 @@ impl TemporalJoinState {
 }
 
 impl KeyedLogic for TemporalJoinState {
+    key_table!(keys);
+
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         self.output_builder.bad_rows = bad_rows;
     }
@@ -352,14 +354,6 @@ impl KeyedLogic for TemporalJoinState {
         (self.pending, self.arrivals, self.timers) = (Vec::new(), Vec::new(), Vec::new());
         self.by_time = BinaryHeap::new();
         Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.keys
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.keys
     }
 
     fn key_columns(&self, input: usize) -> &[usize] {
@@ -388,17 +382,11 @@ impl KeyedLogic for TemporalJoinState {
             return self.versions.export_rows(state == 1, ids, owners);
         }
 
-        let mut slots = Vec::new();
-        let mut arrivals = Vec::new();
-        for (owner, id) in (0u32..).zip(ids) {
-            let key_slots = self.pending[*id as usize].iter().map(|(_, slot)| *slot);
-            slots.extend(key_slots.clone());
-            arrivals.extend(key_slots.clone().map(self.relative_arrivals(key_slots)));
-            owners.resize(slots.len(), owner);
-        }
-        let mut columns = self.left.gather(&slots)?;
-        columns.push(Arc::new(Int32Array::from(arrivals)));
-        Ok(columns)
+        self.left.export_numbered(ids, owners, |key| {
+            let slots = self.pending[key as usize].iter().map(|(_, slot)| *slot);
+            let arrival = self.relative_arrivals(slots.clone());
+            slots.map(move |slot| (slot, arrival(slot)))
+        })
     }
 
     fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {

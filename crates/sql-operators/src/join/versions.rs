@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch, UInt32Array};
+use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::Int64Type;
 use streamkeeper_dataflow::OperatorResult;
@@ -21,8 +21,8 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
-use super::state::fingerprint;
 use crate::keyed::KeyedStateDescriptor;
+use crate::keyed::containers::list_by_key;
 use crate::keys::NO_GROUP;
 
 const ROWS_STATE: &str = "versions";
@@ -268,17 +268,9 @@ impl Versions {
     /// Describes the two checkpointed states. The first has all versions. The second repeats the versions
     /// that have validity metadata.
     pub(crate) fn descriptors(&self) -> [KeyedStateDescriptor; 2] {
-        let marked = self.marked_columns();
-        let descriptor = |name, columns: &[Field], schema| KeyedStateDescriptor {
-            name,
-            fingerprint: fingerprint(columns, &self.keys),
-            keys: self.keys.clone(),
-            schema,
-            layout: None,
-        };
         [
-            descriptor(ROWS_STATE, &self.columns, RowStore::stored_schema(&to_arrow_schema(&self.columns))),
-            descriptor(MARKED_STATE, &marked, to_arrow_schema(&marked)),
+            KeyedStateDescriptor::for_numbered_rows(ROWS_STATE, &self.columns, &self.keys),
+            KeyedStateDescriptor::for_rows(MARKED_STATE, &self.marked_columns(), &self.keys),
         ]
     }
 
@@ -293,11 +285,8 @@ impl Versions {
 
     /// Captures all rows of [`ROWS_STATE`] for a checkpoint.
     pub(crate) fn capture_rows(&self) -> Vec<CapturedChunk> {
-        let mut flags = vec![0; self.rows.capacity()];
-        for version in self.by_key.iter().flatten() {
-            flags[version.slot as usize] = self.stored_flag(version);
-        }
-        self.rows.capture(Some(&|slot| flags[slot as usize]))
+        let versions = self.by_key.iter().flatten();
+        self.rows.capture_numbered(versions.map(|version| (version.slot, self.stored_flag(version))))
     }
 
     /// Exports the versions of these keys for [`MARKED_STATE`] if `marked` is set, and otherwise for
@@ -308,21 +297,17 @@ impl Versions {
         keys: &[u32],
         owners: &mut Vec<u32>,
     ) -> OperatorResult<Vec<ArrayRef>> {
-        let mut versions: Vec<&Version> = Vec::new();
-        for (owner, key) in (0u32..).zip(keys) {
-            let key_versions = self.by_key[*key as usize].iter();
-            versions
-                .extend(key_versions.filter(|version| !marked || version.validity != VersionValidity::NONE));
-            owners.resize(versions.len(), owner);
+        if !marked {
+            return self.rows.export_numbered(keys, owners, |key| {
+                self.by_key[key as usize].iter().map(|version| (version.slot, self.stored_flag(version)))
+            });
         }
 
-        let mut columns =
-            self.rows.gather(&versions.iter().map(|version| version.slot).collect::<Vec<_>>())?;
-        if !marked {
-            let flags = versions.iter().map(|version| self.stored_flag(version));
-            columns.push(Arc::new(Int32Array::from_iter_values(flags)));
-            return Ok(columns);
-        }
+        let versions = list_by_key(keys, owners, |key| {
+            self.by_key[key as usize].iter().filter(|version| version.validity != VersionValidity::NONE)
+        });
+        let slots: Vec<u32> = versions.iter().map(|version| version.slot).collect();
+        let mut columns = self.rows.gather(&slots)?;
 
         let numbers: [&dyn Fn(&Version) -> i64; 4] = [
             &|version| i64::from(self.deleted[version.slot as usize]),

@@ -20,6 +20,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
 
 use super::keyed_rows::KeyedRows;
 use crate::keyed::WideSource;
+use crate::keyed::containers::Container;
 use crate::write_times::stored_write_times;
 
 /// Rows that were reloaded as matches are spilled again when they occupy this fraction (1/n) of the memory.
@@ -87,8 +88,7 @@ impl WideRows {
 
         let format = SpilledRowFormat::for_side(side)?;
         self.spilled.put(entries, |slots, out| {
-            let rows =
-                side.stored_rows(slots, || slots.iter().map(|slot| side.associations(*slot)).collect())?;
+            let rows = side.stored_rows(slots)?;
             format.converter.convert_columns(&rows)?.iter().for_each(|row| out.push(row.data()));
             Ok(())
         })?;

@@ -15,11 +15,13 @@ use streamkeeper_dataflow::spill::wide::WideKeyBudget;
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::store::{ChunkReader, KeyedShare};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::added_columns::AddedColumns;
 use super::{LastAccess, WideSource};
 use crate::aggregate::{Batches, Layout};
-use crate::join::row_store::CapturedChunk;
+use crate::join::fingerprint;
+use crate::join::row_store::{CapturedChunk, RowStore};
 use crate::keys::GroupTable;
 use crate::write_times::untimed_fingerprint;
 
@@ -45,6 +47,24 @@ pub struct KeyedStateDescriptor {
 }
 
 impl KeyedStateDescriptor {
+    /// Describes rows that have exactly these columns.
+    pub(crate) fn for_rows(name: &'static str, columns: &[Field], keys: &[usize]) -> Self {
+        let fingerprint = fingerprint(columns, keys);
+        Self { name, fingerprint, keys: keys.to_vec(), schema: to_arrow_schema(columns), layout: None }
+    }
+
+    /// Describes rows that are [exported with a number](RowStore::export_numbered).
+    pub(crate) fn for_numbered_rows(name: &'static str, columns: &[Field], keys: &[usize]) -> Self {
+        let rows = Self::for_rows(name, columns, keys);
+        Self { schema: RowStore::stored_schema(&rows.schema), ..rows }
+    }
+
+    /// Describes accumulators, which a restore migrates if the aggregate functions have changed.
+    pub(crate) fn for_accumulators(name: &'static str, layout: Layout, keys: Vec<usize>) -> Self {
+        let fingerprint = layout.fingerprint.clone();
+        Self { name, fingerprint, keys, schema: layout.schema.clone(), layout: Some(layout) }
+    }
+
     pub(super) fn read<'a>(&'a self, restored: &'a RestoredState) -> OperatorResult<Batches<'a>> {
         if let Some(layout) = &self.layout {
             return layout.read(restored, self.name);

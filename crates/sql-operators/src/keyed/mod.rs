@@ -5,6 +5,7 @@
 //! and restore, redistribution by key group, state TTL, and spilling when memory is full.
 //!
 //! - [`logic`]: the trait that an operator implements; [`operator`]: the operator that runs it
+//! - [`containers`]: the shared containers that store, export and import an operator's rows
 //! - [`tiered`]: the memory and disk tiers; [`cold`]: the disk tier; [`runs`]: its stored format
 //! - [`wide_source`]: the spilled entries of keys that stay in memory
 //! - [`last_access`]: the accesses to each key, with its [`heat`] and its [`changes`]
@@ -21,6 +22,7 @@ mod appended;
 mod capture;
 mod changes;
 mod cold;
+pub(crate) mod containers;
 mod edits;
 mod footprint;
 mod heat;

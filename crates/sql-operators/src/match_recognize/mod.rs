@@ -43,6 +43,7 @@ use self::stored::corrupt_state;
 use self::values::MatchExpr;
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::join::{fingerprint, key_types, millis, placeholder_key_table};
+use super::keyed::containers::key_table;
 use super::keyed::{
     KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS, PendingRows,
 };
@@ -271,6 +272,8 @@ impl MatchRecognizeState {
 }
 
 impl KeyedLogic for MatchRecognizeState {
+    key_table!(keys);
+
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         self.bad_rows = bad_rows;
     }
@@ -308,14 +311,6 @@ impl KeyedLogic for MatchRecognizeState {
         Ok(())
     }
 
-    fn table(&self) -> &GroupTable {
-        &self.keys
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.keys
-    }
-
     fn key_columns(&self, _input: usize) -> &[usize] {
         &self.spec.partition
     }
@@ -338,10 +333,7 @@ impl KeyedLogic for MatchRecognizeState {
     }
 
     fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
-        (state == 1).then(|| {
-            let numbers = self.sequence_numbers();
-            self.rows.capture(Some(&|slot| numbers[slot as usize]))
-        })
+        (state == 1).then(|| self.rows.capture_numbered(self.numbered_rows()))
     }
 
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {

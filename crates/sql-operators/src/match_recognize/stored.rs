@@ -19,14 +19,12 @@ pub(super) fn corrupt_state() -> OperatorError {
 }
 
 impl MatchRecognizeState {
-    /// A sequence number per slot that restores the row order: negative for rows that the NFA has consumed,
-    /// and non-negative for pending rows.
-    pub(super) fn sequence_numbers(&self) -> Vec<i32> {
-        let mut numbers = vec![0; self.rows.capacity()];
+    /// The slot of each row, with a sequence number that restores the row order: negative for rows that the
+    /// NFA has consumed, and non-negative for pending rows.
+    pub(super) fn numbered_rows(&self) -> impl Iterator<Item = (u32, i32)> {
         let retained = self.partitions.iter().flat_map(|partition| &partition.events.rows);
-        retained.zip(i32::MIN..0).for_each(|(event, number)| numbers[event.slot as usize] = number);
-        self.pending.iter().zip(0..).for_each(|((_, event), number)| numbers[event.slot as usize] = number);
-        numbers
+        let pending = self.pending.iter().map(|(_, event)| event.slot).zip(0..);
+        retained.map(|event| event.slot).zip(i32::MIN..0).chain(pending)
     }
 
     /// The state schema of a partial match: the keys, the NFA state, the index of its first row among the
@@ -110,18 +108,12 @@ impl MatchRecognizeState {
 
     /// Encodes the rows of the partitions `ids` with their sequence numbers.
     pub(super) fn export_rows(&self, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let mut all: Vec<(u32, i32, u32)> = Vec::new();
-        for (owner, id) in (0..).zip(ids) {
-            let Some(partition) = self.partitions.get(*id as usize) else { continue };
-            let retained = (i32::MIN..0).zip(&partition.events.rows);
-            all.extend(retained.map(|(number, event)| (owner, number, event.slot)));
-            all.extend(
-                self.pending
-                    .rows_of_key(*id)
-                    .iter()
-                    .map(|pending| (owner, pending.position, pending.row.slot)),
-            );
-        }
-        self.rows.gather_with_sequence_numbers(all, owners)
+        self.rows.export_numbered(ids, owners, |key| {
+            let retained =
+                self.partitions.get(key as usize).into_iter().flat_map(|partition| &partition.events.rows);
+            let pending =
+                self.pending.rows_of_key(key).iter().map(|pending| (pending.row.slot, pending.position));
+            retained.map(|event| event.slot).zip(i32::MIN..0).chain(pending)
+        })
     }
 }

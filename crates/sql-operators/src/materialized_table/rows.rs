@@ -13,17 +13,16 @@ use arrow::datatypes::{Int32Type, Int64Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::summary::Summary;
-use crate::join::row_store::{CapturedChunk, NO_ROW, RowStore};
-use crate::join::{fingerprint, key_types, placeholder_key_table};
-use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
-use crate::keys::{GroupTable, NO_GROUP, key_columns};
+use crate::join::placeholder_key_table;
+use crate::join::row_store::{CapturedChunk, NO_ROW};
+use crate::keyed::containers::{Container, Containers, UniqueRows, delegate_storage};
+use crate::keyed::{KeyedLogic, KeyedOperator, LastAccess};
+use crate::keys::{GroupTable, NO_GROUP};
 
 const ROWS_STATE: &str = "table-rows";
 
@@ -55,16 +54,12 @@ pub(super) struct EpochChanges {
 /// the row is absent.
 pub(super) struct TableRows {
     /// The stored columns, including count and epoch.
-    columns: Vec<Field>,
     schema: SchemaRef,
-    key: Vec<usize>,
     /// Whether an incoming count is added to the stored count instead of replacing it.
     accumulates_counts: bool,
     key_groups: Range<u16>,
     table: GroupTable,
-    store: RowStore,
-    /// The row slot of each key.
-    slots: Vec<u32>,
+    stored: UniqueRows,
     /// The current epoch, which is 0 during a restore.
     pub(super) epoch: Epoch,
     /// The sum of all counts.
@@ -104,19 +99,13 @@ impl KeyedOperator<TableRows> {
         let mut columns = with_count_column(columns);
         columns.push(Field::new("$epoch", TypeKind::Int.into()));
         let schema = to_arrow_schema(&columns);
-        let table = placeholder_key_table();
-        let store = RowStore::new(&schema);
-        let slots = Vec::new();
         let width = columns.len() - 2;
         let mut rows = Self::from_logic(TableRows {
-            columns,
             schema,
-            key,
             accumulates_counts,
             key_groups: context.key_groups.clone(),
-            table,
-            store,
-            slots,
+            table: placeholder_key_table(),
+            stored: UniqueRows::new(ROWS_STATE, columns, key).with_short_pauses(),
             epoch: 0,
             total_count: 0,
             unmatched_retractions: 0,
@@ -168,7 +157,7 @@ impl KeyedOperator<TableRows> {
         let rows = &self.tiers.state;
         let mut ids = Vec::new();
         rows.table.lookup(keys, count, &mut ids)?;
-        let slot = |id: u32| if id == NO_GROUP { NO_ROW } else { rows.slots[id as usize] };
+        let slot = |id: u32| if id == NO_GROUP { NO_ROW } else { rows.stored.slots[id as usize] };
         rows.gather(&ids.into_iter().map(slot).collect::<Vec<_>>())
     }
 
@@ -183,7 +172,7 @@ impl KeyedOperator<TableRows> {
     /// Takes a snapshot of all rows, without copying them.
     pub(super) fn snapshot_rows(&self) -> OperatorResult<Snapshot> {
         Ok(Snapshot {
-            in_memory: self.tiers.state.store.capture(None),
+            in_memory: self.tiers.state.stored.capture(),
             on_disk: self.tiers.spilled_rows_reader()?,
         })
     }
@@ -195,15 +184,8 @@ impl KeyedOperator<TableRows> {
 }
 
 impl TableRows {
-    fn intern(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
-        let mut ids = Vec::new();
-        self.table.intern(&key_columns(rows, &self.key)?, rows.num_rows(), &mut ids)?;
-        self.slots.resize(self.table.capacity().max(self.slots.len()), NO_ROW);
-        Ok(ids)
-    }
-
     fn gather(&self, slots: &[u32]) -> OperatorResult<RecordBatch> {
-        Ok(RecordBatch::try_new(self.schema.clone(), self.store.gather(slots)?)?)
+        Ok(RecordBatch::try_new(self.schema.clone(), self.stored.rows.gather(slots)?)?)
     }
 
     /// Converts rows with counts to stored form, by appending the current epoch.
@@ -229,74 +211,13 @@ impl TableRows {
 }
 
 impl KeyedLogic for TableRows {
-    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        let fingerprint = fingerprint(&self.columns, &self.key);
-        let keys = self.key.clone();
-        Ok(vec![KeyedStateDescriptor {
-            name: ROWS_STATE,
-            fingerprint,
-            keys,
-            schema: self.schema.clone(),
-            layout: None,
-        }])
-    }
-
-    fn clear(&mut self) -> OperatorResult<()> {
-        self.table = GroupTable::new(&key_types(&self.columns, &self.key))?;
-        (self.store, self.slots) = (RowStore::new(&self.schema).with_short_pauses(), Vec::new());
-        Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
-    }
-
-    fn key_columns(&self, _input: usize) -> &[usize] {
-        &self.key
-    }
-
-    fn bytes(&self, extra_keys: usize) -> usize {
-        self.table.bytes(extra_keys)
-            + vector_bytes(&self.slots, self.table.capacity_with(extra_keys))
-            + self.store.memory_bytes()
-    }
-
-    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        owners.extend(0..ids.len() as u32);
-        self.store.gather(&ids.iter().map(|id| self.slots[*id as usize]).collect::<Vec<_>>())
-    }
-
-    fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
-        Some(self.store.capture(None))
-    }
+    delegate_storage!(table, stored, [clear, bytes, rows, captured, forget, renumber]);
 
     fn add(&mut self, _state: usize, mut rows: RecordBatch) -> OperatorResult<()> {
         if self.epoch == 0 {
             rows = self.with_epoch(rows.columns()[..rows.num_columns() - 1].to_vec())?;
         }
-        let ids = self.intern(&rows)?;
-        ids.into_iter().zip(self.store.add(rows)?).for_each(|(id, slot)| self.slots[id as usize] = slot);
-        Ok(())
-    }
-
-    fn forget(&mut self, ids: &[u32]) {
-        for id in ids {
-            self.store.remove(std::mem::replace(&mut self.slots[*id as usize], NO_ROW));
-        }
-        self.table.remove_all(ids);
-    }
-
-    fn compact(&mut self) -> OperatorResult<()> {
-        self.store.compact()
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        keys.apply(&mut self.slots);
-        self.store.retain_slots(self.slots.iter_mut()).map(drop)
+        self.stored.import_rows(&mut self.table, 0, rows)
     }
 
     fn on_batch(
@@ -306,14 +227,14 @@ impl KeyedLogic for TableRows {
         last_access: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let width = self.columns.len() - 2;
-        let ids = self.intern(&batch)?;
+        let width = self.stored.columns.len() - 2;
+        let ids = self.stored.intern_keys(&mut self.table, 0, &batch)?;
         last_access.touch(0, &ids);
         let keys = self.last_rows(&ids, batch.column(width).as_primitive::<Int64Type>().values());
 
-        let old_slots: Vec<u32> = keys.iter().map(|(id, ..)| self.slots[*id as usize]).collect();
-        let counts = self.store.column(width, &old_slots)?;
-        let epochs = self.store.column(width + 1, &old_slots)?;
+        let old_slots: Vec<u32> = keys.iter().map(|(id, ..)| self.stored.slots[*id as usize]).collect();
+        let counts = self.stored.rows.column(width, &old_slots)?;
+        let epochs = self.stored.rows.column(width + 1, &old_slots)?;
         let counts = counts.as_primitive::<Int64Type>();
         let epochs = epochs.as_primitive::<Int32Type>();
 
@@ -334,13 +255,14 @@ impl KeyedLogic for TableRows {
         }
 
         // The history needs each key, and the row that it replaces, only at its first write in an epoch.
-        let first_writes = take_record_batch(&batch.project(&self.key)?, &UInt32Array::from(first_writes))?;
+        let first_writes =
+            take_record_batch(&batch.project(&self.stored.keys)?, &UInt32Array::from(first_writes))?;
         self.last_batch_changes =
             Some(EpochChanges { replaced: self.gather(&replaced)?, keys: first_writes });
 
         for ((id, ..), slot) in keys.iter().zip(old_slots).filter(|(_, slot)| *slot != NO_ROW) {
-            self.store.remove(slot);
-            self.slots[*id as usize] = NO_ROW;
+            self.stored.rows.remove(slot);
+            self.stored.slots[*id as usize] = NO_ROW;
         }
 
         // Copy even if all rows are retained: the batch may be a slice of a much larger one.
@@ -348,11 +270,11 @@ impl KeyedLogic for TableRows {
         let columns = batch.columns()[..width].iter().map(|column| take(column, &taken, None));
         let mut columns = columns.collect::<Result<Vec<_>, _>>()?;
         columns.push(Arc::new(Int64Array::from_iter_values(new_rows.iter().map(|(.., count)| *count))));
-        let slots = self.store.add(self.with_epoch(columns)?)?;
-        new_rows.iter().zip(slots).for_each(|((id, ..), slot)| self.slots[*id as usize] = slot);
+        let slots = self.stored.rows.add(self.with_epoch(columns)?)?;
+        new_rows.iter().zip(slots).for_each(|((id, ..), slot)| self.stored.slots[*id as usize] = slot);
 
         keys.iter()
-            .filter(|(id, ..)| self.slots[*id as usize] == NO_ROW)
+            .filter(|(id, ..)| self.stored.slots[*id as usize] == NO_ROW)
             .for_each(|(id, ..)| self.table.remove(*id));
         Ok(())
     }

@@ -32,9 +32,10 @@ use super::top_ranks::{RankChanges, TopRanks};
 use crate::aggregate::Aggregates;
 use crate::calc::{changelog_schema, missing_row_kind};
 use crate::join::keyed_rows::{KeyedRows, LoadedRows};
+use crate::join::placeholder_key_table;
 use crate::join::row_store::{CapturedChunk, checkpoint_sequence_numbers};
-use crate::join::{key_types, placeholder_key_table};
-use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use crate::keyed::containers::{Container, Containers, delegate_storage};
+use crate::keyed::{KeyedLogic, KeyedOperator, LastAccess};
 use crate::keys::{EncodedSortKey, GroupTable, key_columns};
 use crate::spec::{AggregateCall, AggregateFunction, ExtendedFrame, SortKey};
 
@@ -194,6 +195,13 @@ impl SortedOverState {
         self.keys.intern(&key_columns(rows, &self.store.keys)?, rows.num_rows(), &mut keys)?;
         self.sorted.reserve_keys(self.keys.capacity());
         Ok(keys)
+    }
+
+    /// The slot and the stored sequence number of each row of a partition.
+    fn numbered_rows(&self, key: u32) -> impl Iterator<Item = (u32, i32)> {
+        let sorted = &self.sorted[key];
+        let numbers = checkpoint_sequence_numbers(sorted.iter().map(|(position, _)| position));
+        sorted.iter().map(|(_, (slot, _))| *slot).zip(numbers)
     }
 
     fn sort_keys(&self, rows: &RecordBatch) -> OperatorResult<SortKeys> {
@@ -484,12 +492,9 @@ fn sorted_distinct(mut keys: Vec<u32>) -> Vec<u32> {
 }
 
 impl KeyedLogic for SortedOverState {
-    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![self.store.descriptor()])
-    }
+    delegate_storage!(keys, store, []);
 
     fn clear(&mut self) -> OperatorResult<()> {
-        self.keys = GroupTable::new(&key_types(&self.store.columns, &self.store.keys))?;
         self.sorted = SortedRows::new(self.changelog);
         self.aggregates = Aggregates::new(&self.calls, false)?;
         if self.converter.is_none() {
@@ -499,23 +504,7 @@ impl KeyedLogic for SortedOverState {
             });
             self.converter = Some(RowConverter::new(fields.collect())?);
         }
-        self.store.clear()
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.keys
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.keys
-    }
-
-    fn key_columns(&self, _input: usize) -> &[usize] {
-        &self.store.keys
-    }
-
-    fn rows_kept(&self) -> usize {
-        self.store.rows.len()
+        self.store.reset(&mut self.keys)
     }
 
     fn bytes(&self, more: usize) -> usize {
@@ -527,26 +516,12 @@ impl KeyedLogic for SortedOverState {
     }
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let mut slots = Vec::new();
-        let mut sequence_numbers = Vec::new();
-        for (owner, id) in (0u32..).zip(ids) {
-            let sorted = &self.sorted[*id];
-            slots.extend(sorted.iter().map(|(_, (slot, _))| *slot));
-            sequence_numbers.extend(checkpoint_sequence_numbers(sorted.iter().map(|(position, _)| position)));
-            owners.resize(slots.len(), owner);
-        }
-        self.store.stored_rows(&slots, || sequence_numbers)
+        self.store.rows.export_numbered(ids, owners, |key| self.numbered_rows(key))
     }
 
     fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
-        let mut sequence_numbers = vec![0i32; self.store.rows.capacity()];
-        for sorted in self.sorted.partitions() {
-            let positions = sorted.iter().map(|(position, _)| position);
-            for ((_, (slot, _)), number) in sorted.iter().zip(checkpoint_sequence_numbers(positions)) {
-                sequence_numbers[*slot as usize] = number;
-            }
-        }
-        Some(self.store.capture_rows(Some(&sequence_numbers)))
+        let keys = 0..self.sorted.partitions().len() as u32;
+        Some(self.store.rows.capture_numbered(keys.flat_map(|key| self.numbered_rows(key))))
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
@@ -571,10 +546,6 @@ impl KeyedLogic for SortedOverState {
         }
         self.store.rows.remove_all(&removed);
         self.keys.remove_all(ids);
-    }
-
-    fn compact(&mut self) -> OperatorResult<()> {
-        self.store.rows.compact()
     }
 
     fn is_passive(&self) -> bool {

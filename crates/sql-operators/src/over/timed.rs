@@ -27,7 +27,8 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 use super::OverSpec;
 use crate::aggregate::{Aggregates, Layout, growth};
 use crate::join::row_store::{CapturedChunk, RowStore, split_extra};
-use crate::join::{fingerprint, key_types, millis, placeholder_key_table};
+use crate::join::{key_types, millis, placeholder_key_table};
+use crate::keyed::containers::key_table;
 use crate::keyed::{
     KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS, PendingRows,
 };
@@ -414,12 +415,12 @@ impl TimedOverState {
         self.keys.remove_all(&keys);
     }
 
-    /// All rows with sequence numbers that restore their order: negative for rows in frames, and non-negative
-    /// for pending rows.
-    fn rows_with_sequence_numbers(&self) -> impl Iterator<Item = (i32, (u32, u32))> {
-        let frame = (0u32..).zip(&self.frames);
-        let frame = frame.flat_map(|(key, frame)| frame.rows.iter().map(move |(_, slot)| (key, *slot)));
-        (i32::MIN..0).zip(frame).chain((0..).zip(self.pending.iter()))
+    /// The slot of each row, with a sequence number that restores the row order: negative for the rows of
+    /// frames, and non-negative for pending rows.
+    fn numbered_rows(&self) -> impl Iterator<Item = (u32, i32)> {
+        let frames = self.frames.iter().flat_map(|frame| &frame.rows);
+        let pending = self.pending.iter().map(|(_, slot)| slot).zip(0..);
+        frames.map(|(_, slot)| *slot).zip(i32::MIN..0).chain(pending)
     }
 
     /// Restores the accumulators of partitions, with their last row times and cleanup times.
@@ -448,6 +449,8 @@ impl TimedOverState {
 }
 
 impl KeyedLogic for TimedOverState {
+    key_table!(keys);
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let OverSpec { input, partition, aggregates, .. } = &self.spec;
         let types = key_types(input, partition);
@@ -456,22 +459,14 @@ impl KeyedLogic for TimedOverState {
         state.extend(["$last", "$expires"].map(|name| ArrowField::new(name, ArrowType::Int64, true)));
         let head = format!("over {} by {types:?}:", self.extent.stored_text());
         let layout = Layout::new(head, state, aggregates, self.has_sliding_frames())?;
-        let accumulators = KeyedStateDescriptor {
-            name: ACCUMULATORS_STATE,
-            fingerprint: layout.fingerprint.clone(),
-            keys: (0..partition.len()).collect(),
-            schema: layout.schema.clone(),
-            layout: Some(layout),
-        };
-
-        let rows = KeyedStateDescriptor {
-            name: ROWS_STATE,
-            fingerprint: fingerprint(&self.columns, partition),
-            keys: partition.clone(),
-            schema: RowStore::stored_schema(&to_arrow_schema(&self.columns)),
-            layout: None,
-        };
-        Ok(vec![accumulators, rows])
+        Ok(vec![
+            KeyedStateDescriptor::for_accumulators(
+                ACCUMULATORS_STATE,
+                layout,
+                (0..partition.len()).collect(),
+            ),
+            KeyedStateDescriptor::for_numbered_rows(ROWS_STATE, &self.columns, partition),
+        ])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
@@ -481,14 +476,6 @@ impl KeyedLogic for TimedOverState {
         self.cleanup_timers.clear();
         (self.pending, self.frames) = (PendingRows::new(), Vec::new());
         Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.keys
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.keys
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {
@@ -522,25 +509,18 @@ impl KeyedLogic for TimedOverState {
             return Ok(columns);
         }
 
-        let mut all: Vec<(u32, i32, u32)> = Vec::new();
-        for (owner, id) in (0..).zip(ids) {
-            if let Some(frame) = self.frames.get(*id as usize) {
-                drop(growth::reserve_copy(frame.rows.len(), 0)?);
-                all.extend((i32::MIN..0).zip(&frame.rows).map(|(number, (_, slot))| (owner, number, *slot)));
-            }
-            all.extend(
-                self.pending.rows_of_key(*id).iter().map(|pending| (owner, pending.position, pending.row)),
-            );
+        for frame in ids.iter().filter_map(|id| self.frames.get(*id as usize)) {
+            drop(growth::reserve_copy(frame.rows.len(), 0)?);
         }
-        self.rows.gather_with_sequence_numbers(all, owners)
+        self.rows.export_numbered(ids, owners, |key| {
+            let frame = self.frames.get(key as usize).into_iter().flat_map(|frame| &frame.rows);
+            let pending = self.pending.rows_of_key(key).iter().map(|pending| (pending.row, pending.position));
+            frame.map(|(_, slot)| *slot).zip(i32::MIN..0).chain(pending)
+        })
     }
 
     fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
-        let mut numbers = vec![0; if state == 1 { self.rows.capacity() } else { 0 }];
-        self.rows_with_sequence_numbers().for_each(|(number, (_, slot))| {
-            numbers.get_mut(slot as usize).into_iter().for_each(|entry| *entry = number);
-        });
-        (state == 1).then(|| self.rows.capture(Some(&|slot| numbers[slot as usize])))
+        (state == 1).then(|| self.rows.capture_numbered(self.numbered_rows()))
     }
 
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {

@@ -8,14 +8,12 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, Int32Array, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_types::schema::to_arrow_schema;
 
 use super::RankSpec;
 use super::ranked::ContentHash;
 use crate::expr::equality::in_order;
 use crate::join::content::ContentHasher;
-use crate::join::fingerprint;
-use crate::join::row_store::{RowStore, split_extra};
+use crate::join::row_store::split_extra;
 use crate::keyed::KeyedStateDescriptor;
 use crate::packed_rows::PackedRows;
 use crate::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
@@ -63,19 +61,13 @@ impl StoredRows {
     }
 
     pub(super) fn descriptor(&self, spec: &RankSpec) -> KeyedStateDescriptor {
-        let mut fingerprint = fingerprint(&spec.input, &spec.partition);
-        let mut schema = RowStore::stored_schema(&to_arrow_schema(&spec.input));
+        let mut descriptor =
+            KeyedStateDescriptor::for_numbered_rows(STATE_NAME, &spec.input, &spec.partition);
         if self.packed.write_times.is_some() {
-            fingerprint = timed_fingerprint(&fingerprint);
-            schema = timed_schema(&schema);
+            descriptor.fingerprint = timed_fingerprint(&descriptor.fingerprint);
+            descriptor.schema = timed_schema(&descriptor.schema);
         }
-        KeyedStateDescriptor {
-            name: STATE_NAME,
-            fingerprint,
-            keys: spec.partition.clone(),
-            schema,
-            layout: None,
-        }
+        descriptor
     }
 
     /// The content hash of each row. The result is empty for insert-only input.

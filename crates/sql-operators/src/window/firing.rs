@@ -28,8 +28,9 @@ use super::pane::{OUTPUT_ROWS, property_column};
 use crate::aggregate::mark_differences;
 use crate::calc::changelog_schema;
 use crate::group_aggregate::GroupAggregateState;
+use crate::join::millis;
 use crate::join::row_store::{NO_ROW, RowStore};
-use crate::join::{fingerprint, millis};
+use crate::keyed::containers::list_by_key;
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::Firing;
@@ -382,13 +383,7 @@ impl KeyedLogic for FiringState {
         let columns = self.pending_columns();
         let keys = (0..self.keys.len()).collect::<Vec<_>>();
         let mut states = self.aggregation.states()?;
-        states.push(KeyedStateDescriptor {
-            name: PENDING_STATE,
-            fingerprint: fingerprint(&columns, &keys),
-            keys,
-            schema: to_arrow_schema(&columns),
-            layout: None,
-        });
+        states.push(KeyedStateDescriptor::for_rows(PENDING_STATE, &columns, &keys));
         Ok(states)
     }
 
@@ -422,15 +417,8 @@ impl KeyedLogic for FiringState {
         if state == GROUPS_STATE_INDEX {
             return self.aggregation.rows(state, ids, owners);
         }
-        let mut changed = Vec::new();
-        let mut pending = Vec::new();
-        for (owner, id) in (0u32..).zip(ids) {
-            if let Some(change) = self.pending(*id) {
-                owners.push(owner);
-                changed.push(*id);
-                pending.push(change);
-            }
-        }
+        let listed = list_by_key(ids, owners, |id| self.pending(id).map(|change| (id, change)));
+        let (changed, pending): (Vec<u32>, Vec<PendingChange>) = listed.into_iter().unzip();
         let slots: Vec<u32> = pending.iter().map(|change| change.emitted_slot).collect();
         let mut columns = self.table().key_columns(&changed)?;
         columns.extend(self.emitted_rows.gather(&slots)?.split_off(self.keys.len()));

@@ -15,6 +15,7 @@ use super::assign::LocalClock;
 use crate::aggregate::{Aggregates, Layout, SliceState, SlidingAggregates};
 use crate::integer_columns::narrow;
 use crate::join::placeholder_key_table;
+use crate::keyed::containers::key_table;
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess, PaneId, WideSource};
 use crate::keys::{GroupTable, key_columns};
 use crate::spec::{AggregateCall, WindowAggregateSpec, WindowProperty};
@@ -246,6 +247,8 @@ impl Pane {
 }
 
 impl KeyedLogic for Pane {
+    key_table!(table);
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let layout = &self.config.layout;
         Ok(vec![KeyedStateDescriptor {
@@ -260,14 +263,6 @@ impl KeyedLogic for Pane {
     fn clear(&mut self) -> OperatorResult<()> {
         (self.table, self.aggregates) = (self.config.new_table()?, self.config.new_aggregates()?);
         Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
     }
 
     fn key_columns(&self, input: usize) -> &[usize] {

@@ -20,6 +20,7 @@ use super::assign::LocalClock;
 use super::pane::{OUTPUT_ROWS, PaneConfig};
 use crate::aggregate::Aggregates;
 use crate::join::placeholder_key_table;
+use crate::keyed::containers::{key_table, list_by_key};
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
 use crate::keys::{GroupTable, key_columns};
 use crate::spec::WindowAggregateSpec;
@@ -266,29 +267,17 @@ impl SessionAggregateState {
 }
 
 impl KeyedLogic for SessionAggregateState {
+    key_table!(table);
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        let layout = &self.config.layout;
-        Ok(vec![KeyedStateDescriptor {
-            name: STATE,
-            fingerprint: layout.fingerprint.clone(),
-            keys: self.config.state_keys.clone(),
-            schema: layout.schema.clone(),
-            layout: Some(layout.clone()),
-        }])
+        let PaneConfig { layout, state_keys, .. } = &self.config;
+        Ok(vec![KeyedStateDescriptor::for_accumulators(STATE, layout.clone(), state_keys.clone())])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
         (self.table, self.aggregates) = (self.config.new_table()?, self.config.new_aggregates()?);
         self.open_sessions = SessionSet::default();
         Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {
@@ -306,12 +295,10 @@ impl KeyedLogic for SessionAggregateState {
     }
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let sessions_of_key = |(owner, id): (u32, &u32)| {
-            self.open_sessions.sessions_of_key(*id).into_iter().map(move |session| (owner, session))
-        };
-        let open: Vec<(u32, Session)> = (0..).zip(ids).flat_map(sessions_of_key).collect();
-        owners.extend(open.iter().map(|(owner, _)| *owner));
-        let keys: Vec<u32> = open.iter().map(|(owner, _)| ids[*owner as usize]).collect();
+        let open = list_by_key(ids, owners, |key| {
+            self.open_sessions.sessions_of_key(key).into_iter().map(move |session| (key, session))
+        });
+        let keys: Vec<u32> = open.iter().map(|(key, _)| *key).collect();
         let slots: Vec<u32> = open.iter().map(|(_, session)| session.slot).collect();
 
         let column = |pick: fn(&Session) -> i64| -> ArrayRef {

@@ -19,6 +19,7 @@ use super::window_columns::WindowColumns;
 use crate::external_sort::rows_per_batch;
 use crate::join::row_store::RowStore;
 use crate::join::{key_types, placeholder_key_table};
+use crate::keyed::containers::key_table;
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
 use crate::keys::{GroupTable, key_columns};
 use crate::spec::WindowTableFunctionSpec;
@@ -127,6 +128,8 @@ impl SessionRows {
 }
 
 impl KeyedLogic for SessionRows {
+    key_table!(table);
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let mut fields = self.input.fields().to_vec();
         fields.extend(["$start", "$end"].map(|name| Arc::new(ArrowField::new(name, ArrowType::Int64, true))));
@@ -143,14 +146,6 @@ impl KeyedLogic for SessionRows {
         (self.table, self.open_sessions) = (GroupTable::new(&self.key_types)?, SessionSet::default());
         (self.rows, self.members) = (RowStore::new(&self.input), Vec::new());
         Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {

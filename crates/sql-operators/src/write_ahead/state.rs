@@ -20,6 +20,7 @@ use crate::batch_size;
 use crate::calc::changelog_schema;
 use crate::join::row_store::{NO_ROW, RowStore};
 use crate::join::{key_types, placeholder_key_table};
+use crate::keyed::containers::key_table;
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
@@ -172,6 +173,8 @@ impl PendingRepairs {
 }
 
 impl KeyedLogic for PendingRepairs {
+    key_table!(table);
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![self.descriptor()])
     }
@@ -183,14 +186,6 @@ impl KeyedLogic for PendingRepairs {
         self.newest_slots = Vec::new();
         self.ready_keys = Vec::new();
         Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.table
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.table
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {

@@ -44,6 +44,7 @@ use super::row_store::{NO_ROW, RowStore};
 use super::{key_types, placeholder_key_table};
 use crate::calc::changelog_schema;
 use crate::change_buffer::{is_retraction, split_kinds};
+use crate::keyed::containers::key_table;
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::keys::{GroupTable, key_columns};
 
@@ -225,6 +226,8 @@ impl MultiJoinState {
 }
 
 impl KeyedLogic for MultiJoinState {
+    key_table!(keys);
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![stored::descriptor(&self.spec)])
     }
@@ -238,14 +241,6 @@ impl KeyedLogic for MultiJoinState {
         let matches = spec.matches.iter().map(|input| Matches::new(&spec.columns, input));
         self.matches = matches.collect::<OperatorResult<_>>()?;
         Ok(())
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.keys
-    }
-
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.keys
     }
 
     fn key_columns(&self, input: usize) -> &[usize] {

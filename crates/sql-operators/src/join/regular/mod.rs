@@ -24,9 +24,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::{ArrayRef, AsArray, Int32Array, RecordBatch, UInt32Array};
+use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{take, take_record_batch};
-use arrow::datatypes::{Int8Type, Int32Type};
+use arrow::datatypes::Int8Type;
 use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::read_ahead::from_here;
@@ -41,7 +41,7 @@ use super::keyed_rows::KeyedRows;
 use super::match_counts::MatchCounts;
 use super::matching::ChangeHandling;
 use super::not_in::NotInIndex;
-use super::output::{OUTPUT_ROWS, key_types, placeholder_key_table, rows_with_null};
+use super::output::{OUTPUT_ROWS, placeholder_key_table, rows_with_null};
 use super::range_trees::{IndexedRanges, RangeTrees};
 use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW};
@@ -49,7 +49,8 @@ use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOut
 use super::wide::WideRows;
 use crate::calc::{changelog_schema, missing_row_kind};
 use crate::change_buffer::{is_retraction, split_kinds};
-use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, WideSource};
+use crate::keyed::containers::{Container, Containers, delegate_storage};
+use crate::keyed::{KeyedLogic, KeyedOperator, LastAccess, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{JoinKind, RegularJoinSpec};
 
@@ -428,6 +429,13 @@ impl RegularJoinState {
         self.reset_counts(&[key]);
     }
 
+    /// The slot and the match count of each left row of a key, including the deferred change of the count.
+    fn left_match_counts(&self, key: u32) -> impl Iterator<Item = (u32, i32)> {
+        let left = &self.sides[0];
+        left.slots_of_key(key)
+            .map(move |slot| (slot, left.associations(slot) + self.counts[key as usize].deferred_delta))
+    }
+
     /// Removes the keys whose last row was retracted by these changes.
     fn remove_empty_keys(&mut self, changes: &InputChanges) {
         let Some(kinds) = &changes.kinds else { return };
@@ -450,73 +458,42 @@ fn own_and_other(sides: &mut [KeyedRows; 2], input: usize) -> [&mut KeyedRows; 2
 }
 
 impl KeyedLogic for RegularJoinState {
-    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(self.sides.iter().map(KeyedRows::descriptor).collect())
-    }
+    delegate_storage!(keys, sides, []);
 
     fn clear(&mut self) -> OperatorResult<()> {
-        self.keys = GroupTable::new(&key_types(&self.sides[0].columns, &self.sides[0].keys))?;
         (self.wide, self.counts) = Default::default();
         self.drop_indexes();
-        self.sides.iter_mut().try_for_each(KeyedRows::clear)
-    }
-
-    fn table(&self) -> &GroupTable {
-        &self.keys
+        self.sides.reset(&mut self.keys)
     }
 
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         self.rules.set_bad_rows(bad_rows);
     }
 
-    fn table_mut(&mut self) -> &mut GroupTable {
-        &mut self.keys
-    }
-
-    fn key_columns(&self, input: usize) -> &[usize] {
-        &self.sides[input].keys
-    }
-
-    fn rows_kept(&self) -> usize {
-        self.sides.iter().map(|side| side.rows.len()).sum()
-    }
-
     fn bytes(&self, extra_keys: usize) -> usize {
         let wide_bytes: usize = self.wide.iter().map(|wide| wide.spilled.bytes()).sum();
         let counts = vector_bytes(&self.counts, self.counts.len());
         let indexes: usize = self.not_in.iter().flatten().map(NotInIndex::memory_bytes).sum();
-        self.keys.bytes(extra_keys)
+        self.sides.total_bytes(&self.keys, extra_keys)
             + counts
             + indexes
             + self.ranges.iter().map(RangeTrees::memory_bytes).sum::<usize>()
-            + self.sides.iter().map(KeyedRows::memory_bytes).sum::<usize>()
             + wide_bytes
     }
 
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let mut columns = self.sides[state].export_rows(ids, owners)?;
-        if state == 0 && !self.counts.is_empty() {
-            let stored = &mut columns[self.sides[0].columns.len()];
-            let deferred =
-                owners.iter().map(|owner| self.counts[ids[*owner as usize] as usize].deferred_delta);
-            let counts = stored.as_primitive::<Int32Type>().values().iter().zip(deferred).map(|(a, b)| a + b);
-            *stored = Arc::new(Int32Array::from_iter_values(counts));
+        if state == 1 || self.counts.is_empty() {
+            return self.sides[state].export(ids, owners);
         }
-        Ok(columns)
+        self.sides[0].rows.export_numbered(ids, owners, |key| self.left_match_counts(key))
     }
 
     fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
-        let side = &self.sides[state];
         if state == 1 || self.counts.is_empty() {
-            return Some(side.capture_rows(None));
+            return Some(self.sides[state].capture());
         }
-        let mut match_counts = vec![0; side.rows.capacity()];
-        for (key, counts) in (0u32..).zip(&self.counts) {
-            side.slots_of_key(key).for_each(|slot| {
-                match_counts[slot as usize] = side.associations(slot) + counts.deferred_delta
-            });
-        }
-        Some(side.capture_rows(Some(&match_counts)))
+        let rows = (0..self.counts.len() as u32).flat_map(|key| self.left_match_counts(key));
+        Some(self.sides[0].rows.capture_numbered(rows))
     }
 
     fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
@@ -548,7 +525,7 @@ impl KeyedLogic for RegularJoinState {
         self.drop_indexes();
         let keys = self.intern_keys(state, &rows)?;
         self.reset_counts(&keys);
-        self.sides[state].restore(rows, |row| keys[row]).map(drop)
+        self.sides[state].import(&keys, rows)
     }
 
     fn forget(&mut self, ids: &[u32]) {
@@ -556,10 +533,6 @@ impl KeyedLogic for RegularJoinState {
             (0..2).for_each(|side| self.clear_key(side, *id));
         }
         self.keys.remove_all(ids);
-    }
-
-    fn compact(&mut self) -> OperatorResult<()> {
-        self.sides.iter_mut().try_for_each(|side| side.rows.compact())
     }
 
     fn expire(&mut self, state: usize, ids: &[u32]) {
