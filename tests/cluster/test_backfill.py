@@ -461,7 +461,7 @@ def test_requested_backfill_removes_the_rows_from_after_a_restored_savepoint(sho
     shop.command("cancel", shop.job)
 
     (inbox / "2").unlink()
-    shop.tables += f"SET 'execution.checkpointing.dir' = '{shop.directory}/without-history'; SET 'execution.state-recovery.stale-sinks' = 'WARN';"
+    shop.tables += f"SET 'execution.checkpointing.dir' = '{shop.directory}/without-history';"
     assert "--reread" in shop.resume("run", "-d", "-e", shop.script(a="SELECT * FROM files"), "--from-savepoint", savepoint).stderr
     shop.upgrade("--reread", a="SELECT * FROM files")
     assert shop.holds("a", "VALUES (1, 1)")

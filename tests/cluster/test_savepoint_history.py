@@ -195,7 +195,7 @@ def write_beyond_a_savepoint(job):
     return savepoint
 
 
-@pytest.mark.parametrize("loss", ["corrupt record", *(pytest.param(loss, marks=pytest.mark.nightly) for loss in ("records", "logs"))])
+@pytest.mark.parametrize("loss", ["corrupt record", pytest.param("logs", marks=pytest.mark.nightly)])
 def test_restore_backfills_if_its_history_is_lost(job, directory, loss):
     job.set("execution.checkpointing.dir", directory)
     savepoint = write_beyond_a_savepoint(job)
@@ -229,8 +229,25 @@ def test_corrupt_record_of_another_job_does_not_prevent_a_revert(job, directory)
 
 
 @pytest.mark.nightly
-def test_local_restore_without_the_history_is_rejected_before_any_write(job, binary, cleanup):
+def test_restore_in_another_directory_warns_and_reverts_only_earlier_restores(job, directory):
+    savepoint = write_beyond_a_savepoint(job)
+    job.set("execution.checkpointing.dir", directory)
+    assert "has no readable record" in job.run("-s", savepoint)
+    job.put({"op": "c", "after": {"k": 3, "v": 3}})
+    job.await_rows({1: 1, 2: 2, 3: 3})
+    job.command("stop JOB")
+
+    max(job.input.iterdir()).unlink()
+    assert "has no readable record" in job.run("-s", savepoint)
+    job.await_rows({1: 1, 2: 2})
+    assert not job.details()["backfill"]
+
+
+@pytest.mark.nightly
+def test_local_restore_with_a_lost_history_is_rejected_before_any_write(job, binary, directory, cleanup):
+    job.set("execution.checkpointing.dir", directory)
     command = [binary, "sql", "--from-savepoint", write_beyond_a_savepoint(job), "-e", job.script]
+    shutil.rmtree(Path(directory, "_history/logs"))
     job.put({"op": "c", "after": {"k": 3, "v": 3}})
     assert "to WARN" in subprocess.run(command, capture_output=True, text=True, timeout=120, check=False).stderr
     assert job.rows() == {1: "1", 2: "2"}

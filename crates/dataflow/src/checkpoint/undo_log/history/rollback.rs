@@ -198,12 +198,16 @@ impl Rollback {
             let cause = rollback.runs.iter().filter_map(|run| run.stale_cause(sink, point)).max();
             if let Some(cause) = cause {
                 rollback.add_stale_sink(sink, cause);
-            } else if let Some(gap) = gap {
+            } else if let Some(gap) = gap.filter(|gap| *gap != StaleCause::UnknownHistory) {
                 let cause = if sink.replay_can_skip_keys { gap } else { StaleCause::UnknownHistory };
                 rollback.add_stale_sink(sink, cause);
             } else if let Some(logs) = rollback.map_logs(sink, &log_hashes(sink, &generations), &current_logs)
             {
+                // Even without the origin's history, the writes of earlier restores can be reverted.
                 rollback.logs.extend(logs);
+                if let Some(gap) = gap {
+                    rollback.add_stale_sink(sink, gap);
+                }
             } else {
                 rollback.add_stale_sink(sink, StaleCause::IncompleteLog);
             }
@@ -291,11 +295,14 @@ fn find_gap(
     now_ms: Timestamp,
 ) -> Result<Option<StaleCause>, Error> {
     let origin = &runs[0];
-    if !point.is_savepoint()
-        && origin.has_continued()
-        && !storage.of_lineage(&point.lineage)?.has_log_after(point.checkpoint)?
-    {
-        return Ok(Some(StaleCause::IncompleteLog));
+    if !point.is_savepoint() && origin.has_continued() {
+        // Releases up to 0.2.0 stored neither the sinks' results nor an undo log.
+        if StoredPlan::from_manifest(manifest).is_none_or(|stored| stored.results.is_empty()) {
+            return Ok(Some(StaleCause::UnknownHistory));
+        }
+        if !storage.of_lineage(&point.lineage)?.has_log_after(point.checkpoint)? {
+            return Ok(Some(StaleCause::IncompleteLog));
+        }
     }
 
     let has_outlived_savepoint =
@@ -308,7 +315,10 @@ fn find_gap(
 
     // The savepoints of releases up to 0.2.0 never had a history.
     let had_history = manifest.names.contains_key(CONFIRMATION_KEY);
-    let is_lost = runs.len() > 1 || (had_history && has_outlived_savepoint);
+    // A savepoint that has moved to another checkpoint directory shows no later run.
+    let is_origin_known = origin.record.updated_ms > 0 || origin.has_continued();
+    let is_lost = (had_history && has_outlived_savepoint && is_origin_known)
+        || runs[1..].iter().any(|run| now_ms - run.record.updated_ms > RETENTION_MS);
     Ok(Some(if is_lost { StaleCause::LostHistory } else { StaleCause::UnknownHistory }))
 }
 

@@ -147,3 +147,22 @@ fn each_gap_in_a_history_is_reported() {
     });
     assert_eq!(unconfirmed_checkpoint, Err(StaleCause::IncompleteLog));
 }
+
+#[test]
+fn repeated_restore_in_another_directory_only_warns() {
+    let mut job = Job::new();
+    let mut savepoint = job.take(BarrierKind::Savepoint);
+    savepoint.names.insert(PLAN_KEY.into(), String::new());
+    RestorePoint::preserve(&mut savepoint);
+
+    let directory = tempfile::tempdir().unwrap();
+    let mut causes = Vec::new();
+    for lineage in ["b", "c"] {
+        let storage = Arc::new(CheckpointStorage::directory(directory.path(), lineage).unwrap());
+        recorder(&storage, lineage)
+            .on_restore(Some(&savepoint), job.now_ms + 1, |sink| causes.push(sink.cause))
+            .unwrap();
+        storage.complete_history(lineage, None).unwrap();
+    }
+    assert_eq!(causes, [StaleCause::UnknownHistory; 2]);
+}
