@@ -328,6 +328,30 @@ def test_cascade_to_a_written_table_fails_before_any_harm_unless_permitted(binar
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("path", ["child-view", "parent-view"])
+def test_view_with_a_hidden_definition_loses_no_row_to_a_cascade(binary, directory, server, path):
+    if not isinstance(server, BinlogServer):
+        pytest.skip("PostgreSQL hides no definitions")
+    ddl, parent, child, _ = CASCADE_PATHS[path]
+    user = next(NAMES)
+    parent, child = user + parent, user + child
+    server.ask(f"{ddl} INSERT INTO @c VALUES (1, 1)".replace("@", user))
+    server.ask(f"CREATE USER {user}@'127.0.0.1' IDENTIFIED BY 'secret'; GRANT SELECT, INSERT, UPDATE, DELETE ON shop.* TO {user}@'127.0.0.1'")
+
+    script = table(server, parent, f"(id INT, u INT, {KEY})") + table(server, child, "(id INT, p INT)") + changes(directory, parent, [("d", {"id": 1})])
+    script = CHECKPOINTS + with_option(script, "sink.related-tables.timeout", "200 ms").replace(f"'{server.user}'", f"'{user}'")
+    delete = f"INSERT INTO {parent} TABLE {parent}_log;"
+    error = run_sql(binary, f"{unbounded(script)} EXECUTE STATEMENT SET BEGIN {delete} INSERT INTO {child} VALUES (2, CAST(NULL AS INT)); END").stderr
+    assert "Grant SHOW VIEW" in error
+    assert "'sink.related-tables.cascade' = 'ALL'" in error
+    assert server.ask(f"SELECT id FROM {child} WHERE p = 1") == ["1"]
+
+    # A job that does not write the child may cascade to it.
+    sql_rows(binary, script + delete)
+    assert not server.ask(f"SELECT id FROM {child} WHERE p = 1")
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize("key", ["", " PRIMARY KEY"])
 def test_orphan_is_a_dead_letter_only_if_its_parent_cannot_arrive(binary, directory, server, key):
     prefix = next(NAMES)

@@ -99,14 +99,23 @@ fn with_views(
          WHERE TABLE_SCHEMA <> 'sys'",
         qualified_sql("TABLE_SCHEMA", "TABLE_NAME")
     );
-    let views = query_rows(session, &query)?;
+    let views: Vec<[String; 4]> = query_rows(session, &query)?;
+
+    let link = |[name, schema, view, _]: &[String; 4], base| LinkedTable {
+        name: name.clone(),
+        unquoted_schema: schema.clone(),
+        unquoted_name: view.clone(),
+        base,
+    };
+    let hidden = views.iter().filter(|[.., definition]| definition.is_empty());
+    unvisited.extend(hidden.map(|view| link(view, None)));
 
     let mut tables = Vec::new();
     let mut found = BTreeSet::new();
     while let Some(table) = unvisited.pop() {
-        for [name, schema, view, definition] in &views {
+        for view @ [name, .., definition] in &views {
             if definition.contains(&table.name) && found.insert((name, table.base.clone())) {
-                unvisited.push(LinkedTable::from_row([name, schema, view, &table.base].map(String::clone)));
+                unvisited.push(link(view, table.base.clone()));
             }
         }
         tables.push(table);

@@ -49,13 +49,13 @@ pub(super) struct LinkedTable {
     pub(super) name: String,
     pub(super) unquoted_schema: String,
     pub(super) unquoted_name: String,
-    /// The table that the foreign key names.
-    pub(super) base: String,
+    /// The table that the foreign key names. `None` for a view whose definition is hidden from the user.
+    pub(super) base: Option<String>,
 }
 
 impl LinkedTable {
     pub(super) fn from_row([name, unquoted_schema, unquoted_name, base]: [String; 4]) -> Self {
-        Self { name, unquoted_schema, unquoted_name, base }
+        Self { name, unquoted_schema, unquoted_name, base: Some(base) }
     }
 }
 

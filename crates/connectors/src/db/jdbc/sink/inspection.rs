@@ -65,7 +65,8 @@ impl JdbcSink {
         };
         if is_hidden {
             notice::warn(format_args!(
-                "view {}: cannot check whether changes cascade to or from its base tables. Grant SHOW VIEW",
+                "view {}: its base tables are unknown, so a cascade between any tables can fail the job, and \
+                 hidden foreign keys go unchecked. Grant SHOW VIEW, and SELECT on the base tables",
                 target.name
             ));
         }
@@ -129,9 +130,22 @@ impl JdbcSink {
         }
 
         let dialect = self.database.dialect.target_dialect();
-        let query = || connection.write(|session| TableGraph::query(session, dialect, list));
-        let graph = registry.table_graph(list, query)?;
+        let graph_of = |list: &TableList| {
+            let query = || connection.write(|session| TableGraph::query(session, dialect, list));
+            registry.table_graph(list, query)
+        };
+        let graph = graph_of(list)?;
         let mut relations = graph.relations_of(name, foreign_keys.unwrap_or_default(), self.cascade);
+
+        // If such a view counted as its own child, any cascading key on the server would fail its job.
+        if graph.has_unknown_base(name) {
+            let others = list.without(&self.declared_name);
+            if others.names().next().is_none() {
+                return Ok(Relations::default());
+            }
+            let to_others = graph_of(&others)?.relations_of(name, &[], self.cascade);
+            relations = Relations { neighbors: relations.neighbors, ..to_others };
+        }
 
         // A view can rename any column of its base table.
         let keys = &self.target.keys;

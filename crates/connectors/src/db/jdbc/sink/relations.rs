@@ -45,6 +45,10 @@ impl TableList {
         self.0.split(';').map(str::trim).filter(|name| !name.is_empty())
     }
 
+    pub(super) fn without(&self, name: &str) -> Self {
+        Self::new(&Vec::from_iter(self.names().filter(|other| *other != name)).join(";"))
+    }
+
     /// How often each name occurs, in lowercase and without a qualifier before its schema.
     fn counts(&self) -> BTreeMap<String, usize> {
         let mut counts = BTreeMap::new();
@@ -72,6 +76,14 @@ fn query_foreign_keys(
     table: &str,
 ) -> Result<Vec<ForeignKey>, DatabaseError> {
     Ok(ForeignKey::from_rows(table, &query_rows(session, &dialect.foreign_keys_query(table))?))
+}
+
+/// A view with a hidden definition may write any table.
+fn possible_bases<'a>(table: &'a LinkedTable, all: &'a [LinkedTable]) -> Vec<&'a String> {
+    match &table.base {
+        Some(base) => vec![base],
+        None => all.iter().filter_map(|other| other.base.as_ref()).collect(),
+    }
 }
 
 impl TableGraph {
@@ -105,8 +117,11 @@ impl TableGraph {
         let mut graph = Self { tables: dialect.linked_tables(session)?, ..Self::default() };
         for table in &graph.tables {
             let sink_count = count_sinks(table);
-            if sink_count > 0 {
-                graph.writers.entry(table.base.clone()).or_default().insert(table.name.clone(), sink_count);
+            if sink_count == 0 {
+                continue;
+            }
+            for base in possible_bases(table, &graph.tables) {
+                graph.writers.entry(base.clone()).or_default().insert(table.name.clone(), sink_count);
             }
         }
 
@@ -131,6 +146,10 @@ impl TableGraph {
         Ok(graph)
     }
 
+    pub(super) fn has_unknown_base(&self, view: &str) -> bool {
+        self.tables.iter().any(|linked| linked.name == view && linked.base.is_none())
+    }
+
     /// Finds the links of a table or view. `foreign_keys` are its own, because it may not be listed.
     pub(super) fn relations_of(
         &self,
@@ -139,7 +158,7 @@ impl TableGraph {
         cascade: Cascade,
     ) -> Relations {
         let linked = self.tables.iter().filter(|linked| linked.name == table);
-        let bases = BTreeSet::from_iter(linked.map(|linked| &linked.base));
+        let bases = BTreeSet::from_iter(linked.flat_map(|linked| possible_bases(linked, &self.tables)));
 
         let mut relations = Relations::default();
         for key in self.foreign_keys.iter().filter(|key| bases.contains(&key.parent)) {
