@@ -190,7 +190,7 @@ class Scenario:
         return self.cluster.wait("a running pipeline", find)
 
     def job_script(self) -> str:
-        return self.cluster.get(f"/v1/streamkeeper/jobs/{self.running_job()}/sql")["script"]
+        return self.cluster.get(f"/v1/streamkeeper/jobs/{self.running_job()}/sql?slots=false")["script"]
 
     def expected_rows(self, table: Table) -> Counter:
         return comparable([row for shard in self.workload.tables if shard.target == table.target for row in self.source.rows(shard.name)], table)

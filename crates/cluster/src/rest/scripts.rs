@@ -58,9 +58,10 @@ pub(super) fn plan(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
 }
 
 /// `GET /v1/streamkeeper/jobs/:jobid/sql`: the job as a script that `streamkeeper upgrade` accepts. Passwords
-/// are redacted for read-only users.
+/// are redacted for read-only users. Without `slots=false`, it plans the job, which is slow for a large one.
 pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
+    let lists_slots = parse_choice(request, "slots", &[("true", true), ("false", false)])?;
     let job = api.job(request)?;
     let spec = if job.can_rerun { api.handle.retained_spec(&job.id)? } else { read_spec(api, &job.id)? };
     let script = match &spec {
@@ -77,7 +78,8 @@ pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply,
         body["is_pipeline"] = true.into();
     }
     // The script does not show the slots that a plan has chosen. A job that cannot be planned reports that itself.
-    if let Some(spec) = spec.filter(crate::plan_version::chooses_slots)
+    if lists_slots
+        && let Some(spec) = spec.filter(crate::plan_version::chooses_slots)
         && let Ok(slots) = api.handle.slots_of(&spec)
     {
         body["slots"] = slots.iter().map(|slot| json!({ "name": slot.name, "place": slot.place })).collect();

@@ -43,7 +43,7 @@ impl<'a> ClusterJob<'a> {
 impl MirrorJob for ClusterJob<'_> {
     fn script(&self) -> Result<JobScript, Failure> {
         let plan_version = self.details()?["plan"]["version"].as_u64();
-        let response = self.client.get(&self.path("/sql"))?;
+        let response = self.client.get(&self.path("/sql?slots=false"))?;
         let Some(text) = response["script"].as_str() else {
             return Err(Failure::usage(format!("job {} is not a SQL job", self.id)));
         };
