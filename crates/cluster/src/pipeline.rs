@@ -55,6 +55,9 @@ pub trait PipelineController {
     /// If the source or the target fails, or the request is invalid.
     fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, String>;
 
+    /// Whether jobs with these definitions may write the same targets. A job that is no pipeline has `null`.
+    fn may_overlap(&self, definition: &Value, other: &Value) -> bool;
+
     /// Why some tables are not mirrored.
     fn problems(&self) -> Vec<String>;
 

@@ -30,9 +30,9 @@ use crate::sealed::open_pipeline;
 use crate::spec_details::set_detail;
 use crate::time::now_ms;
 
-/// A failed job is resumed if its source's schema has changed, which may be the cause. A new leader repeats
-/// this check for the jobs that have failed this recently. A check that has begun outlasts any outage.
-const RESUME_PERIOD_MS: u64 = 3_600_000;
+/// A job that has failed this recently is resumed if its source's schema has changed, which may be the cause.
+/// The period must outlast an outage of the source, the target or the leader.
+const RESUME_PERIOD_MS: u64 = 24 * 3_600_000;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// How long a user's request waits for an upgrade that is in progress.
@@ -122,10 +122,10 @@ impl JobManagerHandle {
             && let Ok(Some(jobs)) = self.job_documents()
             && let Some(documents) = jobs.job(&job.to_string())
             && documents.result.is_some() == has_failed
-            && (has_failed || needs_controller(documents))
+            && needs_controller(documents)
         {
-            let checked = if let Some(result) = &documents.result {
-                self.resume_pipeline(job, result.value.ended_ms, &mut *controller)
+            let checked = if has_failed {
+                self.resume_pipeline(job, &mut *controller)
             } else if last_upgrade(documents).is_some_and(|last| !last.has_ended()) {
                 std::thread::park_timeout(controller.interval());
                 continue;
@@ -183,14 +183,9 @@ impl JobManagerHandle {
         }
     }
 
-    fn resume_pipeline(
-        &self,
-        job: JobId,
-        ended_ms: u64,
-        controller: &mut dyn PipelineController,
-    ) -> Result<()> {
+    fn resume_pipeline(&self, job: JobId, controller: &mut dyn PipelineController) -> Result<()> {
         let Some(spec) = self.spec_of(job)? else { return Ok(()) };
-        if self.is_superseded(job, &spec, ended_ms)? {
+        if self.is_superseded(job, &spec, controller)? {
             return Ok(());
         }
         // The controller would take the job for a running one, and wait for it.
@@ -204,16 +199,23 @@ impl JobManagerHandle {
         }
     }
 
-    /// Whether another job has taken an ended job's place. Unrelated pipelines often have the same name.
-    fn is_superseded(&self, job: JobId, spec: &JobSpec, ended_ms: u64) -> Result<bool> {
+    /// Whether a later job may have taken a failed job's place. Unrelated pipelines often have the same name.
+    fn is_superseded(&self, job: JobId, spec: &JobSpec, controller: &dyn PipelineController) -> Result<bool> {
         let view = self.view()?;
-        let later =
-            view.jobs.iter().filter(|other| other.name == spec.name && other.submitted_ms >= ended_ms);
-        for id in later.filter_map(|other| other.id.parse().ok()) {
-            let Some(other) = self.spec_of(id)? else { return Ok(true) };
-            // A rerun inherits this detail.
-            let resumed = &other.details[RESUMES_KEY];
-            if resumed.is_null() || *resumed == *job.to_string() || *resumed == spec.details[RESUMES_KEY] {
+        let is_later = |other: &&JobView| other.name == spec.name && other.submitted_ms > spec.submitted_ms;
+        for id in view.jobs.iter().filter(is_later).filter_map(|other| other.id.parse::<JobId>().ok()) {
+            let other = self.spec_of(id)?;
+            if other.as_ref().is_some_and(|other| other.details[RESUMES_KEY] == *job.to_string()) {
+                return Ok(true);
+            }
+
+            if other.is_none_or(|other| controller.may_overlap(&open_pipeline(spec), &open_pipeline(&other)))
+            {
+                let problem = format!(
+                    "it is not resumed, because job {id} has its name and may write to its targets. If that \
+                     job is unrelated, run `streamkeeper rerun {job}`"
+                );
+                self.report_problems(job, vec![problem]);
                 return Ok(true);
             }
         }

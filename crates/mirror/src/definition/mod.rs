@@ -169,6 +169,11 @@ impl Definition {
         self.source.is_bounded()
     }
 
+    /// Whether both pipelines copy a database of the same name into the same system.
+    pub fn has_endpoints_of(&self, other: &Self) -> bool {
+        self.source.namespace() == other.source.namespace() && self.sink.address() == other.sink.address()
+    }
+
     pub(crate) fn captures(&self, table: &TableId) -> bool {
         let matches = |pattern: &TablePattern| pattern.matches(self.source.namespace(), table);
         matches(&self.rules.tables) && !self.rules.excluded_tables.as_ref().is_some_and(matches)

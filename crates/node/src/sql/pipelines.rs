@@ -116,6 +116,14 @@ impl PipelineController for MirrorController {
         Ok(PipelineAction::Upgrade(Box::new(spec), reason))
     }
 
+    fn may_overlap(&self, definition: &Value, other: &Value) -> bool {
+        let parse = |value: &Value| serde_json::from_value::<Definition>(value.clone());
+        match (parse(definition), parse(other)) {
+            (Ok(definition), Ok(other)) => definition.has_endpoints_of(&other),
+            _ => true,
+        }
+    }
+
     fn problems(&self) -> Vec<String> {
         self.current.iter().flat_map(|(controller, _)| controller.problems()).cloned().collect()
     }
