@@ -5,7 +5,7 @@
 //! whole table, and [`follow`](super::follow) computes the differences. A snapshot read cannot be repeated.
 //! A changelog reader delays checkpoint barriers until it has emitted a whole version of the table.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -37,6 +37,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How often a changelog reader checks whether the table has moved.
 pub(super) const LOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A slow reader can get a mix of versions from a shard. After this many mixes per shard without a whole
+/// version, it rereads the table, whose snapshot is always one version.
+const MAX_MIXED_VERSIONS: usize = 2;
 
 /// What the source reads: all rows, specific keys, or the changelog.
 #[derive(Debug, Clone)]
@@ -190,7 +194,10 @@ impl BatchSender {
             inputs.push((reader.name().clone(), Some(TableVersion { lineage, version })));
             inputs
         };
+        let max_mixes = MAX_MIXED_VERSIONS * responses.len();
+        let mixes = AtomicUsize::new(0);
         let report = |event| {
+            mixes.store(0, Ordering::Relaxed);
             self.send(match event {
                 AlignmentEvent::SnapshotEnd => Message::Rows(snapshot_end.clone()),
                 AlignmentEvent::Boundary(reached) => {
@@ -219,6 +226,9 @@ impl BatchSender {
             ShardChunk::Rows(rows) if rows.num_rows() == 0 => Ok(true),
             ShardChunk::Rows(rows) => Ok(self.send(Message::Rows(rows))),
             ShardChunk::Whole if has_versions && received.reached_version.is_none() => {
+                if mixes.fetch_add(1, Ordering::Relaxed) < max_mixes {
+                    return Ok(self.should_continue());
+                }
                 Err(ShardError::Passing("the job has fallen behind its versions".into()))
             }
             ShardChunk::Whole => {
