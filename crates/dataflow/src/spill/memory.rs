@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, Once, OnceLock};
 use super::ledger::{Ledger, next_need};
 use super::limits::{DiskQuota, MEMORY_LIMIT_KEY, StateLimits};
 use super::machine::{self, MemoryLimit, part_of_machine};
+use super::pool::Pools;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::sync::lock;
 use crate::sql_state::SqlState;
@@ -35,6 +36,7 @@ pub struct StateMemory {
     job: Option<Ledger>,
     disk_quota: Option<Arc<DiskQuota>>,
     directory: PathBuf,
+    pub(super) pools: Pools,
     machine: fn() -> Option<MemoryLimit>,
     /// The total state size up to which low system memory fails no job.
     blame_threshold: OnceLock<usize>,
@@ -73,18 +75,16 @@ impl StateMemory {
             job: None,
             disk_quota: None,
             directory: directory.into(),
+            pools: Pools::new(),
             machine: machine::scarcest,
             blame_threshold: OnceLock::new(),
             pressure_hook_once: Once::new(),
         }
     }
 
-    /// The budget of one job, whose state also counts towards this budget of its process.
+    /// The budget and the threads of one job, whose state also counts towards this budget of its process.
     #[doc(hidden)]
     pub fn for_job(self: &Arc<Self>, limits: StateLimits) -> Arc<Self> {
-        if limits == StateLimits::default() {
-            return self.clone();
-        }
         Arc::new(Self {
             process: self.process.clone(),
             job: limits.memory_bytes.map(|bytes| Ledger::new(usize::try_from(bytes).unwrap_or(usize::MAX))),

@@ -24,7 +24,7 @@
 //!
 //! - [`memory`]: the memory budget, and which operator must spill; [`machine`]: system memory limits;
 //!   `cgroup`: container limits
-//! - `ledger`: fair shares of a budget; `limits`: the limits of one job
+//! - `ledger`: fair shares of a budget; `limits`: the limits of one job; `pool`: its threads
 //! - `runs`: the store of keyed state whose files are also its checkpoint
 //! - [`wide`]: keys whose state is too large to spill and reload as a whole
 //! - `run`, `filter`, `live_run`, `merge`: run files, Bloom filters, removal bitmaps, and merging
@@ -43,6 +43,7 @@ mod live_run;
 pub mod machine;
 pub mod memory;
 mod merge;
+mod pool;
 #[doc(hidden)]
 pub mod reservation;
 mod row_bytes;

@@ -5,10 +5,10 @@ use std::ops::Range;
 use super::batch::WriteBatch;
 use super::file::resize_buffer;
 use super::key::{Entry, Key};
-use super::pool::fetch_all;
 use super::run::{Run, Slice, prefetch_trailers};
 use crate::base::error::OperatorResult;
 use crate::base::sync::lock;
+use crate::spill::pool::fetch_all;
 
 /// Two blocks share a read if at most this many bytes lie between them.
 const MAX_LOCAL_GAP_BYTES: u64 = 2 << 10;

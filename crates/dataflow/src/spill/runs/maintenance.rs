@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use super::buffer::SealedBuffer;
 use super::merge::MergeInput;
 use super::policy::{fit_filters, has_too_much_garbage};
-use super::pool::Pool;
 use super::resources::{Resources, SMALL_FILE_BYTES};
 use super::run::{Run, files_of};
 use super::tree::{Merge, Tree};
@@ -30,9 +29,6 @@ const REMOTE_SAMPLING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A merge of garbage permits at least this many new files of the minimum size, so a small store never waits.
 const MIN_WRITE_ALLOWANCE_FILES: u64 = 8;
-
-/// The pool of each [`Activity`].
-static POOLS: [Pool; 3] = [Pool::new("state-flush"), Pool::new("state-merge"), Pool::new("state-download")];
 
 /// A kind of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,7 +132,14 @@ impl SharedStore {
             store.schedule_upkeep();
             has_more
         };
-        if let Err(error) = POOLS[activity as usize].submit(Box::new(work)) {
+
+        let pools = &self.resources.memory.pools;
+        let pool = match activity {
+            Activity::Flush => &pools.flush,
+            Activity::Merge => &pools.merge,
+            Activity::Download => &pools.download,
+        };
+        if let Err(error) = pool.submit(Box::new(work)) {
             let error = OperatorError::io("cannot start a thread for state files", &error);
             self.lock().failure.get_or_insert(error);
         }

@@ -19,7 +19,7 @@
 //! Each module imports only from those that are listed before it:
 //!
 //! - `key`: keys and entries; `block`, `index`: the file format; `batch`: unsorted writes
-//! - `resources`: memory and disk; `pool`: threads; `file`, `writer`: reading and writing one file
+//! - `resources`: memory and disk; `file`, `writer`: reading and writing one file
 //! - `run`: the visible slices of files; `listing`: their form in a checkpoint
 //! - `lookup`, `scan`: reads of several runs; `merge`: merge steps; `policy`: which runs to merge
 //! - `buffer`: writes that are not flushed; `tree`: the shared state; `maintenance`: background work
@@ -36,7 +36,6 @@ mod lookup;
 mod maintenance;
 mod merge;
 mod policy;
-mod pool;
 mod reader;
 mod resources;
 mod run;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::file::StateFile;
 use super::key::{Key, KeyRange};
-use super::pool::fetch_all;
 use crate::base::error::OperatorResult;
+use crate::spill::pool::fetch_all;
 
 /// The part of a file that a store reads. The rest was merged, or belongs to other subtasks.
 #[derive(Debug, Clone)]

@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use super::key::{Entry, Key, KeyRange};
-use super::pool::fetch_all;
 use super::run::{Run, Slice, prefetch_trailers, total_bytes};
 use crate::base::error::OperatorResult;
 use crate::base::sync::lock;
+use crate::spill::pool::fetch_all;
 
 /// The blocks that one run contributes to a page.
 struct PagePart<'a> {

@@ -4,6 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -15,6 +16,7 @@ use crate::base::time::Timestamp;
 use crate::data::key_group::hash_i64;
 use crate::spill::limits::{DISK_LIMIT_KEY, StateLimits};
 use crate::spill::memory::StateMemory;
+use crate::spill::pool::MAX_THREADS;
 use crate::spill::{SpilledRows, is_spill_failure, place};
 
 const NEVER: Timestamp = Timestamp::MAX;
@@ -336,6 +338,32 @@ fn disk_limit_covers_all_live_files_of_one_job() {
     let scratch = SpilledRows::new(job.directory(), false).add(0, 1, 0, |out| out.push(0, &[0; 100_000]));
     crate::spill::limits::DiskQuota::set_current(None);
     assert_eq!(scratch, Err(error));
+}
+
+#[test]
+fn job_whose_threads_all_hang_does_not_delay_the_download_of_another() {
+    let process = memory(1 << 30);
+    let hanging_job = process.for_job(StateLimits::default());
+    let mut releases = Vec::new();
+    for _ in 0..*MAX_THREADS {
+        let (release, hang) = std::sync::mpsc::channel::<()>();
+        hanging_job.pools.download.submit(Box::new(move || hang.recv().is_ok())).unwrap();
+        releases.push(release);
+    }
+
+    let mut original = new_store();
+    put(&mut original, 0..10, VALUE, NEVER);
+    let (mut remote, _) = restore_remotely(&checkpoint(&mut original), |_| ());
+    let files = checkpoint(&mut remote);
+    let mut store = RunStore::new(process.for_job(StateLimits::default()), Uploader::default());
+    store.restore(&files).unwrap();
+
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while !files[0].file.is_local() {
+        assert!(Instant::now() < deadline, "the download waits for the other job");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    drop(releases);
 }
 
 #[test]

@@ -1,10 +1,13 @@
-//! The threads that all stores of a process share. An idle process has none.
+//! The threads that all stores of a job share. An idle job has none.
+//!
+//! Jobs share no threads, because a step can block on its job's checkpoint storage.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::io;
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Condvar, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -17,11 +20,29 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// A pool has up to one thread per core. Small machines get more, because the threads also wait for I/O.
-static MAX_THREADS: LazyLock<usize> =
+pub(super) static MAX_THREADS: LazyLock<usize> =
     LazyLock::new(|| thread::available_parallelism().map_or(1, NonZeroUsize::get).max(4));
 
 /// Takes one bounded step, and returns whether there is more to do. It must not panic.
 type Work = Box<dyn FnMut() -> bool + Send>;
+
+/// The thread pools of one job.
+#[derive(Debug)]
+pub(super) struct Pools {
+    pub(super) flush: Arc<Pool>,
+    pub(super) merge: Arc<Pool>,
+    pub(super) download: Arc<Pool>,
+}
+
+impl Pools {
+    pub(super) fn new() -> Self {
+        Self {
+            flush: Pool::new("state-flush"),
+            merge: Pool::new("state-merge"),
+            download: Pool::new("state-download"),
+        }
+    }
+}
 
 /// A thread pool that runs the steps of its work items round-robin.
 pub(super) struct Pool {
@@ -37,16 +58,17 @@ struct Queue {
 }
 
 impl Pool {
-    pub(super) const fn new(thread_name: &'static str) -> Self {
+    fn new(thread_name: &'static str) -> Arc<Self> {
         let queue = Queue { work: VecDeque::new(), thread_count: 0, idle_count: 0 };
-        Self { thread_name, queue: Mutex::new(queue), has_work: Condvar::new() }
+        Arc::new(Self { thread_name, queue: Mutex::new(queue), has_work: Condvar::new() })
     }
 
     /// Fails if the pool has no thread, and cannot start one.
-    pub(super) fn submit(&'static self, work: Work) -> io::Result<()> {
+    pub(super) fn submit(self: &Arc<Self>, work: Work) -> io::Result<()> {
         let mut queue = lock(&self.queue);
         if queue.idle_count <= queue.work.len() && queue.thread_count < *MAX_THREADS {
-            match thread::Builder::new().name(self.thread_name.into()).spawn(|| self.run()) {
+            let pool = Arc::clone(self);
+            match thread::Builder::new().name(self.thread_name.into()).spawn(move || pool.run()) {
                 Ok(_) => queue.thread_count += 1,
                 Err(error) if queue.thread_count == 0 => return Err(error),
                 Err(error) => tracing::debug!("cannot start another {} thread: {error}", self.thread_name),
@@ -76,6 +98,12 @@ impl Pool {
             queue.thread_count -= 1;
         }
         queue.work.pop_front()
+    }
+}
+
+impl fmt::Debug for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pool").field("thread_name", &self.thread_name).finish_non_exhaustive()
     }
 }
 
