@@ -39,8 +39,7 @@ const MAX_REWRITTEN_BATCH_ROWS: usize = 1 << 16;
 const REWRITE_CHUNK_BYTES: usize = 4 << 20;
 /// The total size of the batches that one call of [`RowStore::compact`] rewrites.
 pub(crate) const MAX_COMPACTED_BYTES: usize = 16 << 20;
-/// The row budget for rewriting sparse batches when a batch is added with
-/// [short pauses](RowStore::with_short_pauses). Each added row raises the budget by four.
+/// The row budget for rewriting sparse batches when a batch is added. Each added row raises it by four.
 const REWRITE_STEP_ROWS: usize = 1 << 12;
 /// The number of small batches that are merged at once with [short pauses](RowStore::with_short_pauses).
 const MERGE_STEP_BATCHES: usize = 16;
@@ -189,11 +188,7 @@ impl RowStore {
     /// Stores all rows of `batch`, and returns their slots.
     pub(crate) fn add(&mut self, batch: RecordBatch) -> OperatorResult<Vec<u32>> {
         let rows = batch.num_rows();
-        self.compact_if_needed(if self.has_short_pauses {
-            REWRITE_STEP_ROWS + 4 * rows
-        } else {
-            usize::MAX
-        })?;
+        self.compact_if_needed(rows)?;
         if self.positions.len() + rows >= NO_ROW as usize {
             return Err(OperatorError::fatal(
                 "a join holds more than 4 billion rows in one subtask; raise the parallelism",
@@ -446,13 +441,20 @@ impl RowStore {
         self.rewrite(&sparse.map(|(id, _)| id).collect::<Vec<_>>())
     }
 
-    /// Merges small batches, and rewrites sparse ones until they add up to `max_rows` live and dead rows.
-    fn compact_if_needed(&mut self, max_rows: usize) -> OperatorResult<()> {
+    /// Merges small batches, and rewrites some sparse ones: enough to outpace the `new_rows` that are added.
+    fn compact_if_needed(&mut self, new_rows: usize) -> OperatorResult<()> {
         if self.rows > 2 * self.live_rows + MAX_REWRITTEN_BATCH_ROWS {
+            let min_rows = REWRITE_STEP_ROWS + 4 * new_rows;
+            let min_bytes = if self.has_short_pauses { 0 } else { MAX_COMPACTED_BYTES };
             let mut rows = 0;
+            let mut bytes = 0;
             self.rewrite_sparse_chunks(|chunk| {
-                let is_chosen = chunk.live_rows * 2 <= chunk.slots.len() && rows < max_rows;
-                rows += if is_chosen { chunk.slots.len() } else { 0 };
+                let is_chosen =
+                    chunk.live_rows * 2 <= chunk.slots.len() && (rows < min_rows || bytes < min_bytes);
+                if is_chosen {
+                    rows += chunk.slots.len();
+                    bytes += chunk.bytes;
+                }
                 is_chosen
             })?;
         }
@@ -632,6 +634,20 @@ mod tests {
             assert_eq!(&store.column(0, &slots).unwrap(), &expected, "{slots:?}");
             assert_eq!(store.gather(&slots).unwrap(), [expected], "{slots:?}");
         }
+    }
+
+    #[test]
+    fn batch_after_a_mass_delete_rewrites_a_bounded_part() {
+        let texts: ArrayRef = Arc::new(arrow::array::StringArray::from(vec!["x".repeat(500); 4096]));
+        let batch = RecordBatch::try_from_iter([("v", texts)]).unwrap();
+        let mut store = RowStore::new(&batch.schema());
+        let slots: Vec<u32> = (0..32).flat_map(|_| store.add(batch.clone()).unwrap()).collect();
+        store.remove_all(&Vec::from_iter(slots.into_iter().filter(|slot| !slot.is_multiple_of(64))));
+
+        let before = store.bytes;
+        store.add(RecordBatch::new_empty(batch.schema())).unwrap();
+        let freed = before - store.bytes;
+        assert!((MAX_COMPACTED_BYTES / 2..2 * MAX_COMPACTED_BYTES).contains(&freed), "{freed} of {before}");
     }
 
     #[test]

@@ -30,10 +30,15 @@ use crate::write_times::WriteTimes;
 /// Holes up to this total size never cause a compaction on their own.
 const TOLERATED_HOLE_BYTES: usize = 256 << 10;
 
+/// A slab up to this size is compacted in one step.
+const MIN_COMPACTION_STEP_BYTES: usize = 16 << 20;
+
 /// Stores rows as byte strings, and addresses them by stable slots.
 pub(crate) struct PackedRows {
     layout: RowLayout,
     slab: Slab,
+    /// The size of the holes after the last compaction or check for one.
+    checked_hole_bytes: usize,
     /// The location of each slot's row.
     locations: Vec<Location>,
     free_slots: Vec<u32>,
@@ -50,6 +55,7 @@ impl PackedRows {
         Self {
             layout: RowLayout::new(columns.iter().map(|column| column.data_type.to_arrow()).collect()),
             slab: Slab::default(),
+            checked_hole_bytes: 0,
             locations: Vec::new(),
             free_slots: Vec::new(),
             staged_columns: Vec::new(),
@@ -176,18 +182,30 @@ impl PackedRows {
         }
     }
 
-    /// Compacts the slab if that frees enough to pay for visiting every slot.
+    /// Compacts a part of the slab if holes take a third of it. The part suffices to free the new holes.
     pub(crate) fn compact_if_sparse(&mut self) {
-        if self.slab.hole_bytes() > self.slab.memory_bytes() / 3 + self.locations.len() + TOLERATED_HOLE_BYTES
-        {
-            self.slab.compact(&mut self.locations);
+        let hole_bytes = self.slab.hole_bytes();
+        if hole_bytes > self.slab.memory_bytes() / 3 + self.locations.len() + TOLERATED_HOLE_BYTES {
+            let new_hole_bytes = hole_bytes.saturating_sub(self.checked_hole_bytes);
+            self.compact_up_to(self.compaction_step_bytes().max(3 * new_hole_bytes));
         }
+        self.checked_hole_bytes = self.slab.hole_bytes();
     }
 
-    /// Frees the memory of removed rows, unless it is less than an eighth of the slab.
+    /// Frees a part of the memory of removed rows, unless that memory is less than an eighth of the slab.
     pub(crate) fn compact(&mut self) {
+        self.compact_up_to(self.compaction_step_bytes());
+    }
+
+    /// The size of the pages that one step compacts. It is large enough to pay for visiting every slot.
+    fn compaction_step_bytes(&self) -> usize {
+        MIN_COMPACTION_STEP_BYTES.max(self.locations.len())
+    }
+
+    fn compact_up_to(&mut self, max_bytes: usize) {
         if self.slab.hole_bytes() > self.slab.memory_bytes() / 8 {
-            self.slab.compact(&mut self.locations);
+            self.slab.compact(&mut self.locations, max_bytes);
+            self.checked_hole_bytes = self.slab.hole_bytes();
         }
     }
 
@@ -209,7 +227,7 @@ impl PackedRows {
         if let Some(times) = &mut self.write_times {
             times.renumber(&renumbering);
         }
-        self.compact();
+        self.compact_up_to(usize::MAX);
         renumbering
     }
 }

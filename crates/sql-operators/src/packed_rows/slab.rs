@@ -16,7 +16,7 @@ const MIN_PAGE_BYTES: usize = 2 << 10;
 const MAX_PAGE_BYTES: usize = 64 << 10;
 
 /// The location of a slot's row.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Location {
     /// The slot has no row.
     Free,
@@ -214,31 +214,64 @@ impl Slab {
         }
     }
 
-    /// Moves the strings at `locations` into pages without holes, and drops all others. Each old page is
-    /// freed before the next is copied.
-    pub(super) fn compact(&mut self, locations: &mut [Location]) {
-        let mut old_pages = std::mem::take(self).pages;
-        let mut shared = Vec::new();
-        for (slot, location) in (0u32..).zip(&mut *locations) {
-            match location {
-                Location::Shared { page, .. } => shared.push((*page, slot)),
-                Location::Dedicated { page } => {
-                    *page = self.add_page(std::mem::take(&mut old_pages[*page as usize]))
-                }
-                Location::Free | Location::Staged { .. } => {}
+    /// Frees about `max_bytes` of the pages with the most holes, and moves their strings. `locations` must
+    /// have all strings. Each old page is freed before the next is copied.
+    pub(super) fn compact(&mut self, locations: &mut [Location], max_bytes: usize) {
+        let is_retired = self.retire_sparsest_pages(max_bytes);
+        let mut moved = Vec::new();
+        for (slot, location) in (0u32..).zip(&*locations) {
+            if let Location::Shared { page, offset, units } = *location
+                && is_retired[page as usize]
+            {
+                moved.push((page, slot, offset, units));
             }
         }
-        shared.sort_unstable();
+        moved.sort_unstable_by_key(|(page, ..)| *page);
 
-        for strings in shared.chunk_by(|a, b| a.0 == b.0) {
-            for (_, slot) in strings {
-                let bytes = bytes_at(&old_pages, locations[*slot as usize]);
+        let mut moved = moved.into_iter().peekable();
+        for page in (0..is_retired.len() as u32).filter(|page| is_retired[*page as usize]) {
+            let old_page = std::mem::take(&mut self.pages[page as usize]);
+            self.free_pages.push(page);
+            while let Some((_, slot, offset, units)) = moved.next_if(|(from, ..)| *from == page) {
+                let bytes = &old_page[byte_range(offset, units)];
                 let location = self.allocate(bytes.len());
                 self.get_mut(location).copy_from_slice(bytes);
-                locations[*slot as usize] = location;
+                locations[slot as usize] = location;
             }
-            old_pages[strings[0].0 as usize] = Page::default();
         }
+    }
+
+    /// Excludes the pages with the most holes from allocation and from `page_bytes`. Returns a flag per page.
+    fn retire_sparsest_pages(&mut self, max_bytes: usize) -> Vec<bool> {
+        let mut hole_bytes = vec![0; self.pages.len()];
+        for hole in self.holes.iter().flatten() {
+            if let Location::Shared { page, units, .. } = *hole {
+                hole_bytes[page as usize] += usize::from(units) * UNIT_BYTES;
+            }
+        }
+        let mut candidates: Vec<usize> = (0..self.pages.len()).filter(|page| hole_bytes[*page] > 0).collect();
+        candidates.sort_unstable_by_key(|page| hole_bytes[*page]);
+
+        let mut is_retired = vec![false; self.pages.len()];
+        let mut retired_bytes = 0;
+        while retired_bytes < max_bytes
+            && let Some(page) = candidates.pop()
+        {
+            is_retired[page] = true;
+            retired_bytes += self.pages[page].len();
+            self.hole_bytes -= hole_bytes[page];
+            if page == self.open_page as usize {
+                self.unused = 0..0;
+            }
+        }
+        self.page_bytes -= retired_bytes;
+
+        for holes in &mut self.holes {
+            holes.retain(|hole| matches!(hole, Location::Shared { page, .. } if !is_retired[*page as usize]));
+            holes.shrink_to(2 * holes.len());
+        }
+        self.hole_count = self.holes.iter().map(Vec::len).sum();
+        is_retired
     }
 }
 
@@ -268,5 +301,35 @@ mod tests {
         for (version, pages) in (0..).zip(snapshots) {
             assert_eq!(bytes_at(&pages, location), [version; 8]);
         }
+    }
+
+    #[test]
+    fn compaction_step_moves_a_bounded_part_and_preserves_all_strings() {
+        let string_of = |slot: usize| slot.to_le_bytes().repeat(1 + slot * 7 % 270);
+        let mut slab = Slab::default();
+        let mut locations = vec![Location::Free; 2_000];
+        for stride in [2, 3, 7, 1] {
+            for (slot, location) in locations.iter_mut().enumerate() {
+                if *location == Location::Free {
+                    *location = slab.allocate(string_of(slot).len());
+                    slab.get_mut(*location).copy_from_slice(&string_of(slot));
+                }
+            }
+            for location in locations.iter_mut().step_by(stride) {
+                slab.release(std::mem::replace(location, Location::Free));
+            }
+
+            while slab.hole_bytes() > 0 {
+                let before = locations.clone();
+                slab.compact(&mut locations, 2 * MAX_PAGE_BYTES);
+                let moved = locations.iter().zip(&before).filter(|(new, old)| new != old);
+                assert!(moved.map(|(new, _)| slab.get(*new).len()).sum::<usize>() < 3 * MAX_PAGE_BYTES);
+                assert_eq!(slab.page_bytes, slab.pages.iter().map(|page| page.len()).sum::<usize>());
+            }
+            for slot in (0..locations.len()).filter(|slot| !slot.is_multiple_of(stride)) {
+                assert_eq!(slab.get(locations[slot]), string_of(slot));
+            }
+        }
+        assert_eq!((slab.page_bytes, slab.hole_count), (0, 0));
     }
 }
