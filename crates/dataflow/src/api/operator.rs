@@ -134,6 +134,20 @@ impl OperatorContext {
         self.restored.is_fresh_start
     }
 
+    /// Whether the job is unbounded and takes periodic checkpoints, so that writing state early pays off.
+    #[doc(hidden)]
+    pub fn expects_checkpoints(&self) -> bool {
+        self.restored.expects_checkpoints
+    }
+
+    /// Sets the result of [`Self::expects_checkpoints`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_expected_checkpoints(mut self, expects_checkpoints: bool) -> Self {
+        self.restored.expects_checkpoints = expects_checkpoints;
+        self
+    }
+
     /// Sets the store of [`Self::open_undo_log`].
     #[doc(hidden)]
     #[must_use]
@@ -202,6 +216,7 @@ impl OperatorContext {
             self.key_groups.contains(&key_group) && !self.kept.contains(&key_group)
         })?;
         restored.is_fresh_start = self.is_fresh_start();
+        restored.expects_checkpoints = self.expects_checkpoints();
         restored.undo_logs.clone_from(&self.restored.undo_logs);
         restored.uploader = self.restored.uploader();
         restored.event_time_reset = self.restored.event_time_reset;

@@ -221,6 +221,7 @@ impl ExecutorLoop {
                     .as_ref()
                     .is_some_and(|manifest| manifest.finished.contains(&vertex.uid)),
                 is_fresh_start: deployment.restore.is_none(),
+                expects_checkpoints: graph.expects_checkpoints(),
                 fresh_operators: fresh_operators.clone(),
                 records_backlog,
                 kept: reused.as_ref().map(|reused| reused.retained_state(&key_groups)).unwrap_or_default(),

@@ -552,6 +552,12 @@ impl JobGraph {
         self.has_committers() && self.is_unbounded()
     }
 
+    /// Whether the job is unbounded, and has a configured or implied checkpoint interval.
+    pub(crate) fn expects_checkpoints(&self) -> bool {
+        let has_interval = self.pacing().is_some_and(|plan| plan.settings.has_periodic_checkpoints);
+        self.is_unbounded() && (has_interval || self.has_committers())
+    }
+
     /// Whether any source may never end.
     #[doc(hidden)]
     pub fn is_unbounded(&self) -> bool {

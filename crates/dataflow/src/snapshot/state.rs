@@ -265,6 +265,8 @@ pub struct RestoredState {
     read_from: Option<CheckpointParts>,
     /// Whether the task was deployed without a checkpoint.
     pub(crate) is_fresh_start: bool,
+    /// Whether the job is unbounded, and takes periodic checkpoints.
+    pub(crate) expects_checkpoints: bool,
     /// The undo logs that follow the restored checkpoint.
     pub(crate) undo_logs: Option<Arc<dyn UndoLogStore>>,
     pub(crate) event_time_reset: Option<EventTimeReset>,
@@ -449,6 +451,7 @@ impl RestoredState {
         let keyed = self.states.iter().filter(|((_, kind), _)| *kind == StateKind::Keyed);
         Self {
             is_fresh_start: self.is_fresh_start,
+            expects_checkpoints: self.expects_checkpoints,
             undo_logs: None,
             uploader: self.uploader.clone(),
             event_time_reset: self.event_time_reset,

@@ -147,6 +147,8 @@ pub(crate) struct TaskSetup {
     pub(crate) event_time_reset: Option<EventTimeReset>,
     /// Whether the task is deployed without a checkpoint.
     pub(crate) is_fresh_start: bool,
+    /// Whether the job is unbounded, and takes periodic checkpoints.
+    pub(crate) expects_checkpoints: bool,
     /// The operators that a backfill adds to the restored job. They start as if there were no checkpoint.
     pub(crate) fresh_operators: Arc<BTreeSet<String>>,
     /// Whether a source marks the checkpoints at which it has a [`BACKLOG`].
@@ -242,6 +244,7 @@ impl TaskSetup {
             side_outputs: side_outputs.clone(),
         }
         .with_undo_logs(self.undo_logs.clone())
+        .with_expected_checkpoints(self.expects_checkpoints)
         .part(uid, name)
     }
 }

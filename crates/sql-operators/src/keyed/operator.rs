@@ -35,7 +35,7 @@ pub struct KeyedOperator<S> {
     is_finished: bool,
     /// Whether the next snapshot may list runs.
     may_list_runs: bool,
-    /// Whether the latest snapshot was allowed to list runs, or else whether runs were restored.
+    /// Whether the latest snapshot was allowed to list runs, or else whether runs are restored or expected.
     pub(crate) uses_runs: bool,
     /// Whether restored runs are imported row by row, even if they could be adopted.
     pub(crate) rewrites_restored_runs: bool,
@@ -184,6 +184,7 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
 impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.unmatched.open(context);
+        self.uses_runs = context.expects_checkpoints();
         self.tiers.open(context, MemoryShare::new(context.memory.clone()))?;
         if let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from_checkpoint(context)) {
             KeyedShare::open(self, &context.without_state())?;
@@ -219,12 +220,13 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
             self.restore_slices(|lazy_restore| lazy_restore.take_slices_for_keys(&keys, batch.num_rows()))?;
         }
 
+        let row_count = batch.num_rows();
         self.tiers.on_batch(input, batch, out)?;
         self.unmatched.report(self.tiers.state.take_unmatched_retractions());
 
         match &mut self.tiers {
             TieredState { state, states, access, cold: Some(cold), .. } if self.uses_runs => {
-                cold.write_early(state, states, access)
+                cold.write_early(state, states, access, row_count)
             }
             _ => Ok(()),
         }

@@ -176,6 +176,33 @@ fn barrier_finds_few_changed_keys_and_the_restore_loads_them_in_steps() {
 }
 
 #[test]
+fn first_barrier_finds_few_changed_keys_if_the_job_expects_checkpoints() {
+    let mut context = OperatorContext::detached("operator", 0, 1).with_expected_checkpoints(true);
+    context.memory = Arc::new(StateMemory::new(usize::MAX, std::env::temp_dir()));
+    let mut operator = text_aggregation(AggregateFunction::Max);
+    operator.open(&context.part("operator", "operator").unwrap()).unwrap();
+    for first in (0..5_000).step_by(100) {
+        push_long_texts(&mut operator, first..first + 100);
+    }
+
+    let changed = (0..5_000).filter(|id| operator.tiers.access.changes.is_changed(*id));
+    assert!(changed.count() * LONG_TEXT_BYTES <= 32 << 20);
+}
+
+#[test]
+fn early_writes_keep_pace_with_large_batches_while_memory_is_scarce() {
+    let mut operator = open_maximum(64 << 20, &[]);
+    checkpoint(&mut operator);
+    for first in (0..3_000).step_by(1_000) {
+        push_long_texts(&mut operator, first..first + 1_000);
+    }
+
+    let ids = operator.tiers.state.table().ids();
+    let changed = ids.iter().filter(|id| operator.tiers.access.changes.is_changed(**id));
+    assert!(changed.count() <= 2_000);
+}
+
+#[test]
 fn record_whose_pages_have_expired_is_not_restored() {
     let make = || text_aggregation(AggregateFunction::Count).with_ttl(Duration::from_secs(1));
     let rows = |count: usize| text_rows(vec![7; count], (0..count).map(|value| value.to_string()).collect());

@@ -23,8 +23,12 @@ const MIN_LARGE_KEY_ENTRIES: usize = 64;
 /// at its barrier.
 const MAX_UNWRITTEN_CHUNKS: usize = 8;
 
+/// The lower limit while memory is scarce. An eviction then finds most keys written, and the lookup after a
+/// barrier has little to encode.
+const MAX_UNWRITTEN_CHUNKS_UNDER_PRESSURE: usize = 2;
+
 /// The search for a chunk of changed keys gives up after this many chunks of ids.
-const MAX_SEARCHED_CHUNKS: usize = 4;
+const MAX_SEARCHED_CHUNKS: usize = 32;
 
 /// Unflushed writes take at most this fraction (1/n) of the operator's memory, apart from those of a checkpoint.
 const UNFLUSHED_MEMORY_DIVISOR: usize = 8;
@@ -128,25 +132,31 @@ impl ColdState {
     }
 
     /// Writes a chunk of changed keys if the next barrier would have to copy too many. Each key is written early
-    /// at most once per checkpoint, so that hot keys cost nothing per row.
+    /// at most once per checkpoint, so that hot keys cost nothing per row. The chunk grows to `new_rows`
+    /// keys, to keep pace with large batches.
     pub(in crate::keyed) fn write_early(
         &mut self,
         state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
         access: &mut LastAccess,
+        new_rows: usize,
     ) -> OperatorResult<()> {
+        let is_under_pressure = access.is_under_pressure || !self.is_in_memory();
+        let max_chunks =
+            if is_under_pressure { MAX_UNWRITTEN_CHUNKS_UNDER_PRESSURE } else { MAX_UNWRITTEN_CHUNKS };
         let chunk_keys = keys_per_chunk(state);
         let unwritten = state.table().len().saturating_sub(access.changes.written_count());
-        if unwritten <= MAX_UNWRITTEN_CHUNKS * chunk_keys || state.unindexed_rows() > chunk_keys {
+        if unwritten <= max_chunks * chunk_keys || state.unindexed_rows() > chunk_keys {
             return Ok(());
         }
 
+        let step_keys = chunk_keys.max(new_rows.min(unwritten - max_chunks * chunk_keys));
         let capacity = state.table().capacity() as u32;
         let start = self.next_early_write.min(capacity);
         let wide = wide_keys(state);
         let mut ids = Vec::new();
-        for id in (start..capacity).chain(0..start).take(MAX_SEARCHED_CHUNKS * chunk_keys) {
-            if ids.len() == chunk_keys {
+        for id in (start..capacity).chain(0..start).take(MAX_SEARCHED_CHUNKS * step_keys) {
+            if ids.len() == step_keys {
                 break;
             }
             self.next_early_write = id + 1;
