@@ -156,17 +156,17 @@ def test_restore_backfills_a_table_that_the_job_has_replaced_since(job, event):
 
 
 @pytest.mark.nightly
-def test_restore_follows_the_policy_after_a_changed_query(job):
+def test_restore_deletes_from_a_shared_table_only_on_request(job):
     savepoint = run_another_query(job, "--from-now")
     job.database.execute(f"INSERT INTO {job.name} VALUES (9, 9)")
-    assert "REREAD" in job.command("run -d -f job.sql -s", savepoint, POLICY + "FAIL", succeeds=False)
+    assert "REREAD" in job.command("run -d -f job.sql -s", savepoint, succeeds=False)
 
     assert "its query has since changed" in job.run("-s", savepoint, POLICY + "warn")
     job.await_rows({1: 1, 2: 2, -2: 2, 9: 9})
     assert not job.details()["backfill"]
     job.command("cancel JOB")
 
-    job.run("-s", savepoint)
+    job.run("-s", savepoint, POLICY + "reread")
     job.await_rows({1: 1, 2: 2})
 
 
@@ -196,7 +196,7 @@ def write_beyond_a_savepoint(job):
 
 
 @pytest.mark.parametrize("loss", ["corrupt record", pytest.param("logs", marks=pytest.mark.nightly)])
-def test_restore_backfills_if_its_history_is_lost(job, directory, loss):
+def test_restore_needs_a_backfill_if_its_history_is_lost(job, directory, loss):
     job.set("execution.checkpointing.dir", directory)
     savepoint = write_beyond_a_savepoint(job)
     if loss == "corrupt record":
@@ -204,7 +204,8 @@ def test_restore_backfills_if_its_history_is_lost(job, directory, loss):
     else:
         shutil.rmtree(Path(directory, "_history", loss))
 
-    assert "The job backfills it" in job.run("-s", savepoint)
+    assert "REREAD" in job.command("run -d -f job.sql -s", savepoint, succeeds=False)
+    assert "The job backfills it" in job.run("-s", savepoint, POLICY + "REREAD")
     job.await_rows({1: 1})
 
 
@@ -278,5 +279,5 @@ def test_restore_rereads_a_transactional_sink_only_after_later_commits(job, bina
     job.command("cancel JOB")
 
     max(job.input.iterdir()).unlink()
-    assert "it has no undo log" in job.run("-s", savepoint)
+    assert "it has no undo log" in job.run("-s", savepoint, POLICY + "REREAD")
     await_keys(1)

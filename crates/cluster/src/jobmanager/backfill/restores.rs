@@ -1,13 +1,15 @@
 //! Handles the sinks that a restored job cannot revert to its savepoint: backfills them, warns, or rejects the job.
 //!
-//! Invariant: a backfill deletes the rows of other writers. By default, it therefore needs evidence that the
-//! job has run beyond its savepoint, or that its history is corrupt.
+//! Invariant: a backfill deletes the rows of other writers. Unless the user asks for one, it therefore
+//! applies only to a table whose whole contents the job has replaced since the savepoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
-use streamkeeper_dataflow::backfill::{SinkAction, SinkResult, StaleSink, find_stale_sinks, source_progress};
+use streamkeeper_dataflow::backfill::{
+    SinkAction, SinkResult, StaleCause, StaleSink, find_stale_sinks, source_progress,
+};
 use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::{
@@ -76,11 +78,10 @@ impl JobManagerHandle {
         }
 
         let policy = StaleSinkPolicy::of(spec.configuration.get(STALE_SINKS).map(String::as_str));
-        let may_backfill = !is_pipeline && policy != StaleSinkPolicy::Fail;
         let (accepted, unaccepted): (Vec<_>, Vec<_>) =
             stale.into_iter().partition(|sink| policy.accepts(sink));
         let (backfilled, rejected): (Vec<_>, Vec<_>) =
-            unaccepted.into_iter().partition(|sink| may_backfill && sink.obstacle.is_none());
+            unaccepted.into_iter().partition(|sink| !is_pipeline && may_backfill(policy, sink));
         if !rejected.is_empty() {
             return Err(invalid(spec, StaleSinkPolicy::rejection(&rejected, backfill_advice(is_pipeline))));
         }
@@ -199,6 +200,15 @@ impl JobManagerHandle {
 
 fn invalid(spec: &JobSpec, reason: String) -> Error {
     Error::InvalidJob { job: spec.name.clone(), reason }
+}
+
+fn may_backfill(policy: StaleSinkPolicy, sink: &StaleSink) -> bool {
+    let is_permitted = match policy {
+        StaleSinkPolicy::Auto => sink.cause == StaleCause::Replaced,
+        StaleSinkPolicy::Reread => true,
+        StaleSinkPolicy::Warn | StaleSinkPolicy::Fail => false,
+    };
+    is_permitted && sink.obstacle.is_none()
 }
 
 fn backfill_advice(is_pipeline: bool) -> &'static str {
