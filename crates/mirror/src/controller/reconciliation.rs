@@ -129,6 +129,12 @@ impl<'a> Reconciliation<'a> {
             return None;
         }
 
+        // Later DDL on any table explains the failure. Under `try_evolve`, a query can differ for good.
+        let is_try_evolve = self.definition.rules.behavior == SchemaChangeBehavior::TryEvolve;
+        if !is_try_evolve && failed.state.has_outdated_query(queries) {
+            return None;
+        }
+
         // After the rollback of a repair, the job still follows all its tables.
         let previous = self.previous?;
         if failed.state != *previous

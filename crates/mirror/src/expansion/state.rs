@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::digest;
-use super::rereads::PendingRereads;
+use super::rereads::{PendingRereads, Queries};
 use super::target::Target;
 use crate::definition::{Definition, Engine};
 use crate::schema::{Column, SourceTable};
@@ -77,6 +77,12 @@ impl State {
     pub(crate) fn has_queries_of(&self, other: &Self) -> bool {
         let queries = self.targets.iter().map(|(name, target)| (name, &target.query));
         queries.eq(other.targets.iter().map(|(name, target)| (name, &target.query)))
+    }
+
+    /// Whether this version writes a target with a query that is not among `current`.
+    pub(crate) fn has_outdated_query(&self, current: &Queries) -> bool {
+        let mut written = self.targets.iter().filter(|(_, target)| target.query.is_some());
+        written.any(|(name, target)| target.query.as_ref() != current.get(name))
     }
 
     pub(crate) fn record_schemas(&mut self, tables: &[SourceTable]) {
