@@ -6,7 +6,7 @@ use crate::checkpoint::undo_log::{StaleCause, StaleSink};
 /// The value of [`STALE_SINKS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StaleSinkPolicy {
-    /// Like `Reread`, but only warns if nothing indicates later writes.
+    /// Like `Fail`, but backfills a replaced sink, and only warns if nothing indicates later writes.
     Auto,
     /// Backfills the sink, or else rejects the job.
     Reread,
