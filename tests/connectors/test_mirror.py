@@ -597,6 +597,24 @@ def test_open_transaction_of_a_replaced_sink_does_not_block_the_reread(create, m
 
 
 @nightly
+def test_write_that_waits_for_ddl_on_other_columns_of_its_target_is_retried(create, mirror):
+    psycopg = pytest.importorskip("psycopg")
+    source = create("postgres")
+    target = create("postgres")
+    source.run(table("t"))
+    mirror.define(source, target)
+    mirror.start()
+    mirror.await_copy(source, target, "t")
+
+    for n, clause in enumerate(["ADD own numeric", "DROP own"], 7):
+        with psycopg.connect(target.url) as connection:
+            connection.execute(f"ALTER TABLE t {clause}")
+            source.run(f"UPDATE t SET n = {n}")
+            until("a blocked write", lambda: target.run("SELECT pid FROM pg_locks WHERE relation = 't'::regclass AND NOT granted"), 120)
+        until("the write", lambda n=n: mirror.is_alive() and len(target.run(f"SELECT id FROM t WHERE n = {n}")) == 2, 120)
+
+
+@nightly
 def test_job_with_a_large_spec_is_upgraded_and_rerun(create, mirror, cluster):
     source, target = create("postgres"), create("postgres")
     # Each name occurs four times in the spec, which then exceeds a znode's 256 KiB.

@@ -10,8 +10,9 @@ use super::dialect::{Change, JdbcWriteTarget, Rows};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
-/// The SQLSTATE for invalid text representation, such as a row with too few or too many values.
-const MALFORMED_ROW: &str = "22P02";
+/// The SQLSTATEs that an outdated [`Layout`] causes: a row with too few or too many values, an alias for a
+/// field of another type, an alias that is also a new column's name, and too many aliases.
+const LAYOUT_MISMATCHES: [&str; 4] = ["22P02", "42804", "42702", "42P10"];
 
 /// The SQLSTATEs for NOT NULL and CHECK violations, on a column or a domain.
 const CONSTRAINT_VIOLATIONS: [&str; 2] = ["23502", "23514"];
@@ -50,8 +51,9 @@ pub(super) fn write(
                 return Err(failure);
             }
             connection.settle()?;
-            if failure.is(MALFORMED_ROW) && self::query_layout(connection, table)? != layout {
-                // A column was added concurrently, so retry with the new layout.
+            let may_be_altered = LAYOUT_MISMATCHES.iter().any(|code| failure.is(code));
+            if may_be_altered && self::query_layout(connection, table)? != layout {
+                // A column was added or dropped concurrently, so retry with the new layout.
                 return Err(DatabaseError { is_transient: true, ..failure });
             }
             Err(with_offending_row(connection, table, changes, failure))
