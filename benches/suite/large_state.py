@@ -136,6 +136,8 @@ class Experiment:
         job.await_checkpoint()
 
         pauses = PauseMeter(job.process.pid)
+        if not (pauses.cpu_ns or self.flink_home):
+            raise RuntimeError("cannot measure the pauses: no thread is named after the keyed operator")
         job.on_result = pauses.on_result
         self.workload.insert(range(1, self.key_count + 1))
         self.is_right &= job.await_texts(printed)
