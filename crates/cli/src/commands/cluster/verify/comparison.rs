@@ -137,7 +137,7 @@ impl Comparison {
         };
 
         // A job that is stuck is reported before the source is loaded.
-        job.await_positions(&Positions::now(copies)?, &deadline(), indicator)?;
+        job.await_positions(&self.script, &Positions::now(copies)?, &deadline(), indicator)?;
 
         let planned = self.session.expected_rows_job(&consumers(Side::Source));
         let mut source = SourceReader::new(self.start(planned)?);
@@ -146,7 +146,7 @@ impl Comparison {
         source.deliver_up_to(&Positions::now(copies)?, &deadline())?;
 
         recorder.enter(Stage::Comparing);
-        job.commit_up_to(&Positions::now(copies)?, &deadline(), indicator)?;
+        job.commit_up_to(&self.script, &Positions::now(copies)?, &deadline(), indicator)?;
         for (copy, consumer) in consumers(Side::Target) {
             let name = short_name(&copy.name);
             indicator.set_message(format!("Reading {name}"));
@@ -158,9 +158,7 @@ impl Comparison {
         source.deliver_up_to(&Positions::now(copies)?, &deadline())?;
         drop(source);
 
-        if job.script()?.text != self.script {
-            return Err(Failure::job("the job's SQL has changed during the verification; retry it"));
-        }
+        job.check_script(&self.script)?;
         recorder
             .settle(copies, limits.max_keys, config::time_zone(self.session.config()))
             .map_err(Failure::job)

@@ -29,9 +29,18 @@ pub(super) trait MirrorJob {
     /// Lets the job replace the contents of these sinks from a new snapshot, and waits for that.
     fn reread(&self, copies: &[TableCopy]) -> Result<(), Failure>;
 
+    /// Fails if the job no longer runs this script.
+    fn check_script(&self, script: &str) -> Result<(), Failure> {
+        if self.script()?.text != script {
+            return Err(Failure::job("the job's SQL has changed during the verification; retry it"));
+        }
+        Ok(())
+    }
+
     /// Waits until the job's sources have emitted all changes before `goal`. Returns its progress at that time.
     fn await_positions(
         &self,
+        script: &str,
         goal: &Positions,
         deadline: &Deadline,
         indicator: &WaitIndicator,
@@ -39,6 +48,12 @@ pub(super) trait MirrorJob {
         loop {
             let progress = self.progress()?;
             let Some(obstacle) = obstacle(&progress, goal) else { return Ok(progress) };
+            // A table that an upgrade has removed never catches up.
+            let lacks_table = goal.0.keys().any(|table| !progress.positions.contains_key(table));
+            if lacks_table && progress.obstacle.is_none() {
+                self.check_script(script)?;
+            }
+
             indicator.set_message(format!("Waiting: {obstacle}"));
             deadline.pause(&obstacle)?;
         }
@@ -47,12 +62,13 @@ pub(super) trait MirrorJob {
     /// Returns once the job's targets show all changes before `goal`.
     fn commit_up_to(
         &self,
+        script: &str,
         goal: &Positions,
         deadline: &Deadline,
         indicator: &WaitIndicator,
     ) -> Result<(), Failure> {
         loop {
-            let before = self.await_positions(goal, deadline, indicator)?;
+            let before = self.await_positions(script, goal, deadline, indicator)?;
             // Sinks commit a checkpoint after it has completed, and before they take part in the next.
             let is_committed = self.checkpoint(indicator)? && self.checkpoint(indicator)?;
 
