@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::record::DAY_MS;
 use super::{HistoryRecorder, RestorePoint, StaleCause};
 use crate::base::ids::CheckpointId;
-use crate::base::time::Timestamp;
+use crate::base::time::{Clock, SystemClock, Timestamp};
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::checkpoint::undo_log::{StoredUndoLogs, discard};
 use crate::data::element::BarrierKind;
@@ -150,7 +150,8 @@ fn each_gap_in_a_history_is_reported() {
 
 #[test]
 fn repeated_restore_in_another_directory_only_warns() {
-    let mut job = Job::new();
+    // Completing a history uses the system clock, by which a record from 1970 has expired.
+    let mut job = Job { now_ms: SystemClock.now_ms(), ..Job::new() };
     let mut savepoint = job.take(BarrierKind::Savepoint);
     savepoint.names.insert(PLAN_KEY.into(), String::new());
     RestorePoint::preserve(&mut savepoint);
