@@ -1,5 +1,6 @@
 """Restoring a savepoint reverts what later runs have written to an upsert sink, even if the replay omits those changes."""
 
+import glob
 import random
 import re
 import shutil
@@ -195,10 +196,16 @@ def write_beyond_a_savepoint(job):
     return savepoint
 
 
+def await_cleanup(directory):
+    """A stopped job completes its history after `stop` has returned, and then releases its directory."""
+    until("the stopped job releases its directory", lambda: not glob.glob(f"{directory}/*/_owner"))
+
+
 @pytest.mark.parametrize("loss", ["corrupt record", pytest.param("logs", marks=pytest.mark.nightly)])
 def test_restore_needs_a_backfill_if_its_history_is_lost(job, directory, loss):
     job.set("execution.checkpointing.dir", directory)
     savepoint = write_beyond_a_savepoint(job)
+    await_cleanup(directory)
     if loss == "corrupt record":
         next(Path(directory).glob("_history/records/*")).write_text("{")
     else:
@@ -248,6 +255,7 @@ def test_restore_in_another_directory_warns_and_reverts_only_earlier_restores(jo
 def test_local_restore_with_a_lost_history_is_rejected_before_any_write(job, binary, directory, cleanup):
     job.set("execution.checkpointing.dir", directory)
     command = [binary, "sql", "--from-savepoint", write_beyond_a_savepoint(job), "-e", job.script]
+    await_cleanup(directory)
     shutil.rmtree(Path(directory, "_history/logs"))
     job.put({"op": "c", "after": {"k": 3, "v": 3}})
     assert "to WARN" in subprocess.run(command, capture_output=True, text=True, timeout=120, check=False).stderr
