@@ -14,20 +14,25 @@ const PURGE_DELAY_OPTION: c_int = 15;
 /// The purge delay when memory is scarce: long enough for the next batch to reuse the previous one's memory.
 const LOW_MEMORY_PURGE_DELAY_MS: c_long = 50;
 
-// SAFETY: these signatures match mimalloc.h. Both functions validate the option number, and read or write one
-// word of a static table.
+// SAFETY: these signatures match mimalloc.h. The option functions validate the option number, and read or
+// write one word of a static table. `mi_collect` releases only free memory, and any thread may call it.
 #[expect(unsafe_code, reason = "the crate mimalloc has no function that sets an option")]
 unsafe extern "C" {
     safe fn mi_option_get(option: c_int) -> c_long;
     safe fn mi_option_set(option: c_int, value: c_long);
+    safe fn mi_collect(force: bool);
 }
 
 /// Shortens the purge delay once state memory becomes scarce.
 pub(crate) fn purge_sooner_when_memory_is_low() {
-    // Only lower the delay, because MIMALLOC_PURGE_DELAY may have set a shorter one, or -1 to disable
-    // purging.
     when_scarce(|| {
-        mi_option_set(PURGE_DELAY_OPTION, mi_option_get(PURGE_DELAY_OPTION).min(LOW_MEMORY_PURGE_DELAY_MS))
+        // Only lower the delay, because MIMALLOC_PURGE_DELAY may have set a shorter one, or -1 to disable
+        // purging.
+        let delay = mi_option_get(PURGE_DELAY_OPTION).min(LOW_MEMORY_PURGE_DELAY_MS);
+        mi_option_set(PURGE_DELAY_OPTION, delay);
+
+        // A scheduled purge keeps its old deadline, and all that is freed until then would wait for it.
+        mi_collect(true);
     });
 }
 
