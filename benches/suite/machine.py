@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import datetime
 import os
 import re
@@ -10,6 +12,20 @@ import time
 from pathlib import Path
 
 from .results import Environment
+
+PR_SET_CHILD_SUBREAPER = 36
+
+
+def adopt_daemons() -> None:
+    """Makes servers that detach, as PostgreSQL does, children of this process, so that they do not count as other load."""
+    if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
+        raise OSError(ctypes.get_errno(), "cannot become a subreaper")
+
+
+def reap_children() -> None:
+    with contextlib.suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0] != 0:
+            pass
 
 
 def busy_cpu_s() -> float:
@@ -35,9 +51,11 @@ class Observer:
     def __init__(self, binary: Path, commit: str) -> None:
         version = subprocess.run([binary, "--version"], check=True, capture_output=True, text=True).stdout.split()[1]
         self.build = f"Streamkeeper {version}" + (f" (`{commit}`)" if commit else "")
+        adopt_daemons()
         self.started, self.other_cpu_s = time.monotonic(), other_cpu_s()
 
     def finish(self, runs: int) -> Environment:
+        reap_children()
         wall_s = time.monotonic() - self.started
         load = max(other_cpu_s() - self.other_cpu_s, 0) / wall_s / (os.cpu_count() or 1)
         today = datetime.datetime.now(datetime.UTC).date().isoformat()
