@@ -14,7 +14,7 @@
 //! - [`restore`]: restoring within the memory budget; [`added_columns`]: restoring rows that lack new columns
 //! - [`slices`]: the steps of a restore; [`tombstones`]: deleted keys; [`state_names`]: well-known states
 //! - [`ttl`]: state TTL; [`access_times`]: the access times that checkpoints store for the TTL
-//! - [`panes`]: short-lived state that is dropped as a whole
+//! - [`panes`]: short-lived state that is dropped as a whole; [`pieces`]: divides large batches
 
 mod access_times;
 mod added_columns;
@@ -32,6 +32,7 @@ mod logic;
 mod operator;
 mod panes;
 mod pending;
+mod pieces;
 mod restore;
 mod runs;
 mod slices;

@@ -18,6 +18,7 @@ use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use super::lazy_restore::LazyRestore;
 use super::runs::StoredRuns;
 use super::{KeyedLogic, LastAccess, TieredState};
+use crate::gather::take_rows;
 use crate::join::StoredKeys;
 use crate::keys::key_columns;
 use crate::unmatched::UnmatchedRetractions;
@@ -76,6 +77,30 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         self.tiers.access = LastAccess::new(&ttl);
         self.unmatched.is_explained_by_ttl = self.tiers.access.ttls.is_enabled();
         self
+    }
+
+    /// Processes a batch, or one of its [pieces](super::pieces).
+    pub(crate) fn on_piece(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if self.lazy_restore.is_some() {
+            let keys = key_columns(&batch, self.tiers.state.key_columns(input))?;
+            self.restore_slices(|lazy_restore| lazy_restore.take_slices_for_keys(&keys, batch.num_rows()))?;
+        }
+
+        let row_count = batch.num_rows();
+        self.tiers.on_batch(input, batch, out)?;
+        self.unmatched.report(self.tiers.state.take_unmatched_retractions());
+
+        match &mut self.tiers {
+            TieredState { state, states, access, cold: Some(cold), .. } if self.uses_runs => {
+                cold.write_early(state, states, access, row_count)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The time of the next TTL sweep, which drops expired state. Sweeps wait for a lazy restore to end.
@@ -215,21 +240,13 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if self.lazy_restore.is_some() {
-            let keys = key_columns(&batch, self.tiers.state.key_columns(input))?;
-            self.restore_slices(|lazy_restore| lazy_restore.take_slices_for_keys(&keys, batch.num_rows()))?;
+        let Some(pieces) = self.tiers.pieces_of(&batch, 0) else { return self.on_piece(input, batch, out) };
+        for rows in pieces {
+            // Copy the rows, because state that retains a slice would pin the whole batch.
+            let columns = take_rows(batch.columns(), &Vec::from_iter(rows.map(|row| row as u32)))?;
+            self.on_piece(input, RecordBatch::try_new(batch.schema(), columns)?, out)?;
         }
-
-        let row_count = batch.num_rows();
-        self.tiers.on_batch(input, batch, out)?;
-        self.unmatched.report(self.tiers.state.take_unmatched_retractions());
-
-        match &mut self.tiers {
-            TieredState { state, states, access, cold: Some(cold), .. } if self.uses_runs => {
-                cold.write_early(state, states, access, row_count)
-            }
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     fn on_watermark(

@@ -80,17 +80,21 @@ impl TableChangelogOperator {
 
     /// Stores the `new` rows with their counts, and emits the changes from the previously stored rows.
     fn apply_counts(&mut self, new: RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let keys = key_columns(&new, &self.key)?;
+        self.rows()?.split(new).into_iter().try_for_each(|piece| self.apply_piece(&piece, out))
+    }
+
+    fn apply_piece(&mut self, new: &RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let keys = key_columns(new, &self.key)?;
         let output_width = self.output.fields().len() - 1;
         let old = self.rows()?.find(&keys, new.num_rows())?;
-        self.rows()?.on_batch(0, new.clone(), out)?;
+        self.rows()?.on_piece(0, new.clone(), out)?;
 
         let content = |rows: &RecordBatch| match output_width {
             0 => Ok(vec![0; rows.num_rows()]),
             _ => self.content_hasher.content_hashes(&rows.project(&(0..output_width).collect::<Vec<_>>())?),
         };
         let old_content = content(&old)?;
-        let new_content = content(&new)?;
+        let new_content = content(new)?;
         let before = counts_and_epochs(&old).0;
         let after = new.column(self.columns.len()).as_primitive::<Int64Type>();
 
@@ -179,7 +183,9 @@ impl Operator<RecordBatch, RecordBatch> for TableChangelogOperator {
         match batch.column(self.columns.len()).as_primitive::<Int64Type>().values().first() {
             Some(&SNAPSHOT_BEGIN) => self.rows().map(|rows| rows.tiers.state.epoch += 1),
             Some(&SNAPSHOT_END) => self.retract_missing_rows(out),
-            Some(count) if is_increment(*count) => self.apply_increments(&batch, out),
+            Some(count) if is_increment(*count) => {
+                self.rows()?.split(batch).iter().try_for_each(|piece| self.apply_increments(piece, out))
+            }
             Some(_) => self.apply_counts(batch, out),
             None => Ok(()),
         }

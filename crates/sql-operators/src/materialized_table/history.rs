@@ -1,5 +1,4 @@
 //! Row history that lets a shard serve the latest complete checkpoint while later ones are in progress.
-//! Performs no I/O.
 //!
 //! An epoch is the period between two barriers. The rows visible in an epoch are the current and the replaced
 //! rows that were written in or before it. A new key therefore costs nothing here, and a frequently updated
@@ -8,19 +7,28 @@
 //! Earlier checkpoints are retained for a while, so that a query can read the version that a derived table
 //! reflects, and so that a subscriber receives each version in turn.
 //!
-//! Invariant: for each key, at most one row, current or replaced, is visible in a retained epoch.
+//! When memory is short, the earlier checkpoints are dropped, and then the replaced rows
+//! [spill](super::spilled_version).
+//!
+//! Invariant: for each key, at most one row, current, replaced or spilled, is visible in a retained epoch.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arrow::array::{ArrayRef, BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::queryable::versions::InputVersions;
+use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
+use streamkeeper_dataflow::store::ChunkReader;
 
 use super::replaced_index::ReplacedRowIndex;
 use super::rows::{Epoch, EpochChanges, counts_and_epochs};
+use super::spilled_version::{FoundRows, SpilledVersion};
 
 /// Maximum number of pending barriers. Only one checkpoint is in flight at a time; the others are savepoints,
 /// have failed, or are about to be confirmed.
@@ -37,6 +45,20 @@ const MAX_VERSIONS: usize = 1024;
 
 /// For this long after a lookup, replaced rows are indexed as they arrive, so that lookups find no backlog.
 const EAGER_INDEX_PERIOD: Duration = Duration::from_secs(10);
+
+/// A shard may use the state memory divided by this for earlier versions, clamped to
+/// [`RETENTION_BYTES_BOUNDS`].
+const RETENTION_MEMORY_DIVISOR: usize = 16;
+const RETENTION_BYTES_BOUNDS: (usize, usize) = (8 << 20, 256 << 20);
+
+/// All shards together may use the state memory divided by this for their logs of changed keys, which cannot
+/// spill. Each shard's part is clamped to [`KEY_LOG_BYTES_BOUNDS`].
+const KEY_LOG_MEMORY_DIVISOR: usize = 4;
+const KEY_LOG_BYTES_BOUNDS: (usize, usize) = (4 << 20, 64 << 20);
+
+/// One spill writes the newest batch and this much more, so that it outruns the input with short pauses. A
+/// history of at most this size stays in memory.
+const SPILL_STEP_BYTES: usize = 1 << 20;
 
 /// The end of an epoch.
 #[derive(Debug, Clone)]
@@ -80,8 +102,14 @@ impl EpochLog {
         self.batches.partition_point(|(arrived_in, _)| *arrived_in <= epoch)
     }
 
-    fn batches_of_epoch(&self, epoch: Epoch) -> impl Iterator<Item = &RecordBatch> {
+    fn batches_of_epoch(&self, epoch: Epoch) -> impl ExactSizeIterator<Item = &RecordBatch> {
         self.batches.range(self.end_of_epoch(epoch - 1)..self.end_of_epoch(epoch)).map(|(_, batch)| batch)
+    }
+
+    fn pop_newest(&mut self) -> Option<(Epoch, RecordBatch)> {
+        let (epoch, batch) = self.batches.pop_back()?;
+        self.bytes -= batch.get_array_memory_size();
+        Some((epoch, batch))
     }
 
     /// Drops the batches up to and including epoch `last`.
@@ -93,8 +121,11 @@ impl EpochLog {
 }
 
 /// The replaced rows and changed keys of a shard, by epoch.
-#[derive(Default)]
 pub(super) struct History {
+    /// The key columns of the rows.
+    key: Vec<usize>,
+    memory: MemoryShare,
+    budget: Arc<StateMemory>,
     /// The retained versions, oldest first. Readers see the last one by default.
     completed: VecDeque<Barrier>,
     /// Earlier versions are dropped while the replaced rows exceed this size.
@@ -104,8 +135,10 @@ pub(super) struct History {
     pending: VecDeque<Barrier>,
     replaced_rows: EpochLog,
     index: ReplacedRowIndex,
-    /// When the index was last used, and the key columns of the rows.
-    last_lookup: Option<(Instant, Vec<usize>)>,
+    /// When the index was last used.
+    last_lookup: Option<Instant>,
+    /// The rows that have left `replaced_rows`, by the epoch of each completed or pending version.
+    spilled: BTreeMap<Epoch, SpilledVersion>,
     changed_keys: EpochLog,
     /// Maximum size of `changed_keys`. A subscriber that misses evicted keys rereads all rows.
     key_log_bytes: usize,
@@ -116,8 +149,30 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn new(retention_bytes: usize, key_log_bytes: usize) -> Self {
-        Self { retention_bytes, key_log_bytes, ..Self::default() }
+    pub(super) fn new(key: Vec<usize>, context: &OperatorContext) -> Self {
+        let retention_bytes = context.memory.limit() / RETENTION_MEMORY_DIVISOR;
+        let key_log_bytes = context.memory.limit() / KEY_LOG_MEMORY_DIVISOR / context.parallelism;
+        Self {
+            key,
+            memory: MemoryShare::new(context.memory.clone()),
+            budget: context.memory.clone(),
+            completed: VecDeque::new(),
+            retention_bytes: retention_bytes.clamp(RETENTION_BYTES_BOUNDS.0, RETENTION_BYTES_BOUNDS.1),
+            listed_at: None,
+            pending: VecDeque::new(),
+            replaced_rows: EpochLog::default(),
+            index: ReplacedRowIndex::default(),
+            last_lookup: None,
+            spilled: BTreeMap::new(),
+            changed_keys: EpochLog::default(),
+            key_log_bytes: key_log_bytes.clamp(KEY_LOG_BYTES_BOUNDS.0, KEY_LOG_BYTES_BOUNDS.1),
+            evicted_through: 0,
+            followers: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn memory(&self) -> &MemoryShare {
+        &self.memory
     }
 
     /// The latest completed version.
@@ -147,14 +202,78 @@ impl History {
             if may_be_requested && is_within_limits {
                 break;
             }
-            self.replaced_rows.drop_through(next.epoch);
-            self.index.drop_through(next.epoch);
-            self.completed.pop_front();
+            self.drop_oldest_version();
         }
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
-        self.replaced_rows.bytes + self.changed_keys.bytes + self.index.memory_bytes()
+    fn drop_oldest_version(&mut self) {
+        debug_assert!(self.completed.len() > 1, "the latest version stays readable");
+        self.spilled.remove(&self.completed[0].epoch);
+        self.completed.pop_front();
+        self.replaced_rows.drop_through(self.completed[0].epoch);
+        self.index.drop_through(self.completed[0].epoch);
+    }
+
+    /// Evicts the changed keys of the oldest epoch that has any.
+    fn evict_oldest_keys(&mut self) {
+        if let Some((oldest, _)) = self.changed_keys.batches.front() {
+            self.evicted_through = *oldest;
+            self.changed_keys.drop_through(self.evicted_through);
+        }
+    }
+
+    /// Charges the history to the memory budget. Returns whether it must shrink.
+    fn charge_memory(&mut self) -> bool {
+        let bytes = self.replaced_rows.bytes + self.changed_keys.bytes + self.index.memory_bytes();
+        self.memory.is_too_large(bytes) && bytes > SPILL_STEP_BYTES.min(self.budget.limit())
+    }
+
+    /// Shrinks a history that exceeds its share of the memory.
+    pub(super) fn make_room(&mut self) -> OperatorResult<()> {
+        let mut has_spilled = false;
+        while self.charge_memory() && !has_spilled {
+            if self.changed_keys.bytes > self.memory.part() / 2 {
+                self.evict_oldest_keys();
+            } else if self.completed.len() > 1 {
+                self.drop_oldest_version();
+            } else {
+                self.spill_newest_rows()?;
+                has_spilled = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves some replaced rows to the versions that need them. No later version does.
+    fn spill_newest_rows(&mut self) -> OperatorResult<()> {
+        let Some(newest) = self.replaced_rows.pop_newest() else { return Ok(()) };
+        let schema = newest.1.schema();
+        let remaining_bytes = self.replaced_rows.bytes.saturating_sub(SPILL_STEP_BYTES);
+        let mut batches = vec![newest];
+        while self.replaced_rows.bytes > remaining_bytes {
+            batches.extend(self.replaced_rows.pop_newest());
+        }
+        for (epoch, _) in &batches {
+            self.index.truncate(*epoch, self.replaced_rows.batches_of_epoch(*epoch).len());
+        }
+
+        for &Barrier { epoch, .. } in self.completed.iter().chain(&self.pending) {
+            let version = match self.spilled.entry(epoch) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    entry.insert(SpilledVersion::new(epoch, schema.clone(), self.budget.clone())?)
+                }
+            };
+            version.add(&batches, &self.key)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the oldest pending versions, which will never be published.
+    fn abandon_pending(&mut self, count: usize) {
+        for barrier in self.pending.drain(..count) {
+            self.spilled.remove(&barrier.epoch);
+        }
     }
 
     pub(super) fn record_changes(&mut self, epoch: Epoch, changed: EpochChanges) -> OperatorResult<()> {
@@ -165,18 +284,13 @@ impl History {
         if epoch > self.evicted_through {
             self.changed_keys.push(epoch, changed.keys);
         }
-        while let Some((oldest, _)) = self.changed_keys.batches.front()
-            && self.changed_keys.bytes > self.key_log_bytes
-        {
-            self.evicted_through = *oldest;
-            self.changed_keys.drop_through(self.evicted_through);
+        while self.changed_keys.bytes > self.key_log_bytes {
+            self.evict_oldest_keys();
         }
-        match self.last_lookup.as_ref().filter(|(at, _)| at.elapsed() < EAGER_INDEX_PERIOD) {
-            Some((_, key_indices)) => {
-                self.index.extend(epoch, self.replaced_rows.batches_of_epoch(epoch), key_indices)
-            }
-            None => Ok(()),
+        if self.last_lookup.is_some_and(|at| at.elapsed() < EAGER_INDEX_PERIOD) {
+            self.index.extend(epoch, self.replaced_rows.batches_of_epoch(epoch), &self.key)?;
         }
+        self.make_room()
     }
 
     pub(super) fn on_barrier(&mut self, barrier: Barrier) -> OperatorResult<()> {
@@ -186,7 +300,7 @@ impl History {
         }
         // Checkpoints keep failing, so drop the oldest pending version and the replaced rows that only it
         // needs.
-        self.pending.pop_front();
+        self.abandon_pending(1);
         self.index = ReplacedRowIndex::default();
         let epochs: Vec<Epoch> =
             self.completed.iter().chain(&self.pending).map(|barrier| barrier.epoch).collect();
@@ -205,40 +319,51 @@ impl History {
             return false;
         };
         let epoch = self.pending[at].epoch;
-        self.completed.extend(self.pending.drain(..=at).next_back());
+        self.abandon_pending(at);
+        self.completed.extend(self.pending.pop_front());
         if self.completed.len() == 1 {
             self.replaced_rows.drop_through(epoch);
             self.index.drop_through(epoch);
         }
         self.trim();
         self.changed_keys.drop_through(self.followers.values().copied().fold(epoch, Epoch::min));
+        self.charge_memory();
         true
     }
 
-    /// The rows that were replaced after the retained `epoch`. Includes rows that were also written after
-    /// `epoch`, which the caller must filter out.
-    pub(super) fn replaced(&self, epoch: Epoch) -> impl Iterator<Item = &RecordBatch> {
-        self.replaced_rows
-            .batches
-            .iter()
-            .filter(move |(replaced_in, _)| *replaced_in > epoch)
-            .map(|(_, rows)| rows)
+    /// A snapshot of the rows that were replaced after the retained `epoch`. Includes rows that were also
+    /// written after `epoch`, which the caller must filter out.
+    pub(super) fn replaced(&self, epoch: Epoch) -> ChunkReader<RecordBatch> {
+        let later = self.replaced_rows.batches.range(self.replaced_rows.end_of_epoch(epoch)..);
+        let in_memory = Vec::from_iter(later.map(|(_, rows)| rows.clone()));
+        let on_disk = self.spilled.get(&epoch).map(SpilledVersion::snapshot);
+        Box::new(move |visit| {
+            in_memory.into_iter().try_for_each(&mut *visit)?;
+            on_disk.map_or(Ok(()), |read| read(visit))
+        })
     }
 
-    /// For each key, the replaced row that is visible in a retained epoch. `key_indices` lists the rows'
-    /// key columns.
+    /// The spilled rows that distinct keys have in a retained epoch, or `None` if that epoch has spilled nothing.
+    pub(super) fn find_spilled_rows(
+        &self,
+        epoch: Epoch,
+        keys: &RecordBatch,
+    ) -> OperatorResult<Option<FoundRows>> {
+        self.spilled.get(&epoch).map(|version| version.find(keys)).transpose()
+    }
+
+    /// For each key, the replaced row in memory that is visible in a retained epoch.
     pub(super) fn find_replaced_rows(
         &mut self,
         epoch: Epoch,
-        key_indices: &[usize],
         keys: &[ArrayRef],
         count: usize,
     ) -> OperatorResult<Vec<Option<(&RecordBatch, usize)>>> {
-        self.last_lookup = Some((Instant::now(), key_indices.to_vec()));
+        self.last_lookup = Some(Instant::now());
         let mut indexed = epoch;
         while let Some((next, _)) = self.replaced_rows.batches.get(self.replaced_rows.end_of_epoch(indexed)) {
             indexed = *next;
-            self.index.extend(indexed, self.replaced_rows.batches_of_epoch(indexed), key_indices)?;
+            self.index.extend(indexed, self.replaced_rows.batches_of_epoch(indexed), &self.key)?;
         }
         self.index.find(epoch, keys, count)
     }

@@ -1,7 +1,7 @@
 //! Materialized tables: the result of a query, stored as queryable keyed state, and the ways to read it.
 //!
 //! - [`rows`]: one row per key, in memory or on disk; [`history`]: the rows as of the latest complete
-//!   checkpoint, which [`replaced_index`] finds by key (no I/O)
+//!   checkpoint, which [`replaced_index`] finds by key in memory, and [`spilled_version`] on disk
 //! - [`shard`]: the rows and the history under a lock; [`writer`]: the operator that writes them
 //! - [`reader`]: reads all shards as one table, also for lookup joins; [`source`]: the source for jobs;
 //!   [`follow`]: turns the source's output into a changelog, which [`increments`] continues after an ALTER
@@ -26,6 +26,7 @@ mod shard;
 mod snapshot;
 mod source;
 mod source_copy;
+mod spilled_version;
 mod subscription;
 mod summary;
 mod writer;

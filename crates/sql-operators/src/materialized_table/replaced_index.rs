@@ -48,6 +48,16 @@ impl ReplacedRowIndex {
         self.0.retain(|epoch, _| *epoch > last);
     }
 
+    /// Drops the segments that refer to any but the first `batch_count` batches of an epoch.
+    pub(super) fn truncate(&mut self, epoch: Epoch, batch_count: usize) {
+        let Some(index) = self.0.get_mut(&epoch) else { return };
+        while index.batches > batch_count
+            && let Some(segment) = index.segments.pop()
+        {
+            index.batches -= segment.batches.len();
+        }
+    }
+
     /// Indexes the `batches` of an epoch that were added since the last call. `key_indices` lists their key
     /// columns.
     pub(super) fn extend<'a>(

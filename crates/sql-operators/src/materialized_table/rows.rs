@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch, UInt32Array};
-use arrow::compute::{take, take_record_batch};
+use arrow::compute::{concat_batches, take, take_record_batch};
 use arrow::datatypes::{Int32Type, Int64Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
@@ -31,6 +31,9 @@ pub(super) type Epoch = i32;
 
 /// A restore from a later epoch rewrites the rows and starts the numbering again, long before it overflows.
 const MAX_CONTINUED_EPOCH: Epoch = 1 << 28;
+
+/// The limit of the estimated size of a spilled row. Deleted rows inflate the estimate until they are merged.
+const MAX_ESTIMATED_ROW_BYTES: u64 = 64 << 10;
 
 /// Appends the count column, which holds each row's multiplicity.
 pub(super) fn with_count_column(columns: &[Field]) -> Vec<Field> {
@@ -149,6 +152,28 @@ impl KeyedOperator<TableRows> {
             Summary::write(writer, key_groups, epoch, total_count);
             write_rows.map_or(Ok(()), |write| write(writer))
         })))
+    }
+
+    /// Slices rows or keys, so that each slice fits in memory together with the stored rows of its keys.
+    pub(super) fn split(&self, batch: RecordBatch) -> Vec<RecordBatch> {
+        let row_count = self.tiers.state.total_count.max(1).unsigned_abs();
+        let reloaded_bytes = (self.tiers.spilled_bytes() / row_count).min(MAX_ESTIMATED_ROW_BYTES);
+        match self.tiers.pieces_of(&batch, reloaded_bytes as usize) {
+            Some(pieces) => pieces.into_iter().map(|rows| batch.slice(rows.start, rows.len())).collect(),
+            None => vec![batch],
+        }
+    }
+
+    /// Like [`Self::find`], for more keys than may fit in memory.
+    pub(super) fn find_in_pieces(&mut self, keys: &RecordBatch) -> OperatorResult<RecordBatch> {
+        let mut found = Vec::new();
+        for piece in self.split(keys.clone()) {
+            found.push(self.find(piece.columns(), piece.num_rows())?);
+        }
+        if found.len() == 1 {
+            return Ok(found.remove(0));
+        }
+        Ok(concat_batches(&self.tiers.state.schema, &found)?)
     }
 
     /// Returns the stored row of each key, or NULLs if it has none.

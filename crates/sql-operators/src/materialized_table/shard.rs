@@ -16,7 +16,7 @@ use arrow::array::{Array, ArrayRef, Int64Array, RecordBatch};
 use arrow::compute::interleave;
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::queryable::versions::{InputVersions, JobProgress, Provenance, ShardDetails};
 use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
 use streamkeeper_dataflow::sql_state::SqlState;
@@ -34,16 +34,6 @@ use crate::keyed::KeyedOperator;
 /// How long after a lookup the writer expects further lookups.
 const LOOKUP_ACTIVITY_PERIOD: Duration = Duration::from_secs(10);
 
-/// A shard may use the state memory divided by this for earlier versions, clamped to
-/// [`RETENTION_BYTES_BOUNDS`].
-const RETENTION_MEMORY_DIVISOR: usize = 16;
-const RETENTION_BYTES_BOUNDS: (usize, usize) = (8 << 20, 256 << 20);
-
-/// All shards together may use the state memory divided by this for their logs of changed keys, which cannot
-/// spill. Each shard's part is clamped to [`KEY_LOG_BYTES_BOUNDS`].
-const KEY_LOG_MEMORY_DIVISOR: usize = 4;
-const KEY_LOG_BYTES_BOUNDS: (usize, usize) = (4 << 20, 64 << 20);
-
 /// The state that the shard's lock protects.
 pub(super) struct ShardState {
     pub(super) rows: KeyedOperator<TableRows>,
@@ -59,14 +49,9 @@ impl ShardState {
     pub(super) fn open(shape: &Shape, context: &OperatorContext) -> OperatorResult<Self> {
         let rows =
             KeyedOperator::open_and_restore(&shape.columns, shape.kept_by(), shape.key.is_empty(), context)?;
-        let (min, max) = RETENTION_BYTES_BOUNDS;
-        let retention_bytes = (context.memory.limit() / RETENTION_MEMORY_DIVISOR).clamp(min, max);
-        let (min, max) = KEY_LOG_BYTES_BOUNDS;
-        let key_log_bytes = context.memory.limit() / KEY_LOG_MEMORY_DIVISOR / context.parallelism;
-        let history = History::new(retention_bytes, key_log_bytes.clamp(min, max));
         Ok(Self {
             rows,
-            history,
+            history: History::new(shape.kept_by(), context),
             writes: WriteQueue::default(),
             sequences: Sequences::default(),
             prepared: None,
@@ -75,11 +60,14 @@ impl ShardState {
 
     /// Applies rows with their counts in the current epoch.
     pub(super) fn apply(&mut self, rows: RecordBatch) -> OperatorResult<()> {
-        self.rows.on_batch(0, rows, &mut Vec::new())?;
-        let rows = &mut self.rows.tiers.state;
-        rows.last_batch_changes
-            .take()
-            .map_or(Ok(()), |changed| self.history.record_changes(rows.epoch, changed))
+        for piece in self.rows.split(rows) {
+            self.rows.on_piece(0, piece, &mut Vec::new())?;
+            let rows = &mut self.rows.tiers.state;
+            if let Some(changed) = rows.last_batch_changes.take() {
+                self.history.record_changes(rows.epoch, changed)?;
+            }
+        }
+        Ok(())
     }
 
     /// Ends the current epoch, which becomes visible when the checkpoint completes.
@@ -285,8 +273,8 @@ impl Shard {
         }
     }
 
-    /// Looks up `keys` as of the retained `read_epoch`, and returns one row with a count per key. `columns`
-    /// is the result of [`Self::column_positions`].
+    /// Looks up distinct `keys` as of the retained `read_epoch`, and returns one row with a count per key.
+    /// `columns` is the result of [`Self::column_positions`].
     fn look_up(
         &self,
         state: &mut ShardState,
@@ -295,19 +283,24 @@ impl Shard {
         columns: &[usize],
     ) -> OperatorResult<RecordBatch> {
         let count = keys.num_rows();
-        let current = state.rows.find(keys.columns(), count)?;
+        let current = state.rows.find_in_pieces(keys)?;
         let epochs = counts_and_epochs(&current).1;
         let is_visible = |row: usize| epochs.is_valid(row) && epochs.value(row) <= read_epoch;
 
         // A key that has changed since `read_epoch` is read from the history of replaced rows.
+        let spilled;
         let mut sources = vec![&current];
         let mut positions: Vec<(usize, usize)> = (0..count).map(|row| (0, row)).collect();
         if !(0..count).all(is_visible) {
-            for (row, replaced) in state
-                .history
-                .find_replaced_rows(read_epoch, &self.key, keys.columns(), count)?
-                .into_iter()
-                .enumerate()
+            spilled = state.history.find_spilled_rows(read_epoch, keys)?;
+            if let Some(found) = &spilled {
+                for (at, row) in found.key_indices.iter().enumerate() {
+                    positions[*row] = (sources.len(), at);
+                }
+                sources.push(&found.rows);
+            }
+            for (row, replaced) in
+                state.history.find_replaced_rows(read_epoch, keys.columns(), count)?.into_iter().enumerate()
             {
                 let Some((rows, at)) = replaced else { continue };
                 if !sources.last().is_some_and(|last| std::ptr::eq(*last, rows)) {
@@ -350,7 +343,10 @@ impl Shard {
         if keys.num_rows() != 1 || state.rows.has_entry(keys.columns())? {
             return Ok(false);
         }
-        let replaced = state.history.find_replaced_rows(read_epoch, &self.key, keys.columns(), 1)?;
+        if state.history.find_spilled_rows(read_epoch, keys)?.is_some_and(|found| found.rows.num_rows() > 0) {
+            return Ok(false);
+        }
+        let replaced = state.history.find_replaced_rows(read_epoch, keys.columns(), 1)?;
         Ok(replaced.iter().all(Option::is_none))
     }
 }

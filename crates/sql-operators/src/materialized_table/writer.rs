@@ -73,7 +73,7 @@ pub struct ShardWriter {
 
 struct OpenShard {
     shard: Arc<Shard>,
-    /// The memory account of the history, which cannot spill.
+    /// The memory account that the history charges.
     memory: MemoryShare,
     _registration: ShardRegistration,
 }
@@ -115,17 +115,9 @@ impl ShardWriter {
         Self { committer: Some(committer), ..Self::new(shape, Arc::default()) }
     }
 
-    fn with_state<T>(
-        &mut self,
-        work: impl FnOnce(&mut ShardState) -> OperatorResult<T>,
-    ) -> OperatorResult<T> {
-        let open = self.open_shard.as_mut().ok_or_else(|| OperatorError::fatal("the table is not open"))?;
-        let (result, bytes) =
-            open.shard.with_state(|state| Ok((work(state)?, state.history.memory_bytes())))?;
-        // Report the history's size, so that the table's rows spill to make room for it.
-        open.memory.is_too_large(bytes);
-        open.memory.check_growth(0)?;
-        Ok(result)
+    fn with_state<T>(&self, work: impl FnOnce(&mut ShardState) -> OperatorResult<T>) -> OperatorResult<T> {
+        let open = self.open_shard.as_ref().ok_or_else(|| OperatorError::fatal("the table is not open"))?;
+        open.shard.with_state(work)
     }
 }
 
@@ -162,6 +154,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
             state.history.publish_checkpoint(0);
         }
 
+        let memory = state.history.memory().beside();
         let prepared = state.prepared.clone();
         let shard = Arc::new(Shard::new(&self.shape, state, self.committer.clone(), context));
         if let Some((prepared, committer)) = prepared.zip(self.committer.clone()) {
@@ -172,11 +165,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
             Some(copy) => serve(&context.lineage, copy.number, Arc::new(CopyShard { copy, rows })),
             None => serve(&context.lineage, context.subtask, rows),
         };
-        self.open_shard = Some(OpenShard {
-            shard,
-            memory: MemoryShare::new(context.memory.clone()),
-            _registration: served,
-        });
+        self.open_shard = Some(OpenShard { shard, memory, _registration: served });
         Ok(())
     }
 
@@ -241,6 +230,8 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         let inputs = self.followed_tables.versions_at(checkpoint);
         let (rows, writes, sequences, prepared) = self.with_state(|state| {
             builds_on.into_iter().for_each(|latest| state.rows.builds_on(latest));
+            // Other operators may need the memory, even if this one receives no rows.
+            state.history.make_room()?;
             if !is_torn {
                 state.end_epoch(checkpoint, has_ended, inputs)?;
             }

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::queryable::{
     ExpectedSchema, Request, ShardChunk, ShardError, ShardHeader, ShardQuery,
 };
 use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, queryable};
 
 use super::Shard;
@@ -114,10 +115,7 @@ impl queryable::Shard for ShardHandle {
                     shard.snapshot_count.fetch_add(1, Ordering::Relaxed);
                     let follower =
                         matches!(request.question, ShardQuery::Follow).then(|| state.history.add_follower());
-                    let rows = Some((
-                        state.rows.snapshot_rows()?,
-                        state.history.replaced(selected.epoch).cloned().collect(),
-                    ));
+                    let rows = Some((state.rows.snapshot_rows()?, state.history.replaced(selected.epoch)));
                     ResponseBody::Scan(Scan {
                         shard: shard.clone(),
                         columns,
@@ -195,7 +193,7 @@ struct Scan {
     columns: Vec<usize>,
     barrier: Barrier,
     /// A snapshot of the current rows, and the replaced rows.
-    rows: Option<(Snapshot, Vec<RecordBatch>)>,
+    rows: Option<(Snapshot, ChunkReader<RecordBatch>)>,
     follower: Option<u64>,
     /// Whether the follower gets increments instead of counts.
     sends_increments: bool,
@@ -229,7 +227,7 @@ impl Scan {
 
         if let Some((snapshot, replaced)) = self.rows.take() {
             snapshot.read(&self.columns, &mut emit)?;
-            replaced.into_iter().try_for_each(|rows| emit(rows.project(&self.columns)?))?;
+            replaced(&mut |rows| emit(rows.project(&self.columns)?))?;
         }
         self.follower.map_or(Ok(()), |follower| self.follow(follower, each))
     }
