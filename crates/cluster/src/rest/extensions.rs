@@ -11,6 +11,7 @@ use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
 use streamkeeper_dataflow::plan::{LATEST_VERSION, PlanInfo};
+use streamkeeper_dataflow::source::CHECKPOINT_DEFERRED;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::{events, ownership, pipelines, upgrade};
@@ -148,10 +149,15 @@ fn pending_checkpoint_json(job: &JobView, checkpoint: &CheckpointView) -> Value 
 
     let has_passed = |task: &Subtask| checkpoint.passed.contains_key(task);
     let has_written = |task: &Subtask| checkpoint.acknowledged.contains_key(task);
+    let is_deferring = |(vertex, subtask): Subtask| {
+        let metrics = &job.vertices[vertex].subtasks[subtask].own;
+        metrics.iter().any(|(name, value)| name == CHECKPOINT_DEFERRED && *value > 0.0)
+    };
     json!({
         "id": checkpoint.id,
         "for_ms": now_ms() - checkpoint.triggered_ms,
         "not_passed": subtasks(&|task| !has_passed(&task) && !has_written(&task)),
+        "deferring": subtasks(&|task| is_deferring(task) && !has_passed(&task) && !has_written(&task)),
         "not_written": subtasks(&|task| has_passed(&task) && !has_written(&task)),
     })
 }

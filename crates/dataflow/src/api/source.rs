@@ -17,6 +17,10 @@ use crate::snapshot::state::SnapshotFn;
 #[doc(hidden)]
 pub const PENDING_RECORDS: &str = "pendingRecords";
 
+/// The metric that is 1 while a reader [defers](SourceReader::defers_checkpoint) a barrier for long.
+#[doc(hidden)]
+pub const CHECKPOINT_DEFERRED: &str = "checkpointDeferred";
+
 /// The name of the metric that counts a reader's assigned splits. Only readers that know their backlog report
 /// it.
 #[doc(hidden)]

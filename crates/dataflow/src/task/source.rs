@@ -11,7 +11,8 @@ use crate::api::operator::{Operator, OperatorContext, Output};
 use crate::api::shared_source::FREQUENT_CUT_ROWS;
 use crate::api::side_output::SideOutputs;
 use crate::api::source::{
-    Assignment, Poll, SourceReader, Split, WatermarkCut, WatermarkGenerator, WatermarkStrategy,
+    Assignment, CHECKPOINT_DEFERRED, Poll, SourceReader, Split, WatermarkCut, WatermarkGenerator,
+    WatermarkStrategy,
 };
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
@@ -22,6 +23,7 @@ use crate::data::batch::Batch;
 use crate::data::element::{Barrier, BarrierKind};
 use crate::data::transaction_marker::TransactionMarker;
 use crate::monitoring::calls::CallPurpose;
+use crate::monitoring::user_metrics::Level;
 use crate::processing::chain::ChainLink;
 use crate::processing::pacing::replay::InputDecoder;
 use crate::snapshot::state::SnapshotFn;
@@ -70,6 +72,8 @@ struct SourceTask<S, B> {
     deferred_barriers: Vec<Barrier>,
     /// When to report next that the barriers are still deferred.
     report_deferral_at: Option<Instant>,
+    /// The metric [`CHECKPOINT_DEFERRED`], while it is 1.
+    deferral_gauge: Option<Arc<Level>>,
     /// When the next transaction boundary is due, if the task emits any.
     boundary_at: Option<Instant>,
     /// The tick of the last transaction boundary.
@@ -134,6 +138,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         early_barriers: Vec::new(),
         deferred_barriers: Vec::new(),
         report_deferral_at: None,
+        deferral_gauge: None,
         // A job that serves a table publishes only at checkpoints.
         boundary_at: (setup.aligns_transactions && !setup.tracks_activity).then(monotonic::now),
         tick: 0,
@@ -244,7 +249,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
 
     /// Forwards the pending barriers, unless the reader defers them.
     fn check_deferred(&mut self) -> OperatorResult<()> {
-        // A pause may last forever, so a barrier waits for its end only if it would tear a transaction.
+        // A paused task reads on for a barrier only to finish a transaction that it has begun.
         let would_tear = self.has_read && self.reader.is_in_transaction();
         if self.deferred_barriers.is_empty()
             || (self.paused && !would_tear)
@@ -259,12 +264,18 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             // Report restore progress to reset the checkpoint's timeout: the checkpoint is delayed, not
             // stuck.
             self.shared.report(TaskEvent::Restoring);
+            self.deferral_gauge
+                .get_or_insert_with(|| self.shared.metrics.own.level(CHECKPOINT_DEFERRED))
+                .set(1.0);
         }
         Ok(())
     }
 
     fn pass_deferred(&mut self) -> OperatorResult<()> {
         self.report_deferral_at = None;
+        if let Some(gauge) = self.deferral_gauge.take() {
+            gauge.set(0.0);
+        }
         std::mem::take(&mut self.deferred_barriers)
             .into_iter()
             .try_for_each(|barrier| self.on_trigger(barrier))
@@ -678,7 +689,8 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
         }
 
         self.shared.before_input()?;
-        if self.paused || self.shared.is_fenced() || self.stop_barrier.is_some() {
+        let is_paused = self.paused && self.deferred_barriers.is_empty();
+        if is_paused || self.shared.is_fenced() || self.stop_barrier.is_some() {
             return self.pause(WaitFor::Input);
         }
         if self.next_boundary_at().is_some_and(|due| due <= monotonic::now()) {

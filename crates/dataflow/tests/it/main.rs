@@ -8,6 +8,7 @@ mod hanging;
 mod live_config;
 mod long_steps;
 mod ownership;
+mod paused_sources;
 mod rescale;
 mod restored_splits;
 mod savepoints;

@@ -78,12 +78,18 @@ fn wait_reasons(job: &Value) -> Vec<String> {
         let tasks = array_field(&job["checkpoints"]["in_progress"], list);
         tasks.map(|task| str_field(task, "task")).collect::<Vec<_>>().join("; ")
     };
+    let deferring = tasks_in("deferring");
     let before_barrier = tasks_in("not_passed");
     let writing = tasks_in("not_written");
     let reason = match (str_field(job, "state"), job["last_failure"]["message"].as_str()) {
         ("RESTARTING", Some(failure)) => format!("waiting for its restart after this failure: {failure}"),
         ("CREATED" | "INITIALIZING" | "RESTARTING", _) => "waiting for its tasks to start".to_owned(),
         ("CANCELLING" | "FAILING", _) => "waiting for its tasks to stop".to_owned(),
+        _ if !deferring.is_empty() => format!(
+            "waiting for these sources to read the rest of a transaction or snapshot: {deferring}. If they \
+             make no progress, check the database or table that they read. `streamkeeper stop` without \
+             --drain falls back to the last checkpoint"
+        ),
         _ if !before_barrier.is_empty() => {
             format!("waiting for a barrier to pass these tasks: {before_barrier}")
         }
