@@ -4,11 +4,16 @@ import contextlib
 import json
 import random
 import re
+import subprocess
+import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from harness.checks import until
+from harness.metered_proxy import MeteredProxy
 from harness.shop import COPY, FILTERED, NEGATED, TOTALS, open_shop, running_cluster
 
 pytestmark = pytest.mark.needs("postgres")
@@ -85,6 +90,30 @@ def test_irreproducible_columns_and_queries_are_named(shop):
     assert [(table["rows"], table["ignored_columns"]) for table in report["tables"]] == [(300, ["v"])]
     assert [table["table"] for table in report["skipped"]] == ["default_catalog.default_database.b"]
     assert "b: not compared" in shop.command("verify", shop.job, "--table", "b", code=2).stderr
+
+
+@pytest.mark.nightly
+def test_table_that_an_upgrade_removes_meanwhile_is_not_awaited(shop):
+    shop.run(a=COPY, b="SELECT id, bonus FROM customers")
+    shop.follows(a=COPY)
+    with ThreadPoolExecutor() as pool, shop.hold_backfills():
+        verification = pool.submit(shop.command, "verify", shop.job, "--timeout", "2 min", code=1)
+        until("verify waits for its slot", lambda: shop.ask("SELECT 1 FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted"))
+        shop.upgrade("--allow-non-restored-state", a=COPY)
+    assert "SQL has changed during the verification" in verification.result().stderr
+
+
+@pytest.mark.nightly
+def test_script_is_fetched_without_planning_the_job(shop, cleanup):
+    shop.run(a=COPY)
+    proxy = MeteredProxy(shop.cluster.rest["jm0"], sys.maxsize, cleanup)
+    subprocess.run([shop.cluster.binary, "verify", shop.job, "-m", f"127.0.0.1:{proxy.port}"], check=True, timeout=240)
+
+    # Only a plan has the slots.
+    route = f"/v1/streamkeeper/jobs/{shop.job}/sql"
+    [requested] = set(re.findall(rf"GET ({route}\S*)", proxy.requests.decode()))
+    assert "slots" in shop.cluster.ask(route, timeout=60)
+    assert "slots" not in shop.cluster.ask(requested, timeout=60)
 
 
 def test_lake_table_that_commits_late_is_equal(shop):

@@ -1,4 +1,4 @@
-"""A TCP proxy that counts a local server's response bytes, and stalls them at a limit."""
+"""A TCP proxy that records requests, counts a local server's response bytes, and stalls them at a limit."""
 
 import contextlib
 import socket
@@ -16,6 +16,7 @@ class MeteredProxy(socketserver.ThreadingTCPServer):
         self.port = self.server_address[1]
         self.target_port = target_port
         self.limit = limit
+        self.requests = bytearray()
         self.response_bytes = 0
         self.released = threading.Event()
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -38,6 +39,7 @@ class Connection(socketserver.BaseRequestHandler):
     def forward_requests(self, target: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := self.request.recv(1 << 16):
+                self.server.requests.extend(data)
                 target.sendall(data)
         with contextlib.suppress(OSError):
             target.shutdown(socket.SHUT_RDWR)
