@@ -178,7 +178,7 @@ impl TableWriter {
 
             let lines = lines.split_inclusive(|byte| *byte == b'\n');
             changes = Vec::from_iter(lines.map(|line| Change { key: &[], row: Some(line) }));
-            let sql = self.row_sql().filter(|_| may_wait);
+            let sql = if may_wait { self.row_sql() } else { None };
             ChangeBatch { target, sql, changes: &changes, isolates_bad_rows }
                 .apply(&mut Steps::committing(session))
         })?;
