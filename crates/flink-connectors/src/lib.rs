@@ -6,7 +6,7 @@
 //! - `source`, `sink`, `lookup`: the operators' side of each worker
 //! - `checked_writes`: finds the rows that a sink rejects
 //! - `catalog`: a catalog from a JAR; `catalog_table`: a table that is stored in one
-//! - `worker`: one JVM process; `protocol`: its frames; [`wire`]: the column encoding
+//! - `process`: one JVM; `worker`: a connector in it; `protocol`: their frames; [`wire`]: the column encoding
 //! - `secrets`: redacts a JVM's output; `stored`: the header of everything that goes into a checkpoint
 //!
 //! Invariants: no JVM is started unless a statement uses such a table or catalog. Options reach a JVM only
@@ -16,6 +16,7 @@ mod catalog;
 mod catalog_table;
 mod checked_writes;
 mod lookup;
+mod process;
 mod protocol;
 mod runtime;
 mod secrets;

@@ -31,7 +31,10 @@ pub(crate) mod tag {
     pub(crate) const SNAPSHOT: u8 = b'p';
     pub(crate) const COMMIT: u8 = b'c';
     pub(crate) const CLOSE: u8 = b'x';
+    pub(crate) const CLOSE_WRITER: u8 = b'y';
+    pub(crate) const RECOVER: u8 = b'e';
     // Frames sent in both directions.
+    pub(crate) const SELECT: u8 = b'S';
     pub(crate) const ROWS: u8 = b'B';
     // Frames received from the JVM.
     pub(crate) const DONE: u8 = b'O';

@@ -107,7 +107,17 @@ pub struct JarConnectors {
     settings: JarSettings,
     class_path: OnceLock<OsString>,
     planner: Arc<Mutex<Planner>>,
+    shared_jvms: Mutex<HashMap<SharedJvmKey, Weak<Mutex<Worker>>>>,
     is_used: AtomicBool,
+}
+
+/// Writers with the same key share a JVM. A restarted writer gets a new one, without stale caches or stuck threads.
+#[derive(PartialEq, Eq, Hash)]
+pub(crate) struct SharedJvmKey {
+    pub(crate) lineage: String,
+    pub(crate) attempt: usize,
+    /// The maximum heap, as a multiple of the default.
+    pub(crate) heap_shares: usize,
 }
 
 /// The JVM that answers planning requests, and its cached responses.
@@ -222,6 +232,31 @@ impl JarConnectors {
             return Ok(response.clone());
         }
 
+        let result = self.request(&mut planner, options, tag, payload)?;
+        if planner.responses.len() >= MAX_CACHED_RESPONSES {
+            planner.responses.clear();
+        }
+        result.inspect(|response| drop(planner.responses.insert(key, response.clone())))
+    }
+
+    /// Sends a request with side effects to the planning JVM, which saves the start of a JVM for each request.
+    pub(crate) fn call_uncached(
+        &self,
+        options: &BTreeMap<String, String>,
+        tag: u8,
+        payload: &Payload,
+    ) -> OperatorResult<Frame> {
+        self.request(&mut locked(&self.planner), options, tag, payload)?
+    }
+
+    /// Starts the planning JVM if necessary, and returns the result of [`Worker::request`].
+    fn request(
+        &self,
+        planner: &mut Planner,
+        options: &BTreeMap<String, String>,
+        tag: u8,
+        payload: &Payload,
+    ) -> OperatorResult<OperatorResult<Frame>> {
         let mut worker = match planner.worker.take().filter(|(worker, _)| !worker.has_failed()) {
             Some((worker, _)) => worker,
             None => {
@@ -236,11 +271,20 @@ impl JarConnectors {
         worker.secrets.add(options);
         let result = worker.request(tag, payload)?;
         planner.worker = Some((worker, Instant::now()));
+        Ok(result)
+    }
 
-        if planner.responses.len() >= MAX_CACHED_RESPONSES {
-            planner.responses.clear();
+    /// Adds a worker to the JVM with this key, and starts that JVM unless it is running.
+    pub(crate) fn join_shared(&self, key: SharedJvmKey, waker: Arc<Signal>) -> OperatorResult<Worker> {
+        let mut jvms = locked(&self.shared_jvms);
+        if let Some(owner) = jvms.get(&key).and_then(Weak::upgrade) {
+            return Ok(Worker::in_jvm_of(owner, waker));
         }
-        result.inspect(|response| drop(planner.responses.insert(key, response.clone())))
+
+        let owner = Arc::new(Mutex::new(self.spawn(key.heap_shares, &[], None)?));
+        jvms.retain(|_, jvm| jvm.strong_count() > 0);
+        jvms.insert(key, Arc::downgrade(&owner));
+        Ok(Worker::in_jvm_of(owner, waker))
     }
 
     /// Starts a JVM for a task. `waker` is notified of each frame from the JVM.

@@ -1,5 +1,6 @@
 //! A sink whose writer runs in a JVM. Each subtask has its own JVM. A sink that partitions its rows is
-//! *gathered*: it has one subtask, whose JVM runs the partitioning step and all writers.
+//! *gathered*: it has one subtask, whose JVM runs the partitioning step and all writers. A job's lake tables
+//! are gathered, and share a JVM.
 //!
 //! Flink's committers expect to run next to their writer, so a task commits in its writer's JVM. The job
 //! master commits restored committables in a separate JVM.
@@ -27,6 +28,7 @@ use streamkeeper_types::map_entries::reject_null_keys;
 
 use crate::checked_writes::{WriteOutcome, write_checked};
 use crate::protocol::{Frame, Payload, tag};
+use crate::runtime::SharedJvmKey;
 use crate::stored::{decode, encode};
 use crate::table::ConnectorSpec;
 use crate::worker::Worker;
@@ -47,6 +49,9 @@ const CHECKED_REPLAY_DURATION: Duration = Duration::from_secs(600);
 /// A replaced writer gets a higher attempt number, because a connector may name its files by it. The number
 /// increases by this step, which the job's own attempts do not reach.
 const REPLACEMENT_ATTEMPT_STEP: usize = 1 << 16;
+
+/// The compactions and key index of a lake table get as much heap as a writer, for up to this many tables.
+const MAX_TABLE_HEAP_SHARES: usize = 4;
 
 thread_local! {
     /// The writers that run on this thread, by the address of their sink's committer.
@@ -87,6 +92,8 @@ pub(crate) struct SinkSettings {
     /// The `sink.parallelism` of a gathered sink.
     pub(crate) configured_writers: Option<NonZeroUsize>,
     pub(crate) job_parallelism: usize,
+    /// The number of the job's sinks that run from JARs.
+    pub(crate) hosted_sink_count: usize,
     pub(crate) is_lake_table: bool,
     /// Whether all rows form one commit, which no checkpoint may split.
     pub(crate) commits_only_at_end: bool,
@@ -113,7 +120,7 @@ pub(crate) struct JarSink {
 impl JarSink {
     pub(crate) fn new(spec: ConnectorSpec, settings: SinkSettings, screen: RowScreen) -> Self {
         Self {
-            committer: Arc::new(JarCommitter { spec, can_expire: !settings.is_lake_table }),
+            committer: Arc::new(JarCommitter { spec, is_lake_table: settings.is_lake_table }),
             screen,
             settings,
         }
@@ -135,6 +142,7 @@ impl Sink<RecordBatch> for JarSink {
             committer: Arc::clone(&self.committer),
             settings: SinkSettings { replaces_contents, ..self.settings },
             waker: context.waker.clone(),
+            lineage: context.lineage.clone(),
             task: task.count(context.max_parallelism.into()),
             restored,
             attempt: context.attempt as usize,
@@ -186,6 +194,7 @@ struct WriterLauncher {
     committer: Arc<JarCommitter>,
     settings: SinkSettings,
     waker: Arc<Signal>,
+    lineage: String,
     /// The fields of the JVM's `TaskContext` that precede the attempt number.
     task: Payload,
     restored: Vec<WriterState>,
@@ -195,11 +204,17 @@ struct WriterLauncher {
 
 impl WriterLauncher {
     fn start(&self, checkpoint: i64) -> OperatorResult<Connection> {
-        let Self { committer, settings, waker, task, restored, attempt } = self;
+        let Self { committer, settings, waker, lineage, task, restored, attempt } = self;
         let writer_count = settings.writer_count();
-        // A lake table's compactions need as much memory as another writer.
-        let heap_shares = writer_count + usize::from(settings.is_lake_table);
-        let worker = committer.spec.connectors.start_with_heap(heap_shares, waker.clone())?;
+        let connectors = &committer.spec.connectors;
+        let worker = if settings.is_lake_table {
+            let heap_shares = writer_count + settings.hosted_sink_count.min(MAX_TABLE_HEAP_SHARES);
+            let key = SharedJvmKey { lineage: lineage.clone(), attempt: *attempt, heap_shares };
+            connectors.join_shared(key, waker.clone())?
+        } else {
+            connectors.start_with_heap(writer_count, waker.clone())?
+        };
+
         let worker = committer.spec.open(worker, tag::OPEN_WRITER, |mut payload| {
             payload.0.extend_from_slice(&task.0);
             payload
@@ -208,6 +223,7 @@ impl WriterLauncher {
                 .list(restored.iter(), |out, state| out.count(state.subtask).bytes(&state.state))
                 .count(writer_count)
                 .flag(settings.replaces_contents)
+                .count(settings.hosted_sink_count)
         })?;
         Ok(Connection { worker, open_requests: 1 })
     }
@@ -313,7 +329,11 @@ impl JarWriter {
         if !self.is_pipelined {
             connection.drain_open_requests_to(0)?;
         }
-        self.is_pipelined = started.elapsed() < MAX_PIPELINED_ROW_TIME.mul_f64(batch.num_rows() as f64);
+
+        // The batches in flight must not grow with the number of tables that share a task and a JVM.
+        let is_only_writer = WRITERS.with_borrow(|writers| writers.len() == 1);
+        self.is_pipelined =
+            is_only_writer && started.elapsed() < MAX_PIPELINED_ROW_TIME.mul_f64(batch.num_rows() as f64);
         Ok(())
     }
 }
@@ -386,16 +406,19 @@ impl SinkWriter<RecordBatch> for JarWriter {
 
 struct JarCommitter {
     spec: ConnectorSpec,
-    /// Whether transactions can time out, which is assumed of an unknown system.
-    can_expire: bool,
+    is_lake_table: bool,
 }
 
 impl JarCommitter {
-    fn commit_in_new_jvm(&self, mut commits: Vec<PendingCommit>) -> OperatorResult<()> {
+    fn commit_without_writer(&self, mut commits: Vec<PendingCommit>) -> OperatorResult<()> {
         commits.retain(|commit| !commit.committables.is_empty());
         if commits.is_empty() {
             return Ok(());
         }
+        if self.is_lake_table {
+            return self.spec.recover(&commit_request(&commits));
+        }
+
         let worker = self.spec.connectors.start_short_lived()?;
         let worker = self.spec.open(worker, tag::OPEN_COMMITTER, |payload| payload)?;
         Connection { worker, open_requests: 1 }.call(tag::COMMIT, &commit_request(&commits)).map(drop)
@@ -411,17 +434,18 @@ impl Committer for JarCommitter {
         let commits = decode_all(committables)?;
         match WRITERS.with_borrow(|writers| writers.get(&std::ptr::from_ref(self)).and_then(Weak::upgrade)) {
             Some(writer) => writer.borrow_mut().call(tag::COMMIT, &commit_request(&commits)).map(drop),
-            None => self.commit_in_new_jvm(commits),
+            None => self.commit_without_writer(commits),
         }
     }
 
     /// Commits the restored committables. As in Flink, the restored writers abort the transactions that
     /// earlier attempts have left open.
     fn recover(&self, _: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
-        self.commit_in_new_jvm(decode_all(committables)?)
+        self.commit_without_writer(decode_all(committables)?)
     }
 
+    /// The transactions of an unknown system are assumed to time out.
     fn expires(&self) -> bool {
-        self.can_expire
+        !self.is_lake_table
     }
 }

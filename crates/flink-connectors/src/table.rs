@@ -136,6 +136,12 @@ impl ConnectorSpec {
         Ok(worker)
     }
 
+    /// Commits restored committables in the planning JVM.
+    pub(crate) fn recover(&self, commits: &Payload) -> OperatorResult<()> {
+        let request = Payload([self.request.0.as_slice(), &commits.0].concat());
+        self.connectors.call_uncached(&self.options, tag::RECOVER, &request).map(drop)
+    }
+
     fn call_planner(&self, tag: u8) -> OperatorResult<Frame> {
         self.connectors.call_planner(&self.options, tag, &self.request)
     }
@@ -359,6 +365,7 @@ impl JarTable {
             is_gathered,
             configured_writers: NonZeroUsize::new(configured_writers),
             job_parallelism: request.parallelism,
+            hosted_sink_count: request.hosted_sink_count.max(1),
             is_lake_table: self.is_lake_table(),
             commits_only_at_end: self.is_lake_table() && request.insert.overwrites,
             replaces_contents: request.replaces_contents,

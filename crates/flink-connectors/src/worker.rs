@@ -1,46 +1,57 @@
-//! One JVM process, connected by a socket that is its standard input.
+//! The requests to one connector in a JVM, and its responses.
 //!
-//! Invariants: a bounded number of frames is buffered, so a JVM that sends faster than its task reads is
-//! blocked. Every wait can be cancelled. Any failure of the JVM is a recoverable error, and dropping the worker
-//! ends the process.
+//! Invariants: every wait can be cancelled. Any failure of the JVM is a recoverable error. Once a worker is
+//! dropped, its connector has closed or its process has ended. The process ends with its last worker.
 
-use std::io::{self, BufRead, BufReader, ErrorKind, PipeReader, Read, Write};
-use std::os::fd::OwnedFd;
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::process::Command;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
+use crate::process::{CANCEL_POLL_INTERVAL, Inbox, Process};
 use crate::protocol::{Frame, MAX_FRAME_BYTES, Payload, tag};
 use crate::secrets::Secrets;
 
-/// How many frames from the JVM may wait for the task.
-const MAX_BUFFERED_FRAMES: usize = 8;
-/// How often a waiting task checks whether it was cancelled.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout of a write to the JVM. The JVM reads its socket on a dedicated thread, so a write blocks only
 /// if the whole process is stuck.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a connector may take to close before its JVM is killed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A longer line of the JVM's output is logged in parts.
-const MAX_LINE_BYTES: u64 = 64 << 10;
+
+thread_local! {
+    /// Identifies this thread to a shared JVM, which runs its writers on one thread too.
+    static THREAD_ID: i64 = next_id();
+}
+
+fn next_id() -> i64 {
+    static NEXT_ID: AtomicI64 = AtomicI64::new(1);
+    NEXT_ID.fetch_add(1, Ordering::Relaxed)
+}
 
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// A worker's part in the JVM of another one.
+#[derive(Debug)]
+struct Share {
+    /// The payload of the [`tag::SELECT`] that precedes each request.
+    address: Payload,
+    /// Keeps the process running.
+    _owner: Arc<Mutex<Worker>>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Worker {
-    process: Child,
-    socket: UnixStream,
-    frames: Receiver<Frame>,
-    has_failed: Arc<AtomicBool>,
+    process: Arc<Process>,
+    inbox: Inbox,
+    share: Option<Share>,
     pub(crate) secrets: Arc<Secrets>,
     /// The timeout of each wait for a frame. A task's worker has no timeout, because the checkpoint timeout
     /// applies.
@@ -49,36 +60,27 @@ pub(crate) struct Worker {
 
 impl Worker {
     /// Starts the process. `waker` is notified of each frame, and of the process's end.
-    pub(crate) fn start(mut command: Command, waker: Option<Arc<Signal>>) -> io::Result<Self> {
-        let (socket, remote) = UnixStream::pair()?;
-        let (log, output) = io::pipe()?;
-
-        socket.set_write_timeout(Some(CANCEL_POLL_INTERVAL))?;
-        let input = socket.try_clone()?;
-        command.stdin(Stdio::from(OwnedFd::from(remote))).stdout(output.try_clone()?).stderr(output);
-        let process = command.spawn()?;
-        // Close this process's copies of the JVM's descriptors. Otherwise the readers would see no EOF when
-        // the JVM exits.
-        drop(command);
-
-        let (sender, frames) = sync_channel(MAX_BUFFERED_FRAMES);
-        let has_failed = Arc::<AtomicBool>::default();
+    pub(crate) fn start(command: Command, waker: Option<Arc<Signal>>) -> io::Result<Self> {
         let secrets = Arc::<Secrets>::default();
-        let failure_flag = has_failed.clone();
-        let log_secrets = secrets.clone();
-        let span = tracing::Span::current();
-        let worker = Self { process, socket, frames, has_failed, secrets, timeout: None };
+        let (process, inbox) = Process::start(command, Arc::clone(&secrets), waker)?;
+        Ok(Self { process: Arc::new(process), inbox, share: None, secrets, timeout: None })
+    }
 
-        let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
-        thread("jvm-frames").spawn(move || read_frames(input, sender, &failure_flag, waker.as_deref()))?;
-        thread("jvm-log").spawn(move || span.in_scope(|| forward_log(log, &log_secrets)))?;
-        Ok(worker)
+    /// Creates the worker of a lake table's writer in the JVM of `owner`, which must get no requests itself.
+    pub(crate) fn in_jvm_of(owner: Arc<Mutex<Self>>, waker: Arc<Signal>) -> Self {
+        let process = Arc::clone(&locked(&owner).process);
+        let secrets = Arc::clone(&locked(&owner).secrets);
+
+        let id = next_id();
+        let inbox = process.add_inbox(id, waker);
+        let address = Payload::default().long(id).long(THREAD_ID.with(|thread| *thread));
+        Self { process, inbox, share: Some(Share { address, _owner: owner }), secrets, timeout: None }
     }
 
     /// Whether the JVM has reported a failure or has exited. If so, [`Worker::receive`] returns the error
     /// after the buffered frames.
     pub(crate) fn has_failed(&self) -> bool {
-        self.has_failed.load(Ordering::Acquire)
+        self.inbox.has_failed.load(Ordering::Acquire)
     }
 
     pub(crate) fn send(&mut self, tag: u8, payload: &Payload) -> OperatorResult<()> {
@@ -88,32 +90,32 @@ impl Worker {
                 "cannot send {length} bytes to the connector's JVM at once: the maximum is {MAX_FRAME_BYTES}"
             )));
         }
-        let [a, b, c, d] = (length as u32).to_le_bytes();
-        self.write(&[tag, a, b, c, d])?;
-        self.write(&payload.0)
+
+        if self.write_frame(tag, payload)? {
+            return Ok(());
+        }
+        // Drain the JVM's frames until one yields the error.
+        loop {
+            self.receive()?;
+        }
     }
 
-    fn write(&mut self, mut bytes: &[u8]) -> OperatorResult<()> {
-        let mut last_progress = Instant::now();
-        while !bytes.is_empty() {
-            match self.socket.write(bytes) {
-                Ok(written) => {
-                    bytes = &bytes[written..];
-                    last_progress = Instant::now();
-                }
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-                    interrupt::check()?;
-                    if last_progress.elapsed() > WRITE_TIMEOUT {
-                        return Err(timeout_error(WRITE_TIMEOUT));
-                    }
-                }
-                // The JVM has closed the socket. Drain its frames until one yields the error.
-                Err(_) => loop {
-                    self.receive()?;
-                },
-            }
+    /// Returns false if the JVM has closed the socket.
+    fn write_frame(&self, tag: u8, payload: &Payload) -> OperatorResult<bool> {
+        let mut head = Payload::default();
+        if let Some(share) = &self.share {
+            head = Payload(vec![tag::SELECT]).bytes(&share.address.0);
         }
-        Ok(())
+        head.0.push(tag);
+        head = head.count(payload.0.len());
+
+        let mut socket = locked(&self.process.socket);
+        let written = write_parts(&mut socket, [&head.0, &payload.0]);
+        if written.is_err() {
+            // No frame can follow an incomplete one.
+            self.process.kill();
+        }
+        written
     }
 
     /// The next frame, if one has arrived.
@@ -156,14 +158,14 @@ impl Worker {
     }
 
     fn receive_within(&mut self, timeout: Duration) -> OperatorResult<Option<Frame>> {
-        match self.frames.recv_timeout(timeout) {
+        match self.inbox.frames.recv_timeout(timeout) {
             Ok(Frame { tag: tag::FAILED, payload }) => {
                 Err(OperatorError::recoverable(self.secrets.redact(&String::from_utf8_lossy(&payload))))
             }
             Ok(frame) => Ok(Some(frame)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
             Err(RecvTimeoutError::Disconnected) => {
-                let status = self.kill();
+                let status = self.process.kill();
                 Err(OperatorError::recoverable(format!(
                     "the connector's JVM exited ({status}); see the log for its output. If it ran out of \
                      memory, raise -Xmx in 'java.options'"
@@ -172,23 +174,25 @@ impl Worker {
         }
     }
 
-    /// Kills the JVM, and returns its exit status. A JVM that is already exiting keeps its own status.
-    fn kill(&mut self) -> String {
-        let status = self.process.kill().and_then(|()| self.process.wait());
-        status.map_or_else(|error| error.to_string(), |status| status.to_string())
+    /// Lets the connector close, and ends the process unless it is shared. A connector that does not close in time
+    /// ends a shared one too, because it could otherwise commit at the same time as its successor.
+    pub(crate) fn close(&mut self) {
+        let request = if self.share.is_some() { tag::CLOSE_WRITER } else { tag::CLOSE };
+        let has_closed = self.write_frame(request, &Payload::default()) == Ok(true) && self.await_closed();
+        if !has_closed || self.share.is_none() {
+            self.process.kill();
+        }
     }
 
-    /// Lets the connector close, and ends the process.
-    pub(crate) fn close(&mut self) {
+    /// Discards the remaining frames, so that the JVM does not block on them. Returns false after a timeout.
+    fn await_closed(&self) -> bool {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        if self.socket.write_all(&[tag::CLOSE, 0, 0, 0, 0]).is_ok() {
-            // Wait for the JVM to exit, which closes the channel. Discard its remaining frames, so that it
-            // does not block on sending them.
-            while let Some(remaining) = deadline.checked_duration_since(Instant::now())
-                && self.frames.recv_timeout(remaining).is_ok()
-            {}
+        while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
+            if self.inbox.frames.recv_timeout(remaining) == Err(RecvTimeoutError::Disconnected) {
+                return true;
+            }
         }
-        self.kill();
+        false
     }
 }
 
@@ -198,33 +202,31 @@ impl Drop for Worker {
     }
 }
 
+/// Returns false if the JVM has closed the socket.
+fn write_parts(socket: &mut UnixStream, parts: [&[u8]; 2]) -> OperatorResult<bool> {
+    let mut last_progress = Instant::now();
+    for mut bytes in parts {
+        while !bytes.is_empty() {
+            match socket.write(bytes) {
+                Ok(written) => {
+                    bytes = &bytes[written..];
+                    last_progress = Instant::now();
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                    interrupt::check()?;
+                    if last_progress.elapsed() > WRITE_TIMEOUT {
+                        return Err(timeout_error(WRITE_TIMEOUT));
+                    }
+                }
+                Err(_) => return Ok(false),
+            }
+        }
+    }
+    Ok(true)
+}
+
 fn timeout_error(timeout: Duration) -> OperatorError {
     OperatorError::recoverable(format!("the connector's JVM did not respond within {} s", timeout.as_secs()))
-}
-
-fn read_frames(socket: UnixStream, sender: SyncSender<Frame>, failed: &AtomicBool, waker: Option<&Signal>) {
-    let mut input = BufReader::new(socket);
-    let wake = || waker.into_iter().for_each(Signal::notify);
-    while let Ok(frame) = Frame::read(&mut input) {
-        let is_failure = frame.tag == tag::FAILED;
-        if sender.send(frame).is_err() {
-            return;
-        }
-        failed.fetch_or(is_failure, Ordering::Release);
-        wake();
-    }
-    drop(sender);
-    failed.store(true, Ordering::Release);
-    wake();
-}
-
-fn forward_log(log: PipeReader, secrets: &Secrets) {
-    let mut log = BufReader::new(log);
-    let mut line = Vec::new();
-    while log.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
-        tracing::warn!("connector JVM: {}", secrets.redact(String::from_utf8_lossy(&line).trim_end()));
-        line.clear();
-    }
 }
 
 #[cfg(test)]

@@ -21,6 +21,8 @@ pub struct HostedSinkRequest {
     pub static_partition: Vec<(String, String)>,
     /// Whether the rows before the first barrier of a fresh start replace the table's contents.
     pub replaces_contents: bool,
+    /// The number of the job's sinks that run from JARs, and may thus share a heap.
+    pub hosted_sink_count: usize,
 }
 
 /// A JAR's sink.

@@ -103,6 +103,7 @@ pub(crate) fn lower(
     let serial_configs =
         Vec::from_iter(jobs.iter().map(|job| PlannerConfig { parallelism: 1, ..job.config.clone() }));
     let mut lowering = Lowering::new(graph, config, readers, ctx);
+    lowering.hosted_sink_count = sinks().filter(|(sink, _)| sink.table.jar.is_some()).count();
     if config.features.has(Feature::RelatedTables) {
         lowering.related_tables = RelatedTables::new(sinks().map(|(sink, _)| sink));
     }
@@ -234,6 +235,8 @@ struct Lowering<'a> {
     table_reads: TableReads,
     copies: PlannedCopies,
     related_tables: RelatedTables,
+    /// The number of sinks that run from JARs.
+    hosted_sink_count: usize,
     /// The names of the sinks that need an undo log, but lack one at this plan version.
     unlogged_sinks: Vec<String>,
     /// The scans that a keyed sink copies, by digest. Empty in a job without a state TTL.
@@ -276,6 +279,7 @@ impl<'a> Lowering<'a> {
             table_reads: TableReads::default(),
             copies: PlannedCopies::default(),
             related_tables: RelatedTables::default(),
+            hosted_sink_count: 0,
             unlogged_sinks: Vec::new(),
             copied_scans: HashMap::new(),
         }

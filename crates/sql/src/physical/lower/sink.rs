@@ -315,6 +315,7 @@ impl Lowering<'_> {
             parallelism: self.config.parallelism,
             static_partition: sink.static_partition.clone(),
             replaces_contents: self.replaces_contents(sink),
+            hosted_sink_count: self.hosted_sink_count,
         }
     }
 

@@ -1,7 +1,7 @@
 package io.streamkeeper.connectors;
 
-import java.util.ArrayDeque;
-import java.util.Deque;
+import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import org.apache.flink.configuration.Configuration;
 import org.apache.flink.table.catalog.Catalog;
@@ -12,25 +12,27 @@ import org.apache.flink.table.factories.FactoryUtil;
  * them when it exits. The planning JVM closes them after each request, so that none serves stale tables from a cache.
  */
 final class Catalogs {
-    private static final Deque<Catalog> OPEN = new ArrayDeque<>();
+    private static final Map<List<Object>, Catalog> OPEN = new HashMap<>();
 
     private Catalogs() {}
 
-    /** Opens the catalog whose factory the option {@code type} names. */
-    static Catalog open(String name, Map<String, String> options, Configuration configuration) {
-        Catalog catalog = FactoryUtil.createCatalog(name, options, configuration, TableDefinition.classLoader());
-        catalog.open();
-        OPEN.push(catalog);
-        return catalog;
+    /** Opens the catalog whose factory the option {@code type} names, unless it is open. */
+    static synchronized Catalog open(String name, Map<String, String> options, Configuration configuration) {
+        return OPEN.computeIfAbsent(List.of(name, Map.copyOf(options), configuration.toMap()), key -> {
+            Catalog catalog = FactoryUtil.createCatalog(name, options, configuration, TableDefinition.classLoader());
+            catalog.open();
+            return catalog;
+        });
     }
 
-    static void closeAll() {
-        while (!OPEN.isEmpty()) {
+    static synchronized void closeAll() {
+        for (Catalog catalog : OPEN.values()) {
             try {
-                OPEN.pop().close();
+                catalog.close();
             } catch (RuntimeException e) {
                 System.err.println("cannot close the catalog: " + Errors.summary(e));
             }
         }
+        OPEN.clear();
     }
 }

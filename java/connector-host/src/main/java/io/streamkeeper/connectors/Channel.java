@@ -10,20 +10,47 @@ import java.nio.charset.StandardCharsets;
 final class Channel {
     private final OutputStream stream;
     private final Output header = new Output();
+    /** The payload of the {@link Tag#SELECT} before each frame, or null. */
+    private final Output address;
 
     Channel(OutputStream stream) {
-        this.stream = new BufferedOutputStream(stream);
+        this(new BufferedOutputStream(stream), null);
     }
 
-    synchronized void send(byte tag, Output payload) {
-        try {
-            header.clear();
-            header.octet(tag).count(payload.size()).writeTo(stream);
-            payload.writeTo(stream);
-            stream.flush();
-        } catch (IOException e) {
-            throw new UncheckedIOException("the connection to the task is lost", e);
+    private Channel(OutputStream stream, Output address) {
+        this.stream = stream;
+        this.address = address;
+    }
+
+    /** The channel of one of the {@link SharedWriters}. */
+    Channel ofWriter(long id) {
+        return new Channel(stream, new Output().number(id));
+    }
+
+    void send(byte tag, Output payload) {
+        synchronized (stream) {
+            try {
+                if (address != null) {
+                    write(Tag.SELECT, address);
+                }
+                write(tag, payload);
+                stream.flush();
+            } catch (IOException e) {
+                throw new UncheckedIOException("the connection to the task is lost", e);
+            }
         }
+    }
+
+    private void write(byte tag, Output payload) throws IOException {
+        header.clear();
+        header.octet(tag).count(payload.size()).writeTo(stream);
+        payload.writeTo(stream);
+    }
+
+    /** Reports the error that ends a role, which is null if it could not be opened. */
+    void sendFailure(Throwable failure, Role role) {
+        String remedy = role != null && role.isBadRow(failure) ? role.badRowRemedy() : "";
+        sendError(Tag.FAILED, Errors.withStackTrace(failure) + remedy);
     }
 
     void send(byte tag) {

@@ -53,6 +53,15 @@ final class ColumnReader {
         }
     }
 
+    /** Drops the payload. The values that were read stay valid. */
+    void release() {
+        buffer = null;
+        segments = null;
+        for (ColumnReader child : children) {
+            child.release();
+        }
+    }
+
     private int offset(int row) {
         return buffer.getInt(offsets + Integer.BYTES * row);
     }

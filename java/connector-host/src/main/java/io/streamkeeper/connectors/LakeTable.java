@@ -16,10 +16,11 @@ public interface LakeTable {
 
     /**
      * Creates the writer. If {@code replacesContents} is set, its first commit deletes all earlier rows.
-     * {@code restored} has the state of the previous writer, if there was one.
+     * {@code restored} has the state of the previous writer, if there was one. Up to {@code sinkCount} sinks share
+     * the heap.
      */
-    RowWriter createWriter(Insert insert, boolean replacesContents, List<WriterThread> threads, List<byte[]> restored)
-            throws Exception;
+    RowWriter createWriter(Insert insert, boolean replacesContents, List<WriterThread> threads, List<byte[]> restored,
+            int sinkCount) throws Exception;
 
     /** {@code isRecovery} is set if the committables come from a checkpoint, and not from a running writer. */
     SinkCommitter createCommitter(boolean isRecovery);

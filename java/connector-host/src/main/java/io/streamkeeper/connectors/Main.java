@@ -14,7 +14,8 @@ import org.apache.flink.configuration.Configuration;
 import org.apache.flink.util.FlinkUserCodeClassLoaders;
 
 /**
- * A JVM worker: runs one of Flink's connectors for one task, or a catalog, or answers the planner's questions.
+ * A JVM worker: runs one of Flink's connectors for one task, a job's {@link SharedWriters} or a catalog, or answers
+ * the planner's questions.
  *
  * <p>Standard input is a socket to the task, and the arguments are the user's JARs. A dedicated thread always reads
  * the socket, and halts the JVM when it closes: the process cannot outlive its task, whatever the connector does.
@@ -40,8 +41,7 @@ public final class Main {
                 main.mailbox.runNext();
             }
         } catch (Throwable failure) {
-            String remedy = main.role != null && main.role.isBadRow(failure) ? main.role.badRowRemedy() : "";
-            main.channel.sendError(Tag.FAILED, Errors.withStackTrace(failure) + remedy);
+            main.channel.sendFailure(failure, main.role);
         } finally {
             main.exit();
         }
@@ -84,6 +84,12 @@ public final class Main {
             role = new SourceHost(payload, channel, mailbox);
         } else if (tag == Tag.OPEN_WRITER || tag == Tag.OPEN_COMMITTER) {
             role = new SinkHost(payload, tag == Tag.OPEN_WRITER, channel, mailbox);
+            channel.send(Tag.DONE);
+        } else if (tag == Tag.SELECT) {
+            role = new SharedWriters(channel);
+            role.handle(tag, payload);
+        } else if (tag == Tag.RECOVER) {
+            recover(payload);
         } else if (tag == Tag.OPEN_LOOKUP) {
             role = new LookupHost(payload, channel);
         } else if (tag == Tag.OPEN_CATALOG) {
@@ -92,6 +98,14 @@ public final class Main {
         } else {
             plan(tag, payload);
         }
+    }
+
+    private void recover(Input payload) throws Exception {
+        SinkHost committer = new SinkHost(payload, false, channel, mailbox);
+        committer.commit(payload);
+        committer.close();
+        Catalogs.closeAll();
+        channel.send(Tag.DONE);
     }
 
     private void plan(byte tag, Input payload) {

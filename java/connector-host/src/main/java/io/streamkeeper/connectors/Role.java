@@ -1,6 +1,6 @@
 package io.streamkeeper.connectors;
 
-/** What a process runs: a source, sink, lookup function or catalog. It is called on the main thread only. */
+/** What a process runs: a source, sink, lookup function or catalog. It is called on one thread only. */
 interface Role {
     /** Handles a frame from the task. */
     void handle(byte tag, Input payload) throws Exception;

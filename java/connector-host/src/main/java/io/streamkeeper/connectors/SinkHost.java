@@ -34,7 +34,6 @@ final class SinkHost implements Role {
             subtasks.add(new SinkSubtask(threads.get(0), () -> createCommitter(new TaskContext(), true), () -> null));
         }
         WriterThread.awaitAll(threads);
-        channel.send(Tag.DONE);
     }
 
     private void openWriters(Input in, Mailbox mailbox) throws Exception {
@@ -43,6 +42,7 @@ final class SinkHost implements Role {
         in.list(state -> restored.put(state.count(), state.bytes()));
         List<WriterThread> writerThreads = WriterThread.start(in.count(), mailbox);
         boolean replacesContents = in.flag();
+        int sinkCount = in.count();
 
         if (plan.runtime instanceof LakeTable) {
             LakeTable table = (LakeTable) plan.runtime;
@@ -50,7 +50,7 @@ final class SinkHost implements Role {
             plan.rows.arrangeAsStored(plan.table);
             threads.addAll(WriterThread.start(1, mailbox));
             subtasks.add(new SinkSubtask(threads.get(0), () -> createCommitter(task, false),
-                    () -> table.createWriter(plan.insert, replacesContents, writerThreads, states)));
+                    () -> table.createWriter(plan.insert, replacesContents, writerThreads, states, sinkCount)));
             return;
         }
 
@@ -111,6 +111,7 @@ final class SinkHost implements Role {
 
     private void write(Input batch) throws Exception {
         List<List<RowData>> shares = partition(plan.rows.load(batch));
+        plan.rows.release();
         for (int i = 0; i < subtasks.size(); i++) {
             subtasks.get(i).write(shares.get(i));
         }
@@ -191,7 +192,7 @@ final class SinkHost implements Role {
     }
 
     /** Each checkpoint has one entry for each subtask, in their order. */
-    private void commit(Input in) throws Exception {
+    void commit(Input in) throws Exception {
         int count = in.count();
         for (int i = 0; i < count; i++) {
             subtasks.get(i % subtasks.size()).commit(in.number(), in.list(Input::bytes));

@@ -90,6 +90,14 @@ final class SinkRows {
         return rows;
     }
 
+    /** Drops the loaded batch, so that idle sinks do not fill a shared heap. */
+    void release() {
+        columns.forEach(ColumnReader::release);
+        if (kinds != null) {
+            kinds.release();
+        }
+    }
+
     /** A row of the batch, or null if the sink does not need it. */
     RowData get(int index, int rows) {
         RowKind kind = kindOf(index);

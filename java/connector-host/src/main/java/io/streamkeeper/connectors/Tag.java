@@ -20,8 +20,8 @@ final class Tag {
      */
     static final byte OPEN_SOURCE = 'r';
     /**
-     * A sink plan, a {@link TaskContext}, the restored state of each writer, the number of writers to run, and whether
-     * the first commit replaces the table's contents.
+     * A sink plan, a {@link TaskContext}, the restored state of each writer, the number of writers to run, whether
+     * the first commit replaces the table's contents, and how many sinks may share the JVM.
      */
     static final byte OPEN_WRITER = 'w';
     /** A sink plan. */
@@ -46,7 +46,13 @@ final class Tag {
     static final byte COMMIT = 'c';
     /** Closes the connector, and ends the process. */
     static final byte CLOSE = 'x';
+    /** Closes one of the {@link SharedWriters}, and is answered by {@link #FINISHED}. */
+    static final byte CLOSE_WRITER = 'y';
+    /** To the planning JVM: the payloads of {@link #OPEN_COMMITTER} and {@link #COMMIT}. */
+    static final byte RECOVER = 'e';
 
+    /** Precedes each frame of one of the {@link SharedWriters}: its id, and in a request the id of its task. */
+    static final byte SELECT = 'S';
     /** A batch. It follows the split's id if a source sends it, and the watermark if a writer receives it. */
     static final byte ROWS = 'B';
 
@@ -54,7 +60,7 @@ final class Tag {
     static final byte DONE = 'O';
     /** The reason why a table or a request to a catalog is invalid. The process continues. */
     static final byte REJECTED = 'R';
-    /** The error with which the process ends. */
+    /** The error with which the process, or a shared writer, ends. */
     static final byte FAILED = 'E';
     /** An error, and the record or lookup key that was skipped because of it. */
     static final byte BAD_ROW = 'D';
@@ -64,7 +70,7 @@ final class Tag {
     static final byte SPLIT_ENDED = 'Z';
     /** A snapshot's id and a source state, which covers exactly the rows before this frame. */
     static final byte STATE = 'T';
-    /** All readers have reached the end of their input. */
+    /** All readers have reached the end of their input, or a shared writer has closed. */
     static final byte FINISHED = 'F';
 
     private Tag() {}

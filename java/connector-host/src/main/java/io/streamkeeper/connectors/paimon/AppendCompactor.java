@@ -5,8 +5,6 @@ import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutorService;
-import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import org.apache.paimon.CoreOptions;
 import org.apache.paimon.append.AppendCompactCoordinator;
@@ -27,7 +25,7 @@ final class AppendCompactor {
     private static final Duration RESCAN_INTERVAL = Duration.ofMinutes(10);
 
     private final FileStoreTable table;
-    private final ExecutorService thread = Executors.newSingleThreadExecutor();
+    private final CompactionQueue compactions = new CompactionQueue();
     private AppendCompactCoordinator coordinator;
     private Future<List<CommitMessage>> round = CompletableFuture.completedFuture(List.of());
     private Instant nextRoundAt = Instant.MIN;
@@ -48,7 +46,7 @@ final class AppendCompactor {
 
         try {
             commit(round.get());
-            round = thread.submit(this::compact);
+            round = compactions.submit(this::compact);
         } catch (InterruptedException e) {
             throw e;
         } catch (Exception e) {
@@ -93,6 +91,6 @@ final class AppendCompactor {
     }
 
     void close() {
-        thread.shutdownNow();
+        round.cancel(true);
     }
 }

@@ -8,8 +8,6 @@ import java.util.HashSet;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.CountDownLatch;
-import java.util.concurrent.Executors;
-import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import org.apache.paimon.data.InternalRow;
 import org.apache.paimon.operation.AbstractFileStoreWrite;
@@ -37,7 +35,8 @@ final class BucketWriter {
     private final WriterThread thread;
     private final TableWriteImpl<?> write;
     private final CompactionPolicy policy;
-    private final ThreadPoolExecutor compactions = (ThreadPoolExecutor) Executors.newFixedThreadPool(1);
+    private final WriteBuffer buffer;
+    private final CompactionQueue compactions = new CompactionQueue();
     /** The buckets that were written since their last required compaction started. */
     private final Set<Bucket> dirtyBuckets = new HashSet<>();
     /** Since when a full compaction has been due, or null. */
@@ -47,9 +46,10 @@ final class BucketWriter {
     private List<InternalRow> chunkRows = new ArrayList<>();
     private int[] chunkBuckets = new int[MAX_CHUNK_ROWS];
 
-    BucketWriter(WriterThread thread, TableWriteImpl<?> write, CompactionPolicy policy) {
+    BucketWriter(WriterThread thread, TableWriteImpl<?> write, WriteBuffer buffer, CompactionPolicy policy) {
         this.thread = thread;
-        this.write = write.withCompactExecutor(compactions);
+        this.write = write.withCompactExecutor(compactions).withMemoryPoolFactory(buffer.factory);
+        this.buffer = buffer;
         this.policy = policy;
     }
 
@@ -83,6 +83,7 @@ final class BucketWriter {
             for (int i = 0; i < rows.size(); i++) {
                 write(rows.get(i), buckets[i]);
             }
+            buffer.enforceBudget();
         });
     }
 
@@ -120,9 +121,8 @@ final class BucketWriter {
             return;
         }
         // Starting a bucket's compaction waits for its previous one.
-        boolean isBusy = compactions.getCompletedTaskCount() < compactions.getTaskCount();
         boolean isOverdue = isFull && fullCompactionDueAt.plus(MAX_POSTPONEMENT).isBefore(Instant.now());
-        if (isBusy && !mayBlock && !isOverdue) {
+        if (compactions.isBusy() && !mayBlock && !isOverdue) {
             return;
         }
 
@@ -152,6 +152,7 @@ final class BucketWriter {
     void close() throws Exception {
         thread.submit(() -> {
             write.close();
+            buffer.close();
             compactions.shutdownNow();
         });
     }

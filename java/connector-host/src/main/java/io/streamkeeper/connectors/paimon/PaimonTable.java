@@ -26,6 +26,7 @@ public final class PaimonTable implements LakeTable {
     /** A writer waits for its compaction beyond this. With Paimon's default, it does so after three checkpoints. */
     private static final int MAX_SORTED_RUNS = 1000;
     private static final long MAX_BUFFER_BYTES = 256 << 20;
+    private static final long MIN_TABLE_SHARE_BYTES = 1 << 20;
 
     private final FileStoreTable table;
 
@@ -65,21 +66,24 @@ public final class PaimonTable implements LakeTable {
 
     @Override
     public RowWriter createWriter(
-            Insert insert, boolean replacesContents, List<WriterThread> threads, List<byte[]> restored)
+            Insert insert, boolean replacesContents, List<WriterThread> threads, List<byte[]> restored, int sinkCount)
             throws Exception {
-        FileStoreTable tuned = table.copyWithoutTimeTravel(defaultOptions(threads.size()));
+        FileStoreTable tuned = table.copyWithoutTimeTravel(defaultOptions(threads.size(), sinkCount));
         return new PaimonWriter(tuned, insert, replacesContents, threads, WriterState.restore(table, restored));
     }
 
     /** Makes compaction asynchronous, and fits the buffers into the heap, unless the user has set these options. */
-    private Map<String, String> defaultOptions(int writerCount) {
+    private Map<String, String> defaultOptions(int writerCount, int sinkCount) {
         long bufferBytes = Math.min(MAX_BUFFER_BYTES, Runtime.getRuntime().maxMemory() / 4 / writerCount);
+        long tableShareBytes = Math.max(MIN_TABLE_SHARE_BYTES, bufferBytes / Math.max(4, sinkCount));
+        // An append table holds its row group until the checkpoint, outside of the write buffer.
+        long rowGroupBytes = table.primaryKeys().isEmpty() ? tableShareBytes : bufferBytes / 4;
         Map<String, String> defaults = new HashMap<>(Map.of(
                 "num-sorted-run.stop-trigger", String.valueOf(MAX_SORTED_RUNS),
                 "sort-spill-threshold", "10",
                 "write-buffer-size", String.valueOf(bufferBytes),
-                "lookup.cache-max-memory-size", String.valueOf(bufferBytes / 4),
-                "parquet.block.size", String.valueOf(bufferBytes / 4)));
+                "lookup.cache-max-memory-size", String.valueOf(tableShareBytes),
+                "parquet.block.size", String.valueOf(rowGroupBytes)));
         defaults.keySet().removeAll(table.options().keySet());
 
         // The key index is rebuilt by a batch read, which may omit the files that still wait for their compaction.

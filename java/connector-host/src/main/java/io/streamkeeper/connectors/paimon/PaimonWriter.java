@@ -57,7 +57,8 @@ final class PaimonWriter implements RowWriter {
 
         for (WriterThread thread : threads) {
             TableWriteImpl<?> write = table.newWrite(commitUser).withIOManager(disk);
-            writers.add(new BucketWriter(thread, write.withIgnorePreviousFiles(ignoresStoredRows), policy));
+            WriteBuffer buffer = new WriteBuffer(options, threads.size());
+            writers.add(new BucketWriter(thread, write.withIgnorePreviousFiles(ignoresStoredRows), buffer, policy));
         }
         router = BucketRouter.create(table, commitUser, ignoresStoredRows, disk, writers);
         for (Bucket bucket : state.unsettledBuckets) {
