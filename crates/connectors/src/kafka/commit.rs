@@ -91,16 +91,10 @@ fn belongs_to_writer(id: &str, prefix: &str) -> bool {
     id.strip_prefix(prefix).is_some_and(|number| number.starts_with('-'))
 }
 
-/// The sinks of a job whose lingering transactions a committer aborts.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum AbortScope {
-    Sink,
-    /// Also the sinks with the same transactional id prefix, which an upgrade has replaced.
-    Prefix,
-}
-
 pub(super) struct KafkaCommitter {
     prefix: String,
+    /// Identifies the brokers and the prefix.
+    namespace: String,
     uid: String,
     id_pool: Arc<TransactionalIdPool>,
     client: Mutex<Client>,
@@ -113,7 +107,8 @@ impl KafkaCommitter {
         uid: String,
         id_pool: Arc<TransactionalIdPool>,
     ) -> Self {
-        Self { prefix, uid, id_pool, client: Mutex::new(Client::new(settings)) }
+        let namespace = format!("kafka {} {prefix}", settings.bootstrap.join(","));
+        Self { prefix, namespace, uid, id_pool, client: Mutex::new(Client::new(settings)) }
     }
 }
 
@@ -172,20 +167,18 @@ impl Committer for KafkaCommitter {
         attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()> {
-        self.commit_and_abort_lingering(lineage, attempt, committables, &[], AbortScope::Sink)
+        self.commit_and_abort_lingering(lineage, attempt, committables, &[])
     }
 
     fn output_namespace(&self) -> Option<&str> {
-        Some(&self.prefix)
+        Some(&self.namespace)
     }
 
-    fn recover_namespace(
-        &self,
-        lineage: &str,
-        attempt: Option<u32>,
-        committables: &[Committable],
-    ) -> OperatorResult<()> {
-        self.commit_and_abort_lingering(lineage, attempt, committables, &[], AbortScope::Prefix)
+    fn abort_stale_output(&self, lineage: &str, attempt: Option<u32>) -> OperatorResult<()> {
+        let lineage_prefix = ids::lineage_prefix(&self.prefix, lineage);
+        self.abort_open_transactions(|id| {
+            id.starts_with(&lineage_prefix) && is_stale_output(ids::parse_attempt(id), attempt)
+        })
     }
 
     /// The broker aborts a transaction after `transaction.timeout.ms`.
@@ -200,7 +193,7 @@ impl Committer for KafkaCommitter {
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        self.commit_and_abort_lingering(lineage, Some(attempt), committables, held, AbortScope::Sink)
+        self.commit_and_abort_lingering(lineage, Some(attempt), committables, held)
     }
 }
 
@@ -212,7 +205,6 @@ impl KafkaCommitter {
         attempt: Option<u32>,
         committables: &[Committable],
         held: &[Committable],
-        scope: AbortScope,
     ) -> OperatorResult<()> {
         // The ids are not returned to the pool, because their writers no longer exist.
         self.commit_transactions(committables, |_, _| {})?;
@@ -220,6 +212,16 @@ impl KafkaCommitter {
         let retained = decode(committables)?.into_iter().chain(decode(held)?);
         let retained_ids: BTreeSet<String> = retained.map(|transaction| transaction.id).collect();
 
+        let run_prefix = ids::run_prefix(&self.prefix, lineage, &self.uid);
+        self.abort_open_transactions(|id| {
+            let Some(rest) = id.strip_prefix(&run_prefix) else { return false };
+            let writer_attempt = rest.split('-').next().and_then(|number| number.parse::<u32>().ok());
+            !retained_ids.contains(id) && is_stale_output(writer_attempt, attempt)
+        })
+    }
+
+    /// Aborts the open transactions that have records, and whose id `is_lingering` accepts.
+    fn abort_open_transactions(&self, is_lingering: impl Fn(&str) -> bool) -> OperatorResult<()> {
         let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         let open = match client.open_transactions() {
             Ok(open) => open,
@@ -233,18 +235,6 @@ impl KafkaCommitter {
             }
         };
 
-        let run_prefix = ids::run_prefix(&self.prefix, lineage, &self.uid);
-        let lineage_prefix = ids::lineage_prefix(&self.prefix, lineage);
-        let is_lingering = |id: &String| {
-            let writer_attempt = match id.strip_prefix(&run_prefix) {
-                Some(rest) => rest.split('-').next().and_then(|number| number.parse::<u32>().ok()),
-                None if scope == AbortScope::Prefix && id.starts_with(&lineage_prefix) => {
-                    ids::parse_attempt(id)
-                }
-                None => return false,
-            };
-            !retained_ids.contains(id) && is_stale_output(writer_attempt, attempt)
-        };
         for (id, _) in open.iter().filter(|(id, has_records)| *has_records && is_lingering(id)) {
             // Initializing a new producer for an id aborts its open transaction.
             client.producer_id(Some(id)).map_err(to_operator_error)?;

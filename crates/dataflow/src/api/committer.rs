@@ -45,16 +45,11 @@ pub trait Committer: Send + Sync {
         None
     }
 
-    /// Replaces [`Self::recover`] if no other sink of the job has this [namespace](Self::output_namespace).
-    /// It also aborts the pending output of the sinks that had the namespace in earlier versions of the job.
+    /// Aborts the pending output of earlier attempts in the whole [namespace](Self::output_namespace), including
+    /// that of sinks which the job no longer has. Called once all sinks have [recovered](Self::recover).
     #[doc(hidden)]
-    fn recover_namespace(
-        &self,
-        lineage: &str,
-        attempt: Option<u32>,
-        committables: &[Committable],
-    ) -> OperatorResult<()> {
-        self.recover(lineage, attempt, committables)
+    fn abort_stale_output(&self, _lineage: &str, _attempt: Option<u32>) -> OperatorResult<()> {
+        Ok(())
     }
 
     /// Whether uncommitted output can expire, as a Kafka transaction does. If so, the previous checkpoint is

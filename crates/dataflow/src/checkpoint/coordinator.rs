@@ -140,6 +140,8 @@ pub struct CheckpointCoordinator {
     max_first_delay_ms: Option<i64>,
     /// Whether a completed savepoint makes the next periodic checkpoint due.
     checkpoints_after_savepoint: bool,
+    /// Whether checkpoints have no timeout until one completes.
+    is_timeout_suspended: bool,
     failures_in_a_row: u32,
     snapshot: Arc<ConfigSnapshot>,
     /// Whether the configuration in `snapshot` has changed since the last completed checkpoint.
@@ -175,6 +177,7 @@ impl CheckpointCoordinator {
             is_idle: false,
             max_first_delay_ms: None,
             checkpoints_after_savepoint: false,
+            is_timeout_suspended: false,
             failures_in_a_row: 0,
             snapshot,
             changed: false,
@@ -200,6 +203,11 @@ impl CheckpointCoordinator {
         Self { checkpoints_after_savepoint, ..self }
     }
 
+    /// Disables the timeout until the next checkpoint completes.
+    pub(crate) fn suspend_timeout(&mut self) {
+        self.is_timeout_suspended = true;
+    }
+
     /// Continues after [`Effect::TooManyFailed`] although the tasks were not restarted.
     pub(crate) fn resume_without_restart(&mut self, now_ms: Timestamp) {
         let interval_ms = self.config.interval_ms.unwrap_or(MAX_RESCUE_DELAY_MS);
@@ -212,6 +220,7 @@ impl CheckpointCoordinator {
     /// The time at which the next [`Event::Tick`] is due.
     pub fn next_tick(&self) -> Option<Timestamp> {
         match &self.in_flight {
+            Some(_) if self.is_timeout_suspended => None,
             Some(pending) if !pending.is_writing => Some(pending.timeout_start + self.config.timeout_ms),
             Some(_) => None,
             None if self.suspended || self.done => None,
@@ -318,7 +327,7 @@ impl CheckpointCoordinator {
         let timed_out = |f: &InFlightCheckpoint| {
             !f.is_writing && now_ms.saturating_sub(f.timeout_start) >= self.config.timeout_ms
         };
-        if self.in_flight.as_ref().is_some_and(timed_out) {
+        if !self.is_timeout_suspended && self.in_flight.as_ref().is_some_and(timed_out) {
             self.abort(format!("it timed out after {} ms", self.config.timeout_ms), now_ms, &mut effects);
         }
 
@@ -348,6 +357,7 @@ impl CheckpointCoordinator {
         if !pending.is_savepoint() {
             self.failures_in_a_row = 0;
             self.max_first_delay_ms = None;
+            self.is_timeout_suspended = false;
             if self.first_checkpoint_after_finish.is_some_and(|first| checkpoint >= first) {
                 self.next_trigger = None;
             }

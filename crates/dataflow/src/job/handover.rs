@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use super::StartMode;
 use super::master_snapshot::MasterSnapshot;
+use crate::api::committer::Committer;
 use crate::base::ids::CheckpointId;
 use crate::base::sync::lock;
 use crate::base::time::Timestamp;
@@ -31,6 +32,17 @@ struct SharedState {
     snapshot: Option<Arc<MasterSnapshot>>,
     /// The initial states of the enumerators whose start position depends on time, by id.
     start_positions: BTreeMap<String, Vec<u8>>,
+    committers: NamespaceCommitters,
+}
+
+/// A committer for each output namespace in which this or an earlier version of the job may have pending output.
+#[derive(Default)]
+struct NamespaceCommitters(BTreeMap<String, Arc<dyn Committer>>);
+
+impl std::fmt::Debug for NamespaceCommitters {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
 }
 
 impl Handover {
@@ -79,6 +91,23 @@ impl Handover {
     /// Returns the first state that was passed with this id.
     pub(super) fn pin_start_position(&self, id: &str, state: Vec<u8>) -> Vec<u8> {
         lock(&self.0).start_positions.entry(id.to_owned()).or_insert(state).clone()
+    }
+
+    /// Retains the committers that have an output namespace, for a later version of the job that lacks it.
+    pub(super) fn record_committers(&self, graph: &JobGraph) {
+        let recorded = &mut lock(&self.0).committers.0;
+        for (_, committer) in graph.vertices.iter().flat_map(|vertex| &vertex.committers) {
+            if let Some(namespace) = committer.output_namespace() {
+                recorded.insert(namespace.to_owned(), Arc::clone(committer));
+            }
+        }
+    }
+
+    /// Removes and returns the committers of the namespaces that the job no longer uses.
+    pub(super) fn take_committers(&self, is_unused: impl Fn(&str) -> bool) -> Vec<Arc<dyn Committer>> {
+        let recorded = &mut lock(&self.0).committers.0;
+        let unused = Vec::from_iter(recorded.keys().filter(|namespace| is_unused(namespace)).cloned());
+        unused.iter().filter_map(|namespace| recorded.remove(namespace)).collect()
     }
 
     /// Exempts checkpoints from retention, and returns all that are exempt.

@@ -112,6 +112,9 @@ pub struct PlanInfo {
     /// The name of the table that each source reads, by uid.
     #[doc(hidden)]
     pub source_tables: BTreeMap<String, String>,
+    /// The uids of the sources whose snapshot replaces the contents of a sink, if they start without state.
+    #[doc(hidden)]
+    pub replacing_sources: BTreeSet<String>,
 }
 
 /// Identifies an operator's state independently of the query's spelling.

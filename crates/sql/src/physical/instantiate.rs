@@ -259,6 +259,7 @@ impl PhysicalPlan {
         info.backfill_operators.extend(self.info.backfill_operators.clone());
         info.backfill_stages.extend(self.info.backfill_stages.clone());
         info.source_tables.extend(self.info.source_tables.clone());
+        info.replacing_sources.extend(self.info.replacing_sources.clone());
         info.has_cdc_source |= self.info.has_cdc_source;
         // A reader stores its progress with its tables. Its own state serves no sink, so a restore may drop it.
         info.sink_state.extend(self.readers.iter().map(|reader| (reader.uid.clone(), String::new())));

@@ -106,6 +106,15 @@ fn restore_progress_postpones_checkpoints_and_resets_their_timeout() {
 }
 
 #[test]
+fn checkpoint_with_a_suspended_timeout_is_not_aborted() {
+    let mut c = coordinator(0);
+    c.suspend_timeout();
+    assert!(matches!(c.step(Event::Tick, 100)[..], [Effect::Trigger(_)]));
+    assert_eq!(c.next_tick(), None);
+    assert_eq!(c.step(Event::Tick, 1_000_000), []);
+}
+
+#[test]
 fn no_checkpoint_is_triggered_while_a_region_restarts() {
     let mut c = coordinator(0);
     c.step(Event::Tick, 100);

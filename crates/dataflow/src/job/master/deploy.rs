@@ -137,6 +137,11 @@ impl Master {
         }
         self.restore_history(latest.as_ref().map(|latest| &latest.manifest))?;
         let splits = self.track_lost_commits(|master| master.prepare_all(vertices, latest.as_ref()))?;
+        self.abort_stale_output(vertices)?;
+        if self.replaces_sinks(latest.as_ref()) {
+            // The replacement's duration grows with the table, so each retry would time out as well.
+            self.coordinator.suspend_timeout();
+        }
 
         let mut limits = BTreeMap::new();
         for &v in vertices {
@@ -346,25 +351,19 @@ impl Master {
                 }
                 let committer = committer.clone();
                 let lineage = self.config.lineage.clone();
-                let owns_namespace = self.owns_namespace(&*committer);
-                let recover = move || {
-                    if owns_namespace {
-                        committer.recover_namespace(&lineage, before_attempt, &committables)
-                    } else {
-                        committer.recover(&lineage, before_attempt, &committables)
-                    }
-                };
+                let recover = move || committer.recover(&lineage, before_attempt, &committables);
                 self.run_committer(recover).map_err(fail)?;
             }
         }
         Ok(restored_split_count)
     }
 
-    /// Whether a sink has an output namespace, and shares it with no other sink of the job.
-    fn owns_namespace(&self, committer: &dyn Committer) -> bool {
-        let Some(namespace) = committer.output_namespace() else { return false };
-        let committers = self.graph.vertices.iter().flat_map(|vertex| &vertex.committers);
-        committers.filter(|(_, other)| other.output_namespace() == Some(namespace)).count() == 1
+    /// Whether the first checkpoint after a restore of `latest` may replace the contents of a sink.
+    fn replaces_sinks(&self, latest: Option<&RestoredCheckpoint>) -> bool {
+        let Some(plan) = self.graph.plan_info() else { return false };
+        let is_unread =
+            |uid: &String| latest.is_none_or(|latest| items(&latest.segments, uid, SPLITS.0).is_empty());
+        !plan.backfill_stages.is_empty() || plan.replacing_sources.iter().any(is_unread)
     }
 
     /// The state with which a new enumerator was first deployed, if its start position has moved since.

@@ -18,6 +18,7 @@ mod quiet_readers;
 mod requests;
 mod rescue;
 mod sink_cleanup;
+mod stale_output;
 mod stalls;
 pub mod stepped;
 
@@ -250,6 +251,7 @@ impl Master {
         });
         let (retained, pinned) = lost_commits::initial_checkpoints(begin, stored_pointer);
         let handover = workers.handover();
+        handover.record_committers(&graph);
         let pinned = handover.pin(&pinned);
         // Only a cluster job has a notice listener. Any other job is alone in its process, so its notices
         // need no job label.

@@ -160,6 +160,9 @@ impl Lowering<'_> {
         let mut node =
             self.source_node(plan, OperatorKind::Source, source).with_state(meaning::of_source(table));
         self.plan.info.source_tables.insert(node.uid.clone(), table.name());
+        if self.resnapshots(&descriptor) || self.snapshot_id.is_some() {
+            self.plan.info.replacing_sources.insert(node.uid.clone());
+        }
         node.name = format!("{}[Source]", table.path[2]);
         let scanned: Vec<&Field> = table.scanned().collect();
         node.columns = read.iter().map(|column| scanned[*column].name.clone()).collect();
