@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import subprocess
+import threading
 import time
 from pathlib import Path
 
@@ -15,9 +16,12 @@ import pytest
 from harness import flink_cdc_cases
 from harness.binlog_server import BinlogServer
 from harness.checks import expect, until
+from harness.delay_proxy import Stall, delayed
+from harness.job import KEYS, Job, wait_for
 from harness.local_sql import run_sql
-from harness.paimon import needs_paimon, paimon_settings
+from harness.paimon import needs_paimon, paimon_settings, snapshots
 from harness.paths import FOREIGN, ROOT
+from harness.runner import with_clause
 from processes import Cluster
 
 pytestmark = pytest.mark.needs("postgres", "mariadb")
@@ -427,6 +431,39 @@ def test_leader_alters_a_paimon_target_with_the_jobs_jars(create, mirror, cluste
 
 
 @nightly
+@needs_paimon
+@pytest.mark.timeout(1800)
+def test_paimon_tables_share_a_jvm_and_its_write_buffers(create, mirror, paimon, directory, parameters):
+    """The snapshots precede the first checkpoint, and together exceed the heap."""
+    given = parameters(tables=(40, 40), rows=(800, 800), heap_mb=(256, 256))
+    source, target = create("postgres"), PaimonLake(paimon, directory)
+    names = [f"t{n}" for n in range(given.tables)]
+    for name in names:
+        source.run(f"""CREATE TABLE {name} (id int PRIMARY KEY, v text); ALTER TABLE {name} REPLICA IDENTITY FULL;
+                       INSERT INTO {name} SELECT generate_series(1, {given.rows}), rpad('{name}', 8000)""")
+    mirror.define(source, target)
+    mirror.start("pipeline.yaml", *target.settings, f"--set=java.options=-XX:TieredStopAtLevel=1 -Xmn32m -Xmx{given.heap_mb}m")
+    process = psutil.Process(mirror.process.pid)
+
+    def is_committed():
+        assert len(process.children()) <= 3, "only the catalog, the planner and the writers have a JVM"
+        return mirror.is_alive() and all((target.warehouse / f"public.db/{name}/snapshot/LATEST").exists() for name in names)
+
+    until("all tables are committed", is_committed, 900)
+    until("only the writers' JVM remains", lambda: len(process.children()) == 1, 120)
+    [jvm] = process.children()
+    for each in process, jvm:
+        print(f"{each.name()}: {each.num_threads()} threads, {each.memory_info().rss >> 20} MiB")
+    assert jvm.num_threads() < 30 + 2 * os.cpu_count()
+    assert "OutOfMemoryError" not in mirror.log.read_text()
+    assert {snapshots(target.warehouse / "public.db" / name)[-1]["totalRecordCount"] for name in names} == {given.rows}
+
+    source.run("".join(f"DELETE FROM {name} WHERE id = 1; UPDATE {name} SET v = '{name}' WHERE id = 2;" for name in names))
+    jvm.kill()
+    mirror.await_copy(source, target, *names[::len(names) // 4])
+
+
+@nightly
 def test_cluster_job_is_edited_repaired_and_resumed(create, mirror, cluster):
     source, target = create("mysql"), create("postgres")
     source.run(table("t"))
@@ -552,6 +589,46 @@ def test_long_reread_outlasts_the_checkpoint_timeout_with_a_warning(create, mirr
 
 
 @nightly
+def test_replacement_of_a_target_outlasts_the_checkpoint_timeout(create, mirror):
+    source = create("postgres")
+    target = create("postgres")
+    source.run(table("t"))
+    mirror.define(source, target)
+    mirror.start()
+    mirror.await_copy(source, target, "t")
+    mirror.await_checkpoint()
+    mirror.kill()
+
+    target.run("""CREATE FUNCTION nap() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(8); RETURN NULL; END';
+                  CREATE TRIGGER nap AFTER DELETE ON t EXECUTE FUNCTION nap()""")
+    source.run("ALTER TABLE t ADD w int DEFAULT 7")
+    mirror.start("pipeline.yaml", "--set=execution.checkpointing.timeout=3 s")
+    mirror.await_copy(source, target, "t")
+    source.run("INSERT INTO t VALUES (3)")
+    mirror.await_copy(source, target, "t")
+
+
+@nightly
+@pytest.mark.parametrize(("place", "ddl"), [("local", "ALTER TABLE t ADD w int DEFAULT 7"), ("cluster", "TRUNCATE t")])
+def test_transaction_with_ddl_is_not_committed_in_part(request, create, mirror, place, ddl):
+    from harness.iceberg_reader import summaries
+
+    source = create("postgres")
+    target = create("iceberg")
+    source.run(table("t") + table("other"))
+    mirror.define(source, target, pipeline={"schema.check.interval": "5 s"})
+    if place == "local":
+        mirror.start()
+    else:
+        mirror.run("run", "pipeline.yaml", "-d", "--set", CHECKPOINTS, "-m", f"127.0.0.1:{request.getfixturevalue('cluster').rest['jm0']}")
+    mirror.await_copy(source, target, "t")
+
+    source.run(f"INSERT INTO t SELECT generate_series(3, 20000); {ddl}; INSERT INTO t VALUES (0); INSERT INTO other VALUES (0)")
+    mirror.await_copy(source, target, "other", "t")
+    assert {int(summary["total-records"]) for summary in summaries(Path(target.url, "public/t"))} == {2, len(source.rows("t"))}
+
+
+@nightly
 def test_failed_jobs_of_the_same_name_are_each_resumed_once(create, mirror, cluster):
     address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
     pairs = [(create("postgres"), create("postgres")) for _ in range(2)]
@@ -664,6 +741,63 @@ def test_upgrade_cost_is_linear_in_the_number_of_tables(create, mirror, cluster,
     count = parameters(tables=1000).tables
     small_cost = upgrade_cost_per_table(count // 10)
     assert upgrade_cost_per_table(count) < 3 * small_cost
+
+
+@nightly
+@pytest.mark.parametrize("fault", ["disconnect", "kill"])
+@pytest.mark.parametrize("origin", ["postgres", "mysql"])
+def test_interrupted_snapshot_repeats_only_the_keyless_table(binary, directory, cleanup, create, origin, fault):
+    source = create(origin)
+    target = create("postgres")
+    numbers = "generate_series(1, 20000) seq" if origin == "postgres" else "seq_1_to_20000"
+    source.run(table("keyed") + f"CREATE TABLE keyless (id int, n int, v text); INSERT INTO keyless SELECT seq, seq, 'some text as padding' FROM {numbers}")
+    stall = Stall()
+    is_checkpointed = threading.Event()
+
+    def read_response(stream, port):
+        data = stall(stream, port)
+        if b"as padding" in data:
+            is_checkpointed.wait(300)
+        return data
+
+    port = cleanup.enter_context(delayed(source.server.port, 0, read_response))
+    cleanup.callback(stall.is_released.set)
+
+    options = {"connector": f"{origin}-cdc", "hostname": "127.0.0.1", "port": port, "username": source.options["username"], "password": "secret",
+               "database-name": source.schema}
+    if origin == "postgres":
+        source.run("ALTER TABLE keyed REPLICA IDENTITY FULL; ALTER TABLE keyless REPLICA IDENTITY FULL")
+        options |= {"database-name": source.name, "schema-name": "public", "slot.name": source.name}
+    sink = {"connector": "jdbc", "url": f"jdbc:postgresql://127.0.0.1:{target.server.port}/{target.name}", "username": "postgres", "password": ""}
+    script = KEYS.format(directory=directory) + "SET 'parallelism.default' = '1';"
+    for name in "keyed", "keyless":
+        target.run(f"CREATE TABLE {name} (id int PRIMARY KEY, n int, v text)")
+        script += f"CREATE TABLE {name} (id INT, n INT, v STRING) {with_clause(options | {'table-name': name})};"
+        script += f"CREATE TABLE {name}_copy (id INT PRIMARY KEY NOT ENFORCED, n INT, v STRING) {with_clause(sink | {'table-name': name})};"
+    job = Job(binary, script + "EXECUTE STATEMENT SET BEGIN INSERT INTO keyed_copy SELECT * FROM keyed; INSERT INTO keyless_copy SELECT * FROM keyless; END", directory)
+    cleanup.callback(job.kill)
+
+    def latest_checkpoint():
+        return max((int(path.name[4:]) for path in Path(job.checkpoints).glob("*/chk-*")), default=0)
+
+    # The scan pauses before its first batch, until a checkpoint has the keyed table.
+    job.start()
+    wait_for(lambda: target.rows("keyed"), "the keyed table is copied", job)
+    wanted = latest_checkpoint() + 3
+    wait_for(lambda: latest_checkpoint() >= wanted, "a checkpoint", job)
+    is_checkpointed.set()
+    wait_for(lambda: stall.count() and target.rows("keyless"), "a part of the keyless table is copied", job)
+
+    target.run("UPDATE keyed SET v = 'not read again'")
+    source.run("DELETE FROM keyless WHERE id % 89 = 0; UPDATE keyless SET n = 0 WHERE id % 97 = 0; UPDATE keyless SET id = -id WHERE id % 83 = 0")
+    if fault == "kill":
+        job.kill()
+        job.start()
+    stall.is_released.set()
+
+    expected = {tuple(row.values()) for row in source.rows("keyless")}
+    wait_for(lambda: time.sleep(1) or {tuple(row.values()) for row in target.rows("keyless")} == expected, "the copy is exact", job)
+    assert {row["v"] for row in target.rows("keyed")} == {"not read again"}
 
 
 @nightly

@@ -1,15 +1,13 @@
 """One `postgres-cdc` reader serves many tables: parallel snapshots, and tables that are added, suspended or read again."""
 
-import collections
 import os
 import subprocess
-import threading
 from pathlib import Path
 
 import pytest
 
 from harness.checks import until
-from harness.delay_proxy import delayed
+from harness.delay_proxy import Stall, delayed
 from harness.job import KEYS, Job
 from harness.postgres_drivers import connect
 from harness.repairs import Standalone
@@ -95,27 +93,6 @@ def shop(binary, postgres, directory):
         for (table,) in shop.rows("SELECT relid::regclass::text FROM pg_stat_user_tables"):
             shop.execute(f"DROP TABLE {table}")
         shop.execute("DROP SCHEMA copy")
-
-
-class Stall:
-    """Makes a proxy pause each connection after more than a batch of rows. Releasing it closes those connections."""
-
-    LIMIT_BYTES = 400_000
-
-    def __init__(self):
-        self.received = collections.Counter()
-        self.is_released = threading.Event()
-
-    def __call__(self, stream, _port):
-        if self.received[stream] > self.LIMIT_BYTES and not self.is_released.is_set():
-            self.is_released.wait()
-            return b""
-        data = stream.read1(8192)
-        self.received[stream] += len(data)
-        return data
-
-    def count(self):
-        return sum(size > self.LIMIT_BYTES for size in list(self.received.values()))
 
 
 def sum_events(shop, cleanup, key):

@@ -1,5 +1,6 @@
 """A TCP proxy that delays a server's responses without limiting their rate, as a long network path does."""
 
+import collections
 import contextlib
 import io
 import queue
@@ -15,6 +16,27 @@ ResponseReader = Callable[[io.BufferedReader, int], bytes]
 
 def read_available(stream: io.BufferedReader, _port: int) -> bytes:
     return stream.read1(1 << 20)
+
+
+class Stall:
+    """Makes a proxy pause each connection after more than a batch of rows. Releasing it closes those connections."""
+
+    LIMIT_BYTES = 400_000
+
+    def __init__(self) -> None:
+        self.received: collections.Counter[io.BufferedReader] = collections.Counter()
+        self.is_released = threading.Event()
+
+    def __call__(self, stream: io.BufferedReader, _port: int) -> bytes:
+        if self.received[stream] > self.LIMIT_BYTES and not self.is_released.is_set():
+            self.is_released.wait()
+            return b""
+        data = stream.read1(8192)
+        self.received[stream] += len(data)
+        return data
+
+    def count(self) -> int:
+        return sum(size > self.LIMIT_BYTES for size in list(self.received.values()))
 
 
 def shut_down(*connections: socket.socket) -> None:

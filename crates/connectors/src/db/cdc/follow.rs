@@ -90,6 +90,13 @@ pub(crate) trait ChangeLogReader: Sized + Send + Sync + 'static {
     /// of that transaction.
     fn is_in_transaction(progress: &Self::Progress) -> bool;
 
+    /// Whether the table's position lies between two changes of one transaction.
+    fn is_within_transaction(progress: &Self::Progress, table: usize) -> bool;
+
+    /// Whether the snapshot of a table without a key is partly emitted. No new connection can continue it, so a
+    /// failure restarts the job from its checkpoint, which by default precedes that snapshot.
+    fn is_in_keyless_snapshot(progress: &Self::Progress) -> bool;
+
     /// The log position before which all changes of the table were emitted.
     fn position(progress: &Self::Progress, table: usize) -> u64;
 
@@ -239,7 +246,8 @@ pub(super) fn run<L: ChangeLogReader>(log: &L, mut emitted: L::Progress, sender:
         if emitted != before {
             attempts = 0;
         }
-        if !error.is_recoverable() || attempts >= log.retries() || sender.signals.is_closed() {
+        let can_reconnect = error.is_recoverable() && !L::is_in_keyless_snapshot(&emitted);
+        if !can_reconnect || attempts >= log.retries() || sender.signals.is_closed() {
             // Ignore a send error: the receiver may already be dropped.
             let _ = sender.events.send(Err(error));
             break;

@@ -1,9 +1,9 @@
 //! The task's side of a CDC source: emits the batches of the background thread, and checkpoints its progress.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::bad_rows::BadRows;
@@ -58,6 +58,14 @@ pub(super) struct ReaderSpec<L: ChangeLogReader> {
     /// The options of the slot to drop once the joining tables have left it.
     pub(super) former_slot: Option<OptionMap>,
     pub(super) observer: Option<Arc<dyn ReaderObserver>>,
+    /// The tables that a restarted reader suspends at its checkpoint, each with the cause.
+    pub(super) early_suspensions: Mutex<BTreeMap<usize, String>>,
+}
+
+impl<L: ChangeLogReader> ReaderSpec<L> {
+    fn early_suspensions(&self) -> MutexGuard<'_, BTreeMap<usize, String>> {
+        self.early_suspensions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 pub(super) struct Reader<L: ChangeLogReader> {
@@ -74,6 +82,8 @@ pub(super) struct Reader<L: ChangeLogReader> {
     has_unread: bool,
     /// The tables whose snapshot must precede the first barrier.
     awaited_tables: BTreeSet<usize>,
+    /// The tables that may have emitted a part of the current transaction.
+    torn_tables: BTreeSet<usize>,
     next_reread_warning_at: Option<Instant>,
     alignment: CheckpointAlignment,
     /// Whether checkpoints wait for any snapshot as they do for a transaction.
@@ -128,6 +138,7 @@ impl<L: ChangeLogReader> Reader<L> {
             thread: None,
             has_unread: false,
             awaited_tables: BTreeSet::new(),
+            torn_tables: BTreeSet::new(),
             next_reread_warning_at: None,
             alignment: CheckpointAlignment::new(
                 max_delay.unwrap_or_default(),
@@ -197,10 +208,39 @@ impl<L: ChangeLogReader> Reader<L> {
         }
     }
 
+    /// Restarts the job unless the next stage can continue where a suspension has ended this one. It would commit
+    /// half a transaction of the suspended table, or have to resume the snapshot of a table without a key.
+    fn check_suspensions(&self, ended: &ReaderThread<L>) -> OperatorResult<()> {
+        // An observer discards the rows of a suspended table itself.
+        if self.spec.observer.is_some() {
+            return Ok(());
+        }
+
+        let Stage { tables, progress, .. } = &ended.stage;
+        let suspensions = ended.signals.suspensions();
+        let is_torn = |index: usize| {
+            self.torn_tables.contains(&tables[index]) && L::is_within_transaction(progress, index)
+        };
+        let needs_restart = |index: usize| is_torn(index) || L::is_in_keyless_snapshot(progress);
+        let Some((index, cause)) = suspensions.iter().find(|(index, _)| needs_restart(*index)) else {
+            return Ok(());
+        };
+
+        self.spec
+            .early_suspensions()
+            .extend(suspensions.iter().map(|(index, cause)| (tables[*index], cause.clone())));
+        Err(OperatorError::recoverable(format!(
+            "cannot suspend `{}` within a transaction or snapshot, so the job restarts and suspends it at the last \
+             checkpoint: {cause}",
+            self.spec.tables[tables[*index]].name
+        )))
+    }
+
     /// Ends the current stage, if any, and starts the thread of the next.
     fn start_next_stage(&mut self) -> OperatorResult<()> {
         let is_first_attempt = self.context.attempt == 0 && self.thread.is_none();
         if let Some(ended) = self.thread.take() {
+            self.check_suspensions(&ended)?;
             self.stored.update(&ended.stage)?;
             for (index, cause) in ended.signals.suspensions().iter() {
                 let table = ended.stage.tables[*index];
@@ -266,6 +306,7 @@ impl<L: ChangeLogReader> Reader<L> {
         } else if self.stage().is_some_and(|stage| L::is_in_transaction(&stage.progress)) {
             Phase::InTransaction
         } else {
+            self.torn_tables.clear();
             Phase::Boundary
         };
         self.alignment.advance(phase, bytes);
@@ -293,6 +334,9 @@ impl<L: ChangeLogReader> Reader<L> {
                     has_bad_rows = true;
                     continue;
                 }
+            }
+            if L::is_within_transaction(&progress, index) {
+                self.torn_tables.insert(table);
             }
             bytes += rows.get_array_memory_size();
             self.status.on_rows(table, rows.num_rows(), commit_time, now_ms);
@@ -360,8 +404,13 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
         for (table, restored) in std::mem::take(&mut self.restored).into_iter().enumerate() {
             if self.spec.tables[table].replaces_sink && restored.is_none() {
                 self.awaited_tables.insert(table);
+                // Its new snapshot follows the cause.
+                self.spec.early_suspensions().remove(&table);
             }
             self.stored.0.push(restored.map_or_else(|| split.payload.clone(), |restored| restored.payload));
+            if let Some(cause) = self.spec.early_suspensions().get(&table) {
+                self.stored.suspend(table, cause);
+            }
             self.warn_if_suspended(table);
         }
 

@@ -1,7 +1,7 @@
 //! The CDC source of one or more tables. The change log is ordered, so a single subtask reads it; any other
 //! subtasks finish immediately.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
@@ -76,6 +76,7 @@ pub(crate) fn table_source<L: ChangeLogReader>(
         has_stores: false,
         former_slot: None,
         observer: None,
+        early_suspensions: Mutex::default(),
     };
     let source = CdcSource { spec: Arc::new(spec), reset_slots: Vec::new(), reset_position: |_, _| Ok(()) };
     Ok(ScanTable { source: Arc::new(TableRouter::of_single_table(Arc::new(source))), description })
@@ -112,6 +113,7 @@ pub(crate) fn shared_source<L: ChangeLogReader>(
         has_stores: L::STORES_ROWS,
         former_slot: request.former_slot,
         observer: request.observer,
+        early_suspensions: Mutex::default(),
     };
     Ok(Arc::new(CdcSource {
         spec: Arc::new(spec),

@@ -6,7 +6,7 @@ use streamkeeper_types::ConnectorError;
 
 use super::failure::ReadFailure;
 use super::follow::Session;
-use super::progress::Progress;
+use super::progress::{Progress, SnapshotProgress};
 use super::reader_progress::ReaderProgress;
 use super::server::{Server, endpoint};
 use super::setup::{check_variables, end_position};
@@ -108,6 +108,15 @@ impl ChangeLogReader for BinlogReader {
 
     fn is_in_transaction(progress: &ReaderProgress) -> bool {
         progress.is_in_transaction
+    }
+
+    fn is_within_transaction(progress: &ReaderProgress, table: usize) -> bool {
+        progress.outputs[table].progress.within > 0
+    }
+
+    fn is_in_keyless_snapshot(progress: &ReaderProgress) -> bool {
+        let mut tables = progress.outputs.iter().flat_map(|output| &output.progress.tables.read);
+        tables.any(|table| table.read == SnapshotProgress::Some)
     }
 
     fn position(progress: &ReaderProgress, table: usize) -> u64 {

@@ -112,6 +112,14 @@ impl ChangeLogReader for WalReader {
         progress.defers_checkpoint()
     }
 
+    fn is_within_transaction(progress: &SharedProgress, _: usize) -> bool {
+        progress.within.is_some()
+    }
+
+    fn is_in_keyless_snapshot(progress: &SharedProgress) -> bool {
+        progress.is_in_keyless_snapshot()
+    }
+
     fn position(progress: &SharedProgress, member: usize) -> u64 {
         progress.position(member)
     }

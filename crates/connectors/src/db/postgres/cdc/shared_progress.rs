@@ -93,11 +93,18 @@ impl SharedProgress {
     /// that could not be resumed. The stream stands still during snapshots, so no checkpoint waits for it to
     /// catch up then.
     pub(super) fn defers_checkpoint(&self) -> bool {
-        let tables = || self.members.iter().flat_map(|member| &member.tables);
-        if tables().any(Table::needs_snapshot) {
-            return self.within.is_some() || tables().any(Table::is_unresumable);
+        if self.tables().any(Table::needs_snapshot) {
+            return self.within.is_some() || self.is_in_keyless_snapshot();
         }
         !self.is_consistent()
+    }
+
+    pub(super) fn is_in_keyless_snapshot(&self) -> bool {
+        self.tables().any(Table::is_unresumable)
+    }
+
+    fn tables(&self) -> impl Iterator<Item = &Table> {
+        self.members.iter().flat_map(|member| &member.tables)
     }
 
     /// Advances the stream to `lsn`, before which the WAL has no more changes to emit.

@@ -92,9 +92,11 @@ impl Attempt<'_> {
         let mut scans = self.plan_scans(&members, undos, emitted);
         let tables = Vec::from_iter(scans.iter().map(|scan| scan.table.oid));
         let levels = references.levels(&tables);
-        for level in BTreeSet::from_iter(levels.values()) {
-            let of_level = scans.extract_if(.., |scan| levels[&scan.table.oid] == *level);
-            self.run_scans(of_level.collect(), &begin, emitted)?;
+        // Checkpoints wait for a table without a key, so a concurrent scan could not store its progress.
+        let round_of = |scan: &RangeScan<'_>| (levels[&scan.table.oid], scan.table.key.is_empty());
+        for round in BTreeSet::from_iter(scans.iter().map(round_of)) {
+            let of_round = scans.extract_if(.., |scan| round_of(scan) == round);
+            self.run_scans(of_round.collect(), &begin, emitted)?;
         }
         connection.query("COMMIT").map_err(&failed)?;
         Ok(self.unread_members(emitted).is_empty())
