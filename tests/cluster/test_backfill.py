@@ -396,6 +396,31 @@ def test_backfill_is_refused_if_a_file_was_edited_in_the_middle(shop, options, p
     assert shop.holds("a", f"SELECT generate_series(1, {rows}), 1")
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize("event", ["copied", "touched"])
+def test_backfill_is_refused_if_a_large_file_cannot_be_verified(shop, event):
+    file = Path(shop.directory, "export")
+    file.write_text("".join(f"{n},1,{'x' * 4000}\n" for n in range(1, 401)))
+    # A file that has just changed gets a checksum.
+    until("the file has aged", lambda: time.time() > file.stat().st_ctime + 2)
+    shop.declare("files", "v INT, padding STRING", {"connector": "filesystem", "path": file, "format": "csv"})
+    shop.run(a="SELECT id, v FROM files", b=COPY)
+    shop.follows(a="SELECT generate_series(1, 400), 1")
+    shop.command("checkpoint", shop.job)
+
+    if event == "copied":
+        shutil.copy2(file, file.with_name("new")).rename(file)
+    else:
+        file.touch()
+    refusal = shop.upgrade(a="SELECT id, -v FROM files", b=COPY, code=2).stderr
+    assert "cannot be shown to be unchanged" in refusal
+    assert shop.holds("a", "SELECT generate_series(1, 400), 1")
+
+    assert "--from-now" in refusal
+    shop.upgrade("--from-now", a="SELECT id, -v FROM files", b=COPY)
+    assert shop.holds("a", "SELECT generate_series(1, 400), 1")
+
+
 @pytest.mark.parametrize("loss", ["deleted", pytest.param("rotated", marks=pytest.mark.nightly)])
 def test_takeover_is_refused_if_a_file_is_lost_during_the_backfill(shop, loss):
     file = Path(shop.directory, "in/log")

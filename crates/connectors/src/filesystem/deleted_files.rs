@@ -142,3 +142,32 @@ fn remove_existing(names: &mut KnownFiles, root: &Path, path: &Path) -> Operator
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::version::{FINGERPRINT_BYTES, prefix_checksum};
+    use super::*;
+
+    #[test]
+    fn unchanged_file_matches_only_if_the_checkpoint_covers_all_its_bytes() {
+        let directory = tempfile::tempdir().unwrap();
+        for (length, is_covered) in [(1023, true), (1024, false), (5000, false)] {
+            let file = InputFile { path: directory.path().join("file"), length };
+            std::fs::File::create(&file.path).unwrap().set_len(length).unwrap();
+            let matches = |known: KnownFile| known.matches(&file).unwrap();
+
+            // Release 0.2.0 stored only a fingerprint, for both bounded and monitored tables.
+            let fingerprint = prefix_checksum(&file.path, FINGERPRINT_BYTES).unwrap();
+            let digest = Some(FileDigest::of_fingerprint(fingerprint));
+            assert_eq!(matches(KnownFile { digest, ..KnownFile::default() }), is_covered);
+            let version = Version::of_file(&file.path, None).unwrap();
+            assert_eq!(
+                matches(KnownFile { version, min_length: length, ..KnownFile::default() }),
+                is_covered
+            );
+
+            assert!(!matches(KnownFile { may_be_evicted: true, ..KnownFile::default() }));
+            assert!(!matches(KnownFile { digest: Some(FileDigest::of_tag(None)), ..KnownFile::default() }));
+        }
+    }
+}
