@@ -308,6 +308,23 @@ def test_backlog_of_transactions_passes_a_slow_lookup_in_small_steps(db):
     assert {balance for _, balance in db.printed()} == {"0"}
 
 
+@pytest.mark.nightly
+def test_checkpoint_overtakes_one_transaction_in_a_slow_lookup(db):
+    db.source("a", "VALUES (0, 0)", clauses=", pt AS PROCTIME()")
+    db.slow_lookup_table()
+    db.sink("totals")
+    db.audit("totals")
+    queries = {"totals": "SELECT MOD(a.id / 2, 5), SUM(COALESCE(slow.v, a.v)) FROM a LEFT JOIN slow FOR SYSTEM_TIME AS OF a.pt ON a.id = slow.id GROUP BY MOD(a.id / 2, 5)"}
+    db.start(queries)
+    db.wait("the snapshot", lambda: db.rows("TABLE totals"))
+
+    db.execute("INSERT INTO a SELECT n, n % 2 * 2 - 1 FROM generate_series(2, 19999) n ORDER BY 2")
+    db.wait("an unaligned checkpoint", lambda: db.has_state("in-flight"))
+    db.start(queries, 3)
+    db.converge({"totals": "SELECT generate_series(0, 4), 0"})
+    assert not db.rows("TABLE torn")
+
+
 def test_watermark_alignment_pauses_the_whole_reader_between_transactions(db):
     time_column = ", t AS TO_TIMESTAMP_LTZ(id, 0), WATERMARK FOR t AS t"
     for name in "debits", "credits":

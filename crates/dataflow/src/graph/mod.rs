@@ -192,6 +192,8 @@ pub struct Vertex {
     pub(crate) aligns_transactions: bool,
     /// Whether a source emits few rows between two boundaries. See [`JobGraph::cut_frequently`].
     pub(crate) cuts_frequently: bool,
+    /// Whether barriers overtake only the rows of one cut. See [`JobGraph::cut_frequently`].
+    pub(crate) preserves_cuts: bool,
     pub(crate) body: BodyFactory,
     pub(crate) enumerator: Option<EnumeratorFactory>,
     pub(crate) kafka_successor: Option<KafkaSuccessorFactory>,
@@ -239,6 +241,7 @@ impl Vertex {
             first_input: None,
             aligns_transactions: false,
             cuts_frequently: false,
+            preserves_cuts: false,
             body: Arc::new(|_, _| Err(OperatorError::fatal("a vertex has no body"))),
             enumerator: None,
             kafka_successor: None,

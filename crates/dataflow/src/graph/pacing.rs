@@ -41,6 +41,7 @@ impl PacingSetup {
             queues,
             is_source: graph.vertices[vertex].is_source(),
             allows_overtaking: plan.allows_overtaking() && !graph.stays,
+            preserves_cuts: graph.vertices[vertex].preserves_cuts,
             aligns_config_changes: plan.config_readers > 1,
             aligned_timeout: plan.settings.aligned_timeout.max(MIN_ALIGNED_TIMEOUT),
             fence: restored.and_then(|manifest| fence::position_after_restore(graph, manifest, vertex)),

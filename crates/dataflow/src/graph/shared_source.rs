@@ -68,9 +68,14 @@ impl JobGraph {
     }
 
     /// Limits the rows between two transaction boundaries, all of which a slow operator must process before
-    /// a sink gets any result. Call it after [`Self::align_transactions`].
+    /// a sink gets any result. For the same reason, no barrier skips a boundary that has rows on both sides.
+    /// Call it after [`Self::align_transactions`].
     #[doc(hidden)]
     pub fn cut_frequently(&mut self) {
+        for vertex in &mut self.vertices {
+            vertex.preserves_cuts = true;
+        }
+
         let marked =
             Vec::from_iter((0..self.vertices.len()).filter(|id| self.vertices[*id].aligns_transactions));
         let reader_count = marked.iter().filter(|id| self.vertices[**id].is_source()).count();

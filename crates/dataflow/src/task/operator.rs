@@ -11,6 +11,7 @@ use crate::base::fault;
 use crate::base::ids::Subtask;
 use crate::data::batch::Batch;
 use crate::data::element::{Barrier, BarrierKind};
+use crate::data::transaction_marker::TransactionMarker;
 use crate::monitoring::stall::Wait;
 use crate::processing::gate::{Gate, GateEvent};
 use crate::processing::pacing::queue::QueuedRows;
@@ -31,6 +32,10 @@ struct OperatorTask<I, O> {
     drain_barrier: Option<Barrier>,
     /// Whether the task has forwarded a rescale barrier, and waits to be resumed or reassigned.
     is_paused_for_rescale: bool,
+    /// The tick of a transaction boundary that was read ahead, and waits for the queued rows.
+    held_boundary: Option<u64>,
+    /// The event after `held_boundary`. The gate is not read while it waits.
+    held_event: Option<GateEvent<I>>,
 }
 
 pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
@@ -75,6 +80,8 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
         draining: false,
         drain_barrier: None,
         is_paused_for_rescale: false,
+        held_boundary: None,
+        held_event: None,
     }))
 }
 
@@ -133,16 +140,47 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
         })
     }
 
+    /// The next event to process. A task that preserves cuts reads ahead beyond a transaction boundary only if no
+    /// rows follow it. Skipping it would otherwise delay the earlier rows' results until the later ones are done.
+    fn next_event(&mut self) -> OperatorResult<GateEvent<I>> {
+        let holds_boundaries = self.shared.preserves_cuts() && self.shared.has_queued_work();
+        if !holds_boundaries && let Some(tick) = self.held_boundary.take() {
+            return Ok(GateEvent::Marker(TransactionMarker::Boundary(tick)));
+        }
+
+        let event = match self.held_event.take() {
+            Some(event) => event,
+            None => self.gate.next()?,
+        };
+        match (event, self.held_boundary) {
+            (GateEvent::Marker(TransactionMarker::Boundary(tick)), _) if holds_boundaries => {
+                self.held_boundary = Some(tick);
+                Ok(GateEvent::Nothing)
+            }
+            (event, None) | (event @ (GateEvent::Nothing | GateEvent::Empty), _) => Ok(event),
+            (event @ GateEvent::Aligned(_), Some(tick)) => {
+                self.held_boundary = None;
+                self.shared.pass_marker(TransactionMarker::Skipped(tick))?;
+                Ok(event)
+            }
+            (event, Some(_)) => {
+                self.held_event = Some(event);
+                self.shared.keep_barrier_aligned();
+                Ok(GateEvent::Nothing)
+            }
+        }
+    }
+
     /// Processes the gate's next element. Returns whether there was one.
     fn read(&mut self) -> OperatorResult<bool> {
         self.shared.note_reading();
-        let event = self.gate.next()?;
+        let event = self.next_event()?;
         // If the event is a watermark, forward it before calling `begin`. Otherwise consumers would start
         // reading without it, and accept rows that are late.
         if self.gate.has_begun() && !matches!(event, GateEvent::Watermark(_)) {
             self.begin()?;
         }
-        if !matches!(event, GateEvent::Batch { .. }) {
+        if !matches!(event, GateEvent::Batch { .. }) && self.held_event.is_none() {
             while let Some((input, watermark)) = self.gate.next_input_watermark() {
                 self.shared.on_input_watermark(input, watermark);
             }

@@ -22,6 +22,8 @@ pub(crate) struct PacingSetup {
     pub(crate) queues: BTreeMap<String, QueueSetup>,
     pub(crate) is_source: bool,
     pub(crate) allows_overtaking: bool,
+    /// Whether a barrier stays aligned if the rows before it belong to several cuts.
+    pub(crate) preserves_cuts: bool,
     pub(crate) aligns_config_changes: bool,
     pub(crate) aligned_timeout: Duration,
     pub(crate) fence: Option<Position>,

@@ -343,6 +343,9 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         }
         self.is_paused_for_rescale = barrier.kind == BarrierKind::Rescale;
 
+        // This boundary replaces one that the barrier may skip.
+        self.request_frequent_cut();
+
         self.shared.has_backlog = has_backlog && !self.paused && !self.shared.finished;
         self.shared.on_barrier(ArrivedBarrier {
             barrier,
@@ -539,6 +542,13 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         (self.has_begun && !self.reader.is_in_transaction()).then_some(due)
     }
 
+    /// Makes the next transaction boundary due at once, if the task cuts frequently.
+    fn request_frequent_cut(&mut self) {
+        if self.cuts_frequently && self.boundary_at.is_some() {
+            self.boundary_at = Some(monotonic::now());
+        }
+    }
+
     /// Emits a transaction boundary. The next one is due when the clock's next tick starts, as in all readers.
     fn emit_boundary(&mut self) -> OperatorResult<()> {
         let now_ms = self.shared.clock.now_ms().unsigned_abs();
@@ -595,9 +605,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         match polled {
             Poll::Batch { split, batch } => {
                 self.has_read = true;
-                if self.cuts_frequently && self.boundary_at.is_some() {
-                    self.boundary_at = Some(monotonic::now());
-                }
+                self.request_frequent_cut();
 
                 // Report a change even for an empty batch, because the reader's position has changed.
                 self.shared.note_change();

@@ -51,6 +51,8 @@ pub(crate) struct PhysicalPlan {
     pub(crate) pacing: Option<PacingSettings>,
     /// Whether each checkpoint must reflect all input before its barrier.
     pub(crate) requires_alignment: bool,
+    /// Whether aligned checkpoints would keep a transaction buffer free of state.
+    pub(crate) prefers_alignment: bool,
     /// Whether sinks wait for transaction boundaries that pass a slow operator.
     pub(crate) cuts_frequently: bool,
 }

@@ -284,7 +284,9 @@ impl PhysicalPlan {
         let Some(settings) = self.pacing else { return };
         let mut plan = graph.pacing().cloned().unwrap_or_default();
         plan.settings = settings;
-        plan.requires_alignment |= self.requires_alignment;
+        // A slow operator can take longer for one transaction than a checkpoint may wait.
+        plan.requires_alignment |=
+            self.requires_alignment || (self.prefers_alignment && !self.cuts_frequently);
 
         for PhysicalNode { uid, pacing, .. } in self.new_nodes() {
             plan.planned.insert(uid.clone());

@@ -153,6 +153,16 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
                 .is_some_and(|hurried| checkpoint <= hurried + ALIGNED_CHECKPOINT_PERIOD)
     }
 
+    /// Whether a barrier may overtake only the rows of one cut. Fenced rows can only be overtaken.
+    pub(in crate::task) fn preserves_cuts(&self) -> bool {
+        self.pacing.preserves_cuts && !self.is_fenced()
+    }
+
+    /// Makes the announced barrier wait for all queued rows.
+    pub(in crate::task) fn keep_barrier_aligned(&mut self) {
+        self.barriers.close(self.barriers.latest_checkpoint);
+    }
+
     /// Whether a source must not wait for further input before the announced barrier.
     pub(in crate::task) fn is_barrier_urgent(&self) -> bool {
         self.is_fenced()
@@ -184,6 +194,11 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let Some(overtake_at) = self.barriers.overtake_at else { return };
         let now = monotonic::now();
         self.barriers.is_overdue = overtake_at <= now;
+        // The barrier may stay aligned upstream, so the task must not pause for it.
+        if self.preserves_cuts() {
+            return;
+        }
+
         self.barriers.is_in_read_ahead_period =
             self.barriers.is_overdue && self.barriers.read_ahead_until.is_some_and(|until| now < until);
         // Allow a margin, because the consumers' aligned timeouts may expire a little earlier.

@@ -197,8 +197,6 @@ impl Lowering<'_> {
 
         let scans = self.planned_readers.values().flat_map(|reader| reader.scans.iter().copied());
         self.plan.cuts_frequently = has_slow_cuts(&self.plan, scans.collect());
-        // An overtaking barrier would skip all the boundaries that wait for the slow operator.
-        self.plan.requires_alignment |= self.plan.cuts_frequently;
 
         for (key, reader) in std::mem::take(&mut self.planned_readers) {
             let PlannedReader { table, tables, scans, reset_slots, shadow_table, .. } = reader;

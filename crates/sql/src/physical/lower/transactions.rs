@@ -91,7 +91,7 @@ impl Lowering<'_> {
         let has_changes = is_changelog(&sink.plan) || delivery.materializer.is_some();
         let netting = if has_changes { netting(delivery, has_undo_log) } else { Some(Netting::Pairs) };
         let Some(netting) = netting else { return stream };
-        self.plan.requires_alignment |= self.readers.prefers_aligned_checkpoints(sink, self.config);
+        self.plan.prefers_alignment |= self.readers.prefers_aligned_checkpoints(sink, self.config);
 
         let columns = fields(&sink.plan.schema);
         let key =
