@@ -1,4 +1,4 @@
-"""An outer row is absent while a value that its subquery needs has failed, and returns with the correction."""
+"""A subquery skips a bad row of its table. An outer row is absent only while an aggregate or condition of its own has failed."""
 
 import shutil
 import sys
@@ -139,12 +139,30 @@ def test_outer_rows_of_a_failed_aggregate_are_absent(binary: str, directory: str
 @pytest.mark.parametrize("mode", ["updating", *(pytest.param(mode, marks=pytest.mark.nightly) for mode in ("streaming", "batch"))])
 def test_failed_condition_or_several_rows_admit_no_outer_row(binary: str, directory: str, mode: str) -> None:
     queries = {
-        f"0 FROM o WHERE NOT EXISTS (SELECT 1 {OWN} AND CAST(v AS INT) < 0)": {1},
         f"0 FROM o WHERE NOT EXISTS (SELECT 1 {OWN} AND CAST(v AS INT) < o.id)": {1},
-        "0 FROM o WHERE id NOT IN (SELECT CAST(v AS INT) FROM s)": {0, 1, 2},
         "0 FROM o WHERE id <= (SELECT id FROM s WHERE v IN ('11', 'x'))": {0, 1, 2},
     }
     Subqueries(binary, directory, "expression", queries).check(mode)
+
+
+@pytest.mark.parametrize("mode", ["updating", *(pytest.param(mode, marks=pytest.mark.nightly) for mode in ("streaming", "batch"))])
+def test_bad_table_row_is_the_only_dead_letter_of_a_subquery(binary: str, directory: str, mode: str) -> None:
+    queries = [
+        f"(SELECT MAX(CAST(v AS INT)) {OWN}) FROM o",
+        f"(SELECT COUNT(*) {OWN} AND CAST(v AS INT) > o.id) FROM o",
+        "(SELECT CAST(v AS INT) FROM s WHERE id = o.id) FROM o",
+        "(SELECT SUM(id) FROM (SELECT * FROM s WHERE CAST(v AS INT) > 0) WHERE g = o.id) FROM o",
+        f"n FROM o LEFT JOIN LATERAL (SELECT id AS n {OWN} ORDER BY CAST(v AS INT) LIMIT 1) ON TRUE",
+        f"0 FROM o WHERE NOT EXISTS (SELECT 1 {OWN} AND CAST(v AS INT) < 0)",
+        "0 FROM o WHERE id NOT IN (SELECT CAST(v AS INT) FROM s)",
+        f"0 FROM o WHERE id NOT IN (SELECT CAST(v AS INT) {OWN})",
+    ]
+    subqueries = Subqueries(binary, directory, "expression", {query: set() for query in queries})
+    without_bad_row = subqueries.run("", "batch", [row for row in VALID if row[0] != 2])
+    assert subqueries.run(LONG_TIMEOUT + policy(directory), mode, [*VALID, (2, "x")]) == without_bad_row
+
+    letters = committed(directory)
+    assert letters and all('"x"' in letter["row_data"] for letter in letters), letters
 
 
 @pytest.mark.nightly

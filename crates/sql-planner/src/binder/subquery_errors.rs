@@ -15,7 +15,7 @@ use crate::plan::correlated::{DecorrelatedPlan, join, on_joined_row};
 use crate::plan::features::Feature;
 use crate::plan::spec::JoinKind;
 use crate::plan::subquery_errors::{
-    CapturedPlan, Consumer, SubqueryUse, UncheckedPlan, capture_errors, has_fallible_results,
+    CaptureContext, CapturedPlan, Consumer, SubqueryUse, UncheckedPlan, capture_errors, has_fallible_results,
     require_inner_results, require_results, with_strict_results,
 };
 use crate::plan::{Plan, column};
@@ -37,7 +37,13 @@ impl Binder<'_> {
         };
 
         let mut captured = if self.has_lazy_errors() {
-            capture_errors(&marked, usage, width, &left.schema, &|| *is_bounded, &|text| self.ctx.warn(text))
+            let context = CaptureContext {
+                is_bounded: &|| *is_bounded,
+                // A PostgreSQL query must not fail for an unused row, so dead letters change its plan.
+                raises_row_errors: &|| self.names.has_dead_letters() || (!self.is_postgres && !*is_bounded),
+                warn: &|text| self.ctx.warn(text),
+            };
+            capture_errors(&marked, usage, width, &left.schema, context)
         } else {
             UncheckedPlan::plain(marked).into()
         };

@@ -182,7 +182,11 @@ impl Session {
 
     /// Binds a query to a sink that sends its rows to the session's consumer, or else prints them.
     pub(super) fn bind_result_sink(&self, query: &Query) -> Result<SinkPlan> {
-        let plan = self.with_client_types(query, self.bind_query(query)?)?;
+        let ctx = self.context();
+        let mut names = self.resolver(&ctx);
+        // A query that writes no table has no dead letters.
+        names.has_dead_letters = false;
+        let plan = self.with_client_types(query, Binder::new(&names, &ctx).query(query)?)?;
         Ok(result_sink(plan, query.span(), self.collect.clone()))
     }
 

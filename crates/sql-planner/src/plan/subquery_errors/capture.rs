@@ -12,6 +12,7 @@ use super::results::{
     aggregate_udf_calls, can_forward, drops_required_rows, has_required_rows, with_aggregate_udf_columns,
     with_forwarded_failures,
 };
+use super::table_rows::fails_only_on_table_rows;
 use super::unchecked::UncheckedPlan;
 use crate::expr::error_values::can_raise;
 use crate::plan::columns::{ColumnUse, RowDependency};
@@ -73,28 +74,36 @@ impl CapturedPlan {
     }
 }
 
+/// Describes the job of a subquery. The tests are lazy, because most subqueries cannot fail.
+#[derive(Clone, Copy)]
+pub(crate) struct CaptureContext<'a> {
+    /// Whether the subquery and the outer query read only bounded tables.
+    pub(crate) is_bounded: &'a dyn Fn() -> bool,
+    /// Whether the [errors of table rows](super::table_rows) are raised at once.
+    pub(crate) raises_row_errors: &'a dyn Fn() -> bool,
+    pub(crate) warn: &'a dyn Fn(String),
+}
+
 /// Rewrites a subquery to emit its errors. A subquery that cannot fail is unchanged.
 ///
-/// The outer query has the columns `outer`, and reads the subquery's first `width` columns. `is_bounded` tests
-/// whether both read only bounded tables.
+/// The outer query has the columns `outer`, and reads the subquery's first `width` columns.
 pub(crate) fn capture_errors(
     subquery: &Plan,
     usage: SubqueryUse,
     width: usize,
     outer: &[Column],
-    is_bounded: &dyn Fn() -> bool,
-    warn: &dyn Fn(String),
+    context: CaptureContext<'_>,
 ) -> CapturedPlan {
     if !can_raise_in(subquery) {
         return UncheckedPlan::plain(subquery.clone()).into();
     }
 
-    let captured = capture_most_errors(subquery, usage, width, outer, is_bounded, warn, true);
+    let captured = capture_most_errors(subquery, usage, width, outer, context, true);
     if !captured.drops_required_rows() {
         return captured;
     }
     // A failed result that cannot reach the outer rows has to fail the job.
-    capture_most_errors(subquery, usage, width, outer, is_bounded, warn, false)
+    capture_most_errors(subquery, usage, width, outer, context, false)
 }
 
 fn capture_most_errors(
@@ -102,10 +111,10 @@ fn capture_most_errors(
     usage: SubqueryUse,
     width: usize,
     outer: &[Column],
-    is_bounded: &dyn Fn() -> bool,
-    warn: &dyn Fn(String),
+    context: CaptureContext<'_>,
     may_forward_results: bool,
 ) -> CapturedPlan {
+    let CaptureContext { is_bounded, raises_row_errors, warn } = context;
     let can_join = |failed: &FailedRows, is_required: bool| {
         // The filters of the outer query are not known yet, and may exclude the failed rows.
         let may_be_excluded = usage == SubqueryUse::Lateral && failed.columns.iter().any(Option::is_some);
@@ -122,6 +131,7 @@ fn capture_most_errors(
         let mut capturer = Capturer {
             usage,
             is_bounded,
+            raises_row_errors,
             may_divert,
             may_forward_results,
             has_join_checks: false,
@@ -212,6 +222,7 @@ impl Demand {
 pub(super) struct Capturer<'a> {
     pub(super) usage: SubqueryUse,
     pub(super) is_bounded: &'a dyn Fn() -> bool,
+    raises_row_errors: &'a dyn Fn() -> bool,
     /// Whether the subquery may have [`FailedRows`].
     may_divert: bool,
     /// Whether the errors of aggregate functions may be captured.
@@ -262,7 +273,8 @@ impl Capturer<'_> {
     fn capture_node(&mut self, plan: &Plan, demand: &Demand) -> CapturedPlan {
         // Other consumers of a volatile node must find it unchanged.
         let is_shared = is_volatile(plan) && !is_correlated_plan(plan);
-        if is_shared || !can_raise_in(plan) {
+        if is_shared || !can_raise_in(plan) || ((self.raises_row_errors)() && fails_only_on_table_rows(plan))
+        {
             return without_checks(plan.clone()).into();
         }
 

@@ -16,6 +16,7 @@
 //! - `capture`: moves the errors inside a subquery to these two, with the rules of `calc`, `joins`, `groups`
 //!   and `shared`
 //! - `results`: turns the errors of aggregate functions into those of expressions
+//! - `table_rows`: finds the errors that a dead-letter table takes inside the subquery
 //! - `postpone`: moves each check up to the expression that reads the value
 //!
 //! Invariant: no result depends on a value whose error is set. An error that can take neither path is raised at
@@ -29,9 +30,10 @@ mod joins;
 mod postpone;
 mod results;
 mod shared;
+mod table_rows;
 mod unchecked;
 
-pub(crate) use self::capture::{CapturedPlan, Consumer, SubqueryUse, capture_errors};
+pub(crate) use self::capture::{CaptureContext, CapturedPlan, Consumer, SubqueryUse, capture_errors};
 pub(crate) use self::postpone::postpone_checks;
 pub(crate) use self::results::{
     has_fallible_results, require_inner_results, require_results, with_strict_results,
