@@ -207,9 +207,9 @@ def test_restore_needs_a_backfill_if_its_history_is_lost(job, directory, loss):
     savepoint = write_beyond_a_savepoint(job)
     await_cleanup(directory)
     if loss == "corrupt record":
-        next(Path(directory).glob("_history/records/*")).write_text("{")
+        next(Path(directory).glob(".history/records/*")).write_text("{")
     else:
-        shutil.rmtree(Path(directory, "_history", loss))
+        shutil.rmtree(Path(directory, ".history", loss))
 
     assert "REREAD" in job.command("run -d -f job.sql -s", savepoint, succeeds=False)
     assert "The job backfills it" in job.run("-s", savepoint, POLICY + "REREAD")
@@ -220,7 +220,7 @@ def test_restore_needs_a_backfill_if_its_history_is_lost(job, directory, loss):
 def test_corrupt_record_of_another_job_does_not_prevent_a_revert(job, directory):
     job.set("execution.checkpointing.dir", directory)
     savepoint = write_beyond_a_savepoint(job)
-    own_records = set(Path(directory).glob("_history/records/*"))
+    own_records = set(Path(directory).glob(".history/records/*"))
 
     other = Job(job.cluster, job.database, "SELECT k, CAST(v AS STRING) FROM src")
     other.set("execution.checkpointing.dir", directory)
@@ -229,7 +229,7 @@ def test_corrupt_record_of_another_job_does_not_prevent_a_revert(job, directory)
     other.command("savepoint JOB")
     other.checkpoint()
     other.command("cancel JOB")
-    record, = set(Path(directory).glob("_history/records/*")) - own_records
+    record, = set(Path(directory).glob(".history/records/*")) - own_records
     record.write_text("{")
 
     assert "can retain" not in job.run("-s", savepoint)
@@ -237,9 +237,12 @@ def test_corrupt_record_of_another_job_does_not_prevent_a_revert(job, directory)
 
 
 @pytest.mark.nightly
-def test_restore_in_another_directory_warns_and_reverts_only_earlier_restores(job, directory):
+def test_restore_without_its_directory_warns_and_reverts_only_earlier_restores(job, directory):
+    job.set("execution.checkpointing.dir", f"{directory}/lost")
     savepoint = write_beyond_a_savepoint(job)
-    job.set("execution.checkpointing.dir", directory)
+    await_cleanup(f"{directory}/lost")
+    Path(directory, "lost").rename(Path(directory, "trash"))
+    job.set("execution.checkpointing.dir", f"{directory}/new")
     assert "has no readable record" in job.run("-s", savepoint)
     job.put({"op": "c", "after": {"k": 3, "v": 3}})
     job.await_rows({1: 1, 2: 2, 3: 3})
@@ -256,7 +259,7 @@ def test_local_restore_with_a_lost_history_is_rejected_before_any_write(job, bin
     job.set("execution.checkpointing.dir", directory)
     command = [binary, "sql", "--from-savepoint", write_beyond_a_savepoint(job), "-e", job.script]
     await_cleanup(directory)
-    shutil.rmtree(Path(directory, "_history/logs"))
+    shutil.rmtree(Path(directory, ".history/logs"))
     job.put({"op": "c", "after": {"k": 3, "v": 3}})
     assert "to WARN" in subprocess.run(command, capture_output=True, text=True, timeout=120, check=False).stderr
     assert job.rows() == {1: "1", 2: "2"}

@@ -93,6 +93,7 @@ pub(super) fn copy_checkpoint(
     storage.import_files(&mut manifest, location, location.checkpoint, "imported")?;
     let source = location.directory.join(&location.lineage);
     storage.import_undo_log(&source, location.checkpoint)?;
+    RestorePoint::set_directory(&mut manifest, &location.directory);
     Ok(manifest)
 }
 

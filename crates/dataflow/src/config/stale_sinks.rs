@@ -1,12 +1,12 @@
 //! The policy for keyed sinks that a restore cannot revert.
 
 use super::STALE_SINKS;
-use crate::checkpoint::undo_log::{StaleCause, StaleSink};
+use crate::checkpoint::undo_log::StaleSink;
 
 /// The value of [`STALE_SINKS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StaleSinkPolicy {
-    /// Like `Fail`, but backfills a replaced sink, and only warns if nothing indicates later writes.
+    /// Like `Fail`, but backfills a replaced sink, and only warns unless later writes are known.
     Auto,
     /// Backfills the sink, or else rejects the job.
     Reread,
@@ -29,7 +29,7 @@ impl StaleSinkPolicy {
 
     /// Whether a warning about the sink is enough.
     pub fn accepts(self, sink: &StaleSink) -> bool {
-        self == Self::Warn || (self == Self::Auto && sink.cause == StaleCause::UnknownHistory)
+        self == Self::Warn || (self == Self::Auto && !sink.cause.has_known_writes())
     }
 
     /// The error for a rejected restore. It ends with `backfill_advice` if the sinks can be backfilled.
@@ -40,7 +40,7 @@ impl StaleSinkPolicy {
             None => backfill_advice.to_owned(),
         };
         format!(
-            "{problems}. Resume the job's latest state instead, run it without state into an empty table, \
+            "{problems}. Resume the job's latest run instead, run it without state into an empty table, \
              or set '{STALE_SINKS}' to WARN to accept this{backfill}"
         )
     }

@@ -16,10 +16,12 @@ use crate::checkpoint::import::import;
 use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_pointer};
 use crate::checkpoint::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint};
 use crate::checkpoint::takeover::{ResumePoint, Takeover};
-use crate::checkpoint::undo_log::find_stale_sinks;
+use crate::checkpoint::undo_log::{StaleSink, find_stale_sinks, find_stale_sinks_on_resume};
 use crate::config::{JobSettings, StaleSinkPolicy};
 use crate::data::live_config::ConfigSnapshot;
 use crate::graph::JobGraph;
+use crate::snapshot::manifest::Manifest;
+use crate::snapshot::plan::PlanInfo;
 
 /// Capacity of a channel between two subtasks.
 const CHANNEL_CAPACITY_BYTES: usize = 1 << 20;
@@ -71,15 +73,22 @@ pub fn launch_with_reset(
     }
 
     let checked_import = |path: &Path| {
-        check_stale_sinks(&graph, path, settings, policy)?;
+        let directory = settings.checkpoint_directory.as_deref();
+        check_stale_sinks(&graph, policy, |plan| find_stale_sinks(plan, path, &open(path)?.1, directory))?;
         import_into_new_lineage(path, settings)
+    };
+    let check_resume = |storage: &CheckpointStorage, latest: &Manifest| {
+        // An inaccessible history must not prevent a recovery. The master reads it again, and warns.
+        check_stale_sinks(&graph, policy, |plan| {
+            Ok(find_stale_sinks_on_resume(plan, storage, latest).unwrap_or_default())
+        })
     };
     let (storage, lineage, restore) = match from {
         Some(path) => match find(path)? {
             RestoreSource::Checkpoint(location)
                 if has_pointer(&location.directory.join(&location.lineage))? =>
             {
-                resume_or_fork(path, location, settings, checked_import)?
+                resume_or_fork(path, location, settings, check_resume, checked_import)?
             }
             RestoreSource::Checkpoint(location) if settings.claim => {
                 return Err(Error::InvalidJob(format!(
@@ -132,6 +141,7 @@ fn resume_or_fork(
     path: &Path,
     location: CheckpointLocation,
     settings: &JobSettings,
+    check_resume: impl Fn(&CheckpointStorage, &Manifest) -> Result<(), Error>,
     checked_import: impl Fn(&Path) -> Result<StartingPoint, Error>,
 ) -> Result<StartingPoint, Error> {
     let storage = CheckpointStorage::directory(&location.directory, &location.lineage)?;
@@ -141,6 +151,7 @@ fn resume_or_fork(
     };
     let reason = match storage.take_over(resume)? {
         Takeover::Owned(manifest) => {
+            check_resume(&storage, &manifest)?;
             let checkpoint = manifest.checkpoint;
             let lineage = location.lineage;
             tracing::info!(checkpoint, lineage, "resuming from a checkpoint");
@@ -181,17 +192,15 @@ fn resume_or_fork(
 /// Rejects a restore that can leave stale rows, unless the policy accepts them. Only a cluster can backfill.
 fn check_stale_sinks(
     graph: &JobGraph,
-    path: &Path,
-    settings: &JobSettings,
     policy: StaleSinkPolicy,
+    find_stale: impl FnOnce(&PlanInfo) -> Result<Vec<StaleSink>, Error>,
 ) -> Result<(), Error> {
     let Some(plan) = graph.plan_info() else { return Ok(()) };
     if policy == StaleSinkPolicy::Warn || !plan.results.iter().any(|sink| sink.is_upserted) {
         return Ok(());
     }
 
-    let (_, manifest) = open(path)?;
-    let mut stale = find_stale_sinks(plan, path, &manifest, settings.checkpoint_directory.as_deref())?;
+    let mut stale = find_stale(plan)?;
     stale.retain(|sink| !policy.accepts(sink));
     if stale.is_empty() {
         return Ok(());

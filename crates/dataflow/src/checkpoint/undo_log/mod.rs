@@ -4,7 +4,7 @@
 //!   checkpoints.
 //! - `_undo/<target>/` has the *initial* segments, which precede a job's first completed
 //!   checkpoint. They belong to no lineage, so that a new run with the same result finds them.
-//! - `_history/` has copies of the segments that follow a savepoint; see `history`.
+//! - `.history/` has copies of the segments that follow a savepoint; see `history`.
 //!
 //! Invariant: a segment names the last barrier before it, and the id of that barrier is never reused. The
 //! segments with at least a checkpoint's id are therefore exactly those that were written after it.
@@ -21,8 +21,8 @@ use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
 use streamkeeper_files::{disk, explain};
 
-pub(crate) use self::history::HistoryRecorder;
 pub(super) use self::history::{CONFIRMATION_KEY, RestorePoint};
+pub(crate) use self::history::{HistoryRecorder, find_stale_sinks_on_resume};
 pub use self::history::{StaleCause, StaleSink, find_stale_sinks};
 use self::segment::SegmentName;
 pub use self::subtask_log::StoredUndoLogs;

@@ -20,7 +20,7 @@ use crate::base::ids::{Subtask, VertexId, WorkerId};
 use crate::base::notice;
 use crate::base::sync::lock;
 use crate::checkpoint::storage::RestoredCheckpoint;
-use crate::checkpoint::undo_log::{StaleCause, StaleSink};
+use crate::checkpoint::undo_log::StaleSink;
 use crate::data::live_config::ConfigSnapshot;
 use crate::executor::order::{Deployment, Order, Worker};
 use crate::graph::Vertex;
@@ -202,12 +202,11 @@ impl Master {
     fn restore_history(&self, restored: Option<&Manifest>) -> Result<(), Error> {
         let Some(history) = &self.history else { return Ok(()) };
         let warn = |sink: StaleSink| {
-            if sink.cause != StaleCause::UnknownHistory
-                && sink.obstacle.is_none()
-                && !self.workers.is_in_process()
-            {
-                self.notices
-                    .warn(format_args!("{sink}. This applies until the job has completed a backfill"));
+            if sink.cause.has_known_writes() && sink.obstacle.is_none() && !self.workers.is_in_process() {
+                self.notices.warn(format_args!(
+                    "{sink}. This applies until the job has completed a backfill, which \
+                     `streamkeeper upgrade JOB -f FILE --reread` starts"
+                ));
             } else {
                 self.notices.warn(sink.warning());
             }

@@ -1,7 +1,8 @@
 //! The document that describes a lineage's history. Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +20,9 @@ pub(in crate::checkpoint) const CONFIRMATION_KEY: &str = "$undo-history";
 /// The key in [`Manifest::names`] that holds the [`RestorePoint`] of an import.
 const IMPORT_KEY: &str = "$imported";
 
+/// The key in [`Manifest::names`] that holds the checkpoint directory of the lineage.
+const DIRECTORY_KEY: &str = "$directory";
+
 pub(super) const DAY_MS: i64 = 24 * 3_600_000;
 
 /// For how long after its last update a history is read. Its deletion follows a day later, which no clock skew spans.
@@ -34,6 +38,11 @@ pub(in crate::checkpoint) struct RestorePoint {
     pub(super) checkpoint: CheckpointId,
     pub(super) kind: BarrierKind,
     pub(super) taken_ms: Timestamp,
+    /// The checkpoint directory of the lineage, if it is known.
+    pub(super) directory: Option<PathBuf>,
+    /// Whether the lineage itself continues from this state, instead of a new one.
+    #[serde(skip)]
+    pub(super) is_resumed: bool,
 }
 
 impl RestorePoint {
@@ -43,6 +52,20 @@ impl RestorePoint {
             checkpoint: manifest.checkpoint,
             kind: manifest.kind,
             taken_ms: manifest.timestamp_ms,
+            directory: manifest.names.get(DIRECTORY_KEY).map(PathBuf::from),
+            is_resumed: false,
+        }
+    }
+
+    /// The latest checkpoint of a lineage that continues from it.
+    pub(super) fn resumed(manifest: &Manifest) -> Self {
+        Self { kind: BarrierKind::Checkpoint, directory: None, is_resumed: true, ..Self::of(manifest) }
+    }
+
+    /// Records in a SQL job's manifest where the history of its lineage is.
+    pub(in crate::checkpoint) fn set_directory(manifest: &mut Manifest, directory: &Path) {
+        if manifest.names.contains_key(PLAN_KEY) {
+            manifest.names.insert(DIRECTORY_KEY.to_owned(), directory.display().to_string());
         }
     }
 
@@ -75,6 +98,13 @@ pub(super) struct HistoryRecord {
     pub(super) family: String,
     /// When the lineage imported its parent, or 0.
     pub(super) imported_ms: Timestamp,
+    /// When the lineage started without state, or 0.
+    pub(super) created_ms: Timestamp,
+    /// The time of the last known start or checkpoint. A start exceeds this time of each run that it follows,
+    /// even if their clocks differ.
+    pub(super) active_ms: Timestamp,
+    /// The checkpoint directory. `None` if the checkpoints are in memory.
+    pub(super) directory: Option<PathBuf>,
     pub(super) updated_ms: Timestamp,
     /// The archive has all segments from the first of these barriers on. It is trimmed only to a later one.
     pub(super) savepoints: Vec<CheckpointId>,
@@ -94,6 +124,8 @@ pub(super) struct HistoryRecord {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct SinkRecord {
+    /// The [addresses](SinkResult::address) under which the table was written.
+    pub(super) addresses: BTreeSet<String>,
     /// The name of the sink that wrote each undo log of the latest query, by the hash of the log's target.
     pub(super) logs: BTreeMap<u64, String>,
     /// Whether a replay can skip keys that no log has.
@@ -114,8 +146,9 @@ impl HistoryRecord {
         self.savepoints.first().is_some_and(|first| *first <= barrier)
     }
 
-    /// Distrusts the archive up to the `latest` checkpoint, unless that has confirmed it.
+    /// Accounts for the `latest` checkpoint, and distrusts the archive up to it unless it has confirmed that.
     pub(super) fn verify(&mut self, latest: &Manifest) {
+        self.active_ms = self.active_ms.max(latest.timestamp_ms);
         if !latest.names.contains_key(CONFIRMATION_KEY) {
             self.savepoints.retain(|savepoint| *savepoint >= latest.checkpoint);
         }
@@ -131,7 +164,8 @@ impl HistoryRecord {
     }
 
     /// Records a restart from `checkpoint`. Its log does not lead back to any later savepoint.
-    pub(super) fn add_restart(&mut self, checkpoint: CheckpointId) {
+    pub(super) fn add_restart(&mut self, checkpoint: CheckpointId, now_ms: Timestamp) {
+        self.active_ms = self.active_ms.max(now_ms);
         self.ended_at = None;
         let skipped = checkpoint + 1..=self.savepoints.last().copied().unwrap_or(0);
         if !skipped.is_empty() && self.abandoned.last() != Some(&skipped) {

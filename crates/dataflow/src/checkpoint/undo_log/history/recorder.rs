@@ -11,6 +11,7 @@ use crate::base::time::Timestamp;
 use crate::checkpoint::backfill::rewritten_sinks;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::checkpoint::undo_log::{Segment, child};
+use crate::data::element::BarrierKind;
 use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::plan::PlanInfo;
@@ -45,6 +46,8 @@ pub(crate) struct HistoryRecorder {
     plan: PlanInfo,
     has_periodic_checkpoints: bool,
     is_loaded: bool,
+    /// Whether this master has accounted for the other runs of the job.
+    has_started: bool,
     /// `None` until the lineage needs a history.
     record: Option<HistoryRecord>,
     /// Whether `record` differs from the stored one.
@@ -73,6 +76,7 @@ impl HistoryRecorder {
             plan: plan.clone(),
             has_periodic_checkpoints,
             is_loaded: false,
+            has_started: false,
             record: None,
             is_dirty: false,
             next_barrier: 0,
@@ -87,7 +91,7 @@ impl HistoryRecorder {
         !self.plan.has_cdc_source && self.plan.results.iter().any(|sink| !sink.undo_targets.is_empty())
     }
 
-    /// Records that tasks are about to restore a checkpoint. For an imported one, the history that follows it becomes
+    /// Records that tasks are about to restore a checkpoint. The first time, the logs of later runs become
     /// part of the job's undo log, and `on_stale` is called for each sink that this does not revert.
     pub(crate) fn on_restore(
         &mut self,
@@ -99,18 +103,32 @@ impl HistoryRecorder {
         self.load(checkpoint)?;
         self.next_barrier = checkpoint.unwrap_or(0);
 
+        let mut rollback = Ok(Rollback::default());
         if let Some(manifest) = restored {
-            if self.record.is_none()
-                && let Some(parent) = RestorePoint::imported_as(manifest)
-            {
-                self.import(manifest, parent, now_ms)?.into_iter().for_each(on_stale);
+            if !self.has_started {
+                rollback = self.revert_later_runs(manifest, now_ms, on_stale);
+            }
+            if self.awaits_import(manifest) {
+                return rollback.map(drop);
             }
             self.record_rewrites(manifest);
+        } else if self.record.is_none() && self.has_periodic_checkpoints {
+            self.edit().created_ms = now_ms;
         }
+
+        // A resumed job runs even if its rollback has failed, so its start must be recorded.
+        let is_first_start = !std::mem::replace(&mut self.has_started, true);
         if self.record.is_some() {
-            self.edit().add_restart(checkpoint.unwrap_or(0));
+            self.edit().add_restart(checkpoint.unwrap_or(0), now_ms);
         }
-        self.save(now_ms)
+        self.save(now_ms)?;
+
+        let directories = rollback?.directories;
+        if is_first_start && let Some(record) = &self.record {
+            directories.iter().try_for_each(|directory| directory.write_start_marker(record))?;
+            self.delete_expired_histories(now_ms);
+        }
+        Ok(())
     }
 
     /// Whether the history that follows the imported checkpoint has yet to be taken over.
@@ -140,8 +158,11 @@ impl HistoryRecorder {
         let is_savepoint = RestorePoint::of(manifest).is_savepoint();
         if is_savepoint {
             self.edit().add_savepoint(manifest.checkpoint);
+        } else if self.record.is_none() && manifest.kind != BarrierKind::Final {
+            self.edit();
         }
-        let Some(record) = &self.record else { return Ok(()) };
+        let Some(record) = &mut self.record else { return Ok(()) };
+        record.active_ms = record.active_ms.max(now_ms);
         let ended_at = manifest.kind.ends_job().then_some(manifest.checkpoint);
         let is_aging = now_ms - record.updated_ms > DAY_MS;
         if record.ended_at != ended_at || is_aging {
@@ -149,6 +170,9 @@ impl HistoryRecorder {
         }
         self.save(now_ms)?;
         manifest.names.insert(CONFIRMATION_KEY.to_owned(), String::new());
+        if let Some(directory) = self.storage.checkpoint_directory() {
+            RestorePoint::set_directory(manifest, &directory);
+        }
 
         if is_savepoint || is_aging {
             self.delete_expired_histories(now_ms);
@@ -188,6 +212,7 @@ impl HistoryRecorder {
         record.lacks_checkpoints |= !self.has_periodic_checkpoints;
         for sink in self.plan.results.iter().filter(|sink| sink.is_upserted) {
             let entry = record.sinks.entry(sink.target.clone()).or_default();
+            entry.addresses.insert(sink.address.clone());
             if self.has_periodic_checkpoints && !sink.undo_targets.is_empty() {
                 entry
                     .logs
@@ -202,23 +227,27 @@ impl HistoryRecorder {
         Ok(())
     }
 
-    fn import(
+    fn revert_later_runs(
         &mut self,
         manifest: &Manifest,
-        parent: RestorePoint,
         now_ms: Timestamp,
-    ) -> Result<Vec<StaleSink>, Error> {
-        let rollback = Rollback::plan(&self.storage, &self.plan, manifest, &parent, now_ms)?;
-        rollback.import_logs(&self.storage, &parent)?;
-
-        self.delete_expired_histories(now_ms);
+        on_stale: impl FnMut(StaleSink),
+    ) -> Result<Rollback, Error> {
+        let parent = if self.record.is_none() { RestorePoint::imported_as(manifest) } else { None };
+        let point = parent.unwrap_or_else(|| RestorePoint::resumed(manifest));
+        let rollback = Rollback::plan(&self.storage, &self.plan, manifest, &point, now_ms)?;
+        rollback.import_logs(&self.storage, &point)?;
+        rollback.stale_sinks.iter().cloned().for_each(on_stale);
 
         let record = self.edit();
-        record.add_savepoint(parent.checkpoint);
-        record.parent = Some(parent);
-        record.family = rollback.family;
-        record.imported_ms = now_ms;
-        Ok(rollback.stale_sinks)
+        record.active_ms = now_ms.max(rollback.last_active_ms() + 1);
+        if !point.is_resumed {
+            record.add_savepoint(point.checkpoint);
+            record.parent = Some(point);
+            record.family.clone_from(&rollback.origin().family);
+            record.imported_ms = record.active_ms;
+        }
+        Ok(rollback)
     }
 
     /// Records the sinks that do not continue the result of the `restored` checkpoint.

@@ -6,8 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 
+use super::later_runs::{LaterRun, read_later_runs};
 use super::record::{CONFIRMATION_KEY, HistoryRecord, RETENTION_MS, RestorePoint, log_hashes};
+use super::search::Histories;
 use super::stale_sink::{StaleCause, StaleSink};
 use super::store::CorruptRecord;
 use crate::base::error::Error;
@@ -37,137 +40,33 @@ pub fn find_stale_sinks(
     manifest: &Manifest,
     directory: Option<&Path>,
 ) -> Result<Vec<StaleSink>, Error> {
-    let point = RestorePoint::of(manifest);
-    let plan_in = |storage| Rollback::plan(&storage, plan, manifest, &point, SystemClock.now_ms());
-    let rollback = plan_in(match directory {
+    let mut point = RestorePoint::of(manifest);
+    if let RestoreSource::Checkpoint(source) = find(path)? {
+        point.directory = Some(source.directory);
+    }
+    let storage = match directory {
         Some(directory) => CheckpointStorage::unchecked(directory, &point.lineage)?,
         None => CheckpointStorage::in_memory(&point.lineage)?,
-    })?;
-    let RestoreSource::Checkpoint(source) = find(path)? else { return Ok(rollback.stale_sinks) };
-    if directory == Some(source.directory.as_path()) {
-        return Ok(rollback.stale_sinks);
-    }
-
-    // The checkpoint's own directory can show later runs, whose history the new job does not import.
-    let mut at_source = plan_in(CheckpointStorage::unchecked(&source.directory, &point.lineage)?)?;
-    let is_imported = |run: &LaterRun| {
-        rollback.runs.iter().any(|own| own.record.lineage == run.record.lineage && own.has_log)
     };
-    if at_source.runs.iter().any(|run| run.has_continued() && run.needs_history(&point) && !is_imported(run))
-    {
-        for sink in continued_sinks(plan, manifest).into_iter().filter(|sink| sink.replay_can_skip_keys) {
-            at_source.add_stale_sink(sink, StaleCause::LostHistory);
-        }
-    }
-
-    let mut stale = [rollback.stale_sinks, at_source.stale_sinks].concat();
-    stale.sort_by(|a, b| a.name.cmp(&b.name).then(b.cause.cmp(&a.cause)));
-    stale.dedup_by(|a, b| a.name == b.name);
-    Ok(stale)
+    Ok(Rollback::plan(&storage, plan, manifest, &point, SystemClock.now_ms())?.stale_sinks)
 }
 
-/// How a lineage is related to the restored state.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Relation {
-    /// It wrote the state.
-    Origin,
-    Descendant,
-    /// It started later, from another state of the same job.
-    Divergent,
-}
-
-/// The part of a lineage that ran after the restored state.
-struct LaterRun {
-    record: HistoryRecord,
-    relation: Relation,
-    /// The barrier at which the part starts.
-    start: CheckpointId,
-    /// The last checkpoint, or 0.
-    latest: CheckpointId,
-    /// Whether the archive and the lineage together have the part's log.
-    has_log: bool,
-}
-
-impl LaterRun {
-    fn read(
-        storage: &CheckpointStorage,
-        mut record: HistoryRecord,
-        relation: Relation,
-        start: CheckpointId,
-    ) -> Result<Self, Error> {
-        let mut latest = record.ended_at.unwrap_or(0);
-        let mut has_files;
-        if record.ended_at.is_some() {
-            has_files = storage.count_archived_files(&record.lineage)? >= record.archived_files;
-        } else {
-            let storage = storage.of_lineage(&record.lineage)?;
-            let listing = storage.list()?;
-            has_files = !listing.files.is_empty();
-            if let Some(checkpoint) = listing.manifests.last() {
-                match storage.manifest(*checkpoint) {
-                    Ok(manifest) => record.verify(&manifest),
-                    // A corrupt checkpoint may be the reason for restoring an older one.
-                    Err(error) => {
-                        tracing::warn!("cannot read what was written after the restored state: {error}");
-                        has_files = false;
-                    }
-                }
-                latest = *checkpoint;
-            }
-        }
-        Ok(Self { has_log: has_files && record.covers(start), record, relation, start, latest })
-    }
-
-    /// Whether the run is known to have gone beyond the restored state.
-    fn has_continued(&self) -> bool {
-        self.relation != Relation::Origin || self.latest > self.start
-    }
-
-    /// Why this run's writes to `sink` cannot be reverted to `point`, if they cannot.
-    fn stale_cause(&self, sink: &SinkResult, point: &RestorePoint) -> Option<StaleCause> {
-        let is_origin = self.relation == Relation::Origin;
-        let has_later_checkpoint = self.latest > self.start;
-        // A lineage's last checkpoint brings its own log, and has no later commits.
-        if is_origin && !has_later_checkpoint && point.kind != BarrierKind::Savepoint {
-            return None;
-        }
-
-        let Some(written) = self.record.sinks.get(&sink.target) else {
-            let is_unlogged = sink.replay_can_skip_keys && sink.undo_targets.is_empty();
-            return (is_origin && has_later_checkpoint && is_unlogged).then_some(StaleCause::Unlogged);
-        };
-        if written.replaced_after.get(&sink.address) >= Some(&self.start) {
-            return Some(StaleCause::Replaced);
-        }
-        if written.changed_after >= Some(self.start) {
-            return Some(StaleCause::Changed);
-        }
-
-        // A run from an older state overwrites newer rows, which the replay does not repeat.
-        let is_abandoned = is_origin && self.record.abandoned.iter().any(|ids| ids.contains(&self.start));
-        if self.relation == Relation::Divergent || (is_abandoned && sink.replay_can_skip_keys) {
-            return Some(StaleCause::Diverged);
-        }
-        if written.is_unlogged && (has_later_checkpoint || self.record.lacks_checkpoints) {
-            return Some(StaleCause::Unlogged);
-        }
-
-        let needs_log = !written.logs.is_empty() && self.needs_history(point);
-        (needs_log && !self.has_log).then_some(StaleCause::IncompleteLog)
-    }
-
-    /// The import of a checkpoint copies its lineage's log, but a savepoint has none.
-    fn needs_history(&self, point: &RestorePoint) -> bool {
-        self.relation != Relation::Origin || point.is_savepoint()
-    }
+/// The sinks that the lineage in `storage` could not revert to its latest checkpoint, because of other runs.
+pub(crate) fn find_stale_sinks_on_resume(
+    plan: &PlanInfo,
+    storage: &CheckpointStorage,
+    latest: &Manifest,
+) -> Result<Vec<StaleSink>, Error> {
+    let point = RestorePoint::resumed(latest);
+    Ok(Rollback::plan(storage, plan, latest, &point, SystemClock.now_ms())?.stale_sinks)
 }
 
 /// What a restore reverts.
 #[derive(Default)]
 pub(super) struct Rollback {
-    /// The [family](HistoryRecord::family) of the restored state.
-    pub(super) family: String,
     pub(super) stale_sinks: Vec<StaleSink>,
+    /// The checkpoint directories in which a later restore must find the restoring run.
+    pub(super) directories: Vec<Arc<CheckpointStorage>>,
     /// The origin comes first, and each lineage precedes its descendants.
     runs: Vec<LaterRun>,
     /// Maps each log to import to the restored job's log. A changed host or option changes a log's hash.
@@ -183,36 +82,46 @@ impl Rollback {
         point: &RestorePoint,
         now_ms: Timestamp,
     ) -> Result<Self, Error> {
-        let (records, corrupt) = storage.read_histories()?;
-        let runs = read_later_runs(storage, records, point)?;
-        let mut gap = find_gap(storage, &runs, manifest, point, now_ms)?;
-        if corrupt.iter().any(|record| may_hide_writes(storage, record, plan, point)) {
-            gap = Some(StaleCause::LostHistory);
-        }
-
         let generations = Generations::of(&plan.record);
         let current_logs =
             BTreeSet::from_iter(plan.results.iter().flat_map(|sink| log_hashes(sink, &generations)));
-        let mut rollback = Self { family: runs[0].record.family.clone(), runs, ..Self::default() };
+
+        let Histories { records, corrupt, directories } = Histories::search(storage, point)?;
+        let runs = read_later_runs(records, point, plan, &current_logs)?;
+        let mut gap = find_gap(&runs, manifest, point, now_ms)?;
+        if corrupt.iter().any(|(storage, record)| may_hide_writes(storage, record, plan, point)) {
+            gap = Some(StaleCause::LostHistory);
+        }
+
+        let mut rollback = Self { directories, runs, ..Self::default() };
         for sink in continued_sinks(plan, manifest) {
-            let cause = rollback.runs.iter().filter_map(|run| run.stale_cause(sink, point)).max();
+            let of_runs = rollback.runs.iter().filter_map(|run| run.stale_cause(sink, point)).max();
+            let mut cause = of_runs.max(gap.map(|gap| gap.if_keys_can_be_skipped(sink)));
+
+            // Writes that are only suspected do not prevent the revert of the known ones.
+            if !of_runs.max(gap).is_some_and(StaleCause::has_known_writes)
+                && rollback.runs[0].stale_cause(sink, point).is_none()
+            {
+                match rollback.map_logs(sink, point, &log_hashes(sink, &generations), &current_logs) {
+                    Some(logs) => rollback.logs.extend(logs),
+                    None => cause = Some(StaleCause::IncompleteLog),
+                }
+            }
             if let Some(cause) = cause {
                 rollback.add_stale_sink(sink, cause);
-            } else if let Some(gap) = gap.filter(|gap| *gap != StaleCause::UnknownHistory) {
-                let cause = if sink.replay_can_skip_keys { gap } else { StaleCause::UnknownHistory };
-                rollback.add_stale_sink(sink, cause);
-            } else if let Some(logs) = rollback.map_logs(sink, &log_hashes(sink, &generations), &current_logs)
-            {
-                // Even without the origin's history, the writes of earlier restores can be reverted.
-                rollback.logs.extend(logs);
-                if let Some(gap) = gap {
-                    rollback.add_stale_sink(sink, gap);
-                }
-            } else {
-                rollback.add_stale_sink(sink, StaleCause::IncompleteLog);
             }
         }
         Ok(rollback)
+    }
+
+    /// The record of the lineage that wrote the restored state.
+    pub(super) fn origin(&self) -> &HistoryRecord {
+        &self.runs[0].record
+    }
+
+    /// The time of the last known activity of the runs that the restore follows.
+    pub(super) fn last_active_ms(&self) -> Timestamp {
+        self.runs.iter().map(|run| run.record.active_ms).max().unwrap_or(0)
     }
 
     fn add_stale_sink(&mut self, sink: &SinkResult, cause: StaleCause) {
@@ -223,11 +132,14 @@ impl Rollback {
     fn map_logs(
         &self,
         sink: &SinkResult,
+        point: &RestorePoint,
         own: &[u64],
         current_logs: &BTreeSet<u64>,
     ) -> Option<Vec<(u64, u64)>> {
         let mut mapped = Vec::new();
-        let written = self.runs.iter().filter_map(|run| run.record.sinks.get(&sink.target));
+        let revertible =
+            self.runs.iter().filter(|run| run.follows_state() && run.stale_cause(sink, point).is_none());
+        let written = revertible.filter_map(|run| run.record.sinks.get(&sink.target));
         for (log, name) in written.flat_map(|written| &written.logs) {
             match own {
                 _ if own.contains(log) => mapped.push((*log, *log)),
@@ -243,7 +155,7 @@ impl Rollback {
 
     /// Whether the restored state is the job's last checkpoint, which needs no history.
     fn is_plain_resume(&self) -> bool {
-        matches!(&self.runs[..], [origin] if origin.latest == origin.start)
+        self.runs[0].latest == self.runs[0].start && !self.runs[1..].iter().any(LaterRun::follows_state)
     }
 
     /// Copies the logs into the job's own, oldest first, so that a failure leaves no gap.
@@ -253,16 +165,20 @@ impl Rollback {
         }
 
         let restored = point.checkpoint;
-        for run in self.runs.iter().filter(|run| run.has_log && run.needs_history(point)) {
+        for run in
+            self.runs.iter().filter(|run| run.follows_state() && run.has_log && run.needs_history(point))
+        {
+            let Some(source) = &run.storage else { continue };
+
             // List the lineage first, because a job that still runs moves its segments to the archive.
             let mut directories = Vec::new();
             if run.record.ended_at.is_none() {
-                let lineage = storage.of_lineage(&run.record.lineage)?;
+                let lineage = source.of_lineage(&run.record.lineage)?;
                 let segments = lineage.logged_segments(run.latest..CheckpointId::MAX)?;
                 directories.push((lineage.path(LOG_DIRECTORY), segments));
             }
-            let archive = storage.archive_directory(&run.record.lineage);
-            let archived = storage.list_segments(&archive)?;
+            let archive = source.archive_directory(&run.record.lineage);
+            let archived = source.list_segments(&archive)?;
             directories.insert(0, (archive, archived));
 
             for (directory, mut segments) in directories {
@@ -271,7 +187,7 @@ impl Rollback {
                     let writer = group[0].writer;
                     let Some(log) = writer.target.and_then(|target| self.logs.get(&target)) else { continue };
                     let name = SegmentName { writer: writer.in_history(*log), barrier: restored, ..group[0] };
-                    let merged = storage.read_segments(&directory, &group)?.concat();
+                    let merged = source.read_segments(&directory, &group)?.concat();
                     storage.put_log_file(&child(&storage.path(LOG_DIRECTORY), name), merged, restored)?;
                 }
             }
@@ -288,7 +204,6 @@ fn continued_sinks<'a>(plan: &'a PlanInfo, manifest: &Manifest) -> Vec<&'a SinkR
 
 /// Why the origin's history does not lead back to `point`, if it does not.
 fn find_gap(
-    storage: &CheckpointStorage,
     runs: &[LaterRun],
     manifest: &Manifest,
     point: &RestorePoint,
@@ -300,25 +215,27 @@ fn find_gap(
         if StoredPlan::from_manifest(manifest).is_none_or(|stored| stored.results.is_empty()) {
             return Ok(Some(StaleCause::UnknownHistory));
         }
-        if !storage.of_lineage(&point.lineage)?.has_log_after(point.checkpoint)? {
+        if let Some(storage) = &origin.storage
+            && !storage.of_lineage(&point.lineage)?.has_log_after(point.checkpoint)?
+        {
             return Ok(Some(StaleCause::IncompleteLog));
         }
     }
 
-    let has_outlived_savepoint =
-        point.kind == BarrierKind::Savepoint || (point.is_savepoint() && origin.has_continued());
-    let is_unrecorded = origin.record.updated_ms == 0 && has_outlived_savepoint;
+    // Releases up to 0.2.0 had no history. Their jobs continue without a warning after an upgrade of the binary.
+    let had_history = manifest.names.contains_key(CONFIRMATION_KEY);
+    let is_unrecorded = origin.record.updated_ms == 0 && (had_history || !point.is_resumed);
     let has_expired = now_ms - origin.record.updated_ms.max(point.taken_ms) > RETENTION_MS;
     if !is_unrecorded && !has_expired {
         return Ok(None);
     }
 
-    // The savepoints of releases up to 0.2.0 never had a history.
-    let had_history = manifest.names.contains_key(CONFIRMATION_KEY);
-    // A savepoint that has moved to another checkpoint directory shows no later run.
+    let has_outlived_savepoint =
+        point.kind == BarrierKind::Savepoint || (point.is_savepoint() && origin.has_continued());
+    // A savepoint whose checkpoint directory is gone shows no later run.
     let is_origin_known = origin.record.updated_ms > 0 || origin.has_continued();
     let is_lost = (had_history && has_outlived_savepoint && is_origin_known)
-        || runs[1..].iter().any(|run| now_ms - run.record.updated_ms > RETENTION_MS);
+        || runs[1..].iter().any(|run| run.follows_state() && now_ms - run.record.updated_ms > RETENTION_MS);
     Ok(Some(if is_lost { StaleCause::LostHistory } else { StaleCause::UnknownHistory }))
 }
 
@@ -346,43 +263,4 @@ fn may_hide_writes(
     };
     let is_shared = |written: &SinkResult| plan.results.iter().any(|sink| sink.target == written.target);
     stored.results.is_empty() || stored.results.iter().any(is_shared)
-}
-
-/// Reads the runs that may have written after `point`, starting with its origin.
-fn read_later_runs(
-    storage: &CheckpointStorage,
-    mut records: Vec<HistoryRecord>,
-    point: &RestorePoint,
-) -> Result<Vec<LaterRun>, Error> {
-    let origin = match records.iter().position(|record| record.lineage == point.lineage) {
-        Some(position) => records.swap_remove(position),
-        None => HistoryRecord::new(&point.lineage),
-    };
-    let family = origin.family.clone();
-    let taken_ms = point.taken_ms.max(origin.imported_ms);
-    let mut runs = vec![LaterRun::read(storage, origin, Relation::Origin, point.checkpoint)?];
-
-    let start_of = |record: &HistoryRecord| record.parent.as_ref().map_or(0, |parent| parent.checkpoint);
-    let mut visited = 0;
-    while let Some(lineage) = runs.get(visited).map(|run| run.record.lineage.clone()) {
-        let is_child = |record: &mut HistoryRecord| {
-            record
-                .parent
-                .as_ref()
-                .is_some_and(|parent| parent.lineage == lineage && parent.checkpoint >= point.checkpoint)
-        };
-        for record in records.extract_if(.., is_child) {
-            let start = start_of(&record);
-            runs.push(LaterRun::read(storage, record, Relation::Descendant, start)?);
-        }
-        visited += 1;
-    }
-
-    for record in
-        records.into_iter().filter(|record| record.family == family && record.imported_ms > taken_ms)
-    {
-        let start = start_of(&record);
-        runs.push(LaterRun::read(storage, record, Relation::Divergent, start)?);
-    }
-    Ok(runs)
 }

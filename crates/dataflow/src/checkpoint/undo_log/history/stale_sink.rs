@@ -2,12 +2,16 @@
 
 use std::fmt;
 
+use crate::snapshot::sink_results::SinkResult;
+
 /// Why a sink can retain rows that were written after the restored state. Later variants take precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StaleCause {
     /// There is no history, but nothing indicates a later write that the replay could skip.
     UnknownHistory,
-    /// The job has continued, but its history is in another directory, has expired, or is corrupt.
+    /// A later run may have written the table: a new job, or a run of this job with another server address.
+    OtherWriter,
+    /// The job has continued, but its history is missing, has expired, or is corrupt.
     LostHistory,
     /// A part of the undo log is gone.
     IncompleteLog,
@@ -19,6 +23,18 @@ pub enum StaleCause {
     Changed,
     /// A backfill of the job has replaced all rows of the table.
     Replaced,
+}
+
+impl StaleCause {
+    /// Whether a run of the job is known to have written the table after the restored state.
+    pub(crate) fn has_known_writes(self) -> bool {
+        !matches!(self, Self::UnknownHistory | Self::OtherWriter)
+    }
+
+    /// Weakens a gap in the history if the replay repeats all keys of the sink, unless its query has changed.
+    pub(super) fn if_keys_can_be_skipped(self, sink: &SinkResult) -> Self {
+        if sink.replay_can_skip_keys { self } else { Self::UnknownHistory }
+    }
 }
 
 /// A sink that may differ from its query's result after a restore, although its query is that of the restored state.
@@ -47,17 +63,16 @@ impl StaleSink {
                 )
             }
         };
-        format!("{self}. Either restore the table from a backup of that time, or {rebuild}")
+        format!("{self}. To remove such rows, restore the table from a backup of that time, or {rebuild}")
     }
 }
 
 impl fmt::Display for StaleSink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cause = match self.cause {
-            StaleCause::UnknownHistory => "this checkpoint directory has no readable record of them",
-            StaleCause::LostHistory => {
-                "their history is corrupt, has expired, or is in another checkpoint directory"
-            }
+            StaleCause::UnknownHistory => "the job has no readable record of whether it has run since",
+            StaleCause::OtherWriter => "another run has since written a table of that name",
+            StaleCause::LostHistory => "their history is missing, corrupt or expired",
             StaleCause::IncompleteLog => "their undo log is no longer complete",
             StaleCause::Unlogged => "it has no undo log, and the replay can skip their keys",
             StaleCause::Diverged => "the job has since continued from another checkpoint",

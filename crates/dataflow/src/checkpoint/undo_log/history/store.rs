@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::{Path as FilePath, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use object_store::ObjectStoreExt;
 use object_store::path::Path;
-use streamkeeper_files::explain;
+use object_store::{ObjectMeta, ObjectStoreExt};
+use streamkeeper_files::{disk, explain};
 
 use super::record::{DAY_MS, HistoryRecord, RETENTION_MS};
 use crate::base::error::Error;
@@ -18,8 +19,9 @@ use crate::checkpoint::storage::CheckpointStorage;
 use crate::checkpoint::undo_log::{LOG_DIRECTORY, Segment, child, group_segments};
 use crate::snapshot::manifest::{Manifest, StoredPlan};
 
-const RECORD_DIRECTORY: &str = "_history/records";
-const ARCHIVE_DIRECTORY: &str = "_history/logs";
+const RECORD_DIRECTORY: &str = ".history/records";
+const START_MARKER_DIRECTORY: &str = ".history/starts";
+const ARCHIVE_DIRECTORY: &str = ".history/logs";
 
 /// An archive is dropped if it would delay a checkpoint for longer.
 const COPY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,6 +39,12 @@ fn has_updating_sink(manifest: &Manifest) -> bool {
 }
 
 impl CheckpointStorage {
+    /// The directory that contains this lineage. `None` if it is in memory, or its path is not UTF-8.
+    pub(super) fn checkpoint_directory(&self) -> Option<PathBuf> {
+        let directory = FilePath::new(&self.location).parent().filter(|_| self.is_durable())?;
+        disk::canonical(directory).ok().filter(|path| path.to_str().is_some())
+    }
+
     pub(super) fn archive_directory(&self, lineage: &str) -> Path {
         child(&self.root, format_args!("{ARCHIVE_DIRECTORY}/{lineage}"))
     }
@@ -71,7 +79,36 @@ impl CheckpointStorage {
 
     /// The unverified records of all lineages in the checkpoint directory.
     pub(super) fn read_histories(&self) -> Result<(Vec<HistoryRecord>, Vec<CorruptRecord>), Error> {
-        let files = self.list_log_files(&child(&self.root, RECORD_DIRECTORY))?;
+        self.read_records(RECORD_DIRECTORY, |_| true)
+    }
+
+    /// The start markers of the selected lineages.
+    pub(super) fn read_start_markers(
+        &self,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Result<(Vec<HistoryRecord>, Vec<CorruptRecord>), Error> {
+        self.read_records(START_MARKER_DIRECTORY, is_selected)
+    }
+
+    /// Stores a copy of a starting run's record, which shows the run if its record is elsewhere or lost.
+    pub(super) fn write_start_marker(&self, record: &HistoryRecord) -> Result<(), Error> {
+        let path = child(&self.root, format_args!("{START_MARKER_DIRECTORY}/{}", record.lineage));
+        self.write_record(&path, record)
+    }
+
+    fn write_record(&self, path: &Path, record: &HistoryRecord) -> Result<(), Error> {
+        let text = serde_json::json!(record).to_string();
+        let checkpoint = record.savepoints.last().copied().unwrap_or(0);
+        self.put_log_file(path, text.into_bytes(), checkpoint)
+    }
+
+    fn read_records(
+        &self,
+        directory: &str,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Result<(Vec<HistoryRecord>, Vec<CorruptRecord>), Error> {
+        let mut files = self.list_log_files(&child(&self.root, directory))?;
+        files.retain(|file| file.location.filename().is_some_and(&is_selected));
         let contents = self.request_all(&files, |file| self.read_history_at(&file.location))?;
 
         let mut records = Vec::new();
@@ -113,10 +150,8 @@ impl CheckpointStorage {
             Some(_) => record.archived_files.max(self.count_archived_files(&record.lineage)?),
             None => 0,
         };
-
-        let text = serde_json::json!(record).to_string();
-        let checkpoint = record.savepoints.last().copied().unwrap_or(0);
-        self.put_log_file(&self.history_path(&record.lineage), text.into_bytes(), checkpoint)
+        record.directory = self.checkpoint_directory();
+        self.write_record(&self.history_path(&record.lineage), record)
     }
 
     /// The segments in this lineage's log that follow `barriers`, apart from those of an imported history.
@@ -187,8 +222,13 @@ impl CheckpointStorage {
     }
 
     pub(super) fn delete_expired_histories(&self, now_ms: Timestamp) -> Result<(), Error> {
+        let is_expired =
+            |file: &ObjectMeta| now_ms - file.last_modified.timestamp_millis() > RETENTION_MS + DAY_MS;
+        let markers = self.list_log_files(&child(&self.root, START_MARKER_DIRECTORY))?;
+        self.delete_all(markers.into_iter().filter(is_expired).map(|marker| marker.location).collect());
+
         for file in self.list_log_files(&child(&self.root, RECORD_DIRECTORY))? {
-            if now_ms - file.last_modified.timestamp_millis() > RETENTION_MS + DAY_MS
+            if is_expired(&file)
                 && let Some(lineage) = file.location.filename()
             {
                 let archive = self.list_log_files(&self.archive_directory(lineage))?;

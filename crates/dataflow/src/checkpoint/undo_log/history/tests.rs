@@ -149,7 +149,15 @@ fn each_gap_in_a_history_is_reported() {
 }
 
 #[test]
-fn repeated_restore_in_another_directory_only_warns() {
+fn stop_savepoint_warns_once_the_records_of_later_runs_can_have_expired() {
+    let mut job = Job::new();
+    let savepoint = job.take(BarrierKind::Stop { drain: false });
+    job.now_ms += 31 * DAY_MS;
+    assert_eq!(job.restore(savepoint), Err(StaleCause::UnknownHistory));
+}
+
+#[test]
+fn repeated_restore_without_the_original_directory_only_warns() {
     // Completing a history uses the system clock, by which a record from 1970 has expired.
     let mut job = Job { now_ms: SystemClock.now_ms(), ..Job::new() };
     let mut savepoint = job.take(BarrierKind::Savepoint);
