@@ -126,6 +126,11 @@ class Bucket:
         return document("CompleteMultipartUploadResult", element("ETag", etag(self.objects[request.key])))
 
 
+class Server(http.server.ThreadingHTTPServer):
+    # A restore opens dozens of connections at once. Those beyond the backlog would be retried after seconds.
+    request_queue_size = 1024
+
+
 @contextlib.contextmanager
 def serve(respond: Callable[[Request], Response], delay: Callable[[Request], None] = lambda _: None) -> Iterator[list[str]]:
     """Serves one request at a time, after its concurrent `delay`. Yields the command line options that select this server."""
@@ -161,7 +166,7 @@ def serve(respond: Callable[[Request], Response], delay: Callable[[Request], Non
 
         do_HEAD = do_PUT = do_POST = do_DELETE = do_GET
 
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+    with Server(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True).start()
         try:
             yield [f"--set=s3.endpoint=http://127.0.0.1:{server.server_port}", "--set=s3.access-key=key", "--set=s3.secret-key=secret"]

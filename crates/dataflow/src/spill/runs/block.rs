@@ -17,6 +17,9 @@ const VALUE: u64 = 1;
 const EXPIRING_VALUE: u64 = 2;
 const KIND_BITS: u32 = 2;
 
+/// The size of a block's checksum and count.
+const HEADER_BYTES: usize = 8;
+
 /// The size of an entry's position and record end.
 const ENTRY_OVERHEAD_BYTES: usize = 12;
 
@@ -36,6 +39,15 @@ impl<'a> Block<'a> {
         let (positions, rest) = rest.split_at_checked(count.checked_mul(8)?)?;
         let (ends, records) = rest.split_at_checked(count * 4)?;
         Some(Self { positions: positions.as_chunks().0, ends: ends.as_chunks().0, records })
+    }
+
+    /// Splits the first of some consecutive blocks off `bytes`, without verifying it.
+    pub(super) fn split_off(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+        let number_before = |end: usize| Some(u32::from_le_bytes(*bytes.get(..end)?.last_chunk()?) as usize);
+        let records_start = HEADER_BYTES + number_before(HEADER_BYTES)? * ENTRY_OVERHEAD_BYTES;
+        // The number before the records is their size. In an empty block it is the count, which is also 0.
+        let length = records_start + number_before(records_start)?;
+        bytes.split_off(..length)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -2,12 +2,13 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 
 use super::block::Block;
-use super::index::BlockIndex;
+use super::index::{BlockIndex, REQUEST_COST_BYTES};
 use super::resources::{MemoryCharge, Resources, SMALL_FILE_BYTES};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::shared_file::{FileContent, SharedFile};
@@ -73,8 +74,13 @@ impl Trailer {
 pub(super) struct StateFile {
     pub(super) shared: SharedFile,
     pub(super) trailer_offset: u64,
+    /// The offset of the sparse index, or the size of a file without one.
+    pub(super) trailer_end: u64,
     resources: Arc<Resources>,
     trailer: OnceLock<Trailer>,
+    sparse_index: OnceLock<Trailer>,
+    /// The number of keys that were looked up before the trailer was read.
+    early_lookup_count: AtomicU64,
     /// The local copy, if this store has written it.
     disk: OnceLock<Arc<RunFile>>,
     /// The file's size while its bytes are in memory, and otherwise 0.
@@ -83,7 +89,12 @@ pub(super) struct StateFile {
 }
 
 impl StateFile {
-    pub(super) fn written(resources: &Arc<Resources>, content: Content, trailer: Trailer) -> Self {
+    pub(super) fn written(
+        resources: &Arc<Resources>,
+        content: Content,
+        trailer: Trailer,
+        trailer_end: u64,
+    ) -> Self {
         let mut disk = OnceLock::new();
         let mut resident_bytes = 0;
         let shared = match content {
@@ -100,23 +111,29 @@ impl StateFile {
         Self {
             shared,
             trailer_offset: trailer.index.offset(trailer.index.len()),
+            trailer_end,
             resources: resources.clone(),
             trailer: trailer.into(),
+            sparse_index: OnceLock::new(),
+            early_lookup_count: AtomicU64::new(0),
             disk,
             resident: MemoryCharge::new(resources, resident_bytes),
             is_restored: false,
         }
     }
 
-    pub(super) fn restored(resources: &Arc<Resources>, shared: SharedFile, trailer_offset: u64) -> Self {
-        debug_assert!(trailer_offset < shared.size());
+    pub(super) fn restored(resources: &Arc<Resources>, shared: SharedFile, trailer: Range<u64>) -> Self {
+        debug_assert!(!trailer.is_empty() && trailer.end <= shared.size());
         let size = shared.size() as usize;
         let resident_bytes = if shared.is_local() && size < SMALL_FILE_BYTES { size } else { 0 };
         Self {
             shared,
-            trailer_offset,
+            trailer_offset: trailer.start,
+            trailer_end: trailer.end,
             resources: resources.clone(),
             trailer: OnceLock::new(),
+            sparse_index: OnceLock::new(),
+            early_lookup_count: AtomicU64::new(0),
             disk: OnceLock::new(),
             resident: MemoryCharge::new(resources, resident_bytes),
             is_restored: true,
@@ -150,8 +167,45 @@ impl StateFile {
         }
 
         let mut bytes = Vec::new();
-        self.read(self.trailer_offset..self.shared.size(), &mut bytes)?;
+        self.read(self.trailer_offset..self.trailer_end, &mut bytes)?;
         self.set_trailer(&bytes)
+    }
+
+    pub(super) fn has_sparse_index(&self) -> bool {
+        self.trailer_end < self.shared.size()
+    }
+
+    /// Fetches an index for a lookup of `key_count` keys. The sparse index has no filter, so each key costs a
+    /// request. It is used until these requests would have paid for the trailer.
+    pub(super) fn fetch_index(&self, key_count: u64) -> OperatorResult<()> {
+        let request_count = self.early_lookup_count.fetch_add(key_count, Ordering::Relaxed) + key_count;
+        if !self.has_sparse_index()
+            || request_count * REQUEST_COST_BYTES > self.trailer_end - self.trailer_offset
+        {
+            return self.trailer().map(drop);
+        }
+
+        if self.sparse_index.get().is_none() {
+            let mut bytes = Vec::new();
+            self.read(self.trailer_end..self.shared.size(), &mut bytes)?;
+            let sparse_index = self.parse_sparse_index(&bytes)?;
+            self.sparse_index.get_or_init(|| sparse_index);
+        }
+        Ok(())
+    }
+
+    fn parse_sparse_index(&self, bytes: &[u8]) -> OperatorResult<Trailer> {
+        let (index, filter) = BlockIndex::parse_trailer(bytes, self.trailer_offset)
+            .ok_or_else(|| self.corruption("sparse index", self.trailer_end))?;
+        Ok(Trailer::new(&self.resources, index, filter))
+    }
+
+    /// The trailer, or the sparse index while [`Self::fetch_index`] prefers that.
+    pub(super) fn lookup_index(&self) -> OperatorResult<&Trailer> {
+        match self.sparse_index.get() {
+            Some(sparse_index) if self.trailer.get().is_none() && self.is_remote() => Ok(sparse_index),
+            _ => self.trailer(),
+        }
     }
 
     fn set_trailer(&self, bytes: &[u8]) -> OperatorResult<&Trailer> {
@@ -183,6 +237,21 @@ impl StateFile {
         read: impl FnOnce(Block<'a>) -> Option<T>,
     ) -> OperatorResult<T> {
         Block::parse(bytes).and_then(read).ok_or_else(|| self.corruption("block", offset))
+    }
+
+    /// Like [`Self::parse_block`], for each of the consecutive blocks that start at `offset`.
+    pub(super) fn parse_blocks(
+        &self,
+        mut bytes: &[u8],
+        mut offset: u64,
+        mut read: impl FnMut(Block<'_>) -> Option<OperatorResult<()>>,
+    ) -> OperatorResult<()> {
+        while !bytes.is_empty() {
+            let block = Block::split_off(&mut bytes).ok_or_else(|| self.corruption("block", offset))?;
+            self.parse_block(block, offset, &mut read)??;
+            offset += block.len() as u64;
+        }
+        Ok(())
     }
 
     fn name(&self) -> String {
@@ -225,7 +294,11 @@ impl StateFile {
             resize_buffer(buffer, &range);
             copy.read(buffer, range.start).map_err(|error| self.resources.record_disk_failure(&error))
         };
-        read(self.trailer_offset..copy.size(), buffer)?;
+        if self.has_sparse_index() {
+            read(self.trailer_end..copy.size(), buffer)?;
+            self.parse_sparse_index(buffer)?;
+        }
+        read(self.trailer_offset..self.trailer_end, buffer)?;
         let index = &self.set_trailer(buffer)?.index;
 
         let mut buffered = 0..0;

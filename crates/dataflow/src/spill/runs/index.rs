@@ -1,7 +1,7 @@
 //! The block index of a file, and the encoding of the file's trailer. Numbers are little-endian.
 //!
 //! ```text
-//! file     blocks | trailer
+//! file     blocks | trailer | sparse index, if the trailer is large
 //! trailer  CRC-32 of the rest: u32 | block count: u64 | suffix count: u64 | separator positions: [u64]
 //!          | block ends: [u64] | suffix ends: [u64] | separator suffixes | Bloom filter of the positions
 //!          | trailer offset: u64 | version: u32 | "SKRN"
@@ -9,6 +9,9 @@
 //!
 //! A block holds the keys from its *separator* up to the next one. A separator has a suffix only if its
 //! position spans blocks. The empty suffixes after the last such separator are omitted.
+//!
+//! The *sparse index* has the form of a trailer without a filter, whose entries are spans of blocks. With it, a
+//! few keys are read from checkpoint storage without fetching the trailer.
 
 use std::ops::Range;
 
@@ -18,6 +21,15 @@ use crate::spill::filter::BloomFilter;
 
 /// The version of the file format, and of a file's attributes in a checkpoint.
 pub(super) const FORMAT_VERSION: u32 = 1;
+
+/// The version of the attributes of a file with a sparse index.
+pub(super) const SPARSE_INDEX_VERSION: u32 = 2;
+
+/// A request to checkpoint storage costs about as much as transferring this many bytes.
+pub(super) const REQUEST_COST_BYTES: u64 = 64 << 10;
+
+/// The maximum size of a span with several blocks.
+const MAX_SPAN_BYTES: u64 = 32 << 10;
 
 const MAGIC: &[u8] = b"SKRN";
 
@@ -108,6 +120,17 @@ impl BlockIndex {
 
     pub(super) fn byte_range(&self, blocks: Range<usize>) -> Range<u64> {
         self.offset(blocks.start)..self.offset(blocks.end)
+    }
+
+    pub(super) fn to_sparse(&self) -> Self {
+        let mut sparse = Self::default();
+        let mut block = 0;
+        while block < self.len() {
+            sparse.start_block(self.separator(block));
+            block = self.block_at_offset(self.offset(block) + MAX_SPAN_BYTES).max(block + 1);
+            sparse.end_block(self.offset(block));
+        }
+        sparse
     }
 
     pub(super) fn append_trailer(&self, filter: &BloomFilter, out: &mut Vec<u8>) {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! attributes  version | level | trailer offset | bytes | entry count | start key | end key
+//!             | offset of the sparse index, in version 2
 //! key         position | suffix length | suffix, in little-endian words
 //! ```
 //!
@@ -12,7 +13,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::file::StateFile;
-use super::index::FORMAT_VERSION;
+use super::index::{FORMAT_VERSION, SPARSE_INDEX_VERSION};
 use super::key::{KeyRange, OwnedKey};
 use super::resources::Resources;
 use super::run::{Run, Slice};
@@ -23,10 +24,13 @@ pub(super) fn list(runs: &[Run]) -> Vec<ListedFile> {
     let mut files = Vec::new();
     for (level, run) in (0..).zip(runs) {
         for Slice { file, range, bytes, entry_count } in run.slices() {
-            let mut attributes =
-                vec![FORMAT_VERSION.into(), level, file.trailer_offset, *bytes, *entry_count];
+            let version = if file.has_sparse_index() { SPARSE_INDEX_VERSION } else { FORMAT_VERSION };
+            let mut attributes = vec![version.into(), level, file.trailer_offset, *bytes, *entry_count];
             push_key(&range.start, &mut attributes);
             push_key(&range.end, &mut attributes);
+            if file.has_sparse_index() {
+                attributes.push(file.trailer_end);
+            }
             files.push(ListedFile {
                 file: file.shared.clone(),
                 key_groups: range.overlapped_key_groups(),
@@ -48,10 +52,10 @@ pub(super) fn adopt(
         (0..).zip(runs.iter().map(|run| run.slices().to_vec())).collect();
     let mut files_by_id = HashMap::new();
     for listed in files {
-        if listed.attributes.first().is_some_and(|version| *version > FORMAT_VERSION.into()) {
+        if listed.attributes.first().is_some_and(|version| *version > SPARSE_INDEX_VERSION.into()) {
             return Err(OperatorError::fatal(format!(
                 "cannot restore the state file {}: it has format version {}, but this release reads only \
-                 version {FORMAT_VERSION}. Restore it with the release that wrote it",
+                 versions up to {SPARSE_INDEX_VERSION}. Restore it with the release that wrote it",
                 listed.file.name(),
                 listed.attributes[0]
             )));
@@ -76,13 +80,15 @@ pub(super) fn adopt(
 
 /// Returns the level and the slice, or `None` if the attributes are corrupt.
 fn parse(resources: &Arc<Resources>, listed: &ListedFile) -> Option<(u64, Slice)> {
-    let (&[_, level, trailer_offset, bytes, entry_count], mut keys) =
+    let (&[version, level, trailer_offset, bytes, entry_count], mut keys) =
         listed.attributes.split_first_chunk()?;
     let range = KeyRange { start: take_key(&mut keys)?, end: take_key(&mut keys)? };
-    if range.is_empty() || trailer_offset.max(bytes).max(entry_count) >= listed.file.size() {
+    let size = listed.file.size();
+    let trailer_end = if version == u64::from(SPARSE_INDEX_VERSION) { *keys.first()? } else { size };
+    if range.is_empty() || trailer_end > size || trailer_offset.max(bytes).max(entry_count) >= trailer_end {
         return None;
     }
-    let file = Arc::new(StateFile::restored(resources, listed.file.clone(), trailer_offset));
+    let file = Arc::new(StateFile::restored(resources, listed.file.clone(), trailer_offset..trailer_end));
     Some((level, Slice { file, range, bytes, entry_count }))
 }
 

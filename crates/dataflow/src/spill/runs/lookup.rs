@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::batch::WriteBatch;
 use super::file::resize_buffer;
 use super::key::{Entry, Key};
-use super::run::{Run, Slice, prefetch_trailers};
+use super::run::{Run, Slice};
 use crate::base::error::OperatorResult;
 use crate::base::sync::lock;
 use crate::spill::pool::fetch_all;
@@ -40,7 +40,7 @@ impl Targets<'_> {
     }
 }
 
-/// A block that may hold a target.
+/// A block, or a span of the sparse index, that may hold a target.
 struct Probe {
     block: Range<u64>,
     target: usize,
@@ -67,11 +67,15 @@ pub(super) fn get(
     indexes.dedup_by_key(|index| keys[*index]);
     let mut positions: Vec<u64> = indexes.iter().map(|index| keys[*index].position).collect();
     let mut suffixes: Vec<&[u8]> = indexes.iter().map(|index| keys[*index].suffix).collect();
-    prefetch_trailers_at(runs, &positions)?;
+    prefetch_indexes(runs, &positions)?;
 
     let mut found = Vec::new();
     for run in runs.iter().rev() {
         search(run, &Targets { positions: &positions, suffixes: Some(&suffixes) }, &mut |target, entry| {
+            // Only a malformed file has keys twice or out of order.
+            if found.last().is_some_and(|last| *last >= target) {
+                return Ok(());
+            }
             found.push(target);
             each(indexes[target], entry)
         })?;
@@ -86,7 +90,7 @@ pub(super) fn get(
 /// Collects all versions of the entries at sorted, distinct positions, from the oldest.
 pub(super) fn collect_positions(runs: &[Run], positions: &[u64]) -> OperatorResult<WriteBatch> {
     debug_assert!(positions.is_sorted_by(|a, b| a < b));
-    prefetch_trailers_at(runs, positions)?;
+    prefetch_indexes(runs, positions)?;
     let mut versions = WriteBatch::default();
     for run in runs {
         search(run, &Targets { positions, suffixes: None }, &mut |_, entry| {
@@ -106,9 +110,14 @@ fn remove_all<T: Copy>(items: &mut Vec<T>, indexes: &[usize]) {
     items.truncate(items.len() - indexes.len());
 }
 
-fn prefetch_trailers_at(runs: &[Run], positions: &[u64]) -> OperatorResult<()> {
-    let unopened = runs.iter().flat_map(Run::slices).filter(|slice| slice.file.loaded_trailer().is_none());
-    prefetch_trailers(unopened.filter(|slice| !targets_in(slice, positions).is_empty()))
+fn prefetch_indexes(runs: &[Run], positions: &[u64]) -> OperatorResult<()> {
+    let needs_index = |slice: &&Slice| {
+        slice.file.loaded_trailer().is_none()
+            && slice.file.is_remote()
+            && !targets_in(slice, positions).is_empty()
+    };
+    let slices: Vec<&Slice> = runs.iter().flat_map(Run::slices).filter(needs_index).collect();
+    fetch_all(&slices, |slice| slice.file.fetch_index(targets_in(slice, positions).len() as u64)).map(drop)
 }
 
 fn targets_in(slice: &Slice, positions: &[u64]) -> Range<usize> {
@@ -135,7 +144,7 @@ fn search(
         for probes in probes[read.probes.clone()].chunk_by(|a, b| a.block == b.block) {
             let Range { start, end } = probes[0].block;
             let bytes = &bytes[(start - read.bytes.start) as usize..(end - read.bytes.start) as usize];
-            read.slice.file.parse_block(bytes, start, |block| {
+            read.slice.file.parse_blocks(bytes, start, |block| {
                 for probe in probes {
                     let key = targets.key(probe.target);
                     let first = block.count_before(key)?;
@@ -152,7 +161,7 @@ fn search(
                     }
                 }
                 Some(Ok(()))
-            })??;
+            })?;
         }
         Ok(())
     })
@@ -164,7 +173,7 @@ fn add_probes(slice: &Slice, targets: &Targets<'_>, probes: &mut Vec<Probe>) -> 
         return Ok(());
     }
 
-    let trailer = slice.file.trailer()?;
+    let trailer = slice.file.lookup_index()?;
     let matches = lock(&trailer.filter).matching_indexes(&targets.positions[candidates.clone()]);
     for target in matches.into_iter().map(|index| candidates.start + index) {
         let key = targets.key(target);

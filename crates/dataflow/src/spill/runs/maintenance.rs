@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use super::buffer::SealedBuffer;
+use super::head_start::HeadStart;
 use super::merge::MergeInput;
 use super::policy::{fit_filters, has_too_much_garbage};
 use super::resources::{Resources, SMALL_FILE_BYTES};
@@ -21,8 +22,11 @@ use crate::base::shared_file::Uploader;
 use crate::base::sync::lock;
 use crate::spill::failure::RETRY_INTERVAL;
 
-/// How often a merge checks whether its output is uploaded, and a delayed download whether it may start.
+/// How often a merge checks whether its output is uploaded.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// How often a delayed download checks whether it may start.
+const HEAD_START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often garbage is estimated while some files are remote, where each sample costs a request.
 const REMOTE_SAMPLING_INTERVAL: Duration = Duration::from_secs(60);
@@ -54,8 +58,7 @@ pub(super) struct State {
     pub(super) uploader: Uploader,
     /// The first background error that must fail the task.
     pub(super) failure: Option<OperatorError>,
-    /// Downloads wait until this time, or until a lookup has completed.
-    pub(super) download_delayed_until: Option<Instant>,
+    pub(super) head_start: HeadStart,
     is_active: [bool; 3],
     /// After a transient error, an activity pauses until this time.
     retry_at: [Option<Instant>; 3],
@@ -72,7 +75,7 @@ impl State {
     #[cfg(test)]
     pub(super) fn end_delays(&mut self) {
         self.retry_at = [None; 3];
-        self.download_delayed_until = None;
+        self.head_start = HeadStart::None;
         self.next_remote_sampling_at = Instant::now();
     }
 
@@ -92,7 +95,7 @@ impl SharedStore {
             tree: Tree::new(),
             uploader,
             failure: None,
-            download_delayed_until: None,
+            head_start: HeadStart::None,
             is_active: [false; 3],
             retry_at: [None; 3],
             next_remote_sampling_at: Instant::now() + REMOTE_SAMPLING_INTERVAL,
@@ -188,6 +191,7 @@ impl SharedStore {
         let tree = &state.tree;
         match activity {
             Activity::Flush => !tree.sealed.is_empty(),
+            Activity::Merge if state.head_start.is_active() && !tree.are_merges_lagging() => false,
             Activity::Merge => {
                 !tree.merges.is_empty()
                     || self.is_sampling_due(state)
@@ -268,9 +272,8 @@ impl SharedStore {
 
     /// Downloads one file. The newest files come first, because they hold the keys that were last active.
     fn download_newest(&self) -> OperatorResult<()> {
-        let delayed_until = self.lock().download_delayed_until;
-        if delayed_until.is_some_and(|until| Instant::now() < until) {
-            std::thread::sleep(POLL_INTERVAL);
+        if self.lock().head_start.is_active() {
+            std::thread::sleep(HEAD_START_POLL_INTERVAL);
             return Ok(());
         }
 

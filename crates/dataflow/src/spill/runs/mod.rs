@@ -22,6 +22,7 @@
 //! - `resources`: memory and disk; `file`, `writer`: reading and writing one file
 //! - `run`: the visible slices of files; `listing`: their form in a checkpoint
 //! - `lookup`, `scan`: reads of several runs; `merge`: merge steps; `policy`: which runs to merge
+//! - `head_start`: the delay of background work after a restore
 //! - `buffer`: writes that are not flushed; `tree`: the shared state; `maintenance`: background work
 //! - `reader`, `store`: the interface
 
@@ -29,6 +30,7 @@ mod batch;
 mod block;
 mod buffer;
 mod file;
+mod head_start;
 mod index;
 mod key;
 mod listing;

@@ -64,10 +64,11 @@ impl RunReader {
         if keys.is_empty() {
             return Ok(());
         }
+        self.store.lock().head_start.on_lookup_start();
         lookup::get(&self.all_runs()?, keys, &mut |index, entry| {
             if entry.is_live_at(self.expired_until) { each(index, entry) } else { Ok(()) }
         })?;
-        self.store.lock().download_delayed_until = None;
+        self.store.lock().head_start.on_lookup_end();
         Ok(())
     }
 
@@ -84,7 +85,9 @@ impl RunReader {
         if positions.is_empty() {
             return Ok(());
         }
+        self.store.lock().head_start.on_lookup_start();
         let versions = lookup::collect_positions(&self.all_runs()?, positions)?;
+        self.store.lock().head_start.on_lookup_end();
         versions.sorted().filter(|entry| entry.is_live_at(self.expired_until)).try_for_each(each)
     }
 
@@ -99,6 +102,7 @@ impl RunReader {
         page_bytes: usize,
         mut each: impl FnMut(Entry<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
+        self.store.lock().head_start.on_lookup_start();
         scan::read_page(&self.all_runs()?, range, page_bytes, &mut |entries| {
             entries
                 .iter()
@@ -106,6 +110,7 @@ impl RunReader {
                 .filter(|entry| entry.is_live_at(self.expired_until))
                 .try_for_each(&mut each)
         })?;
+        self.store.lock().head_start.on_lookup_end();
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::batch::WriteBatch;
 use super::buffer::{EncodeBatch, LazyBatch, SealedBuffer};
+use super::head_start::HeadStart;
 use super::key::{Entry, Key, KeyRange};
 use super::listing;
 use super::maintenance::{Activity, SharedStore, State};
@@ -35,11 +36,6 @@ const BACKPRESSURE_WARNING_DELAY: Duration = Duration::from_secs(2);
 
 /// How often expiry alone, without writes or checkpoints, starts a search for garbage.
 const EXPIRY_UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The download of a store of at least this size leaves the network to the first lookup, for up to
-/// [`MAX_DOWNLOAD_DELAY`]. A smaller store is downloaded in about the time of that lookup.
-const MIN_DELAYED_DOWNLOAD_BYTES: u64 = 32 << 20;
-const MAX_DOWNLOAD_DELAY: Duration = Duration::from_secs(3);
 
 /// The bytes that [`RunStore::delete_range`] scans at a time.
 const DELETE_PAGE_BYTES: usize = 1 << 20;
@@ -291,9 +287,9 @@ impl RunStore {
         let mut state = self.shared.lock();
         let runs = listing::adopt(&self.shared.resources, &state.tree.runs, files)?;
         state.tree.replace_runs(runs);
-        if state.tree.run_bytes() >= MIN_DELAYED_DOWNLOAD_BYTES {
-            state.download_delayed_until = Some(Instant::now() + MAX_DOWNLOAD_DELAY);
-        }
+        state.head_start = HeadStart::new(state.tree.run_bytes());
+        // The checkpoint may have preceded the merge of its tombstones, and an idle job flushes nothing.
+        state.tree.may_have_new_garbage |= state.tree.runs.len() > 1;
         self.shared.on_runs_changed(state);
         self.shared.schedule(Activity::Download);
         Ok(())

@@ -169,8 +169,8 @@ fn file_of_a_newer_format_is_rejected() {
     let mut store = new_store();
     put(&mut store, 0..1, VALUE, NEVER);
     let mut files = checkpoint(&mut store);
-    files[0].attributes[0] += 1;
-    assert!(new_store().restore(&files).unwrap_err().to_string().contains("format version 2"));
+    files[0].attributes[0] = 3;
+    assert!(new_store().restore(&files).unwrap_err().to_string().contains("format version 3"));
 }
 
 #[test]
@@ -194,6 +194,42 @@ fn restore_reads_on_demand_and_a_rescale_writes_no_file() {
     let rescaled_ids = ids(&checkpoint(&mut store));
     assert!(rescaled_ids.len() < restored_ids.len() / 2);
     assert!(rescaled_ids.iter().all(|id| restored_ids.contains(id)));
+}
+
+#[test]
+fn few_keys_are_read_by_the_sparse_index_and_many_by_the_trailer() {
+    let mut store = RunStore::stepped(memory(1 << 30), Uploader::default(), 64 << 20);
+    put(&mut store, 0..40_000, VALUE, NEVER);
+    let mut files = checkpoint(&mut store);
+    let bytes = Bytes::from(content(&files[0]));
+    let read_bytes = Arc::new(AtomicU64::new(0));
+    let copy = Arc::new(RemoteCopy { bytes, read_bytes: read_bytes.clone() });
+    files[0].file = SharedFile::restored(copy, "file".to_owned());
+
+    for number in 39_900..40_020 {
+        store.clear();
+        store.restore(&files).unwrap();
+        assert_eq!(count_found(&store, number..number + 1, VALUE), Ok(usize::from(number < 40_000)));
+        assert!(read_bytes.swap(0, Ordering::Relaxed) < 40_000);
+    }
+    assert_eq!(count_found(&store, 39_999..40_100, VALUE), Ok(1));
+    assert!(read_bytes.load(Ordering::Relaxed) < 300_000);
+
+    let (store, _) = restore_remotely(&files, |bytes| bytes[bytes.len() - 100] ^= 1);
+    assert!(count_found(&store, 0..1, VALUE).unwrap_err().to_string().contains("the sparse index"));
+}
+
+#[test]
+fn restored_tombstones_are_merged_without_a_further_write() {
+    let mut store = new_store();
+    put(&mut store, 0..3_000, VALUE, NEVER);
+    settle(&mut store);
+    delete(&mut store, 0..2_700);
+    let files = checkpoint(&mut store);
+
+    let (mut store, _) = restore_remotely(&files, |_| ());
+    settle(&mut store);
+    assert!(size_of_files(&checkpoint(&mut store)) < size_of_files(&files) / 5);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::block::BlockBuilder;
 use super::file::{Content, StateFile, Trailer};
-use super::index::BlockIndex;
+use super::index::{BlockIndex, REQUEST_COST_BYTES};
 use super::key::{Entry, Key, KeyRange, OwnedKey};
 use super::resources::Resources;
 use super::run::Slice;
@@ -146,6 +146,10 @@ impl<'a> FileWriter<'a> {
         let mut filter = BloomFilter::new(BloomFilter::preferred_bytes(filtered_count as u64));
         filter.add(&self.positions[..filtered_count]);
         self.index.append_trailer(&filter, &mut self.unwritten);
+        let trailer_end = self.bytes();
+        if trailer_end - bytes >= REQUEST_COST_BYTES {
+            self.index.to_sparse().append_trailer(&BloomFilter::new(0), &mut self.unwritten);
+        }
         if self.disk.is_some() || self.bytes() > self.resources.max_resident_file_bytes() {
             self.write_to_disk(self.unwritten.len())?;
         }
@@ -154,7 +158,7 @@ impl<'a> FileWriter<'a> {
         let content = self.disk.map_or(Content::Memory(self.unwritten), Content::Disk);
         let trailer = Trailer::new(self.resources, self.index, filter);
         Ok(Some(Slice {
-            file: Arc::new(StateFile::written(self.resources, content, trailer)),
+            file: Arc::new(StateFile::written(self.resources, content, trailer, trailer_end)),
             range: KeyRange::positions(first_position..self.last_key.position + 1).intersection(bounds),
             bytes,
             entry_count: self.entry_count,
