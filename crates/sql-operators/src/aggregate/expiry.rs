@@ -55,10 +55,11 @@ pub(super) fn read_write_times(
     groups: &[u32],
     value_count: usize,
 ) -> OperatorResult<Option<Int64Array>> {
-    if column.null_count() > 0 {
+    let (times, _) = flatten_lists(column, groups)?;
+    // A row with the spilled values of another call is also NULL here, but has no values for this call.
+    if column.null_count() > 0 && times.is_empty() {
         return Ok(None);
     }
-    let (times, _) = flatten_lists(column, groups)?;
     if times.len() != value_count {
         return Err(OperatorError::fatal(
             "corrupt aggregate state: the numbers of values and write times differ; restore another checkpoint",
