@@ -9,9 +9,12 @@ use std::collections::BTreeMap;
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::store::CapturedState;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 
 use super::join::{EventTime, millis};
+use super::keyed::AppendedRows;
 use super::window_rows::{WindowRows, WindowSpillContext};
 
 /// The open windows, each with its buffered state.
@@ -30,6 +33,33 @@ impl<W> Default for OpenWindows<W> {
 }
 
 impl OpenWindows<WindowRows> {
+    /// Tries to [defer](AppendedRows::adopt) all rows. An empty window then marks when they are first needed.
+    pub(crate) fn adopt(
+        &mut self,
+        context: &OperatorContext,
+        spill_context: &WindowSpillContext,
+        appended: &mut AppendedRows,
+    ) -> OperatorResult<bool> {
+        appended.first_window_end = self.first_end();
+        if !appended.adopt(context, spill_context.buffered_states(), spill_context.share(), self.watermark)? {
+            return Ok(false);
+        }
+        self.windows.clear();
+        self.windows.extend(appended.first_window_end.map(|end| (end, spill_context.new_window())));
+        Ok(true)
+    }
+
+    /// Captures the rows of all windows for a checkpoint.
+    pub(crate) fn capture(
+        &mut self,
+        spill_context: &WindowSpillContext,
+        appended: &mut AppendedRows,
+    ) -> OperatorResult<Vec<CapturedState>> {
+        self.make_room(spill_context)?;
+        appended.first_window_end = self.first_end();
+        spill_context.capture_rows(self.iter(), appended)
+    }
+
     /// Asks all windows to spill under memory pressure. Otherwise, idle windows would never free their
     /// memory.
     pub(crate) fn make_room(&mut self, spill_context: &WindowSpillContext) -> OperatorResult<()> {
@@ -115,6 +145,15 @@ impl<W> OpenWindows<W> {
         Ok(0)
     }
 
+    fn first_end(&self) -> Option<i64> {
+        self.windows.keys().next().copied()
+    }
+
+    /// Whether advancing to `watermark` would close a window.
+    pub(crate) fn closes_any(&self, watermark: Timestamp) -> bool {
+        self.first_end().is_some_and(|end| self.closes_at(end) <= watermark.max(self.watermark))
+    }
+
     /// Advances the watermark. [`OpenWindows::pop_closed`] then returns the windows that have closed.
     pub(crate) fn advance(&mut self, watermark: Timestamp) {
         self.watermark = self.watermark.max(watermark);
@@ -122,7 +161,7 @@ impl<W> OpenWindows<W> {
 
     /// Removes and returns the earliest closed window.
     pub(crate) fn pop_closed(&mut self) -> Option<W> {
-        let end = *self.windows.first_key_value()?.0;
+        let end = self.first_end()?;
         if self.closes_at(end) <= self.watermark { self.windows.remove(&end) } else { None }
     }
 

@@ -48,6 +48,10 @@ pub struct SortSpec {
 }
 
 impl SortSpec {
+    fn buffered_state(&self) -> BufferedState {
+        BufferedState::by_key(ROWS_STATE, fingerprint(&self.input, &[]), &[])
+    }
+
     /// The position after the last row that is emitted.
     fn end_position(&self) -> Option<u64> {
         self.fetch.map(|fetch| self.offset.saturating_add(fetch))
@@ -169,8 +173,25 @@ impl Sort {
         }
     }
 
+    /// Buffers the rows that `watermark` has not released.
+    fn add_restored(&mut self, mut batch: RecordBatch, watermark: Timestamp) -> OperatorResult<()> {
+        if watermark > MIN_WATERMARK {
+            batch = self.spec.rows_after(&batch, watermark)?;
+        }
+        self.buffer.as_mut().map_or(Ok(()), |buffer| buffer.push(batch))
+    }
+
+    /// Buffers the rows that a restore has deferred.
+    fn replay(&mut self) -> OperatorResult<()> {
+        let Some(mut replay) = self.appended.begin_replay() else { return Ok(()) };
+        replay.read(0, |batch| self.add_restored(batch, self.watermark))?;
+        self.appended.end_replay(replay);
+        Ok(())
+    }
+
     /// Emits all buffered rows or, when sorting by event time, those up to `watermark`.
     fn emit(&mut self, watermark: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.replay()?;
         if watermark == MAX_WATERMARK {
             self.appended.force_full_checkpoint();
         }
@@ -198,17 +219,12 @@ impl KeyedStore for Sort {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
-        AppendedRows::restore(
-            restored,
-            ROWS_STATE,
-            &fingerprint(&self.spec.input, &[]),
-            |mut batch, watermark| {
-                if watermark > MIN_WATERMARK {
-                    batch = self.spec.rows_after(&batch, watermark)?;
-                }
-                self.buffer.as_mut().map_or(Ok(()), |buffer| buffer.push(batch))
-            },
-        )?;
+        if !self.appended.is_deferred() {
+            let state = self.spec.buffered_state();
+            AppendedRows::restore(restored, state.name, &state.fingerprint, |batch, watermark| {
+                self.add_restored(batch, watermark)
+            })?;
+        }
 
         for frame in restored.keyed(PASSED_ROWS_STATE.0, PASSED_ROWS_STATE.1)? {
             let (_, bytes) = &frame?;
@@ -221,12 +237,13 @@ impl KeyedStore for Sort {
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        let fingerprint = fingerprint(&self.spec.input, &[]);
+        if !self.appended.may_list_runs {
+            self.replay()?;
+        }
         let rows_seen = self.input_row_count;
         let mut rows = Vec::new();
         if let Some(buffer) = &self.buffer {
-            let all_rows =
-                || Ok(vec![(BufferedState::by_key(ROWS_STATE, fingerprint, &[]), buffer.snapshot())]);
+            let all_rows = || Ok(vec![(self.spec.buffered_state(), buffer.snapshot())]);
             rows = self.appended.capture(buffer.share(), buffer.data_bytes(), all_rows)?;
         }
 
@@ -263,6 +280,9 @@ impl Operator<RecordBatch, RecordBatch> for Sort {
         self.appended.open(context);
         self.metrics = Arc::clone(&context.metrics);
         self.buffer = Buffer::new(&self.spec, context)?;
+        if let Some(buffer) = &self.buffer {
+            self.appended.adopt(context, vec![self.spec.buffered_state()], buffer.share(), MIN_WATERMARK)?;
+        }
         KeyedShare::open(self, context)
     }
 
@@ -272,6 +292,10 @@ impl Operator<RecordBatch, RecordBatch> for Sort {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if (self.spec.changelog || self.spec.fetch.is_some()) && self.appended.is_pruning_due() {
+            self.replay()?;
+        }
+
         let batch = if self.spec.by_time { self.drop_late(&batch)? } else { batch };
         match &mut self.buffer {
             Some(buffer) => {
@@ -279,7 +303,7 @@ impl Operator<RecordBatch, RecordBatch> for Sort {
                 if self.appended.is_logging() {
                     self.appended.push(0, &buffer.to_stored(&batch)?)?;
                 }
-                buffer.push(batch)
+                if self.appended.is_deferred() { Ok(()) } else { buffer.push(batch) }
             }
             None => self.spec.emit_selected(&batch, &mut self.input_row_count, out),
         }
@@ -292,6 +316,8 @@ impl Operator<RecordBatch, RecordBatch> for Sort {
     ) -> OperatorResult<Timestamp> {
         let is_limit = self.spec.offset > 0 || self.spec.fetch.is_some();
         if self.spec.by_time {
+            // The replay needs the previous watermark, which identifies the rows that were emitted.
+            self.replay()?;
             // Keep the highest watermark: after a restore, the input's watermark can be behind the rows that
             // were emitted.
             self.watermark = self.watermark.max(watermark);

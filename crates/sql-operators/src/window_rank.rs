@@ -87,6 +87,9 @@ impl WindowRank {
             || spill_context.new_window(),
             |window, batch| {
                 self.appended.push(0, &batch)?;
+                if self.appended.is_deferred() {
+                    return Ok(());
+                }
                 window.add(spill_context, 0, batch)?;
                 if total_row_count(window.resident_batches(0)) > 2 * window.rows_after_pruning + OUTPUT_ROWS {
                     let (rows, order, _) = rank(spec, last_of_equals, window.resident_batches(0))?;
@@ -96,6 +99,19 @@ impl WindowRank {
                 window.make_room(spill_context)
             },
         )
+    }
+
+    /// Buffers the rows that a restore has deferred.
+    fn replay(&mut self) -> OperatorResult<()> {
+        let Some(mut replay) = self.appended.begin_replay() else { return Ok(()) };
+        replay.read(0, |batch| self.add(batch, MIN_WATERMARK).map(drop))?;
+        self.appended.end_replay(replay);
+        Ok(())
+    }
+
+    fn adopt(&mut self, context: &OperatorContext) -> OperatorResult<bool> {
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
+        self.windows.adopt(context, spill_context, &mut self.appended)
     }
 
     /// Ranks the rows of a closed window, and emits those within the rank range.
@@ -205,6 +221,9 @@ impl KeyedStore for WindowRank {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        if self.appended.is_deferred() {
+            return Ok(());
+        }
         let fingerprint = fingerprint(&self.spec.input, &Self::state_keys(&self.spec));
         AppendedRows::restore(restored, STATE, &fingerprint, |batch, watermark| {
             self.add(batch, watermark).map(drop)
@@ -212,14 +231,19 @@ impl KeyedStore for WindowRank {
     }
 
     fn retain(&mut self, key_groups: &KeptKeyGroups) -> OperatorResult<()> {
+        if self.appended.is_deferred() {
+            return Ok(());
+        }
         let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
         self.windows.retain(|window| window.retain(spill_context, key_groups))
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
+        if !self.appended.may_list_runs {
+            self.replay()?;
+        }
         let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
-        self.windows.make_room(spill_context)?;
-        spill_context.capture_rows(self.windows.iter(), &mut self.appended)
+        self.windows.capture(spill_context, &mut self.appended)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -245,6 +269,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
         let input = Input { state: STATE, fingerprint, schema, keys };
         self.spill_context =
             Some(WindowSpillContext::new(context, vec![input], !self.spec.partition.is_empty())?);
+        self.adopt(context)?;
         KeyedShare::open(self, context)
     }
 
@@ -254,7 +279,10 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Arc::clone(&context.metrics);
-        self.appended.open(context);
+        if !self.adopt(context)? {
+            self.replay()?;
+            self.appended.open(context);
+        }
         KeyedShare::reassign(self, context)
     }
 
@@ -264,6 +292,10 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
         batch: RecordBatch,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if self.appended.is_pruning_due() {
+            self.replay()?;
+        }
+
         let late_rows = self.add(batch, MIN_WATERMARK)?;
         if late_rows > 0 {
             self.metrics.num_late_records_dropped.add(late_rows);
@@ -279,6 +311,9 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
         watermark: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<Timestamp> {
+        if self.appended.is_deferred() && self.windows.closes_any(watermark) {
+            self.replay()?;
+        }
         self.windows.advance(watermark);
         while let Some(window) = self.windows.pop_closed() {
             let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;

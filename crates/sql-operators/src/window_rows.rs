@@ -51,6 +51,12 @@ pub(crate) struct Input {
     pub(crate) keys: Vec<usize>,
 }
 
+impl Input {
+    fn buffered_state(&self) -> BufferedState {
+        BufferedState::by_key(self.state, self.fingerprint.clone(), &self.keys)
+    }
+}
+
 /// The spill format and the memory budget that all windows of an operator share.
 pub(crate) struct WindowSpillContext {
     format: Arc<WindowRowFormat>,
@@ -105,6 +111,10 @@ impl WindowSpillContext {
         self.share.memory().used() > self.share.memory().limit()
     }
 
+    pub(crate) fn buffered_states(&self) -> Vec<BufferedState> {
+        self.format.0.iter().map(|(input, _)| input.buffered_state()).collect()
+    }
+
     /// Captures the rows of all windows for a checkpoint.
     pub(crate) fn capture_rows<'a>(
         &self,
@@ -120,10 +130,7 @@ impl WindowSpillContext {
                 );
                 readers.push(in_memory_reader(window.batches[input_index].clone()));
             }
-            (
-                BufferedState::by_key(input.state, input.fingerprint.clone(), &input.keys),
-                coalescing_reader(readers),
-            )
+            (input.buffered_state(), coalescing_reader(readers))
         };
         let state_bytes = windows.clone().map(WindowRows::data_bytes).sum();
         appended.capture(&self.share, state_bytes, || {

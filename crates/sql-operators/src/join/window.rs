@@ -126,10 +126,28 @@ impl WindowJoin {
             || spill_context.new_window(),
             |window, batch| {
                 self.appended.push(input, &batch)?;
+                if self.appended.is_deferred() {
+                    return Ok(());
+                }
                 window.add(spill_context, input, batch)?;
                 window.make_room(spill_context)
             },
         )
+    }
+
+    /// Buffers the rows that a restore has deferred.
+    fn replay(&mut self) -> OperatorResult<()> {
+        let Some(mut replay) = self.appended.begin_replay() else { return Ok(()) };
+        for input in 0..2 {
+            replay.read(input, |batch| self.add(input, batch, MIN_WATERMARK).map(drop))?;
+        }
+        self.appended.end_replay(replay);
+        Ok(())
+    }
+
+    fn adopt(&mut self, context: &OperatorContext) -> OperatorResult<bool> {
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
+        self.windows.adopt(context, spill_context, &mut self.appended)
     }
 
     fn fire(&self, window: &[Vec<RecordBatch>], out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
@@ -328,10 +346,12 @@ impl KeyedStore for WindowJoin {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        self.sides.iter_mut().for_each(|side| side.watermark = MIN_WATERMARK);
+        if self.appended.is_deferred() {
+            return Ok(());
+        }
         for input in 0..2 {
-            let side = &mut self.sides[input];
-            side.watermark = MIN_WATERMARK;
-            let Input { state, fingerprint, .. } = side.window_input();
+            let Input { state, fingerprint, .. } = self.sides[input].window_input();
             AppendedRows::restore(restored, state, &fingerprint, |batch, watermark| {
                 self.add(input, batch, watermark).map(drop)
             })?;
@@ -340,14 +360,19 @@ impl KeyedStore for WindowJoin {
     }
 
     fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
+        if self.appended.is_deferred() {
+            return Ok(());
+        }
         let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
         self.windows.retain(|window| window.retain(spill_context, kept))
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
+        if !self.appended.may_list_runs {
+            self.replay()?;
+        }
         let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
-        self.windows.make_room(spill_context)?;
-        spill_context.capture_rows(self.windows.iter(), &mut self.appended)
+        self.windows.capture(spill_context, &mut self.appended)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -373,6 +398,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
         let inputs = self.sides.iter().map(Side::window_input).collect();
         self.spill_context = Some(WindowSpillContext::new(context, inputs, !self.sides[0].keys.is_empty())?);
         let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from_checkpoint(context)) else {
+            self.adopt(context)?;
             return KeyedShare::open(self, context);
         };
         KeyedShare::open(self, &context.without_state())?;
@@ -387,7 +413,10 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Arc::clone(&context.metrics);
-        self.appended.open(context);
+        if !self.adopt(context)? {
+            self.replay()?;
+            self.appended.open(context);
+        }
         KeyedShare::reassign(self, context)
     }
 
@@ -418,6 +447,9 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
         watermark: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<Timestamp> {
+        if self.appended.is_deferred() && self.windows.closes_any(watermark) {
+            self.replay()?;
+        }
         self.windows.advance(watermark);
         while let Some(window) = self.windows.pop_closed() {
             let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;

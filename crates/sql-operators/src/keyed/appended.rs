@@ -8,6 +8,11 @@
 //!
 //! Invariant: adding the log to the base, and dropping the rows that the watermark has released, yields the
 //! current state. The operator must call [`AppendedRows::force_full_checkpoint`] after any other change.
+//!
+//! - [`adoption`]: restores that continue the base and the log; [`summary`]: what they need to know
+
+mod adoption;
+mod summary;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -19,12 +24,13 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::shared_file::{ListedFile, Uploader};
 use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
-use streamkeeper_dataflow::spill::runs::{Key, KeyRange, RunStore, WriteBatch};
+use streamkeeper_dataflow::spill::runs::{Key, KeyRange, RunSnapshot, RunStore, WriteBatch};
 use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
 use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured_parts, watermarks};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
+use self::summary::Summary;
 use super::runs::PORTION_BYTES;
 use crate::keys::HashKeys;
 use crate::parts::{coalescing_reader, in_memory_reader};
@@ -144,9 +150,27 @@ struct LogContext {
     max_parallelism: u16,
 }
 
+impl LogContext {
+    fn new(context: &OperatorContext) -> Self {
+        Self {
+            memory: Arc::clone(&context.memory),
+            uploader: context.restored.uploader(),
+            max_parallelism: context.max_parallelism,
+        }
+    }
+
+    fn new_store(&self, uploader: Uploader, memory_share: usize) -> RunStore {
+        let mut runs = RunStore::new(Arc::clone(&self.memory), uploader);
+        runs.set_memory_share(memory_share);
+        runs
+    }
+}
+
 /// The base and the log of one input.
 struct InputLog {
     base: Arc<Base>,
+    /// Downloads and verifies an adopted base until its replay.
+    deferred_base: Option<RunStore>,
     runs: RunStore,
     unwritten: Vec<RecordBatch>,
     unwritten_bytes: usize,
@@ -156,21 +180,11 @@ struct InputLog {
 }
 
 impl InputLog {
-    fn new(
-        context: &LogContext,
-        state: BufferedState,
-        rows: ChunkReader<RecordBatch>,
-        memory_share: usize,
-    ) -> Self {
-        let new_store = |uploader| {
-            let mut runs = RunStore::new(Arc::clone(&context.memory), uploader);
-            runs.set_memory_share(memory_share);
-            runs
-        };
-        let unwritten = Mutex::new(Some((rows, new_store(Uploader::default()))));
+    fn new(context: &LogContext, base: Arc<Base>, memory_share: usize) -> Self {
         Self {
-            base: Arc::new(Base { state, unwritten, files: OnceLock::new() }),
-            runs: new_store(context.uploader.clone()),
+            base,
+            deferred_base: None,
+            runs: context.new_store(context.uploader.clone(), memory_share),
             unwritten: Vec::new(),
             unwritten_bytes: 0,
             sequence: 0,
@@ -191,19 +205,33 @@ impl InputLog {
         self.runs.write_deferred(bytes, move || state.encode(rows, sequence, max_parallelism));
     }
 
-    fn capture(&mut self) -> CapturedState {
+    fn memory_bytes(&self) -> usize {
+        self.unwritten_bytes
+            + self.runs.memory_bytes()
+            + self.deferred_base.as_ref().map_or(0, RunStore::memory_bytes)
+    }
+
+    fn capture(&mut self, first_window_end: Option<i64>) -> CapturedState {
         self.write();
         let base = Arc::clone(&self.base);
         let log = self.runs.snapshot();
+        let deferred_base = self.deferred_base.as_mut().map(RunStore::snapshot);
         let row_count = self.row_count;
+        let summary = Summary { sequence: self.sequence, first_window_end };
         Box::new(move |writer, max_parallelism| {
             if !writer.takes_keyed() {
                 return Ok(());
             }
+            // Fail if the download has found a corrupt file.
+            deferred_base.map(RunSnapshot::files).transpose()?;
+
             let base_files = base.files.get_or_init(|| base.write(max_parallelism)).clone()?;
             let log_files = with_row_count(log.files()?, row_count);
             for (name, files) in stored_names(base.state.name).iter().zip([base_files, log_files]) {
-                files.into_iter().for_each(|file| writer.file(name, &base.state.fingerprint, file));
+                for mut file in files {
+                    summary.append_to(&mut file);
+                    writer.file(name, &base.state.fingerprint, file);
+                }
             }
             Ok(())
         })
@@ -215,6 +243,19 @@ fn stored_names(state: &str) -> [String; 2] {
     APPENDED_SUFFIXES.map(|suffix| format!("{state}{suffix}"))
 }
 
+/// Passes each frame of a base or a log to `each`, with its key group.
+fn read_frames(
+    runs: &RunStore,
+    mut each: impl FnMut(u16, &[u8]) -> OperatorResult<()>,
+) -> OperatorResult<()> {
+    let mut range = KeyRange::all();
+    while !range.is_empty() {
+        interrupt::check()?;
+        runs.scan(&mut range, PORTION_BYTES, |entry| each(key_group_of(entry.key.position), entry.value))?;
+    }
+    Ok(())
+}
+
 struct Log {
     inputs: Vec<InputLog>,
     /// The size of the rows in the bases and the logs.
@@ -224,11 +265,14 @@ struct Log {
 }
 
 impl Log {
+    fn new(inputs: Vec<InputLog>, stored_bytes: usize, parent_share: &MemoryShare) -> Self {
+        let write_bytes = (parent_share.part() / MEMORY_DIVISOR).clamp(WRITE_BYTES.0, WRITE_BYTES.1);
+        Self { inputs, stored_bytes, share: parent_share.beside(), write_bytes }
+    }
+
     fn charge(&mut self) {
         // The result is ignored: the operator's buffers spill to make room.
-        self.share.is_too_large(
-            self.inputs.iter().map(|input| input.unwritten_bytes + input.runs.memory_bytes()).sum(),
-        );
+        self.share.is_too_large(self.inputs.iter().map(InputLog::memory_bytes).sum());
     }
 }
 
@@ -237,21 +281,21 @@ impl Log {
 #[derive(Default)]
 pub struct AppendedRows {
     context: Option<LogContext>,
-    /// Whether the next snapshot may list runs.
+    /// Whether the next snapshot may list runs. If not, the operator must replay its deferred rows first.
     pub(crate) may_list_runs: bool,
     /// `None` while the next checkpoint writes all rows, so that nothing is logged.
     log: Option<Log>,
+    /// The end of the operator's first open window, which checkpoints store. No deferred row is emitted earlier.
+    pub(crate) first_window_end: Option<i64>,
+    /// The size of the adopted files, while their rows are deferred.
+    adopted_bytes: Option<usize>,
 }
 
 impl AppendedRows {
     /// Called when the subtask starts, and when it is reassigned.
     pub(crate) fn open(&mut self, context: &OperatorContext) {
-        let context = LogContext {
-            memory: Arc::clone(&context.memory),
-            uploader: context.restored.uploader(),
-            max_parallelism: context.max_parallelism,
-        };
-        *self = Self { context: Some(context), ..Self::default() };
+        assert!(!self.is_deferred(), "deferred rows are replayed before their log ends");
+        *self = Self { context: Some(LogContext::new(context)), ..Self::default() };
     }
 
     /// Logs rows that were added to the buffer of an input.
@@ -280,10 +324,13 @@ impl AppendedRows {
     /// Ends the log if the operator, which now buffers `state_bytes`, has dropped most of its rows. An operator
     /// that drops rows quickly thus does not pay for logging them.
     pub(crate) fn on_buffered_size(&mut self, state_bytes: usize) {
-        self.log.take_if(|log| log.stored_bytes > MAX_STORED_FACTOR * state_bytes);
+        if !self.is_deferred() {
+            self.log.take_if(|log| log.stored_bytes > MAX_STORED_FACTOR * state_bytes);
+        }
     }
 
     pub(crate) fn force_full_checkpoint(&mut self) {
+        assert!(!self.is_deferred(), "deferred rows are replayed before their log ends");
         self.log = None;
     }
 
@@ -298,7 +345,7 @@ impl AppendedRows {
         self.on_buffered_size(state_bytes);
         self.log.take_if(|log| log.inputs.iter().any(|input| matches!(input.base.files.get(), Some(Err(_)))));
         let (Some(context), true) = (&self.context, std::mem::take(&mut self.may_list_runs)) else {
-            self.log = None;
+            self.force_full_checkpoint();
             return Ok(all_rows()?.into_iter().map(|(state, rows)| state.capture_frames(rows)).collect());
         };
 
@@ -306,19 +353,20 @@ impl AppendedRows {
             Some(log) => log,
             none => {
                 let memory_share = parent_share.part();
-                let inputs = all_rows()?
-                    .into_iter()
-                    .map(|(state, rows)| InputLog::new(context, state, rows, memory_share));
-                none.insert(Log {
-                    inputs: inputs.collect(),
-                    stored_bytes: state_bytes,
-                    share: parent_share.beside(),
-                    write_bytes: (memory_share / MEMORY_DIVISOR).clamp(WRITE_BYTES.0, WRITE_BYTES.1),
-                })
+                let inputs = all_rows()?.into_iter().map(|(state, rows)| {
+                    let unwritten =
+                        Mutex::new(Some((rows, context.new_store(Uploader::default(), memory_share))));
+                    InputLog::new(
+                        context,
+                        Arc::new(Base { state, unwritten, files: OnceLock::new() }),
+                        memory_share,
+                    )
+                });
+                none.insert(Log::new(inputs.collect(), state_bytes, parent_share))
             }
         };
         log.charge();
-        Ok(log.inputs.iter_mut().map(InputLog::capture).collect())
+        Ok(log.inputs.iter_mut().map(|input| input.capture(self.first_window_end)).collect())
     }
 
     /// Whether a stored state is a log.
@@ -331,12 +379,6 @@ impl AppendedRows {
         let mut layers = std::iter::once(restored).chain(restored.layers());
         let in_runs = stored_names(name).iter().find_map(|name| restored.written_as(name, StateKind::Keyed));
         in_runs.or_else(|| layers.find_map(|layer| layer.written_as(name, StateKind::Keyed)))
-    }
-
-    /// Marks a state as used without reading it.
-    pub(crate) fn claim(restored: &RestoredState, name: &str, fingerprint: &str) -> OperatorResult<()> {
-        drop(restored.keyed(name, fingerprint)?);
-        stored_names(name).iter().try_for_each(|name| restored.files(name, fingerprint).map(drop))
     }
 
     /// Passes the rows of a state to `add`, those of each key group in the order in which they arrived. Each batch
@@ -371,13 +413,7 @@ impl AppendedRows {
             }
             let mut runs = RunStore::new(StateMemory::of_process(), Uploader::default());
             runs.restore(files)?;
-            let mut range = KeyRange::all();
-            while !range.is_empty() {
-                interrupt::check()?;
-                runs.scan(&mut range, PORTION_BYTES, |entry| {
-                    add_frame(key_group_of(entry.key.position), entry.value)
-                })?;
-            }
+            read_frames(&runs, &mut add_frame)?;
         }
         Ok(())
     }

@@ -83,7 +83,21 @@ impl BatchOver {
         self.sort.as_mut().ok_or_else(not_open_error)
     }
 
+    fn buffered_state(&self) -> BufferedState {
+        let OverSpec { input, partition, .. } = &self.spec;
+        BufferedState::by_key(ROWS_STATE, fingerprint(input, partition), partition)
+    }
+
+    /// Buffers the rows that a restore has deferred.
+    fn replay(&mut self) -> OperatorResult<()> {
+        let Some(mut replay) = self.appended.begin_replay() else { return Ok(()) };
+        replay.read(0, |batch| self.sort()?.push(batch))?;
+        self.appended.end_replay(replay);
+        Ok(())
+    }
+
     fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.replay()?;
         self.appended.force_full_checkpoint();
         let sort = self.sort.as_mut().ok_or_else(not_open_error)?;
         let mut evaluator = Evaluator {
@@ -200,15 +214,20 @@ impl KeyedStore for BatchOver {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        if self.appended.is_deferred() {
+            return Ok(());
+        }
         let fingerprint = fingerprint(&self.spec.input, &self.spec.partition);
         let sort = self.sort()?;
         AppendedRows::restore(restored, ROWS_STATE, &fingerprint, |batch, _| sort.push(batch))
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
+        if !self.appended.may_list_runs {
+            self.replay()?;
+        }
         let sort = self.sort.as_ref().ok_or_else(not_open_error)?;
-        let OverSpec { input, partition, .. } = &self.spec;
-        let state = BufferedState::by_key(ROWS_STATE, fingerprint(input, partition), partition);
+        let state = self.buffered_state();
         self.appended.capture(sort.share(), sort.data_bytes(), || Ok(vec![(state, sort.snapshot())]))
     }
 }
@@ -223,7 +242,9 @@ impl Operator<RecordBatch, RecordBatch> for BatchOver {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.appended.open(context);
         let order = [grouping_order(self.spec.partition.iter().copied()), self.order.clone()].concat();
-        self.sort = Some(ExternalSort::new(MemoryShare::new(context.memory.clone()), order));
+        let sort = ExternalSort::new(MemoryShare::new(context.memory.clone()), order);
+        self.appended.adopt(context, vec![self.buffered_state()], sort.share(), MIN_WATERMARK)?;
+        self.sort = Some(sort);
         KeyedShare::open(self, context)
     }
 
@@ -234,7 +255,7 @@ impl Operator<RecordBatch, RecordBatch> for BatchOver {
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.appended.push(0, &batch)?;
-        self.sort()?.push(batch)
+        if self.appended.is_deferred() { Ok(()) } else { self.sort()?.push(batch) }
     }
 
     /// Holds the watermark back until the final one, at which all rows are emitted.

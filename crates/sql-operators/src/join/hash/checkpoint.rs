@@ -13,11 +13,9 @@
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::time::MIN_WATERMARK;
 
-use super::buffer::RowBuffer;
 use super::joiner::{JoinInput, Joiner};
 use super::match_log::{MATCHES_INPUT, MATCHES_STATE, RestoredMatches, log_new_matches};
 use super::{BuildRows, JoinState};
@@ -58,7 +56,36 @@ impl StateOwner {
     }
 }
 
+/// Orders a value for each state by the index under which its rows are logged.
+fn by_input<T>(joiner: &Joiner, build: T, probe: T, matches: T) -> Vec<T> {
+    let mut inputs = vec![probe];
+    inputs.insert(joiner.build.input, build);
+    inputs.insert(MATCHES_INPUT, matches);
+    inputs
+}
+
+fn buffered_states(joiner: &Joiner, owner: &StateOwner) -> Vec<BufferedState> {
+    let state = |name, input: &JoinInput| {
+        let placement = if joiner.spec.is_broadcast {
+            Placement::KeyGroup(owner.first_key_group)
+        } else {
+            Placement::ByKey(HashKeys::new(input.keys.clone()))
+        };
+        BufferedState { name, fingerprint: input.fingerprint.clone(), placement }
+    };
+    by_input(
+        joiner,
+        state(BUILD_STATE, &joiner.build),
+        state(PROBE_STATE, &joiner.probe),
+        state(MATCHES_STATE, &joiner.build),
+    )
+}
+
 pub(super) fn snapshot(joiner: &Joiner, state: &mut JoinState) -> OperatorResult<SnapshotFn> {
+    if !state.appended.may_list_runs {
+        replay(joiner, state)?;
+    }
+
     let mut buffered_bytes = state.probe.data_bytes();
     match &mut state.build {
         BuildRows::Buffered(rows) => buffered_bytes += rows.data_bytes(),
@@ -68,29 +95,16 @@ pub(super) fn snapshot(joiner: &Joiner, state: &mut JoinState) -> OperatorResult
         }
     }
 
-    let StateOwner { first_key_group, max_parallelism, .. } = state.owner;
-    let with_state = |name, input: &JoinInput, rows: ChunkReader<RecordBatch>| {
-        let placement = if joiner.spec.is_broadcast {
-            Placement::KeyGroup(first_key_group)
-        } else {
-            Placement::ByKey(HashKeys::new(input.keys.clone()))
-        };
-        (
-            BufferedState { name, fingerprint: input.fingerprint.clone(), placement },
-            coalescing_reader(vec![rows]),
-        )
-    };
-
+    let max_parallelism = state.owner.max_parallelism;
     let states = state.appended.capture(&state.share, buffered_bytes, || {
         let build_rows = match &state.build {
             _ if !state.owner.writes_build_rows(joiner) => in_memory_reader(Vec::new()),
             BuildRows::Buffered(rows) => rows.reader(),
             BuildRows::Indexed(table) => table.reader(joiner)?,
         };
-        let mut inputs = vec![with_state(PROBE_STATE, &joiner.probe, state.probe.reader())];
-        inputs.insert(joiner.build.input, with_state(BUILD_STATE, &joiner.build, build_rows));
-        inputs.insert(MATCHES_INPUT, with_state(MATCHES_STATE, &joiner.build, in_memory_reader(Vec::new())));
-        Ok(inputs)
+        let rows = by_input(joiner, build_rows, state.probe.reader(), in_memory_reader(Vec::new()));
+        let rows = rows.into_iter().map(|rows| coalescing_reader(vec![rows]));
+        Ok(buffered_states(joiner, &state.owner).into_iter().zip(rows).collect())
     })?;
     Ok(Box::new(move |writer| states.into_iter().try_for_each(|write| write(writer, max_parallelism))))
 }
@@ -98,27 +112,51 @@ pub(super) fn snapshot(joiner: &Joiner, state: &mut JoinState) -> OperatorResult
 pub(super) fn restore(
     joiner: &Joiner,
     context: &OperatorContext,
-    share: &MemoryShare,
-    build: &mut RowBuffer,
-    probe: &mut RowBuffer,
+    state: &mut JoinState,
 ) -> OperatorResult<()> {
-    let fingerprint = &joiner.build.fingerprint;
-    if joiner.spec.is_broadcast {
-        // Request this subtask's share of the build state only to mark the state as used. A broadcast join
-        // restores the shares of all subtasks.
-        AppendedRows::claim(&context.restored, BUILD_STATE, fingerprint)?;
-        let segments = context.segments.iter().filter(|segment| segment.uid == context.uid);
-        let all_shares = RestoredState::share(segments, 0, 1, |_| true)?;
-        AppendedRows::restore(&all_shares, BUILD_STATE, fingerprint, |batch, _| build.push(batch))?;
-    } else {
-        let mut matches = RestoredMatches::read(&joiner.build, &context.restored, share.beside())?;
-        AppendedRows::restore(&context.restored, BUILD_STATE, fingerprint, |batch, _| {
-            build.push(matches.flag_matched_rows(batch)?)
+    let states = buffered_states(joiner, &state.owner);
+    state.appended.open(context);
+    if !state.appended.adopt(context, states.clone(), &state.share, MIN_WATERMARK)? {
+        buffer_rows(joiner, state, |input, add| {
+            let BufferedState { name, fingerprint, .. } = &states[input];
+            AppendedRows::restore(&context.restored, name, fingerprint, |rows, _| add(rows))
         })?;
-        matches.finish()?;
+    }
+    if state.owner.writes_build_rows(joiner) {
+        return Ok(());
     }
 
-    AppendedRows::restore(&context.restored, PROBE_STATE, &joiner.probe.fingerprint, |batch, _| {
-        probe.push(batch)
+    // The broadcast rows are not deferred, because the subtask that lists their files may replace them.
+    let segments = context.segments.iter().filter(|segment| segment.uid == context.uid);
+    let all_shares = RestoredState::share(segments, 0, 1, |_| true)?;
+    buffer_rows(joiner, state, |input, add| {
+        if input != joiner.build.input {
+            return Ok(());
+        }
+        AppendedRows::restore(&all_shares, BUILD_STATE, &joiner.build.fingerprint, |rows, _| add(rows))
     })
+}
+
+/// Buffers the rows that the restore has deferred.
+pub(super) fn replay(joiner: &Joiner, state: &mut JoinState) -> OperatorResult<()> {
+    let Some(mut replay) = state.appended.begin_replay() else { return Ok(()) };
+    buffer_rows(joiner, state, |input, add| replay.read(input, add))?;
+    state.appended.end_replay(replay);
+    Ok(())
+}
+
+/// Buffers the stored rows, which `read` provides for each input of the log.
+fn buffer_rows(
+    joiner: &Joiner,
+    state: &mut JoinState,
+    mut read: impl FnMut(usize, &mut dyn FnMut(RecordBatch) -> OperatorResult<()>) -> OperatorResult<()>,
+) -> OperatorResult<()> {
+    let BuildRows::Buffered(build) = &mut state.build else {
+        unreachable!("rows are restored before they are indexed")
+    };
+    let mut matches = RestoredMatches::new(&joiner.build, state.share.beside());
+    read(MATCHES_INPUT, &mut |rows| matches.add(&rows))?;
+    read(joiner.build.input, &mut |rows| build.push(matches.flag_matched_rows(rows)?))?;
+    matches.finish()?;
+    read(joiner.probe.input, &mut |rows| state.probe.push(rows))
 }

@@ -14,7 +14,6 @@ use arrow::row::{RowConverter, SortField};
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::joiner::{JoinInput, new_batch};
@@ -63,22 +62,19 @@ pub(super) struct RestoredMatches<'a> {
 }
 
 impl<'a> RestoredMatches<'a> {
-    /// Reads the logged copies of matched build rows, and charges their hashes to `share`.
-    pub(super) fn read(
-        build: &'a JoinInput,
-        restored: &RestoredState,
-        share: MemoryShare,
-    ) -> OperatorResult<Self> {
-        let mut matches = Self { build, seeds: Default::default(), counts: HashMap::default(), share };
-        AppendedRows::restore(restored, MATCHES_STATE, &build.fingerprint, |rows, _| {
-            for hash in matches.hash_rows(&rows)? {
-                *matches.counts.entry(hash).or_default() += 1;
-            }
-            // Charge the memory. The result is ignored, because the hashes cannot spill.
-            matches.share.is_too_large(matches.counts.capacity() * size_of::<(RowHash, u32)>());
-            matches.share.check_growth(0)
-        })?;
-        Ok(matches)
+    /// Creates an empty set, whose hashes are charged to `share`.
+    pub(super) fn new(build: &'a JoinInput, share: MemoryShare) -> Self {
+        Self { build, seeds: Default::default(), counts: HashMap::default(), share }
+    }
+
+    /// Adds logged copies of matched build rows.
+    pub(super) fn add(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
+        for hash in self.hash_rows(rows)? {
+            *self.counts.entry(hash).or_default() += 1;
+        }
+        // Charge the memory. The result is ignored, because the hashes cannot spill.
+        self.share.is_too_large(self.counts.capacity() * size_of::<(RowHash, u32)>());
+        self.share.check_growth(0)
     }
 
     fn hash_rows(&self, rows: &RecordBatch) -> OperatorResult<Vec<RowHash>> {

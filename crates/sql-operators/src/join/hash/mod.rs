@@ -139,6 +139,7 @@ fn require_open_state(state: &mut Option<JoinState>) -> OperatorResult<&mut Join
 impl JoinState {
     /// Indexes the complete build input if it fits in memory, and joins the buffered probe rows.
     fn end_build(&mut self, joiner: &Joiner, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        checkpoint::replay(joiner, self)?;
         let BuildRows::Buffered(rows) = &mut self.build else { return Ok(()) };
         if !BuildTable::fits_in_memory(joiner, rows, &self.share) {
             return Ok(());
@@ -177,22 +178,16 @@ impl SqlOperator for HashJoin {
 impl Operator<RecordBatch, RecordBatch> for HashJoin {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let share = MemoryShare::new(context.memory.clone());
-        let mut build = RowBuffer::new(&share);
-        let mut probe = RowBuffer::new(&share);
-        checkpoint::restore(&self.joiner, context, &share, &mut build, &mut probe)?;
-
-        let mut appended = AppendedRows::default();
-        appended.open(context);
-        self.state = Some(JoinState {
-            share,
+        let state = self.state.insert(JoinState {
             owner: StateOwner::new(context),
             attempt: Attempt::from_context(context),
             published_keys: Vec::new(),
-            build: BuildRows::Buffered(build),
-            probe,
-            appended,
+            build: BuildRows::Buffered(RowBuffer::new(&share)),
+            probe: RowBuffer::new(&share),
+            appended: AppendedRows::default(),
+            share,
         });
-        Ok(())
+        checkpoint::restore(&self.joiner, context, state)
     }
 
     fn on_batch(
@@ -210,14 +205,15 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
             (BuildRows::Buffered(_), false) => {
                 let stored = joiner.probe.to_stored(&batch)?;
                 state.appended.push(input, &stored)?;
-                state.probe.push(stored)
+                if state.appended.is_deferred() { Ok(()) } else { state.probe.push(stored) }
             }
             (BuildRows::Buffered(rows), true) => {
                 let stored = joiner.build.to_stored(&batch)?;
-                if state.owner.writes_build_rows(joiner) {
-                    state.appended.push(input, &stored)?;
+                if !state.owner.writes_build_rows(joiner) {
+                    return rows.push(stored);
                 }
-                rows.push(stored)
+                state.appended.push(input, &stored)?;
+                if state.appended.is_deferred() { Ok(()) } else { rows.push(stored) }
             }
             (BuildRows::Indexed(_), true) => {
                 Err(OperatorError::fatal("the hash join received a build row after the end of that input"))
@@ -249,8 +245,8 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let joiner = &self.joiner;
         let state = require_open_state(&mut self.state)?;
-        state.appended.force_full_checkpoint();
         state.end_build(joiner, out)?;
+        state.appended.force_full_checkpoint();
 
         match &mut state.build {
             BuildRows::Indexed(table) => table.finish(joiner, out)?,

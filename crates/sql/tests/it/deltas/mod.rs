@@ -382,7 +382,8 @@ fn run_with_skewed_watermarks(case: &Case, seed: u64) {
         let memory = [usize::MAX, 1][random.below(2) as usize];
 
         let [actual, expected] = jobs.each_mut().map(|job| {
-            job.skew_ms = skew_ms;
+            // At equal watermarks, buffered rows are adopted instead of rewritten.
+            job.skew_ms = if matches!(action, 5 | 6) { 0 } else { skew_ms };
             job.step(&batches, input.now);
             if step == 50 {
                 job.finish();
@@ -390,8 +391,8 @@ fn run_with_skewed_watermarks(case: &Case, seed: u64) {
             let output = job.output_rows();
             let state = job.checkpoint(action > 0);
             match action {
-                1 | 2 => job.restart(&state, parallelism, memory),
-                3 | 4 if job.tasks.len() > 1 => job.scale_down(&state),
+                1 | 2 | 5 => job.restart(&state, parallelism, memory),
+                3 | 4 | 6 if job.tasks.len() > 1 => job.scale_down(&state),
                 _ => {}
             }
             output
@@ -437,7 +438,9 @@ fn run_with_rare_matches(case: &Case, seed: u64) {
         let state = job.checkpoint(random.below(4) > 0);
         if step % 5 == 0 {
             has_restored_matches |= state.iter().any(|segment| segment.name == "hash-join-matches#log");
-            job.restart(&state, 1 + random.below(3) as usize, usize::MAX);
+            // With little memory, the restore continues the log.
+            let memory = if step == 5 { usize::MAX } else { 32 << 10 };
+            job.restart(&state, 1 + random.below(3) as usize, memory);
         }
     }
 
