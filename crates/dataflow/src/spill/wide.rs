@@ -7,7 +7,9 @@
 //! and dropped without touching those of other keys.
 //!
 //! - `chunks`: the entries that have changed since a checkpoint
+//! - `adoption`: adds restored entries, which the next checkpoint need not write
 
+mod adoption;
 mod chunks;
 
 use std::hash::BuildHasher;
@@ -18,6 +20,8 @@ use std::sync::{Mutex, Weak};
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
 
+#[doc(hidden)]
+pub use self::adoption::AdoptedEntry;
 use self::chunks::{Chunk, entry_of};
 #[doc(hidden)]
 pub use self::chunks::{ChunkBatch, ChunkId, ChunkPiece, ChunkSnapshot, SeriesDelta, SeriesVersion};
@@ -79,6 +83,8 @@ pub struct WideKeyStore {
 struct SpilledEntries {
     number: u64,
     count: u64,
+    /// The id of a restored [series](chunks). Otherwise the id follows from `number`.
+    adopted_series: Option<u64>,
     /// The versions of the key's [series](chunks) of entries that checkpoints have stored. Each removed entry
     /// is recorded in all of them.
     versions: Mutex<Vec<Weak<SeriesVersion>>>,
@@ -97,6 +103,15 @@ fn hash_of(place: u64) -> u64 {
 /// The positions of all entries with this key number.
 fn places(number: u64) -> Range<u64> {
     place(number, 0)..place(number + 1, 0)
+}
+
+fn check_ids(key_number: u64, generation: u32) -> OperatorResult<()> {
+    if (key_number + 1) >> (u64::BITS - HASH_BITS) > 0 || generation == u32::MAX {
+        return Err(OperatorError::recoverable(
+            "the ids for spilled wide keys are exhausted until the task restarts",
+        ));
+    }
+    Ok(())
 }
 
 /// Appends the entries of a page to `into`.
@@ -206,17 +221,13 @@ impl WideKeyStore {
                     self.next_key_number += 1;
                     self.next_key_number
                 });
-                SpilledEntries { number, count: 0, versions: Mutex::default() }
+                SpilledEntries { number, count: 0, adopted_series: None, versions: Mutex::default() }
             });
             key_entries.count += 1;
             (place(key_entries.number, hash), entry)
         });
         let mut positioned: Vec<(u64, T)> = positioned.collect();
-        if (self.next_key_number + 1) >> (u64::BITS - HASH_BITS) > 0 || self.next_generation == u32::MAX {
-            return Err(OperatorError::recoverable(
-                "the ids for spilled wide keys are exhausted until the task restarts",
-            ));
-        }
+        check_ids(self.next_key_number, self.next_generation)?;
 
         positioned.sort_unstable_by_key(|(place, _)| *place);
         let generation = self.next_generation;

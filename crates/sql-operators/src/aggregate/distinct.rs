@@ -10,6 +10,7 @@ use arrow::array::{ArrayRef, AsArray, Int64Array};
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
 use streamkeeper_dataflow::read_ahead::read_ahead;
 use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::RowBytes;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_part};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
@@ -20,6 +21,7 @@ use super::growth;
 use super::rows::{flatten_lists, list_column, list_type};
 use super::take_all;
 use super::wide::SpilledValueFormat;
+use crate::keyed::RestoredChunks;
 use crate::keys::{GroupTable, hash_columns};
 
 /// The number of (group, value) pairs that are copied at a time when groups are renumbered or spilled.
@@ -247,21 +249,44 @@ impl DistinctValues {
         }
 
         let format = self.spilled_format()?;
-        let calls = self.table.calls;
-        let mut header = Vec::new();
         self.wide.prepare(budget);
-        self.wide.put(entries, |pairs, out| {
-            let values = format.converter.convert_columns(&self.table.pairs.key_columns_from(1, pairs)?)?;
-            for (pair, value) in pairs.iter().zip(&values) {
-                let time = self.write_times.get(*pair as usize).copied().unwrap_or_default();
-                format.write_header(&self.table.counts[*pair as usize * calls..][..calls], time, &mut header);
-                out.push_both(&header, value.data());
-            }
-            Ok(())
-        })?;
+        self.wide
+            .put(entries, |pairs, out| self.table.encode_spilled(&format, pairs, &self.write_times, out))?;
 
         self.drop_pairs(pairs);
         Ok(true)
+    }
+
+    /// An empty set for the same calls.
+    pub(super) fn empty_copy(&self, groups: usize) -> OperatorResult<Self> {
+        let mut copy = Self { clock: self.clock.clone(), groups, ..Self::new(&self.args)? };
+        Arc::make_mut(&mut copy.table).calls = self.table.calls;
+        Ok(copy)
+    }
+
+    /// Spills the values of `restored`, which has a group for each row of `chunks`, under the rows' `groups`.
+    pub(super) fn add_spilled_values(
+        &mut self,
+        groups: &[u32],
+        restored: &Self,
+        chunks: &RestoredChunks<'_>,
+    ) -> OperatorResult<()> {
+        let pairs = restored.table.pairs.ids();
+        let keys = restored.table.pairs.key_columns(&pairs)?;
+        let mut hashes = Vec::new();
+        hash_columns(&keys[1..], pairs.len(), &mut hashes)?;
+        let rows = keys[0].as_primitive::<Int64Type>().values().iter();
+        let entries: Vec<_> =
+            rows.zip(hashes).map(|(row, hash)| chunks.entry(groups, *row as usize, hash)).collect();
+
+        let mut encoded = RowBytes::default();
+        restored.table.encode_spilled(
+            &self.spilled_format()?,
+            &pairs,
+            &restored.write_times,
+            &mut encoded,
+        )?;
+        self.wide.adopt(&chunks.budget, &entries, &encoded)
     }
 
     /// Adds `times(row)` to one call's count of each value in the current batch, or only in the `picked`
@@ -391,6 +416,24 @@ impl DistinctValues {
 impl PairTable {
     fn occurrences(&self, pair: u32) -> &[i64] {
         &self.counts[pair as usize * self.calls..][..self.calls]
+    }
+
+    /// Appends the spilled entry of each pair to `out`. `write_times` is indexed by pair, or is empty.
+    fn encode_spilled(
+        &self,
+        format: &SpilledValueFormat,
+        pairs: &[u32],
+        write_times: &[Timestamp],
+        out: &mut RowBytes,
+    ) -> OperatorResult<()> {
+        let values = format.converter.convert_columns(&self.pairs.key_columns_from(1, pairs)?)?;
+        let mut header = Vec::new();
+        for (pair, value) in pairs.iter().zip(&values) {
+            let time = write_times.get(*pair as usize).copied().unwrap_or_default();
+            format.write_header(self.occurrences(*pair), time, &mut header);
+            out.push_both(&header, value.data());
+        }
+        Ok(())
     }
 
     /// Drops each pair in `pairs` whose counts are all zero.

@@ -83,6 +83,7 @@ use crate::batch_size::{array_bytes, is_variable};
 #[doc(hidden)]
 pub use crate::expr::failed_results::{ResultFailure, TOLERANT_ORIGIN_PREFIX};
 use crate::gather::retain_branchless;
+use crate::keyed::RestoredChunks;
 use crate::spec::{AggregateCall, AggregateFunction};
 
 /// Approximate heap overhead of a boxed value.
@@ -129,6 +130,17 @@ pub(crate) trait Accumulator: Send {
     /// The values that [`Accumulator::spill_wide_groups`] has spilled. [`Accumulator::state`] omits them.
     fn spilled_values(&self) -> Option<(&WideKeyStore, wide::SpilledValueFormat)> {
         None
+    }
+
+    /// Adds restored values to [`Accumulator::spilled_values`]. `state` has this call's columns of `chunks`.
+    fn add_spilled_values(
+        &mut self,
+        groups: &[u32],
+        state: &[ArrayRef],
+        chunks: &RestoredChunks<'_>,
+    ) -> OperatorResult<()> {
+        let _ = (groups, state, chunks);
+        Ok(())
     }
 
     /// Returns one result per group.

@@ -9,12 +9,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, MapArray, StructArray, new_empty_array};
-use arrow::buffer::OffsetBuffer;
+use arrow::buffer::{OffsetBuffer, ScalarBuffer};
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
 use arrow::row::Rows;
 use streamkeeper_dataflow::key_group::hash_bytes;
 use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::RowBytes;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_part};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
@@ -27,6 +28,7 @@ use super::values::ResultBuffer;
 use super::wide::SpilledValueFormat;
 use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES, growth};
 use crate::expr::equality::in_order;
+use crate::keyed::RestoredChunks;
 use crate::keys::EncodedSortKey;
 
 /// The result to compute from the value counts.
@@ -207,6 +209,31 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
         }
     }
 
+    fn decode_state(&self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<StoredValues> {
+        let (values, value_groups) = flatten_lists(&state[0], groups)?;
+        let (counts, _) = flatten_lists(&state[1], groups)?;
+        let counts = counts.as_primitive::<Int64Type>().values().clone();
+        if counts.len() != value_groups.len() {
+            return Err(OperatorError::fatal(
+                "corrupt aggregate state: the numbers of values and counts differ",
+            ));
+        }
+
+        let values = if values.is_empty() { new_empty_array(&self.codec.data_type) } else { values };
+        let times = match state.get(2) {
+            Some(column) => read_write_times(column, groups, value_groups.len())?,
+            None => None,
+        };
+        Ok(StoredValues { values, value_groups, counts, times })
+    }
+
+    /// Makes the bound on a group's spilled values include `value`.
+    fn extend_spilled_bound(&mut self, group: u32, value: &[u8]) {
+        if self.spilled_value_bounds.get(&group).is_none_or(|bound| self.result_order(value, bound).is_lt()) {
+            self.spilled_value_bounds.insert(group, value.into());
+        }
+    }
+
     fn add_count(&mut self, group: u32, value: &[u8], count: i64, time: Timestamp) {
         let change = self.groups[group as usize].add(value, count, time);
         self.heap_bytes = self.heap_bytes.saturating_add_signed(change * heap_bytes(value) as isize);
@@ -254,6 +281,14 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
         let columns = StructArray::try_new(fields.clone(), vec![keys, counts], None)?;
         Ok(Arc::new(MapArray::try_new(entries.clone(), offsets, columns, None, *sorted)?))
     }
+}
+
+/// The values in some state rows, each with its group, count and write time.
+struct StoredValues {
+    values: ArrayRef,
+    value_groups: Vec<u32>,
+    counts: ScalarBuffer<i64>,
+    times: Option<Int64Array>,
 }
 
 /// The results of COLLECT for a sequence of groups: all entries, and how many each result has.
@@ -385,19 +420,39 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
                 is_resident
             });
             (self.groups[group as usize], self.heap_bytes) = (group_values, self.heap_bytes - freed);
-            if self
-                .spilled_value_bounds
-                .get(&group)
-                .is_none_or(|bound| self.result_order(&last, bound).is_lt())
-            {
-                self.spilled_value_bounds.insert(group, last);
-            }
+            self.extend_spilled_bound(group, &last);
         }
         Ok(true)
     }
 
     fn spilled_values(&self) -> Option<(&WideKeyStore, SpilledValueFormat)> {
         Some((&self.wide, self.format.clone()))
+    }
+
+    fn add_spilled_values(
+        &mut self,
+        groups: &[u32],
+        state: &[ArrayRef],
+        chunks: &RestoredChunks<'_>,
+    ) -> OperatorResult<()> {
+        let StoredValues { values, value_groups: rows, counts, times } =
+            self.decode_state(&chunks.row_indices(), state)?;
+        let now = self.now();
+        let mut entries = Vec::with_capacity(rows.len());
+        let mut encoded = RowBytes::default();
+        let mut header = Vec::new();
+        for (index, value) in self.codec.encode(&values)?.iter().enumerate() {
+            let entry = chunks.entry(groups, rows[index] as usize, hash_bytes(value.data()));
+            if counts[index] > 0 {
+                self.extend_spilled_bound(entry.key, value.data());
+            }
+            entries.push(entry);
+
+            let time = times.as_ref().map_or(now, |times| times.value(index));
+            self.format.write_header(&[counts[index]], time, &mut header);
+            encoded.push_both(&header, value.data());
+        }
+        self.wide.adopt(&chunks.budget, &entries, &encoded)
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
@@ -456,20 +511,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
     }
 
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
-        let (values, value_groups) = flatten_lists(&state[0], groups)?;
-        let (counts, _) = flatten_lists(&state[1], groups)?;
-        let counts = counts.as_primitive::<Int64Type>().values().clone();
-        if counts.len() != value_groups.len() {
-            return Err(OperatorError::fatal(
-                "corrupt aggregate state: the numbers of values and counts differ",
-            ));
-        }
-
-        let values = if values.is_empty() { new_empty_array(&self.codec.data_type) } else { values };
-        let times = match state.get(2) {
-            Some(column) => read_write_times(column, groups, value_groups.len())?,
-            None => None,
-        };
+        let StoredValues { values, value_groups, counts, times } = self.decode_state(groups, state)?;
         self.add(&value_groups, &values, |row| counts[row], times.as_ref())
     }
 

@@ -14,9 +14,10 @@ use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, WideSnapsh
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 
-use super::distinct::GroupedDistinctValues;
+use super::distinct::{DistinctValues, GroupedDistinctValues, decode_state};
+use super::expiry::read_write_times;
 use super::{Aggregates, Call, Layout};
-use crate::keyed::{EntryRun, WideSource};
+use crate::keyed::{EntryRun, RestoredChunks, WideSource};
 
 /// The encoding of spilled entries.
 #[derive(Clone)]
@@ -128,7 +129,65 @@ impl SpilledValueFormat {
     }
 }
 
+impl Call {
+    /// Adds a DISTINCT call's values to `restored`, with a group per row of `state`. They count for the rows'
+    /// `groups`, unless values expire: the group's own row then has the result.
+    fn restore_spilled_distinct(
+        &mut self,
+        restored: &mut DistinctValues,
+        call_in_set: usize,
+        groups: &[u32],
+        state: &[ArrayRef],
+    ) -> OperatorResult<()> {
+        let (state, expiry_state) = state.split_at(self.state_columns);
+        let rows: Vec<u32> = (0..groups.len() as u32).collect();
+        let (value_rows, args, counts) = decode_state(&rows, state)?;
+        restored.intern_values(&value_rows, &args)?;
+        let steps = restored.update_counts(call_in_set, &value_rows, None, |index| counts.value(index));
+
+        let Some(times) = expiry_state.first() else {
+            let value_groups: Vec<u32> = value_rows.iter().map(|row| groups[*row as usize]).collect();
+            return self.apply_steps(&value_groups, &args, &steps);
+        };
+        if let Some(times) = read_write_times(times, &rows, value_rows.len())? {
+            restored.restore_write_times(times.values());
+        }
+        Ok(())
+    }
+}
+
 impl Aggregates {
+    /// Spills the values in rows of [`Self::wide_sources`] again. Their state starts at `first_column`.
+    pub(crate) fn add_chunks(
+        &mut self,
+        groups: &[u32],
+        first_column: usize,
+        mut chunks: RestoredChunks<'_>,
+    ) -> OperatorResult<()> {
+        chunks.budget.bytes /= self.calls.len().max(1);
+        let sets = self.distinct.iter().map(|distinct| distinct.values.empty_copy(groups.len()));
+        let mut sets = sets.collect::<OperatorResult<Vec<_>>>()?;
+
+        let mut columns = &chunks.rows.columns()[first_column..];
+        for call in &mut self.calls {
+            let (state, rest) = columns.split_at(call.state_columns + call.expiry_columns);
+            columns = rest;
+            match call.distinct {
+                Some((set, call_in_set)) => {
+                    call.restore_spilled_distinct(&mut sets[set], call_in_set, groups, state)?
+                }
+                None => call.accumulator.add_spilled_values(groups, state, &chunks)?,
+            }
+        }
+
+        for (distinct, restored) in
+            self.distinct.iter_mut().zip(&sets).filter(|(distinct, _)| distinct.is_for_count)
+        {
+            distinct.values.add_spilled_values(groups, restored, &chunks)?;
+        }
+        Ok(())
+    }
+
     /// Spills the values of wide groups, for [`KeyedLogic::split`](crate::keyed::KeyedLogic::split).
     pub(crate) fn spill_wide_groups(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         let budget = WideKeyBudget { bytes: budget.bytes / self.calls.len().max(1), ..*budget };

@@ -35,7 +35,7 @@ use super::group_rows::{GroupChange, GroupRows, GroupSlots};
 use super::join::{key_types, placeholder_key_table};
 use super::keyed::containers::key_table;
 use super::keyed::{
-    DeferredColumns, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, WideSource,
+    DeferredColumns, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, RestoredChunks, WideSource,
 };
 use super::keys::{GroupTable, key_columns};
 use crate::batch_size;
@@ -468,6 +468,12 @@ impl KeyedLogic for GroupAggregateState {
 
     fn wide_keys(&self) -> Vec<u32> {
         self.aggregates.wide_groups()
+    }
+
+    fn add_chunks(&mut self, _state: usize, chunks: RestoredChunks<'_>) -> OperatorResult<()> {
+        let keys = self.spec.keys.len();
+        let ids = self.intern(&chunks.rows.columns()[..keys], chunks.rows.num_rows())?;
+        self.aggregates.add_chunks(&ids, keys + 1, chunks)
     }
 
     fn wide_sources(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {

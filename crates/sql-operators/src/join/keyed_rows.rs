@@ -25,6 +25,7 @@ use crate::change_buffer::is_retraction;
 use crate::expr::equality::{holds_maps, in_order};
 use crate::keyed::KeyedStateDescriptor;
 use crate::keyed::containers::{Container, list_by_key};
+use crate::keys::hash_columns;
 use crate::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
 
 /// Maximum number of rows that are prefetched for each key.
@@ -268,6 +269,15 @@ impl KeyedRows {
         let columns = self.identity_columns.iter().map(|column| in_order(batch.column(*column)));
         let columns = columns.collect::<Result<Vec<_>, _>>()?;
         Ok(self.hasher.hash_rows(&columns, batch.num_rows())?)
+    }
+
+    /// A hash of each row that is equal for equal contents. Unlike those, it is the same in every process.
+    pub(super) fn stable_hashes(&self, columns: &[ArrayRef], row_count: usize) -> OperatorResult<Vec<u64>> {
+        let identity: Vec<ArrayRef> =
+            self.identity_columns.iter().map(|column| Arc::clone(&columns[*column])).collect();
+        let mut hashes = Vec::new();
+        hash_columns(&identity, row_count, &mut hashes)?;
+        Ok(hashes)
     }
 
     /// Prefetches the list tails of these keys.

@@ -19,8 +19,8 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
 
 use super::keyed_rows::KeyedRows;
-use crate::keyed::WideSource;
 use crate::keyed::containers::Container;
+use crate::keyed::{RestoredChunks, WideSource};
 use crate::write_times::stored_write_times;
 
 /// Rows that were reloaded as matches are spilled again when they occupy this fraction (1/n) of the memory.
@@ -28,6 +28,9 @@ const RELOADED_MEMORY_DIVISOR: usize = 8;
 
 /// Fraction (1/n) of the process's memory that must remain free when rows cannot be spilled again.
 const FREE_MEMORY_DIVISOR: u64 = 16;
+
+/// The number of rows that a spill copies at a time to hash them.
+const HASHED_ROWS_PER_STEP: usize = 256;
 
 /// The spilled rows of very large keys on one side of a join.
 #[derive(Default)]
@@ -82,8 +85,14 @@ impl WideRows {
         let mut entries = Vec::new();
         for key in keys {
             let numbered = (self.spilled.count(*key) as u64..).zip(side.slots_of_key(*key));
-            let hash = |number, slot| side.content_of(slot).map_or(number, |content| content as u64);
-            entries.extend(numbered.map(|(number, slot)| (*key, hash(number, slot), slot)));
+            entries.extend(numbered.map(|(number, slot)| (*key, number, slot)));
+        }
+        if side.changelog {
+            for entries in entries.chunks_mut(HASHED_ROWS_PER_STEP) {
+                let slots: Vec<u32> = entries.iter().map(|(_, _, slot)| *slot).collect();
+                let hashes = side.stable_hashes(&side.rows.gather(&slots)?, slots.len())?;
+                entries.iter_mut().zip(hashes).for_each(|((_, number, _), hash)| *number = hash);
+            }
         }
 
         let format = SpilledRowFormat::for_side(side)?;
@@ -96,13 +105,38 @@ impl WideRows {
         Ok(())
     }
 
-    /// Reloads spilled rows by their key and content hash.
+    /// Spills restored rows, which are grouped by their `keys`, with the hashes that [`Self::spill`] gave them.
+    pub(super) fn add_chunks(
+        &mut self,
+        side: &KeyedRows,
+        keys: &[u32],
+        chunks: &RestoredChunks<'_>,
+    ) -> OperatorResult<()> {
+        let hashes = if side.changelog {
+            side.stable_hashes(chunks.rows.columns(), keys.len())?
+        } else {
+            let numbers = |keys: &[u32]| (self.spilled.count(keys[0]) as u64..).take(keys.len());
+            keys.chunk_by(|key, next| key == next).flat_map(numbers).collect()
+        };
+        let entries: Vec<_> = (0..keys.len()).map(|row| chunks.entry(keys, row, hashes[row])).collect();
+
+        let mut encoded = RowBytes::default();
+        for row in &SpilledRowFormat::for_side(side)?.converter.convert_columns(chunks.rows.columns())? {
+            encoded.push(row.data());
+        }
+        self.spilled.adopt(&chunks.budget, &entries, &encoded)
+    }
+
+    /// Reloads the spilled rows that equal the `wanted` rows of a batch, which has these `keys`.
     pub(super) fn reload_rows(
         &mut self,
         side: &mut KeyedRows,
-        wanted: impl Iterator<Item = (u32, u128)>,
+        batch: &RecordBatch,
+        keys: &[u32],
+        wanted: impl Iterator<Item = usize>,
     ) -> OperatorResult<()> {
-        let (keys, rows) = self.spilled.take(wanted.map(|(key, content)| (key, content as u64)))?;
+        let hashes = side.stable_hashes(batch.columns(), keys.len())?;
+        let (keys, rows) = self.spilled.take(wanted.map(|row| (keys[row], hashes[row])))?;
         if !keys.is_empty() {
             side.restore(SpilledRowFormat::for_side(side)?.read(&rows)?, |row| keys[row])?;
         }

@@ -36,6 +36,7 @@ impl<S: KeyedLogic> TieredState<S> {
 
     /// Captures all rows. Set `is_finished` if no row will change the state any more.
     pub(super) fn capture_full(&mut self, is_finished: bool) -> OperatorResult<Vec<CapturedState>> {
+        self.load_all_pinned_keys()?;
         let spilled = self.spilled_keys()?;
         let wide_ids = cold::wide_keys(&self.state);
         let mut captured_states = Vec::from_iter(self.cold.as_ref().map(ColdState::capture_download));

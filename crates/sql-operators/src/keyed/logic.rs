@@ -18,7 +18,7 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::added_columns::AddedColumns;
-use super::{LastAccess, WideSource};
+use super::{LastAccess, RestoredChunks, WideSource};
 use crate::aggregate::{Batches, Layout};
 use crate::join::fingerprint;
 use crate::join::row_store::{CapturedChunk, RowStore};
@@ -298,6 +298,16 @@ pub trait KeyedLogic {
     fn wide_sources(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
         let _ = (state, ids);
         Ok(Vec::new())
+    }
+
+    /// Returns restored entries to the stores of [`KeyedLogic::wide_sources`]. It precedes the import of their
+    /// keys' in-memory rows.
+    ///
+    /// # Errors
+    /// When the rows are corrupt, or the spill file cannot be written.
+    #[doc(hidden)]
+    fn add_chunks(&mut self, state: usize, chunks: RestoredChunks<'_>) -> OperatorResult<()> {
+        self.add(state, chunks.rows)
     }
 
     /// The time of a key's next event-time timer. A spilled key is reloaded when the watermark reaches it.

@@ -61,7 +61,7 @@ pub(crate) use self::runs::{EncodedKeys, RowDecoder, RowEncoder};
 pub(crate) use self::tiered::TieredState;
 pub(crate) use self::wide_source::EntryRun;
 #[doc(hidden)]
-pub use self::wide_source::WideSource;
+pub use self::wide_source::{RestoredChunks, WideSource};
 
 /// Number of rows that are processed in one chunk.
 const CHUNK_ROWS: usize = 1 << 16;

@@ -1,7 +1,8 @@
 //! Restores keyed state within the memory budget.
 //!
 //! Runs are adopted as they are, and their keys are loaded on demand. They are imported row by row only if the
-//! layout or the TTL has changed, as full snapshots and the deltas of release 0.2.0 always are.
+//! layout or the TTL has changed, as full snapshots and the deltas of release 0.2.0 always are. Pinned keys are
+//! loaded at once, unless the operator is [passive](KeyedLogic::is_passive), so that they are merely wide.
 //!
 //! A full snapshot stores each state of an operator separately, so the rows of one key arrive far apart, and
 //! some operators cannot spill before they have all rows of a key ([`KeyedLogic::is_settled`]). Such state is
@@ -10,8 +11,6 @@
 //!
 //! Invariant: at the end of a slice every key in it is complete and can be spilled.
 
-use std::sync::Arc;
-
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -19,7 +18,7 @@ use streamkeeper_dataflow::state::RestoredState;
 
 use super::access_times::AccessTimes;
 use super::edits::EditedKeys;
-use super::runs::{StoredRuns, read_as_frames};
+use super::runs::StoredRuns;
 use super::slices::key_group_slices;
 use super::tombstones::tombstone_fingerprint;
 use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, TieredState};
@@ -43,7 +42,10 @@ impl<S: KeyedLogic> TieredState<S> {
         cold.adopt(runs)?;
         self.access.ttls.request_sweep();
 
-        while self.load_pinned_keys()? {}
+        self.has_unloaded_pinned_keys |= !runs.timers.is_empty();
+        if !self.state.is_passive() || !self.has_keys() {
+            self.load_all_pinned_keys()?;
+        }
         while let Some(cold) = &mut self.cold
             && cold.stored_bytes() <= MAX_EAGER_RUN_BYTES
             && cold.can_warm_up()
@@ -51,22 +53,6 @@ impl<S: KeyedLogic> TieredState<S> {
             cold.warm_up(&mut self.state, &mut self.access)?;
         }
         Ok(())
-    }
-
-    /// Loads some of the adopted keys that must be in memory. Returns `false` if there are no more.
-    fn load_pinned_keys(&mut self) -> OperatorResult<bool> {
-        let Some(cold) = &mut self.cold else { return Ok(false) };
-        let Some(records) = cold.next_pinned_records()? else { return Ok(false) };
-        let (wide, others): (Vec<usize>, Vec<usize>) =
-            records.indices().partition(|index| records.has_chunks(*index));
-        cold.load(&mut self.state, &mut self.access, &records, others)?;
-        self.state.settle()?;
-
-        // The entries of a wide key must return to the operator's scratch files, so the key is stored anew.
-        wide.iter().try_for_each(|index| cold.delete_pinned(records.keys.get(*index)))?;
-        let layout = Arc::clone(cold.layout());
-        read_as_frames(&records, wide, &layout, &mut |frames| self.restore(frames))?;
-        Ok(true)
     }
 
     /// Adds the frames of a checkpoint and its deltas.

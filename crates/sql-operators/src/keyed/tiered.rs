@@ -1,7 +1,7 @@
 //! Keyed state in two tiers: memory and local disk.
 //!
 //! Invariant: a key's state is in the operator's in-memory table, or else in the runs. A very large ("wide") key
-//! stays in the table, even if some of its entries are spilled.
+//! is never evicted from the table, even if some of its entries are spilled.
 
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
@@ -24,11 +24,20 @@ pub(crate) struct TieredState<S> {
     /// The disk tier. If `None`, all keys stay in memory.
     pub(super) cold: Option<ColdState>,
     pub(super) max_parallelism: u16,
+    /// Whether restored wide keys may remain to be loaded. Only a passive operator runs with such keys.
+    pub(super) has_unloaded_pinned_keys: bool,
 }
 
 impl<S: KeyedLogic> TieredState<S> {
     pub(super) fn new(state: S) -> Self {
-        Self { state, states: Vec::new(), access: LastAccess::default(), cold: None, max_parallelism: 1 }
+        Self {
+            state,
+            states: Vec::new(),
+            access: LastAccess::default(),
+            cold: None,
+            max_parallelism: 1,
+            has_unloaded_pinned_keys: false,
+        }
     }
 
     /// Initializes empty state, which is charged to `share` and can spill.
@@ -66,13 +75,36 @@ impl<S: KeyedLogic> TieredState<S> {
         cold.reload_keys(&mut self.state, &mut self.access, keys, rows)
     }
 
+    fn load_some_pinned_keys(&mut self) -> OperatorResult<()> {
+        self.has_unloaded_pinned_keys = match &mut self.cold {
+            Some(cold) => cold.load_pinned_keys(&mut self.state, &self.states, &mut self.access)?,
+            None => false,
+        };
+        Ok(())
+    }
+
+    pub(super) fn load_all_pinned_keys(&mut self) -> OperatorResult<()> {
+        while self.has_unloaded_pinned_keys {
+            self.load_some_pinned_keys()?;
+        }
+        Ok(())
+    }
+
+    /// Whether idle wide keys must be loaded, because only the sweep of the keys in memory expires them.
+    fn has_unloaded_expiring_keys(&self) -> bool {
+        self.has_unloaded_pinned_keys && self.access.ttls.is_enabled()
+    }
+
     /// Whether restored keys remain to be loaded into free memory.
     pub(super) fn can_warm_up(&self) -> bool {
-        self.cold.as_ref().is_some_and(ColdState::can_warm_up)
+        self.cold.as_ref().is_some_and(ColdState::can_warm_up) || self.has_unloaded_expiring_keys()
     }
 
     /// Loads a few restored keys into free memory, once their files are local. Returns whether it did.
     pub(super) fn warm_up(&mut self) -> OperatorResult<bool> {
+        if self.has_unloaded_expiring_keys() && !self.cold.as_ref().is_some_and(ColdState::is_downloading) {
+            return self.load_some_pinned_keys().map(|()| true);
+        }
         match &mut self.cold {
             Some(cold) if cold.can_warm_up() && !cold.is_downloading() => {
                 cold.warm_up(&mut self.state, &mut self.access).map(|()| true)
@@ -140,6 +172,10 @@ impl<S: KeyedLogic> TieredState<S> {
     /// Reloads one chunk of the spilled keys that have a timer due by `now`. Returns `false` if there are
     /// none.
     pub(crate) fn reload_due_keys(&mut self, now: Timestamp) -> OperatorResult<bool> {
+        // A passive operator has no timers, and its wide keys wait for their rows.
+        if self.has_unloaded_pinned_keys {
+            return Ok(false);
+        }
         let Some(cold) = &mut self.cold else { return Ok(false) };
         let has_reloaded = cold.reload_due_keys(&mut self.state, &self.states, &mut self.access, now)?;
         self.state.settle()?;

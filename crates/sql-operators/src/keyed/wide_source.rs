@@ -6,7 +6,7 @@
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::RowBytes;
-use streamkeeper_dataflow::spill::wide::WideKeyStore;
+use streamkeeper_dataflow::spill::wide::{AdoptedEntry, ChunkPiece, WideKeyBudget, WideKeyStore};
 use streamkeeper_dataflow::store::ChunkReader;
 
 /// Consecutive entries of one key.
@@ -27,6 +27,26 @@ pub struct WideSource<'a> {
     pub(crate) decode: EntryDecoder,
     /// Whether each entry is decoded to one row. Otherwise each [`EntryRun`] is decoded to one row.
     pub(crate) has_row_per_entry: bool,
+}
+
+/// Rows that a [`WideSource`] has decoded for a checkpoint, on their way back into its store.
+#[doc(hidden)]
+pub struct RestoredChunks<'a> {
+    pub(crate) rows: RecordBatch,
+    /// The piece of a chunk from which each row was read.
+    pub(super) pieces: Vec<&'a ChunkPiece>,
+    pub(crate) budget: WideKeyBudget<'a>,
+}
+
+impl<'a> RestoredChunks<'a> {
+    /// Describes an entry of a row. `ids` has the key id of each row.
+    pub(crate) fn entry(&self, ids: &[u32], row: usize, hash: u64) -> AdoptedEntry<'a> {
+        AdoptedEntry { key: ids[row], hash, piece: self.pieces[row] }
+    }
+
+    pub(crate) fn row_indices(&self) -> Vec<u32> {
+        (0..self.rows.num_rows() as u32).collect()
+    }
 }
 
 impl WideSource<'_> {

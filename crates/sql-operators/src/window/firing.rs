@@ -31,7 +31,7 @@ use crate::group_aggregate::GroupAggregateState;
 use crate::join::millis;
 use crate::join::row_store::{NO_ROW, RowStore};
 use crate::keyed::containers::list_by_key;
-use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, WideSource};
+use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, RestoredChunks, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::Firing;
 use crate::spec::{GroupAggregateSpec, WindowAggregateSpec};
@@ -474,6 +474,12 @@ impl KeyedLogic for FiringState {
 
     fn wide_keys(&self) -> Vec<u32> {
         self.aggregation.wide_keys()
+    }
+
+    fn add_chunks(&mut self, state: usize, chunks: RestoredChunks<'_>) -> OperatorResult<()> {
+        let rows = chunks.rows.clone();
+        self.aggregation.add_chunks(state, chunks)?;
+        self.register_new(&rows.columns()[..self.keys.len()], rows.num_rows())
     }
 
     fn wide_sources(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {

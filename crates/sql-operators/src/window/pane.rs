@@ -16,7 +16,7 @@ use crate::aggregate::{Aggregates, Layout, SliceState, SlidingAggregates};
 use crate::integer_columns::narrow;
 use crate::join::placeholder_key_table;
 use crate::keyed::containers::key_table;
-use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess, PaneId, WideSource};
+use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess, PaneId, RestoredChunks, WideSource};
 use crate::keys::{GroupTable, key_columns};
 use crate::spec::{AggregateCall, WindowAggregateSpec, WindowProperty};
 
@@ -286,6 +286,18 @@ impl KeyedLogic for Pane {
 
     fn wide_keys(&self) -> Vec<u32> {
         self.aggregates.wide_groups()
+    }
+
+    fn add_chunks(&mut self, _state: usize, chunks: RestoredChunks<'_>) -> OperatorResult<()> {
+        let first_column = self.config.state_columns().start;
+        let mut ids = Vec::new();
+        self.table.intern(
+            &chunks.rows.columns()[PANE_ID_COLUMNS..first_column],
+            chunks.rows.num_rows(),
+            &mut ids,
+        )?;
+        self.aggregates.grow(self.table.capacity());
+        self.aggregates.add_chunks(&ids, first_column, chunks)
     }
 
     fn wide_sources(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {

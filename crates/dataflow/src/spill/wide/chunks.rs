@@ -75,7 +75,10 @@ pub(super) fn header(
 ) -> [u8; HEADER_BYTES] {
     let chunk_count = (count * entry_bytes / CHUNK_BYTES) as u64;
     let hash_bits = hash_span.checked_div(chunk_count).map_or(HASH_BITS, |span| span.max(1).ilog2());
+    encode_header(generation, hash_bits)
+}
 
+pub(super) fn encode_header(generation: u32, hash_bits: u32) -> [u8; HEADER_BYTES] {
     let mut header = [hash_bits as u8; HEADER_BYTES];
     header[..HEADER_BYTES - 1].copy_from_slice(&generation.to_le_bytes());
     header
@@ -163,7 +166,7 @@ impl WideKeyStore {
         let mut deltas = Vec::new();
         for (owner, key) in (0..).zip(keys) {
             let Some(entries) = self.keys.get(key) else { continue };
-            let series = self.series_id(entries.number);
+            let series = entries.adopted_series.unwrap_or_else(|| self.series_id(entries.number));
             let next_generation = self.next_generation;
             let version =
                 Arc::new(SeriesVersion { series, next_generation, shrunk_chunks: Mutex::default() });
@@ -200,6 +203,8 @@ pub struct ChunkPiece {
     pub series: u64,
     /// The chunk's id.
     pub chunk: ChunkId,
+    /// The number of leading hash bits that the chunk's entries have in common.
+    pub prefix_bits: u8,
     /// The number of entries.
     pub len: usize,
 }
@@ -214,11 +219,12 @@ pub struct ChunkBatch {
 }
 
 impl ChunkBatch {
-    fn push(&mut self, delta: &SeriesDelta, chunk: ChunkId, entry: &[u8]) {
+    fn push(&mut self, delta: &SeriesDelta, Chunk { id: chunk, hash_bits }: Chunk, entry: &[u8]) {
+        let prefix_bits = HASH_BITS as u8 - hash_bits;
         let series = delta.version.series;
         match self.pieces.last_mut() {
             Some(last) if last.series == series && last.chunk == chunk => last.len += 1,
-            _ => self.pieces.push(ChunkPiece { owner: delta.owner, series, chunk, len: 1 }),
+            _ => self.pieces.push(ChunkPiece { owner: delta.owner, series, chunk, prefix_bits, len: 1 }),
         }
         self.entries.push(entry);
     }
@@ -281,7 +287,7 @@ impl ChunkSnapshot {
             let mut entries: Vec<_> = entries.filter(|(chunk, _)| is_wanted(*chunk)).collect();
             entries.sort_by_key(|(chunk, _)| chunk.id.generation);
             for (chunk, entry) in entries {
-                batch.push(delta, chunk.id, entry);
+                batch.push(delta, chunk, entry);
             }
         })
     }

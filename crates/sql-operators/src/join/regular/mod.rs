@@ -50,7 +50,7 @@ use super::wide::WideRows;
 use crate::calc::{changelog_schema, missing_row_kind};
 use crate::change_buffer::{is_retraction, split_kinds};
 use crate::keyed::containers::{Container, Containers, delegate_storage};
-use crate::keyed::{KeyedLogic, KeyedOperator, LastAccess, WideSource};
+use crate::keyed::{KeyedLogic, KeyedOperator, LastAccess, RestoredChunks, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{JoinKind, RegularJoinSpec};
 
@@ -236,7 +236,7 @@ impl RegularJoinState {
             let rows_to_match =
                 (0..kinds.len()).filter(|row| matching.is_unique || is_retraction(kinds[*row]));
             self.not_in = None;
-            self.wide[input].reload_rows(side, rows_to_match.map(|row| (keys[row], identities[row])))?;
+            self.wide[input].reload_rows(side, &rows, &keys, rows_to_match)?;
         }
 
         if !has_retractions && side.are_all_new(&keys, &identities) {
@@ -281,7 +281,7 @@ impl RegularJoinState {
         {
             let retracted = (0..keys.len()).filter(|row| is_retraction(kinds[*row]));
             self.not_in = None;
-            self.wide[input].reload_rows(side, retracted.map(|row| (keys[row], content[row])))?;
+            self.wide[input].reload_rows(side, &rows, &keys, retracted)?;
         }
 
         if kinds.is_none() && !keys.contains(&NO_GROUP) {
@@ -515,6 +515,14 @@ impl KeyedLogic for RegularJoinState {
 
     fn wide_keys(&self) -> Vec<u32> {
         self.wide.iter().flat_map(|wide| wide.spilled.keys()).collect()
+    }
+
+    fn add_chunks(&mut self, state: usize, mut chunks: RestoredChunks<'_>) -> OperatorResult<()> {
+        self.drop_indexes();
+        let keys = self.intern_keys(state, &chunks.rows)?;
+        self.reset_counts(&keys);
+        chunks.budget.bytes /= 2;
+        self.wide[state].add_chunks(&self.sides[state], &keys, &chunks)
     }
 
     fn wide_sources(&self, state: usize, _ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {

@@ -19,7 +19,7 @@
 //! - [`transfer`]: moving rows out of and into an operator; [`residency`]: whether all keys are in memory
 //! - [`state`]: [`ColdState`], to which the remaining modules add methods
 //! - [`write`](mod@write): writing changed keys; [`policy`]: when to evict, and which keys
-//! - [`reload`]: loading keys; [`snapshot`]: checkpoints and scans
+//! - [`wide`], [`reload`]: loading keys; [`snapshot`]: checkpoints and scans
 
 mod policy;
 mod reload;
@@ -27,6 +27,7 @@ mod residency;
 mod snapshot;
 mod state;
 mod transfer;
+mod wide;
 mod write;
 
 pub(crate) use self::policy::warn_about_spilling;

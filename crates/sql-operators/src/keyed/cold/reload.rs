@@ -6,13 +6,12 @@ use arrow::array::{ArrayRef, UInt32Array};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::take;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::spill::runs::{Key, KeyRange};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::residency::Residency;
 use super::state::{ColdState, KeyParts};
 use crate::keyed::last_access::LastAccess;
-use crate::keyed::runs::{DecodedKeys, EncodedKeys, NO_TIMER, PINNED, PORTION_BYTES, Records, StoredRuns};
+use crate::keyed::runs::{DecodedKeys, EncodedKeys, PINNED, PORTION_BYTES, Records, StoredRuns};
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor};
 use crate::keys::NO_GROUP;
 
@@ -105,21 +104,24 @@ impl ColdState {
         Ok(())
     }
 
-    /// Reads the records of some adopted keys that must be in memory. Returns `None` after the last.
-    pub(in crate::keyed) fn next_pinned_records(&mut self) -> OperatorResult<Option<Records>> {
-        let keys = self.timers.take_due(PINNED, self.keys_per_load())?;
+    /// Loads some adopted keys that were pinned. Returns `false` if there are no more.
+    pub(in crate::keyed) fn load_pinned_keys(
+        &mut self,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        access: &mut LastAccess,
+    ) -> OperatorResult<bool> {
+        // The pinned keys may hold all of the state.
+        let keys =
+            self.timers.take_due(PINNED, self.keys_per_load().div_ceil(MAX_KEYS_PER_TIMER as usize))?;
         if keys.is_empty() {
-            return Ok(None);
+            return Ok(false);
         }
-        Records::get(&self.records.reader(), &keys).map(Some)
-    }
 
-    /// Deletes a pinned key that is not in memory, with all its parts.
-    pub(in crate::keyed) fn delete_pinned(&mut self, key: Key<'_>) -> OperatorResult<()> {
-        self.timers.replace(key, PINNED, NO_TIMER, Timestamp::MAX);
-        self.timers.commit();
-        self.records.delete_range(KeyRange::prefix(key.position, key.suffix))?;
-        self.flush_now()
+        self.make_room(state, states, access, keys.len())?;
+        self.reload_keys(state, access, &keys.decode(&self.layout)?, keys.len())?;
+        state.settle()?;
+        Ok(true)
     }
 
     /// Whether the [warm-up](super::residency) should continue: the state may fit, and memory is free.
@@ -155,7 +157,7 @@ impl ColdState {
     }
 
     /// Adds the records at `indices` to the operator's state, as unchanged keys.
-    pub(in crate::keyed) fn load(
+    fn load(
         &mut self,
         state: &mut impl KeyedLogic,
         access: &mut LastAccess,
@@ -164,6 +166,7 @@ impl ColdState {
     ) -> OperatorResult<()> {
         state.table_mut().track_tombstones(true);
         records.decode(&Arc::clone(&self.layout), indices, |decoded| {
+            let mut chunks = self.load_chunks(state, &decoded)?;
             let DecodedKeys { keys, key_columns, rows, headers, access_times, pages } = decoded;
             for (state_index, rows) in rows.into_iter().enumerate().filter(|(_, rows)| rows.num_rows() > 0) {
                 state.add(state_index, rows)?;
@@ -174,12 +177,15 @@ impl ColdState {
             access.ttls.set_access_times(&ids, &access_times);
             access.heat.set_reloaded(&ids);
             for (index, id) in ids.into_iter().enumerate().filter(|(_, id)| *id != NO_GROUP) {
-                debug_assert!(!headers[index].has_chunks, "a wide key is always in memory");
                 access.changes.mark_stored(id, headers[index].timer);
                 self.residency.on_loaded(keys.get(index));
             }
             for (index, pages) in pages {
-                self.large_keys.insert(keys.get(index), KeyParts { pages, ..KeyParts::default() });
+                let chunks = chunks.remove(&index).unwrap_or_default();
+                self.large_keys.insert(keys.get(index), KeyParts { pages, chunks });
+            }
+            for (index, chunks) in chunks {
+                self.large_keys.insert(keys.get(index), KeyParts { chunks, ..KeyParts::default() });
             }
             Ok(())
         })

@@ -76,7 +76,13 @@ impl SpilledKeys {
         while !range.is_empty() {
             let records = Records::scan(&self.runs, &mut range, PORTION_BYTES / 2)?;
             let spilled = records.keys.missing_from(&self.superseded, &self.layout)?;
-            records.decode(&self.layout, spilled, &mut each)?;
+            records.decode(&self.layout, spilled, |decoded| {
+                assert!(
+                    !decoded.headers.iter().any(|header| header.has_chunks),
+                    "wide keys are loaded first"
+                );
+                each(decoded)
+            })?;
         }
         Ok(())
     }

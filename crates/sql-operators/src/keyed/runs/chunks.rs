@@ -2,7 +2,7 @@
 //!
 //! An operator keeps such entries in scratch files. Their store reports the *chunks* that are new or have
 //! shrunk, and only those are copied into the runs. A chunk has one or more parts, each with the
-//! [body of a record](super::record).
+//! length of the chunk's hash prefix in its first byte, followed by the [body of a record](super::record).
 //!
 //! Invariants: a key with chunks is [pinned](super::timers::PINNED). Adding the rows of its chunks in stored
 //! order, followed by those of its record, recreates its state.
@@ -12,23 +12,27 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::spill::runs::{Key, KeyRange, OwnedKey, RunReader, WriteBatch};
-use streamkeeper_dataflow::spill::wide::{ChunkBatch, ChunkId, SeriesVersion};
+use streamkeeper_dataflow::spill::wide::{ChunkBatch, ChunkId, ChunkPiece, SeriesVersion};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 
-use super::PORTION_BYTES;
-use super::bytes::Corrupt;
+use super::bytes::{Corrupt, read_array};
 use super::keys::{CHUNK_TAG, PART_MARKER};
 use super::layout::RunLayout;
 use super::record::{BodyDecoder, BodyEncoder, KeyRows};
 use crate::keyed::wide_source::{EntryRun, WideSource};
 
+/// Chunks are read in pages of at least this size, because a page can cost a request.
+const MIN_SCAN_BYTES: usize = 256 << 10;
+
 /// The chunks that the runs have of one key, by series.
 #[derive(Default)]
 pub(in crate::keyed) struct StoredChunks(BTreeMap<u64, StoredSeries>);
 
+#[derive(Default)]
 struct StoredSeries {
-    version: Arc<SeriesVersion>,
+    /// `None` for a restored series that the operator does not continue.
+    version: Option<Arc<SeriesVersion>>,
     part_counts: BTreeMap<ChunkId, u32>,
 }
 
@@ -41,9 +45,9 @@ fn part_key(key: Key<'_>, series: u64, chunk: ChunkId, part: u32) -> OwnedKey {
 }
 
 impl StoredSeries {
-    fn delete_chunk(&mut self, key: Key<'_>, chunk: ChunkId, batch: &mut WriteBatch) {
+    fn delete_chunk(&mut self, key: Key<'_>, series: u64, chunk: ChunkId, batch: &mut WriteBatch) {
         for part in 0..self.part_counts.remove(&chunk).unwrap_or(0) {
-            batch.delete(part_key(key, self.version.series(), chunk, part).as_key());
+            batch.delete(part_key(key, series, chunk, part).as_key());
         }
     }
 }
@@ -89,15 +93,14 @@ impl StoredChunks {
         batch: &mut WriteBatch,
         mut flush: impl FnMut(&mut WriteBatch) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        let stored_version = |series| self.0.get(&series).map(|stored| stored.version.as_ref());
+        let stored_version = |series| self.0.get(&series).and_then(|stored| stored.version.as_deref());
         let Some((snapshot, deltas)) = source.store.deltas(&[id], stored_version) else { return Ok(()) };
 
-        let version = Arc::clone(&deltas[0].version);
-        let part_counts =
-            self.0.remove(&version.series()).map(|stored| stored.part_counts).unwrap_or_default();
-        let series = self.0.entry(version.series()).or_insert(StoredSeries { version, part_counts });
+        let version = &deltas[0].version;
+        let series = self.0.entry(version.series()).or_default();
+        series.version = Some(Arc::clone(version));
         for chunk in deltas[0].replaced_chunks() {
-            series.delete_chunk(key, chunk, batch);
+            series.delete_chunk(key, version.series(), chunk, batch);
         }
 
         snapshot.read(&deltas, |chunks| {
@@ -108,7 +111,7 @@ impl StoredChunks {
                 let part = part_key(key, piece.series, piece.chunk, *part_count);
                 *part_count += 1;
                 batch.put_with(part.as_key(), Timestamp::MAX, |value| {
-                    value.push(PART_MARKER);
+                    value.push(PART_MARKER | piece.prefix_bits);
                     bodies.write(index, value);
                 });
             }
@@ -116,35 +119,83 @@ impl StoredChunks {
         })
     }
 
+    /// Records a part that was read from the runs.
+    pub(in crate::keyed) fn add_restored(&mut self, piece: &ChunkPiece) {
+        *self.0.entry(piece.series).or_default().part_counts.entry(piece.chunk).or_default() += 1;
+    }
+
+    /// Makes a restored series the base of the next write, if `version` continues one.
+    pub(in crate::keyed) fn resume_series(&mut self, version: Arc<SeriesVersion>) -> Result<(), Corrupt> {
+        let Some(series) = self.0.get_mut(&version.series()) else { return Ok(()) };
+        // Two stores of the operator would overwrite each other's chunks.
+        if series.version.replace(version).is_some() { Err(Corrupt) } else { Ok(()) }
+    }
+
     /// Deletes the chunks of the series that the operator has dropped or reloaded.
     pub(in crate::keyed) fn delete_ended_series(&mut self, key: Key<'_>, batch: &mut WriteBatch) {
-        self.0.retain(|_, series| {
-            if series.version.is_live() {
+        self.0.retain(|id, series| {
+            if series.version.as_ref().is_some_and(SeriesVersion::is_live) {
                 return true;
             }
             while let Some(&chunk) = series.part_counts.keys().next() {
-                series.delete_chunk(key, chunk, batch);
+                series.delete_chunk(key, *id, chunk, batch);
             }
             false
         });
     }
 }
 
-/// Passes the rows of a key's chunks to `each`, in portions that have a batch for each state.
-pub(super) fn read_chunks(
+/// The rows of some parts of chunks.
+pub(in crate::keyed) struct ChunkRows {
+    /// The rows of each state.
+    pub(in crate::keyed) rows: Vec<RecordBatch>,
+    /// For each state, the index in `parts` of each row.
+    pub(in crate::keyed) part_indices: Vec<Vec<u32>>,
+    /// Each part, with the index of its key as its owner, and without a length.
+    pub(in crate::keyed) parts: Vec<ChunkPiece>,
+}
+
+impl ChunkRows {
+    fn new(bodies: BodyDecoder<'_>, parts: Vec<ChunkPiece>) -> OperatorResult<Self> {
+        Ok(Self { part_indices: bodies.owners(), rows: bodies.finish()?.rows, parts })
+    }
+}
+
+/// Parses the end of a [`part_key`], after its tag.
+fn parse_part(owner: u32, mut suffix: &[u8], marker: u8) -> Result<ChunkPiece, Corrupt> {
+    let series = u64::from_be_bytes(read_array(&mut suffix)?);
+    let generation = u32::from_be_bytes(read_array(&mut suffix)?);
+    let first_hash = u64::from_be_bytes(read_array(&mut suffix)?);
+    let chunk = ChunkId { generation, first_hash };
+    Ok(ChunkPiece { owner, series, chunk, prefix_bits: marker & !PART_MARKER, len: 0 })
+}
+
+/// Passes the chunks of some keys to `each`, in stored order and in portions of about `portion_bytes`.
+pub(in crate::keyed) fn read_chunks(
     runs: &RunReader,
     layout: &RunLayout,
-    key: Key<'_>,
-    mut each: impl FnMut(&[RecordBatch]) -> OperatorResult<()>,
+    keys: &[Key<'_>],
+    portion_bytes: usize,
+    mut each: impl FnMut(ChunkRows) -> OperatorResult<()>,
 ) -> OperatorResult<()> {
-    let mut range = KeyRange::prefix(key.position, &[key.suffix, &[CHUNK_TAG]].concat());
-    while !range.is_empty() {
-        interrupt::check()?;
-        let mut bodies = BodyDecoder::new(layout)?;
-        runs.scan(&mut range, PORTION_BYTES / 4, |entry| {
-            Ok(bodies.read(key, entry.value.get(1..).ok_or(Corrupt)?)?)
-        })?;
-        each(&bodies.finish()?.rows)?;
+    let mut bodies = BodyDecoder::new(layout)?;
+    let mut parts = Vec::new();
+    for (owner, key) in (0..).zip(keys) {
+        let prefix = [key.suffix, &[CHUNK_TAG]].concat();
+        let mut range = KeyRange::prefix(key.position, &prefix);
+        while !range.is_empty() {
+            interrupt::check()?;
+            runs.scan(&mut range, portion_bytes.max(MIN_SCAN_BYTES), |entry| {
+                let (marker, body) = entry.value.split_first().ok_or(Corrupt)?;
+                parts.push(parse_part(owner, entry.key.suffix.get(prefix.len()..).ok_or(Corrupt)?, *marker)?);
+                bodies.read(*key, body)?;
+                if bodies.decoded_bytes < portion_bytes {
+                    return Ok(());
+                }
+                let full = std::mem::replace(&mut bodies, BodyDecoder::new(layout)?);
+                each(ChunkRows::new(full, std::mem::take(&mut parts))?)
+            })?;
+        }
     }
-    Ok(())
+    if parts.is_empty() { Ok(()) } else { each(ChunkRows::new(bodies, parts)?) }
 }

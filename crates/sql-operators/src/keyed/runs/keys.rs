@@ -17,7 +17,7 @@ use crate::keys::{GroupTable, NO_GROUP, hash_columns};
 pub(super) const PAGE_TAG: u8 = 1;
 /// The byte after the key in the suffix of a [chunk](super::chunks).
 pub(super) const CHUNK_TAG: u8 = 2;
-/// The first byte of the value of a page or a chunk. No record starts with it.
+/// A bit in the first byte of the value of a page or a chunk. No record has it.
 pub(super) const PART_MARKER: u8 = 0x80;
 
 /// A list of stored keys.

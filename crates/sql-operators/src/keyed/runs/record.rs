@@ -136,7 +136,7 @@ pub(super) struct BodyDecoder<'a> {
     layout: &'a RunLayout,
     keys: EncodedKeys,
     states: Vec<StateDecoder>,
-    decoded_bytes: usize,
+    pub(super) decoded_bytes: usize,
 }
 
 struct StateDecoder {
@@ -169,6 +169,11 @@ impl<'a> BodyDecoder<'a> {
             self.decoded_bytes += count * key.suffix.len();
         }
         if body.is_empty() { Ok(()) } else { Err(Corrupt) }
+    }
+
+    /// For each state, the index of the body that each row is from.
+    pub(super) fn owners(&self) -> Vec<Vec<u32>> {
+        self.states.iter().map(|state| state.owners.clone()).collect()
     }
 
     /// Returns the keys and rows. The fields that come from headers are empty.
@@ -238,7 +243,7 @@ impl Records {
     }
 
     fn push(&mut self, entry: Entry<'_>) -> OperatorResult<()> {
-        if *entry.value.first().ok_or(Corrupt)? != PART_MARKER {
+        if *entry.value.first().ok_or(Corrupt)? & PART_MARKER == 0 {
             self.keys.push(entry.key);
             self.values.push(entry.value);
         }
@@ -247,10 +252,6 @@ impl Records {
 
     pub(in crate::keyed) fn indices(&self) -> Range<usize> {
         0..self.keys.len()
-    }
-
-    pub(in crate::keyed) fn has_chunks(&self, index: usize) -> bool {
-        self.values.get(index)[0] & HAS_CHUNKS != 0
     }
 
     /// Decodes the records at `indices` with their pages, in portions of whole keys.

@@ -114,25 +114,28 @@ impl<'a> StoredRuns<'a> {
         while !range.is_empty() {
             interrupt::check()?;
             let records = Records::scan(&store.reader(), &mut range, scan_bytes)?;
-            read_as_frames(&records, records.indices(), &layout, &mut each)?;
+            read_as_frames(&records, &layout, &mut each)?;
         }
         Ok(())
     }
 }
 
-/// Passes the records at `indices` to `each`, with their chunks, as [`StoredRuns::read`] does.
-pub(in crate::keyed) fn read_as_frames(
+/// Passes the records to `each`, with their chunks, as [`StoredRuns::read`] does.
+fn read_as_frames(
     records: &Records,
-    indices: impl IntoIterator<Item = usize>,
     layout: &RunLayout,
     each: &mut dyn FnMut(&RestoredState) -> OperatorResult<()>,
 ) -> OperatorResult<()> {
-    records.decode(layout, indices, |decoded| {
+    records.decode(layout, records.indices(), |decoded| {
         for (index, header) in decoded.headers.iter().enumerate() {
             if header.has_chunks {
-                read_chunks(&records.runs, layout, decoded.keys.get(index), |rows| {
-                    each(&to_frames(layout, rows, &decoded, index..index + 1)?)
-                })?;
+                read_chunks(
+                    &records.runs,
+                    layout,
+                    &[decoded.keys.get(index)],
+                    PORTION_BYTES / 4,
+                    |chunks| each(&to_frames(layout, &chunks.rows, &decoded, index..index + 1)?),
+                )?;
             }
         }
         each(&to_frames(layout, &decoded.rows, &decoded, 0..decoded.keys.len())?)

@@ -17,7 +17,7 @@ use super::keys::EncodedKeys;
 
 pub(in crate::keyed) const NO_TIMER: Timestamp = Timestamp::MAX;
 
-/// The timer of a key that must be in memory. A restore loads such keys before it starts.
+/// The timer of a key that cannot be evicted. A [restore](crate::keyed::restore) finds such keys by it.
 pub(in crate::keyed) const PINNED: Timestamp = Timestamp::MIN;
 
 /// The timers of a key group are read in pages of this size.
