@@ -16,9 +16,9 @@ use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 use super::lazy_restore::LazyRestore;
+use super::pieces::copy_piece;
 use super::runs::StoredRuns;
 use super::{KeyedLogic, LastAccess, TieredState};
-use crate::gather::take_rows;
 use crate::join::StoredKeys;
 use crate::keys::key_columns;
 use crate::unmatched::UnmatchedRetractions;
@@ -240,13 +240,11 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let Some(pieces) = self.tiers.pieces_of(&batch, 0) else { return self.on_piece(input, batch, out) };
-        for rows in pieces {
-            // Copy the rows, because state that retains a slice would pin the whole batch.
-            let columns = take_rows(batch.columns(), &Vec::from_iter(rows.map(|row| row as u32)))?;
-            self.on_piece(input, RecordBatch::try_new(batch.schema(), columns)?, out)?;
-        }
-        Ok(())
+        let keys = || key_columns(&batch, self.tiers.state.key_columns(input));
+        let Some(pieces) = self.tiers.pieces_of(&batch, keys)? else {
+            return self.on_piece(input, batch, out);
+        };
+        pieces.into_iter().try_for_each(|rows| self.on_piece(input, copy_piece(&batch, rows)?, out))
     }
 
     fn on_watermark(

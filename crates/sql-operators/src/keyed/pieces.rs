@@ -5,35 +5,76 @@
 
 use std::ops::Range;
 
-use arrow::array::{AsArray, RecordBatch};
+use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
 
-use super::TieredState;
+use super::{KeyedLogic, TieredState};
 use crate::ROW_KIND;
 use crate::batch_size::{array_bytes, row_bytes};
+use crate::gather::take_rows;
+use crate::keys::{NO_GROUP, key_columns};
 
 /// A piece takes at most this fraction (1/n) of the operator's share, or else [`MIN_PIECE_BYTES`].
 const PIECE_MEMORY_DIVISOR: usize = 32;
 const MIN_PIECE_BYTES: usize = 512 << 10;
 
-impl<S> TieredState<S> {
-    /// The ranges of rows to process at a time, or `None` if the batch is small enough. Each row may reload
-    /// `reloaded_bytes` of spilled state.
-    pub(crate) fn pieces_of(&self, batch: &RecordBatch, reloaded_bytes: usize) -> Option<Vec<Range<usize>>> {
-        let bytes =
-            batch.columns().iter().map(array_bytes).sum::<usize>() + batch.num_rows() * reloaded_bytes;
-        if bytes <= MIN_PIECE_BYTES {
-            return None;
+/// The limit of the estimated size of a spilled key. Large keys that change often inflate the estimate.
+const MAX_ESTIMATED_KEY_BYTES: usize = 64 << 10;
+
+impl<S: KeyedLogic> TieredState<S> {
+    /// The ranges of rows to process at a time, or `None` if the batch is small enough. A row counts together
+    /// with the spilled state that it may reload. `keys` returns the batch's key columns.
+    pub(crate) fn pieces_of(
+        &self,
+        batch: &RecordBatch,
+        keys: impl FnOnce() -> OperatorResult<Vec<ArrayRef>>,
+    ) -> OperatorResult<Option<Vec<Range<usize>>>> {
+        let Some(cold) = &self.cold else { return Ok(None) };
+        let key_bytes = cold.average_spilled_bytes().min(MAX_ESTIMATED_KEY_BYTES);
+        let max_bytes = batch.columns().iter().map(array_bytes).sum::<usize>() + batch.num_rows() * key_bytes;
+        if max_bytes <= MIN_PIECE_BYTES {
+            return Ok(None);
+        }
+        let piece_bytes = (cold.share().part() / PIECE_MEMORY_DIVISOR).max(MIN_PIECE_BYTES);
+        if max_bytes <= piece_bytes {
+            return Ok(None);
         }
 
-        let piece_bytes = (self.cold.as_ref()?.share().part() / PIECE_MEMORY_DIVISOR).max(MIN_PIECE_BYTES);
-        (bytes > piece_bytes).then(|| split_rows(batch, reloaded_bytes, piece_bytes))
+        let mut ids = Vec::new();
+        if key_bytes > 0 && self.has_keys() {
+            self.state.table().lookup(&keys()?, batch.num_rows(), &mut ids)?;
+        }
+        let reloaded_bytes = |row: usize| if ids.get(row) == Some(&NO_GROUP) { key_bytes } else { 0 };
+        let pieces = split_rows(batch, reloaded_bytes, piece_bytes);
+        Ok((pieces.len() > 1).then_some(pieces))
+    }
+
+    /// Like [`TieredState::on_batch`], for a batch of any size, and for state that emits nothing.
+    pub(crate) fn accumulate(&mut self, input: usize, batch: RecordBatch) -> OperatorResult<()> {
+        let keys = || key_columns(&batch, self.state.key_columns(input));
+        let Some(pieces) = self.pieces_of(&batch, keys)? else {
+            return self.on_batch(input, batch, &mut Vec::new());
+        };
+        pieces
+            .into_iter()
+            .try_for_each(|rows| self.on_batch(input, copy_piece(&batch, rows)?, &mut Vec::new()))
     }
 }
 
+/// Copies the rows of a piece, because state that retains a slice would pin the whole batch.
+pub(super) fn copy_piece(batch: &RecordBatch, rows: Range<usize>) -> OperatorResult<RecordBatch> {
+    let columns = take_rows(batch.columns(), &Vec::from_iter(rows.map(|row| row as u32)))?;
+    Ok(RecordBatch::try_new(batch.schema(), columns)?)
+}
+
 /// Ends a range as soon as it has `piece_bytes`, but not between the halves of an update.
-fn split_rows(batch: &RecordBatch, reloaded_bytes: usize, piece_bytes: usize) -> Vec<Range<usize>> {
+fn split_rows(
+    batch: &RecordBatch,
+    reloaded_bytes: impl Fn(usize) -> usize,
+    piece_bytes: usize,
+) -> Vec<Range<usize>> {
     let kinds = batch.column_by_name(ROW_KIND).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
     let mut pieces = Vec::new();
     let mut start = 0;
@@ -47,7 +88,7 @@ fn split_rows(batch: &RecordBatch, reloaded_bytes: usize, piece_bytes: usize) ->
             start = row;
             bytes = 0;
         }
-        bytes += row_bytes(batch.columns(), row) + reloaded_bytes;
+        bytes += row_bytes(batch.columns(), row) + reloaded_bytes(row);
     }
     pieces.push(start..batch.num_rows());
     pieces

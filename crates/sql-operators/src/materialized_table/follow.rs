@@ -80,7 +80,7 @@ impl TableChangelogOperator {
 
     /// Stores the `new` rows with their counts, and emits the changes from the previously stored rows.
     fn apply_counts(&mut self, new: RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.rows()?.split(new).into_iter().try_for_each(|piece| self.apply_piece(&piece, out))
+        self.rows()?.split(new)?.into_iter().try_for_each(|piece| self.apply_piece(&piece, out))
     }
 
     fn apply_piece(&mut self, new: &RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
@@ -184,7 +184,7 @@ impl Operator<RecordBatch, RecordBatch> for TableChangelogOperator {
             Some(&SNAPSHOT_BEGIN) => self.rows().map(|rows| rows.tiers.state.epoch += 1),
             Some(&SNAPSHOT_END) => self.retract_missing_rows(out),
             Some(count) if is_increment(*count) => {
-                self.rows()?.split(batch).iter().try_for_each(|piece| self.apply_increments(piece, out))
+                self.rows()?.split(batch)?.iter().try_for_each(|piece| self.apply_increments(piece, out))
             }
             Some(_) => self.apply_counts(batch, out),
             None => Ok(()),

@@ -22,7 +22,7 @@ use crate::join::placeholder_key_table;
 use crate::join::row_store::{CapturedChunk, NO_ROW};
 use crate::keyed::containers::{Container, Containers, UniqueRows, delegate_storage};
 use crate::keyed::{KeyedLogic, KeyedOperator, LastAccess};
-use crate::keys::{GroupTable, NO_GROUP};
+use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
 const ROWS_STATE: &str = "table-rows";
 
@@ -31,9 +31,6 @@ pub(super) type Epoch = i32;
 
 /// A restore from a later epoch rewrites the rows and starts the numbering again, long before it overflows.
 const MAX_CONTINUED_EPOCH: Epoch = 1 << 28;
-
-/// The limit of the estimated size of a spilled row. Deleted rows inflate the estimate until they are merged.
-const MAX_ESTIMATED_ROW_BYTES: u64 = 64 << 10;
 
 /// Appends the count column, which holds each row's multiplicity.
 pub(super) fn with_count_column(columns: &[Field]) -> Vec<Field> {
@@ -154,24 +151,22 @@ impl KeyedOperator<TableRows> {
         })))
     }
 
-    /// Slices rows or keys, so that each slice fits in memory together with the stored rows of its keys.
-    pub(super) fn split(&self, batch: RecordBatch) -> Vec<RecordBatch> {
-        let row_count = self.tiers.state.total_count.max(1).unsigned_abs();
-        let reloaded_bytes = (self.tiers.spilled_bytes() / row_count).min(MAX_ESTIMATED_ROW_BYTES);
-        match self.tiers.pieces_of(&batch, reloaded_bytes as usize) {
-            Some(pieces) => pieces.into_iter().map(|rows| batch.slice(rows.start, rows.len())).collect(),
-            None => vec![batch],
-        }
+    /// Slices a batch, so that each slice fits in memory together with the stored rows of its keys.
+    pub(super) fn split(&self, batch: RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
+        let keys = || key_columns(&batch, &self.tiers.state.stored.keys);
+        let Some(pieces) = self.tiers.pieces_of(&batch, keys)? else { return Ok(vec![batch]) };
+        Ok(pieces.into_iter().map(|rows| batch.slice(rows.start, rows.len())).collect())
     }
 
     /// Like [`Self::find`], for more keys than may fit in memory.
     pub(super) fn find_in_pieces(&mut self, keys: &RecordBatch) -> OperatorResult<RecordBatch> {
+        let Some(pieces) = self.tiers.pieces_of(keys, || Ok(keys.columns().to_vec()))? else {
+            return self.find(keys.columns(), keys.num_rows());
+        };
+
         let mut found = Vec::new();
-        for piece in self.split(keys.clone()) {
-            found.push(self.find(piece.columns(), piece.num_rows())?);
-        }
-        if found.len() == 1 {
-            return Ok(found.remove(0));
+        for rows in pieces {
+            found.push(self.find(keys.slice(rows.start, rows.len()).columns(), rows.len())?);
         }
         Ok(concat_batches(&self.tiers.state.schema, &found)?)
     }

@@ -60,7 +60,7 @@ impl ShardState {
 
     /// Applies rows with their counts in the current epoch.
     pub(super) fn apply(&mut self, rows: RecordBatch) -> OperatorResult<()> {
-        for piece in self.rows.split(rows) {
+        for piece in self.rows.split(rows)? {
             self.rows.on_piece(0, piece, &mut Vec::new())?;
             let rows = &mut self.rows.tiers.state;
             if let Some(changed) = rows.last_batch_changes.take() {

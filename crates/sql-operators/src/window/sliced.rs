@@ -165,12 +165,7 @@ impl SlicedAggregate {
         if let Some(sliding) = &mut self.sliding {
             sliding.invalidate(id[1]);
         }
-        // A pane emits nothing while it accumulates, so its output can be a throwaway vector.
-        self.panes.update(
-            id,
-            || Pane::new(&self.config, id),
-            |pane| pane.on_batch(input, rows, &mut Vec::new()),
-        )
+        self.panes.update(id, || Pane::new(&self.config, id), |pane| pane.accumulate(input, rows))
     }
 
     pub(super) fn add(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
@@ -373,7 +368,7 @@ impl SlicedAggregate {
 
 /// Merges the groups of `other` into `pane`.
 fn merge(pane: &mut TieredState<Pane>, other: &TieredState<Pane>) -> OperatorResult<()> {
-    other.read_all_rows(|rows| pane.on_batch(GROUPS_INPUT, rows, &mut Vec::new()))
+    other.read_all_rows(|rows| pane.accumulate(GROUPS_INPUT, rows))
 }
 
 /// Splits state rows into consecutive runs with the same pane id.

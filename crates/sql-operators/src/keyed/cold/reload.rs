@@ -93,6 +93,7 @@ impl ColdState {
     pub(in crate::keyed) fn adopt(&mut self, runs: &StoredRuns<'_>) -> OperatorResult<()> {
         self.update_memory_shares();
         self.records.restore(runs.records)?;
+        self.key_sizes.add(self.records.stored_bytes(), self.records.entry_count());
         self.timers.runs.restore(runs.timers)?;
         self.records.spill_restored_files()?;
         self.timers.runs.spill_restored_files()?;

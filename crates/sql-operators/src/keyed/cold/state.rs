@@ -31,6 +31,7 @@ pub(in crate::keyed) struct ColdState {
     pub(super) max_parallelism: u16,
     /// The fraction of the state's memory that is row data, measured at the last spill.
     pub(super) row_data_fraction: f64,
+    pub(super) key_sizes: KeySizes,
     pub(super) eviction: Option<Eviction>,
     /// Spilling backs off until this time, after an attempt failed or freed little memory.
     pub(super) next_spill_at: Option<Instant>,
@@ -42,6 +43,24 @@ pub(in crate::keyed) struct ColdState {
     pub(super) next_early_write: u32,
     /// Records whose TTL ended by this time have expired. Only a TTL sweep advances this time.
     pub(super) expired_until: Timestamp,
+}
+
+/// The total size of the keys that were written or adopted.
+#[derive(Default)]
+pub(super) struct KeySizes {
+    bytes: u64,
+    key_count: u64,
+}
+
+impl KeySizes {
+    pub(super) fn add(&mut self, bytes: u64, key_count: u64) {
+        self.bytes += bytes;
+        self.key_count += key_count;
+    }
+
+    fn average(&self) -> usize {
+        (self.bytes / self.key_count.max(1)) as usize
+    }
 }
 
 /// A pass over the keys in memory that evicts the colder half. Each batch advances it by a slice.
@@ -109,6 +128,7 @@ impl ColdState {
             large_keys: LargeKeys::default(),
             max_parallelism: context.max_parallelism,
             row_data_fraction: MIN_COPY_FRACTION,
+            key_sizes: KeySizes::default(),
             eviction: None,
             next_spill_at: None,
             next_spill_bytes: usize::MAX,
@@ -169,6 +189,11 @@ impl ColdState {
         self.expired_until = self.expired_until.max(now);
         self.records.expire(now);
         self.timers.runs.expire(now);
+    }
+
+    /// The estimated size of the rows of a spilled key, or 0 if all keys are in memory.
+    pub(in crate::keyed) fn average_spilled_bytes(&self) -> usize {
+        if self.is_in_memory() { 0 } else { self.key_sizes.average() }
     }
 
     /// The size of the runs, which includes keys that are also in memory.

@@ -210,6 +210,7 @@ impl ColdState {
         for ids in ids.chunks(keys_per_chunk(state)) {
             let exported = self.export(state, states, access, ids)?;
             row_bytes += exported.row_bytes;
+            self.key_sizes.add(exported.row_bytes as u64, ids.len() as u64);
             self.write_exported(state, access, ids, &wide, exported)?;
         }
         Ok(row_bytes)
