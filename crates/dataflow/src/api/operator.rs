@@ -18,6 +18,7 @@ use crate::data::live_config::ConfigSnapshot;
 use crate::monitoring::metrics::TaskMetrics;
 use crate::snapshot::state::{RestoredState, SnapshotFn, StateSegment};
 use crate::snapshot::undo_log::{UndoLog, UndoLogScope, UndoLogStore};
+use crate::spill::backlog::WriteBacklog;
 use crate::spill::memory::StateMemory;
 use crate::transport::channel::Signal;
 
@@ -146,6 +147,13 @@ impl OperatorContext {
     pub fn with_expected_checkpoints(mut self, expects_checkpoints: bool) -> Self {
         self.restored.expects_checkpoints = expects_checkpoints;
         self
+    }
+
+    /// Registers an operator that can write its changed keys ahead of a barrier.
+    #[doc(hidden)]
+    pub fn write_backlog(&self) -> WriteBacklog {
+        let waker = Arc::clone(&self.waker);
+        WriteBacklog::new(self.memory.backlog(), move || waker.notify())
     }
 
     /// Sets the store of [`Self::open_undo_log`].

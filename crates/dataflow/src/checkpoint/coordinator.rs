@@ -29,6 +29,7 @@
 //! - While the job is idle, no periodic checkpoint is triggered.
 //! - While tasks replay in-flight rows (see `graph::fence`), checkpoints are at most `REPLAY_INTERVAL_MS`
 //!   apart. Savepoints and new configurations wait.
+//! - A due checkpoint waits for its [preparation](super::preparation), for a bounded time.
 //! - User requests take priority over periodic checkpoints.
 //! - The success or failure of a savepoint has no bearing on the checkpoints from which the job restarts.
 
@@ -36,6 +37,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub use super::coordinator_events::{Effect, Event};
+use super::preparation::Preparation;
 use crate::base::ids::CheckpointId;
 pub use crate::base::ids::Subtask;
 use crate::base::time::Timestamp;
@@ -150,6 +152,7 @@ pub struct CheckpointCoordinator {
     change_not_before: Timestamp,
     requests: RequestQueue,
     replay: Option<Replay>,
+    pub(crate) preparation: Preparation,
 }
 
 impl CheckpointCoordinator {
@@ -184,6 +187,7 @@ impl CheckpointCoordinator {
             change_not_before: now_ms,
             requests: RequestQueue::default(),
             replay: None,
+            preparation: Preparation::default(),
         }
     }
 
@@ -224,7 +228,7 @@ impl CheckpointCoordinator {
             Some(pending) if !pending.is_writing => Some(pending.timeout_start + self.config.timeout_ms),
             Some(_) => None,
             None if self.suspended || self.done => None,
-            None => self.next_periodic_trigger_at().into_iter().chain(self.next_config_trigger_at()).min(),
+            None => self.preparation.deadline().or_else(|| self.next_scheduled_trigger_at()),
         }
     }
 
@@ -264,6 +268,20 @@ impl CheckpointCoordinator {
         (self.changed && self.replay.is_none()).then_some(self.change_not_before)
     }
 
+    fn next_scheduled_trigger_at(&self) -> Option<Timestamp> {
+        self.next_periodic_trigger_at().into_iter().chain(self.next_config_trigger_at()).min()
+    }
+
+    /// Whether a checkpoint is due, but waits for its preparation.
+    fn awaits_preparation(&mut self, now_ms: Timestamp) -> bool {
+        if self.all_finished || self.replay.is_some() {
+            return false;
+        }
+        let is_due =
+            !self.requests.is_empty() || self.next_scheduled_trigger_at().is_some_and(|due| due <= now_ms);
+        is_due && self.preparation.delays_checkpoint(now_ms)
+    }
+
     /// Handles an event, and returns the effects to execute in order. `now_ms` is monotonic time.
     pub fn step(&mut self, event: Event, now_ms: Timestamp) -> Vec<Effect> {
         let mut effects = Vec::new();
@@ -286,6 +304,7 @@ impl CheckpointCoordinator {
                 }
             }
             Event::Suspended => {
+                self.preparation.end();
                 (self.suspended, self.is_idle) = (true, false);
                 (self.all_finished, self.first_checkpoint_after_finish) = (false, None);
                 // Abort the in-flight checkpoint unless it is being written. In that case it is fully
@@ -331,7 +350,7 @@ impl CheckpointCoordinator {
             self.abort(format!("it timed out after {} ms", self.config.timeout_ms), now_ms, &mut effects);
         }
 
-        if self.in_flight.is_none() && !self.suspended && !self.done {
+        if self.in_flight.is_none() && !self.suspended && !self.done && !self.awaits_preparation(now_ms) {
             if self.all_finished {
                 effects.push(self.trigger(BarrierKind::Final, None, now_ms));
             } else if let Some(request) = self.next_request() {
@@ -341,6 +360,7 @@ impl CheckpointCoordinator {
             } else if self.next_config_trigger_at().is_some_and(|due| due <= now_ms) {
                 effects.push(self.trigger(BarrierKind::Reconfigure, None, now_ms));
             }
+            self.preparation.end();
         }
 
         if self.done || self.all_finished {
@@ -381,7 +401,8 @@ impl CheckpointCoordinator {
         debug_assert!(!self.done || self.requests.is_empty(), "a request outlives the job");
 
         let Some(pending) = &self.in_flight else {
-            let may_defer_requests = self.suspended || self.replay.is_some();
+            let may_defer_requests =
+                self.suspended || self.replay.is_some() || self.preparation.deadline().is_some();
             debug_assert!(may_defer_requests || self.requests.is_empty(), "a request was not triggered");
             return;
         };
@@ -464,7 +485,7 @@ impl CheckpointCoordinator {
         self.in_flight = Some(InFlightCheckpoint {
             barrier: barrier.clone(),
             unacknowledged_tasks: self.tasks.clone(),
-            started_at: now_ms,
+            started_at: self.preparation.started_at().unwrap_or(now_ms),
             timeout_start: now_ms,
             is_writing: false,
             request,

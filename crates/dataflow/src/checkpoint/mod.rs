@@ -2,7 +2,7 @@
 //! user-owned [`savepoint`]s. [`location`] resolves a restore path, [`import`] starts a job from it, and
 //! [`inherit`] maps state to the operators of a changed job. `flink` imports the Kafka offsets in Flink's
 //! savepoints. `plan` lets a checkpoint choose the plan of a SQL job. `export` turns a checkpoint into a
-//! savepoint, and `event_time` lowers its watermarks.
+//! savepoint, and `event_time` lowers its watermarks. A `preparation` precedes a barrier with many changes.
 //!
 //! A lineage (the sequence of a job's checkpoints) has one owner. A run without a cluster holds a `lease`, is
 //! fenced by the `pointer`, and is succeeded through `takeover`. `references` checks the files that a
@@ -38,6 +38,7 @@ pub mod location;
 #[doc(hidden)]
 pub mod plan;
 mod pointer;
+mod preparation;
 pub(crate) mod references;
 pub mod requests;
 pub mod savepoint;

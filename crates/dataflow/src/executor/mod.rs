@@ -131,6 +131,8 @@ enum Event {
     Replan(ExecutionPlan),
     Pause(bool),
     Notice(Notice),
+    /// Whether any operator has a [write backlog](crate::spill::backlog).
+    WriteBacklog(bool),
     ReportStalls(StallReports),
     ReportIdle(IdleListener),
     /// Shut down, with an optional cap on the cancellation timeout.
@@ -263,8 +265,12 @@ impl ExecutorLoop {
         let notice_events = events.clone();
         // Ignore a failed send: the executor has exited, so there is no master to notify.
         let send = Box::new(move |notice| drop(notice_events.send(Event::Notice(notice))));
+
+        let memory = StateMemory::of_process().for_job(setup.graph.state_limits());
+        let backlog_events = events.clone();
+        memory.backlog().set_listener(move |exists| drop(backlog_events.send(Event::WriteBacklog(exists))));
         Self {
-            memory: StateMemory::of_process().for_job(setup.graph.state_limits()),
+            memory,
             notices: Notices::new(job_log_label(setup.job), Some(send)),
             shared_files: SharedFiles::new(&setup.storage, &setup.worker.id),
             setup,
@@ -323,6 +329,9 @@ impl ExecutorLoop {
             Event::Replan(plan) => self.replan(plan),
             Event::Pause(pause) => self.pause(pause),
             Event::Notice(notice) => self.report(Report::Notice(notice)),
+            Event::WriteBacklog(exists) => {
+                self.report(Report::Progress(order::WRITE_BACKLOG, exists.then_some(0)))
+            }
             Event::ReportStalls(reports) => self.stall_reports = Some(reports),
             Event::ReportIdle(listener) => self.activity.listener = Some(listener),
             Event::Close(max_wait) => {
@@ -379,6 +388,9 @@ impl ExecutorLoop {
             }
             Order::Aborted(checkpoint) => self.abort(checkpoint),
             Order::Resume(vertices) if vertices.contains(&order::FENCED_OPERATORS) => self.advance_fences(),
+            Order::Resume(vertices) if vertices.contains(&order::WRITE_BACKLOG.vertex) => {
+                self.memory.backlog().prepare_checkpoint();
+            }
             Order::Resume(vertices) => {
                 let tasks = self.tasks.values_mut().filter(|task| vertices.contains(&task.id.vertex));
                 tasks.for_each(HostedTask::resume);

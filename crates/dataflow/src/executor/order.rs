@@ -55,6 +55,11 @@ pub struct Deployment {
 /// released exhaustive enum, so it cannot get a variant for that.
 pub(crate) const FENCED_OPERATORS: VertexId = u32::MAX as VertexId;
 
+/// The pseudo task that stands for a worker's [write backlog](crate::spill::backlog). Its
+/// [`Report::Progress`] has a value while there is a backlog, and [`Order::Resume`] with its vertex prepares
+/// a checkpoint. Release 0.2.0 ignores both.
+pub(crate) const WRITE_BACKLOG: TaskId = TaskId { vertex: FENCED_OPERATORS - 1, subtask: 0, attempt: 0 };
+
 /// A command from the job master to a worker.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Order {

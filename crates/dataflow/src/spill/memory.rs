@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Once, OnceLock};
 
+use super::backlog::JobBacklog;
 use super::ledger::{Ledger, next_need};
 use super::limits::{DiskQuota, MEMORY_LIMIT_KEY, StateLimits};
 use super::machine::{self, MemoryLimit, part_of_machine};
@@ -37,6 +38,7 @@ pub struct StateMemory {
     disk_quota: Option<Arc<DiskQuota>>,
     directory: PathBuf,
     pub(super) pools: Pools,
+    backlog: Arc<JobBacklog>,
     machine: fn() -> Option<MemoryLimit>,
     /// The total state size up to which low system memory fails no job.
     blame_threshold: OnceLock<usize>,
@@ -76,6 +78,7 @@ impl StateMemory {
             disk_quota: None,
             directory: directory.into(),
             pools: Pools::new(),
+            backlog: Arc::default(),
             machine: machine::scarcest,
             blame_threshold: OnceLock::new(),
             pressure_hook_once: Once::new(),
@@ -92,6 +95,12 @@ impl StateMemory {
             machine: self.machine,
             ..Self::new(self.process.limit, &self.directory)
         })
+    }
+
+    /// The changed keys that the job's operators have not written yet.
+    #[doc(hidden)]
+    pub fn backlog(&self) -> &Arc<JobBacklog> {
+        &self.backlog
     }
 
     pub(crate) fn disk_quota(&self) -> Option<Arc<DiskQuota>> {

@@ -25,13 +25,15 @@
 //! - [`memory`]: the memory budget, and which operator must spill; [`machine`]: system memory limits;
 //!   `cgroup`: container limits
 //! - `ledger`: fair shares of a budget; `limits`: the limits of one job; `pool`: its threads
-//! - `runs`: the store of keyed state whose files are also its checkpoint
+//! - `runs`: the store of keyed state whose files are also its checkpoint; `backlog`: its unwritten keys
 //! - [`wide`]: keys whose state is too large to spill and reload as a whole
 //! - `run`, `filter`, `live_run`, `merge`: run files, Bloom filters, removal bitmaps, and merging
 //! - `directory`: the few open files that all runs share; `failure`: a full or unusable directory;
 //!   `background`: merge threads
 
 mod background;
+#[doc(hidden)]
+pub mod backlog;
 mod cgroup;
 pub(crate) mod directory;
 mod failure;

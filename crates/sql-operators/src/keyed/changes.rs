@@ -24,6 +24,9 @@ pub(super) struct KeyChanges {
     stored_timers: Vec<Timestamp>,
     /// The number of ids that are [written](Self::is_written).
     written_count: usize,
+    unchanged_count: usize,
+    /// The id at which the search for changed keys continues.
+    cursor: u32,
 }
 
 impl KeyChanges {
@@ -34,6 +37,8 @@ impl KeyChanges {
     fn set(&mut self, id: u32, flags: u8, timer: Timestamp) {
         self.written_count += usize::from(flags & WRITTEN != 0);
         self.written_count -= usize::from(self.is_written(id));
+        self.unchanged_count += usize::from(flags & UNCHANGED);
+        self.unchanged_count -= usize::from(!self.is_changed(id));
         set_sparse(&mut self.flags, id, flags, 0);
         set_sparse(&mut self.stored_timers, id, timer, Timestamp::MAX);
     }
@@ -52,12 +57,17 @@ impl KeyChanges {
     }
 
     /// Whether a key is unchanged, or was already written ahead of the next checkpoint.
-    pub(super) fn is_written(&self, id: u32) -> bool {
+    fn is_written(&self, id: u32) -> bool {
         self.flags_of(id) & WRITTEN != 0
     }
 
     pub(super) fn written_count(&self) -> usize {
         self.written_count
+    }
+
+    /// The number of changed keys, less the removed keys that are still marked as unchanged.
+    pub(super) fn changed_count(&self, table: &GroupTable) -> usize {
+        table.len().saturating_sub(self.unchanged_count)
     }
 
     pub(super) fn stored_timer(&self, id: u32) -> Timestamp {
@@ -73,13 +83,16 @@ impl KeyChanges {
             return;
         }
         let mut newly_changed = 0;
+        let mut newly_unwritten = 0;
         for id in ids {
             if let Some(flags) = self.flags.get_mut(*id as usize) {
-                newly_changed += usize::from(*flags & WRITTEN == UNCHANGED);
+                newly_changed += usize::from(*flags & UNCHANGED);
+                newly_unwritten += usize::from(*flags & WRITTEN == UNCHANGED);
                 *flags &= !UNCHANGED;
             }
         }
-        self.written_count -= newly_changed;
+        self.unchanged_count -= newly_changed;
+        self.written_count -= newly_unwritten;
     }
 
     /// Records that the runs have a key's current state, with this timer.
@@ -110,18 +123,30 @@ impl KeyChanges {
 
     /// Returns the changed keys, and allows each key to be written early again.
     pub(super) fn begin_checkpoint(&mut self, table: &GroupTable) -> Vec<u32> {
+        self.flags.iter_mut().for_each(|flags| *flags &= !WRITTEN_EARLY);
+        self.written_count = self.unchanged_count;
+        self.cursor = 0;
+        self.next_changed(table, usize::MAX)
+    }
+
+    /// Returns up to `limit` changed keys. Successive calls go round the table.
+    pub(super) fn next_changed(&mut self, table: &GroupTable, limit: usize) -> Vec<u32> {
+        self.next_without(UNCHANGED, table, limit)
+    }
+
+    /// Like [`Self::next_changed`], but skips the keys that were already written early.
+    pub(super) fn next_unwritten(&mut self, table: &GroupTable, limit: usize) -> Vec<u32> {
+        self.next_without(WRITTEN, table, limit)
+    }
+
+    fn next_without(&mut self, mask: u8, table: &GroupTable, limit: usize) -> Vec<u32> {
         let mut ids = Vec::new();
-        self.written_count = 0;
-        for (id, flags) in (0..).zip(&mut self.flags) {
-            *flags &= !WRITTEN_EARLY;
-            if *flags & UNCHANGED == 0 {
-                ids.push(id);
-            } else {
-                self.written_count += 1;
+        for mut range in [self.cursor..u32::MAX, 0..self.cursor] {
+            if ids.len() < limit {
+                table.take_unflagged_ids(&mut range, &self.flags, mask, limit - ids.len(), &mut ids);
+                self.cursor = range.start;
             }
         }
-        ids.extend(self.flags.len() as u32..table.capacity() as u32);
-        ids.retain(|id| table.contains(*id));
         ids
     }
 
@@ -129,6 +154,7 @@ impl KeyChanges {
         keys.apply(&mut self.flags);
         keys.apply(&mut self.stored_timers);
         self.written_count = self.flags.iter().filter(|flags| **flags & WRITTEN != 0).count();
+        self.unchanged_count = self.flags.iter().filter(|flags| **flags & UNCHANGED != 0).count();
     }
 
     pub(super) fn memory_bytes(&self) -> usize {

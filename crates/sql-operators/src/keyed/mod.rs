@@ -10,6 +10,7 @@
 //! - [`wide_source`]: the spilled entries of keys that stay in memory
 //! - [`last_access`]: the accesses to each key, with its [`heat`] and its [`changes`]
 //! - [`capture`]: checkpoints; [`appended`]: checkpoints of operators that only buffer rows
+//! - [`backlog`]: writing the changed keys in steps before a barrier
 //! - [`lazy_restore`]: lazy restore of full snapshots; [`edits`]: reads the deltas within large keys of 0.2.0
 //! - [`restore`]: restoring within the memory budget; [`added_columns`]: restoring rows that lack new columns
 //! - [`slices`]: the steps of a restore; [`tombstones`]: deleted keys; [`state_names`]: well-known states
@@ -19,6 +20,7 @@
 mod access_times;
 mod added_columns;
 mod appended;
+mod backlog;
 mod capture;
 mod changes;
 mod cold;

@@ -10,6 +10,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::spill::backlog::WriteBacklog;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
@@ -42,6 +43,10 @@ pub struct KeyedOperator<S> {
     pub(crate) rewrites_restored_runs: bool,
     /// When an idle operator loads the next restored keys.
     next_warm_up_at: Timestamp,
+    backlog: Option<WriteBacklog>,
+    last_batch_rows: usize,
+    /// Whether a batch has arrived since the last timer. Batches advance the backlog themselves.
+    has_recent_batch: bool,
     lazy_restore: Option<LazyRestore>,
     pub(super) unmatched: UnmatchedRetractions,
     /// The key layout of a join, which can restore rows that were stored under other keys. `None` for other
@@ -65,6 +70,9 @@ impl<S: KeyedLogic> KeyedOperator<S> {
             uses_runs: false,
             rewrites_restored_runs: false,
             next_warm_up_at: Timestamp::MIN,
+            backlog: None,
+            last_batch_rows: 0,
+            has_recent_batch: false,
             lazy_restore: None,
             unmatched: UnmatchedRetractions::default(),
             stored_keys: None,
@@ -95,6 +103,11 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         self.tiers.on_batch(input, batch, out)?;
         self.unmatched.report(self.tiers.state.take_unmatched_retractions());
 
+        self.last_batch_rows = row_count;
+        self.has_recent_batch = true;
+        if self.advance_backlog()? {
+            return Ok(());
+        }
         match &mut self.tiers {
             TieredState { state, states, access, cold: Some(cold), .. } if self.uses_runs => {
                 cold.write_early(state, states, access, row_count)
@@ -118,6 +131,17 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         if let Some(cold) = &mut self.tiers.cold {
             cold.expire(now);
         }
+    }
+
+    /// Reports the backlog of changed keys, and writes a step of it if a checkpoint is due. Returns whether
+    /// it did.
+    fn advance_backlog(&mut self) -> OperatorResult<bool> {
+        let Some(backlog) = &mut self.backlog else { return Ok(false) };
+        if !backlog.should_write(self.tiers.backlog_steps(self.last_batch_rows) as usize) {
+            return Ok(false);
+        }
+        self.tiers.write_backlog_step(self.last_batch_rows)?;
+        Ok(true)
     }
 
     /// Adds the runs of the subtask's new key groups.
@@ -191,6 +215,8 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
+        self.backlog.iter_mut().for_each(WriteBacklog::on_barrier);
+
         // The only checkpoint of a bounded job often omits keyed state, and a full capture copies nothing.
         let is_only_checkpoint = self.is_finished && !self.uses_runs;
         self.uses_runs = std::mem::take(&mut self.may_list_runs);
@@ -210,6 +236,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.unmatched.open(context);
         self.uses_runs = context.expects_checkpoints();
+        self.backlog = Some(context.write_backlog());
         self.tiers.open(context, MemoryShare::new(context.memory.clone()))?;
         if let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from_checkpoint(context)) {
             KeyedShare::open(self, &context.without_state())?;
@@ -228,6 +255,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
             cold.reassign(context);
         }
         self.unmatched.open(context);
+        self.backlog = Some(context.write_backlog());
         self.tiers.state.adopt(context);
         self.tiers.access.ttls.open(&context.clock);
         KeyedShare::reassign(self, context)?;
@@ -279,7 +307,8 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     fn next_processing_time(&self) -> Option<Timestamp> {
         let lazy_restore = self.lazy_restore.as_ref().map(LazyRestore::next_slice_at);
         let warm_up = self.tiers.can_warm_up().then_some(self.next_warm_up_at);
-        [self.next_sweep(), self.tiers.state.next_processing_time(), lazy_restore, warm_up]
+        let backlog = self.backlog.as_ref().is_some_and(WriteBacklog::is_awaited).then_some(Timestamp::MIN);
+        [self.next_sweep(), self.tiers.state.next_processing_time(), lazy_restore, warm_up, backlog]
             .into_iter()
             .flatten()
             .min()
@@ -305,6 +334,9 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
             self.next_warm_up_at = now.saturating_add(delay_ms);
         }
 
+        if !std::mem::take(&mut self.has_recent_batch) {
+            self.advance_backlog()?;
+        }
         if self.next_sweep().is_some_and(|due| due <= now) {
             self.sweep(now);
         }
@@ -313,6 +345,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         self.is_finished = true;
+        self.backlog = None;
         self.emit_final_results(out)?;
         self.tiers.state.finish(&mut self.tiers.access, out)
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use arrow::array::{Int64Array, RecordBatch};
 use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::spill::backlog::WriteBacklog;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::store::{CapturedState, ChunkReader};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -21,6 +22,9 @@ use crate::parts::coalescing_reader;
 /// A pane below this size is spilled as a whole, because repeated halving would write many tiny runs.
 const SMALL_PANE_BYTES: usize = 1 << 20;
 
+/// Measuring the backlog visits all panes, so it waits for this many rows per pane.
+const MIN_ROWS_PER_MEASURED_PANE: usize = 64;
+
 /// The three integers that identify a pane within its operator.
 pub(crate) type PaneId = [i64; 3];
 
@@ -31,11 +35,20 @@ pub(crate) struct Panes<S> {
     spill_context: Option<(OperatorContext, MemoryShare)>,
     /// Whether the next snapshot may list runs.
     pub(crate) may_list_runs: bool,
+    backlog: Option<WriteBacklog>,
+    /// The rows since the backlog was last measured.
+    unmeasured_rows: usize,
 }
 
 impl<S> Default for Panes<S> {
     fn default() -> Self {
-        Self { by_id: BTreeMap::new(), spill_context: None, may_list_runs: false }
+        Self {
+            by_id: BTreeMap::new(),
+            spill_context: None,
+            may_list_runs: false,
+            backlog: None,
+            unmeasured_rows: 0,
+        }
     }
 }
 
@@ -43,6 +56,7 @@ impl<S: KeyedLogic> Panes<S> {
     /// Enables spilling with this context. Called when the subtask starts, and when it is reassigned in a
     /// rescale.
     pub(crate) fn set_context(&mut self, context: &OperatorContext) {
+        self.backlog = Some(context.write_backlog());
         match &mut self.spill_context {
             Some((current, _)) => {
                 *current = context.without_state();
@@ -112,6 +126,32 @@ impl<S: KeyedLogic> Panes<S> {
         Ok(())
     }
 
+    /// Reports the backlog of changed keys after a batch, and writes a step of it if a checkpoint is due.
+    pub(crate) fn advance_backlog(&mut self, batch_rows: usize) -> OperatorResult<()> {
+        let Some(backlog) = &mut self.backlog else { return Ok(()) };
+        self.unmeasured_rows += batch_rows;
+        if self.unmeasured_rows < MIN_ROWS_PER_MEASURED_PANE * self.by_id.len() && !backlog.is_awaited() {
+            return Ok(());
+        }
+        self.unmeasured_rows = 0;
+
+        let steps: f64 = self.by_id.values().map(|pane| pane.backlog_steps(batch_rows)).sum();
+        if !backlog.should_write(steps as usize) {
+            return Ok(());
+        }
+
+        // The oldest panes are the least likely to change again.
+        let mut written_steps = 0.0;
+        for pane in self.by_id.values_mut() {
+            let steps = pane.backlog_steps(batch_rows);
+            if steps > 0.0 && written_steps < 1.0 {
+                pane.write_backlog_step(batch_rows)?;
+                written_steps += steps;
+            }
+        }
+        Ok(())
+    }
+
     /// The pane that restored runs belong to.
     pub(crate) fn id_of(runs: &StoredRuns<'_>) -> OperatorResult<PaneId> {
         let numbers: Option<Vec<i64>> =
@@ -123,6 +163,7 @@ impl<S: KeyedLogic> Panes<S> {
 
     /// Captures all panes for a checkpoint. They have one state, whose rows start with a [`PaneId`], and no TTL.
     pub(crate) fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
+        self.backlog.iter_mut().for_each(WriteBacklog::on_barrier);
         if !std::mem::take(&mut self.may_list_runs) {
             return self.capture_full();
         }

@@ -190,6 +190,42 @@ fn first_barrier_finds_few_changed_keys_if_the_job_expects_checkpoints() {
 }
 
 #[test]
+fn prepared_checkpoint_writes_hot_keys_in_bounded_steps_with_or_without_input() {
+    const KEY_COUNT: i64 = 3_000;
+    let changed_bytes = |operator: &GroupAggregate| {
+        let changes = &operator.tiers.access.changes;
+        let count = (0..KEY_COUNT as u32).filter(|id| changes.is_changed(*id)).count();
+        assert_eq!(changes.changed_count(operator.tiers.state.table()), count);
+        count * LONG_TEXT_BYTES
+    };
+    let mut context = OperatorContext::detached("operator", 0, 1);
+    context.memory = Arc::new(StateMemory::new(usize::MAX, std::env::temp_dir()));
+    let mut operator = text_aggregation(AggregateFunction::Max);
+    operator.open(&context).unwrap();
+
+    for has_input in [true, false] {
+        for first in (0..KEY_COUNT).step_by(100) {
+            push_long_texts(&mut operator, first..first + 100);
+        }
+        assert_eq!(operator.next_processing_time(), None);
+
+        context.memory.backlog().prepare_checkpoint();
+        while operator.next_processing_time().is_some() {
+            let before = changed_bytes(&operator);
+            if has_input {
+                push_long_texts(&mut operator, 0..100);
+            }
+            operator.on_processing_time(0, &mut Vec::new()).unwrap();
+            assert!(before <= changed_bytes(&operator) + (4 << 20));
+        }
+        assert!(changed_bytes(&operator) <= 4 << 20);
+
+        let mut restored = open_maximum(usize::MAX, &checkpoint(&mut operator));
+        assert_eq!(push_long_texts(&mut restored, 0..KEY_COUNT + 1), 1);
+    }
+}
+
+#[test]
 fn early_writes_keep_pace_with_large_batches_while_memory_is_scarce() {
     let mut operator = open_maximum(64 << 20, &[]);
     checkpoint(&mut operator);

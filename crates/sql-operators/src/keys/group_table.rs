@@ -3,6 +3,7 @@
 //! Invariant: two rows get the same id exactly when their keys are equal, with NULL equal to NULL. A key
 //! keeps its id until [`GroupTable::remove`].
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, StringArray, UInt32Array, new_null_array};
@@ -29,6 +30,9 @@ pub const NO_GROUP: u32 = u32::MAX;
 
 /// Number of keys that are hashed or converted at a time.
 const HASH_CHUNK_KEYS: usize = 1 << 16;
+
+/// Number of ids that a search checks at once.
+const ID_BLOCK_LEN: usize = 32;
 
 /// Maps distinct keys to dense ids starting at 0, and ids back to keys.
 #[derive(Debug, Clone)]
@@ -133,6 +137,41 @@ impl GroupTable {
         id < self.next_id && (id as usize >= self.is_removed.len() || !self.is_removed[id as usize])
     }
 
+    /// Appends up to `limit` ids of keys in `range` whose `flags` have no bit of `mask`, and advances the
+    /// range past them. Missing flags stand for 0.
+    pub(crate) fn take_unflagged_ids(
+        &self,
+        range: &mut Range<u32>,
+        flags: &[u8],
+        mask: u8,
+        limit: usize,
+        ids: &mut Vec<u32>,
+    ) {
+        let max_len = ids.len().saturating_add(limit);
+        range.end = range.end.min(self.next_id);
+        while range.start < range.end && ids.len() < max_len {
+            let flags = id_block(flags, range.start);
+            let is_removed = id_block(&self.is_removed, range.start);
+            let is_match = |at: usize| (flags[at] & mask) | u8::from(is_removed[at]) == 0;
+            let block_len = ID_BLOCK_LEN.min(range.len()).min(max_len - ids.len());
+
+            // Counting is vectorized, so a block without a match costs a few instructions.
+            if (0..ID_BLOCK_LEN).map(|at| u8::from(is_match(at))).sum::<u8>() > 0 {
+                ids.extend((0..block_len).filter(|at| is_match(*at)).map(|at| range.start + at as u32));
+                range.start += block_len as u32;
+            } else {
+                range.start += ID_BLOCK_LEN.min(range.len()) as u32;
+            }
+        }
+    }
+
+    /// Returns up to `limit` ids of keys in `range`, and advances the range past them.
+    pub(crate) fn take_ids(&self, range: &mut Range<u32>, limit: usize) -> Vec<u32> {
+        let mut ids = Vec::new();
+        self.take_unflagged_ids(range, &[], 0, limit, &mut ids);
+        ids
+    }
+
     /// The ids of the removed keys that [`GroupTable::key_columns`] can still decode.
     pub(crate) fn tombstones(&self) -> &[u32] {
         self.tombstones.as_deref().unwrap_or_default()
@@ -193,7 +232,7 @@ impl GroupTable {
             return (0..self.next_id).collect();
         }
 
-        (0..self.next_id).filter(|id| self.contains(*id)).collect()
+        self.take_ids(&mut (0..self.next_id), usize::MAX)
     }
 
     /// Fills `ids` with the key id of each of the `rows` rows, and allocates ids for new keys.
@@ -546,6 +585,21 @@ impl GroupTable {
             self.types
         )))
     }
+}
+
+/// The values of the ids from `first` on, padded with defaults.
+#[inline]
+fn id_block<T: Copy + Default>(values: &[T], first: u32) -> [T; ID_BLOCK_LEN] {
+    let values = &values[values.len().min(first as usize)..];
+    if let Some(block) = values.first_chunk() {
+        return *block;
+    }
+
+    let mut block = [T::default(); ID_BLOCK_LEN];
+    if !values.is_empty() {
+        block[..values.len()].copy_from_slice(values);
+    }
+    block
 }
 
 fn sort_map_entries(keys: &[ArrayRef]) -> OperatorResult<Vec<ArrayRef>> {

@@ -448,6 +448,7 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
         } else {
             self.add(&batch)?;
         }
+        self.panes.advance_backlog(batch.num_rows())?;
         self.make_room()
     }
 

@@ -202,3 +202,40 @@ fn periodic_checkpoint_includes_a_pending_config_change() {
     complete(&mut c, 2, 206);
     assert_eq!(c.next_tick(), Some(300), "no configuration change is pending");
 }
+
+#[test]
+fn checkpoint_waits_until_all_workers_have_written_their_backlogs() {
+    let mut c = coordinator(0);
+    let workers = ["a", "b"].map(String::from);
+    workers.iter().for_each(|worker| c.preparation.on_report(worker, true, 90));
+    assert_eq!(c.step(Event::Tick, 99), []);
+    assert!(!c.preparation.take_announcement());
+    assert_eq!(c.step(Event::Tick, 100), []);
+    assert!(c.preparation.take_announcement());
+
+    c.preparation.on_report(&workers[0], false, 110);
+    assert_eq!(c.step(Event::Tick, 110), []);
+    assert!(!c.preparation.take_announcement());
+    c.preparation.on_report(&workers[1], false, 170);
+    assert_eq!(c.step(Event::Tick, 170), [Effect::Trigger(barrier(1, BarrierKind::Checkpoint))]);
+
+    c.step(Event::Acknowledged(1, (0, 0)), 171);
+    c.step(Event::Acknowledged(1, (1, 0)), 171);
+    c.step(Event::Written(1), 172);
+    assert_eq!(c.next_tick(), Some(200), "the preparation is part of the interval");
+}
+
+#[test]
+fn request_is_triggered_although_a_backlog_is_never_withdrawn() {
+    for (last_report_at, triggered_at) in [(0, 1_000), (59_900, 60_000)] {
+        let mut c = coordinator(0);
+        let worker = "a".to_owned();
+        c.preparation.on_report(&worker, true, 0);
+        let request = Request { id: 1, kind: BarrierKind::Rescale, savepoint: None };
+        assert_eq!(c.step(Event::Requested(request), 0), []);
+
+        c.preparation.on_report(&worker, true, last_report_at);
+        assert_eq!(c.next_tick(), Some(triggered_at));
+        assert_eq!(c.step(Event::Tick, triggered_at), [Effect::Trigger(barrier(1, BarrierKind::Rescale))]);
+    }
+}

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, RestoredConfig, StopReason};
 use crate::base::error::Error;
-use crate::base::ids::{CheckpointId, TaskId};
+use crate::base::ids::{CheckpointId, TaskId, WorkerId};
 use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 use crate::checkpoint::coordinator::{Effect, Event};
@@ -19,7 +19,7 @@ use crate::checkpoint::plan::manifest_entry;
 use crate::checkpoint::references::ReferenceCheck;
 use crate::checkpoint::savepoint;
 use crate::data::element::{Barrier, BarrierKind};
-use crate::executor::order::{FENCED_OPERATORS, Order};
+use crate::executor::order::{FENCED_OPERATORS, Order, WRITE_BACKLOG};
 use crate::graph::{JobGraph, fence};
 use crate::job::master_snapshot::MasterSnapshot;
 use crate::processing::pacing::stored::{Marker, has_in_flight, remove_markers};
@@ -91,7 +91,19 @@ impl Master {
                 Effect::TooManyFailed(reason) => return self.on_too_many_failed(reason),
             }
         }
+
+        if self.coordinator.preparation.take_announcement() {
+            tracing::debug!("preparing a checkpoint: operators write their changed keys");
+            self.broadcast(&Order::Resume([WRITE_BACKLOG.vertex].into()));
+        }
         stop
+    }
+
+    pub(super) fn on_write_backlog(&mut self, worker: &WorkerId, exists: bool) -> Option<StopReason> {
+        // A full snapshot copies all keys, so writing some of them earlier gains nothing.
+        let lists_files = self.config.incremental && self.workers.supports_shared_files();
+        self.coordinator.preparation.on_report(worker, exists && lists_files, self.clock.steady_ms());
+        self.step_coordinator(Event::Tick)
     }
 
     fn choose_base(&self, barrier: &mut Barrier) {

@@ -51,7 +51,7 @@ use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
 use crate::checkpoint::undo_log::HistoryRecorder;
 use crate::data::element::Barrier;
 use crate::data::live_config::ConfigSnapshot;
-use crate::executor::order::{Order, Report, Worker};
+use crate::executor::order::{Order, Report, WRITE_BACKLOG, Worker};
 use crate::graph::JobGraph;
 use crate::monitoring::metrics::JobMetrics;
 use crate::monitoring::stall::{BlockedTasks, StallDetector};
@@ -437,6 +437,7 @@ impl Master {
                 self.assign_split(task);
                 None
             }
+            Report::Progress(WRITE_BACKLOG, backlog) => self.on_write_backlog(worker, backlog.is_some()),
             Report::Progress(task, watermark) if self.is_current(task) => {
                 self.quiet_readers.record_watermark((task.vertex, task.subtask), watermark);
                 let limits = self.alignment.report((task.vertex, task.subtask), watermark);

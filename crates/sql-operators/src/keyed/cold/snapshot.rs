@@ -24,6 +24,7 @@ impl ColdState {
         owner: &str,
     ) -> OperatorResult<Vec<CapturedState>> {
         let ids = access.changes.begin_checkpoint(state.table());
+        tracing::debug!("a barrier copies {} of {} keys", ids.len(), state.table().len());
         self.check_room_to_export(state, ids.len())?;
         self.write_keys(state, states, access, &ids)?;
         self.unflushed_bytes = 0;

@@ -39,8 +39,6 @@ pub(in crate::keyed) struct ColdState {
     pub(super) next_spill_bytes: usize,
     /// An upper bound of the bytes that the stores have not flushed since the last checkpoint.
     pub(super) unflushed_bytes: usize,
-    /// The key id from which changed keys are next written ahead of a checkpoint.
-    pub(super) next_early_write: u32,
     /// Records whose TTL ended by this time have expired. Only a TTL sweep advances this time.
     pub(super) expired_until: Timestamp,
 }
@@ -133,7 +131,6 @@ impl ColdState {
             next_spill_at: None,
             next_spill_bytes: usize::MAX,
             unflushed_bytes: 0,
-            next_early_write: 0,
             expired_until: Timestamp::MIN,
         }
     }

@@ -19,16 +19,13 @@ use crate::keyed::{KeyedLogic, KeyedStateDescriptor, rows_of};
 /// A key with fewer rows and list elements is not worth dividing into pages.
 const MIN_LARGE_KEY_ENTRIES: usize = 64;
 
-/// Changed keys are written ahead of the next checkpoint once they fill this many chunks. That bounds the pause
-/// at its barrier.
+/// Changed keys are written ahead of the next checkpoint once they fill this many chunks. That shortens the
+/// checkpoint and its preparation.
 const MAX_UNWRITTEN_CHUNKS: usize = 8;
 
 /// The lower limit while memory is scarce. An eviction then finds most keys written, and the lookup after a
 /// barrier has little to encode.
 const MAX_UNWRITTEN_CHUNKS_UNDER_PRESSURE: usize = 2;
-
-/// The search for a chunk of changed keys gives up after this many chunks of ids.
-const MAX_SEARCHED_CHUNKS: usize = 32;
 
 /// Unflushed writes take at most this fraction (1/n) of the operator's memory, apart from those of a checkpoint.
 const UNFLUSHED_MEMORY_DIVISOR: usize = 8;
@@ -151,22 +148,20 @@ impl ColdState {
         }
 
         let step_keys = chunk_keys.max(new_rows.min(unwritten - max_chunks * chunk_keys));
-        let capacity = state.table().capacity() as u32;
-        let start = self.next_early_write.min(capacity);
+        let ids = access.changes.next_unwritten(state.table(), step_keys);
+        self.write_ahead_of_barrier(state, states, access, ids)
+    }
+
+    /// Writes and flushes changed keys, except the wide ones.
+    pub(in crate::keyed) fn write_ahead_of_barrier(
+        &mut self,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        access: &mut LastAccess,
+        mut ids: Vec<u32>,
+    ) -> OperatorResult<()> {
         let wide = wide_keys(state);
-        let mut ids = Vec::new();
-        for id in (start..capacity).chain(0..start).take(MAX_SEARCHED_CHUNKS * step_keys) {
-            if ids.len() == step_keys {
-                break;
-            }
-            self.next_early_write = id + 1;
-            if !access.changes.is_written(id)
-                && state.table().contains(id)
-                && wide.binary_search(&id).is_err()
-            {
-                ids.push(id);
-            }
-        }
+        ids.retain(|id| wide.binary_search(id).is_err());
 
         self.write_keys(state, states, access, &ids)?;
         access.changes.mark_written_early(&ids);
