@@ -2,10 +2,11 @@
 //!
 //! It is custom-built because a table with millions of keys is only fast with [prefetching](read_ahead_by),
 //! which needs the address of an entry. It uses linear probing over buckets. Buckets are ordered by hash, so
-//! the table grows in one pass, without reading any key.
+//! the table grows in one pass, without reading any key. A large table builds its [successor](Growth)
+//! a little with each insertion, and serves all lookups until that is complete.
 //!
 //! Invariants: all buckets between an entry's home bucket and its actual bucket are full. A bucket's free
-//! slots are at its end. A quarter of all slots is free.
+//! slots are at its end. About a quarter of all slots is free.
 
 use std::hint::select_unpredictable;
 
@@ -19,6 +20,15 @@ const BUCKET_SLOTS: usize = 8;
 
 /// Average number of entries per bucket at which the table is full.
 const MAX_LOAD_PER_BUCKET: usize = BUCKET_SLOTS / 4 * 3;
+
+/// A table with fewer buckets grows at once.
+const MIN_STEPWISE_BUCKETS: usize = 1 << 17;
+
+/// The number of buckets that one step of a growth prepares or copies.
+const GROWTH_STEP_BUCKETS: usize = 512;
+
+/// At this pace, a growth is complete before the table has 3 % more entries.
+const INSERTIONS_PER_GROWTH_STEP: usize = 32;
 
 /// One CPU cache line. All its slots are compared at once, which avoids unpredictable branches.
 #[derive(Debug, Clone, Copy)]
@@ -82,6 +92,17 @@ pub(crate) struct Index {
     /// The buckets. Their number is a power of two.
     buckets: Vec<Bucket>,
     len: usize,
+    growth: Option<Box<Growth>>,
+}
+
+/// A table of twice the size under construction. It first gets its empty buckets, and then the entries.
+///
+/// Invariant: the successor has exactly the entries whose home in the old table is below `copied_buckets`.
+#[derive(Debug, Clone)]
+struct Growth {
+    successor: Index,
+    copied_buckets: usize,
+    insertion_count: usize,
 }
 
 impl Index {
@@ -90,6 +111,7 @@ impl Index {
         Self {
             buckets: vec![Bucket::EMPTY; entries.div_ceil(MAX_LOAD_PER_BUCKET).next_power_of_two()],
             len: 0,
+            growth: None,
         }
     }
 
@@ -102,7 +124,7 @@ impl Index {
         table_bytes(
             size_of_val(&self.buckets[..]),
             self.buckets.len() * MAX_LOAD_PER_BUCKET,
-            self.len + extra_entries,
+            if self.growth.is_some() { usize::MAX } else { self.len + extra_entries },
         )
     }
 
@@ -164,10 +186,17 @@ impl Index {
 
     #[inline]
     pub(crate) fn insert(&mut self, hash: u32, id: u32) {
-        if self.len == self.buckets.len() * MAX_LOAD_PER_BUCKET {
-            self.rebuild(self.len + 1, Some);
+        if self.len == self.buckets.len() * MAX_LOAD_PER_BUCKET || self.growth.is_some() {
+            self.grow();
+            if let Some(successor) = self.successor_with(hash) {
+                successor.insert_without_growth(hash, id);
+            }
         }
+        self.insert_without_growth(hash, id);
+    }
 
+    #[inline]
+    fn insert_without_growth(&mut self, hash: u32, id: u32) {
         let mut at = self.home_bucket(hash);
         while self.buckets[at].is_full() {
             at = self.wrap_bucket_index(at + 1);
@@ -178,6 +207,10 @@ impl Index {
 
     /// Removes an id if it is present.
     pub(crate) fn remove(&mut self, hash: u32, id: u32) {
+        if let Some(successor) = self.successor_with(hash) {
+            successor.remove(hash, id);
+        }
+
         let mut at = self.home_bucket(hash);
         loop {
             let bucket = &mut self.buckets[at];
@@ -215,6 +248,82 @@ impl Index {
                 return;
             }
         }
+    }
+
+    /// The successor, if it already has the entries with this hash.
+    #[inline]
+    fn successor_with(&mut self, hash: u32) -> Option<&mut Self> {
+        let home = self.home_bucket(hash);
+        let growth = self.growth.as_mut()?;
+        (home < growth.copied_buckets).then_some(&mut growth.successor)
+    }
+
+    /// Does the part of the growth that falls to one insertion.
+    #[cold]
+    fn grow(&mut self) {
+        match &mut self.growth {
+            None if self.buckets.len() < MIN_STEPWISE_BUCKETS => self.rebuild(self.len + 1, Some),
+            None => self.begin_growth(),
+            Some(growth) => {
+                growth.insertion_count += 1;
+                if growth.insertion_count.is_multiple_of(INSERTIONS_PER_GROWTH_STEP) {
+                    self.advance_growth();
+                }
+            }
+        }
+    }
+
+    fn begin_growth(&mut self) {
+        debug_assert!(self.buckets.len() > GROWTH_STEP_BUCKETS);
+        let successor = Self { buckets: Vec::with_capacity(2 * self.buckets.len()), len: 0, growth: None };
+        self.growth = Some(Box::new(Growth { successor, copied_buckets: 0, insertion_count: 0 }));
+    }
+
+    fn advance_growth(&mut self) {
+        let Some(mut growth) = self.growth.take() else { return };
+        let prepared = growth.successor.buckets.len();
+        if prepared < 2 * self.buckets.len() {
+            growth.successor.buckets.resize(prepared + 2 * GROWTH_STEP_BUCKETS, Bucket::EMPTY);
+        } else {
+            self.copy_step(growth.copied_buckets, &mut growth.successor);
+            growth.copied_buckets += GROWTH_STEP_BUCKETS;
+        }
+
+        if growth.copied_buckets < self.buckets.len() {
+            self.growth = Some(growth);
+        } else {
+            debug_assert_eq!(growth.successor.len, self.len);
+            *self = growth.successor;
+        }
+    }
+
+    /// Copies the entries whose homes are the [`GROWTH_STEP_BUCKETS`] buckets from `first` on.
+    fn copy_step(&self, first: usize, successor: &mut Self) {
+        // Counting the entries is faster than searching each bucket for a gap.
+        let mut lengths: [u8; 2 * GROWTH_STEP_BUCKETS] =
+            std::array::from_fn(|offset| successor.buckets[2 * first + offset].len() as u8);
+        let mut overflow = Vec::new();
+        for offset in 0..self.buckets.len() {
+            let bucket = &self.buckets[self.wrap_bucket_index(first + offset)];
+            for (hash, id) in bucket.entries() {
+                let home = successor.home_bucket(hash);
+                let Some(length) = lengths.get_mut(home.wrapping_sub(2 * first)) else { continue };
+                if usize::from(*length) == BUCKET_SLOTS {
+                    overflow.push((hash, id));
+                    continue;
+                }
+
+                let target = &mut successor.buckets[home];
+                target.hashes[usize::from(*length)] = hash;
+                target.ids[usize::from(*length)] = id;
+                *length += 1;
+                successor.len += 1;
+            }
+            if offset + 1 >= GROWTH_STEP_BUCKETS && !bucket.is_full() {
+                break;
+            }
+        }
+        overflow.into_iter().for_each(|(hash, id)| successor.insert_without_growth(hash, id));
     }
 
     /// Renumbers the surviving ids, and drops the others.
@@ -257,6 +366,41 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn stepwise_growth_copies_few_entries_per_insertion_and_loses_none() {
+        const BUCKETS: usize = 4 * GROWTH_STEP_BUCKETS;
+        for seed in streamkeeper_test_rounds::seeds(4, 200) {
+            let mut random = streamkeeper_test_rounds::Xorshift(seed + 1);
+            let mut index = Index::with_capacity(BUCKETS * MAX_LOAD_PER_BUCKET);
+            let mut entries = Vec::new();
+            let mut copied = 0;
+            let mut id = 0;
+            while index.buckets.len() == BUCKETS {
+                // Some entries overflow the last bucket of a step, or of the table.
+                let is_clustered = random.below(40) == 0;
+                let hash = random.below(1 << 32) as u32 | if is_clustered { u32::MAX >> 2 } else { 0 };
+                index.insert(hash, id);
+                entries.push((hash, id));
+                id += 1;
+
+                if let Some(growth) = &index.growth {
+                    assert!(growth.successor.len <= copied + GROWTH_STEP_BUCKETS * BUCKET_SLOTS);
+                    copied = growth.successor.len;
+                    for _ in 0..random.below(3) {
+                        let (hash, id) = entries.swap_remove(random.below(entries.len() as u64) as usize);
+                        index.remove(hash, id);
+                    }
+                } else if index.len() == index.buckets.len() * MAX_LOAD_PER_BUCKET {
+                    index.begin_growth();
+                }
+            }
+
+            assert!(copied > 0);
+            assert_eq!(index.buckets.iter().map(Bucket::len).sum::<usize>(), entries.len());
+            assert!(entries.iter().all(|(hash, id)| index.find(*hash, |found| found == *id) == *id));
+        }
+    }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(64, 1000) as u32))]

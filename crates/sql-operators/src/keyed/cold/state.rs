@@ -84,19 +84,19 @@ impl KeyParts {
     }
 }
 
-/// The keys in memory that have stored parts, with their key groups.
+/// The keys in memory that have stored parts. A map per key group keeps each rehash short.
 #[derive(Default)]
 pub(super) struct LargeKeys {
-    by_key: HashMap<Box<[u8]>, (u16, KeyParts)>,
+    by_key_group: HashMap<u16, HashMap<Box<[u8]>, KeyParts>>,
     bytes: usize,
 }
 
 impl LargeKeys {
     pub(super) fn take(&mut self, key: Key<'_>) -> Option<KeyParts> {
-        if self.by_key.is_empty() {
+        if self.bytes == 0 {
             return None;
         }
-        let (_, parts) = self.by_key.remove(key.suffix)?;
+        let parts = self.by_key_group.get_mut(&key_group_of(key.position))?.remove(key.suffix)?;
         self.bytes -= parts.memory_bytes();
         Some(parts)
     }
@@ -104,13 +104,13 @@ impl LargeKeys {
     pub(super) fn insert(&mut self, key: Key<'_>, parts: KeyParts) {
         if !parts.pages.is_empty() || !parts.chunks.is_empty() {
             self.bytes += parts.memory_bytes();
-            self.by_key.insert(key.suffix.into(), (key_group_of(key.position), parts));
+            self.by_key_group.entry(key_group_of(key.position)).or_default().insert(key.suffix.into(), parts);
         }
     }
 
     fn retain(&mut self, kept: &KeptKeyGroups) {
-        self.by_key.retain(|_, (key_group, _)| kept.groups().contains(key_group));
-        self.bytes = self.by_key.values().map(|(_, parts)| parts.memory_bytes()).sum();
+        self.by_key_group.retain(|key_group, _| kept.groups().contains(key_group));
+        self.bytes = self.by_key_group.values().flat_map(HashMap::values).map(KeyParts::memory_bytes).sum();
     }
 }
 
