@@ -30,11 +30,13 @@ mod usage_hints;
 mod version;
 pub mod zookeeper_probe;
 
-/// The allocator that the binary must install globally. [`main`] tunes it.
+/// The allocator of all but the largest blocks. [`main`] tunes it.
 pub use mimalloc::MiMalloc as Allocator;
 #[doc(inline)]
 pub use streamkeeper_dataflow::resource_usage;
 
+#[doc(hidden)]
+pub use self::allocator::RemappingAllocator;
 pub use self::app::{ExtraCommands, command_line, main};
 pub use self::failure::Failure;
 pub use self::help::COMMAND_GROUPS;

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: streamkeeper_cli::Allocator = streamkeeper_cli::Allocator;
+static ALLOCATOR: streamkeeper_cli::RemappingAllocator = streamkeeper_cli::RemappingAllocator;
 
 fn main() -> ExitCode {
     streamkeeper_cli::main::<streamkeeper_bench::Commands>()
