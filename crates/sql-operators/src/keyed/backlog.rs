@@ -8,11 +8,12 @@ use super::cold::{keys_per_chunk, wide_keys};
 use super::{KeyedLogic, TieredState};
 
 /// A step has at least this many keys per row of a batch, so that the steps outrun the input.
-const WRITTEN_KEYS_PER_ROW: usize = 2;
+const MIN_STEP_KEYS_PER_ROW: usize = 2;
 
 impl<S: KeyedLogic> TieredState<S> {
-    fn keys_per_step(&self, batch_rows: usize) -> usize {
-        keys_per_chunk(&self.state).max(WRITTEN_KEYS_PER_ROW * batch_rows)
+    /// The number of keys that maintenance handles between two batches of `batch_rows` rows.
+    pub(super) fn keys_per_step(&self, batch_rows: usize) -> usize {
+        keys_per_chunk(&self.state).max(MIN_STEP_KEYS_PER_ROW * batch_rows)
     }
 
     /// The number of steps that would write the changed keys, between batches of `batch_rows` rows.

@@ -124,13 +124,16 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         self.tiers.access.ttls.next_sweep()
     }
 
-    /// Drops expired state, in memory and spilled. Spilled keys expire without being read.
-    fn sweep(&mut self, now: Timestamp) {
-        let expired = self.tiers.access.ttls.sweep(&mut self.tiers.state, now);
-        self.tiers.access.changes.mark_changed(&expired);
-        if let Some(cold) = &mut self.tiers.cold {
-            cold.expire(now);
-        }
+    /// Takes a step of the TTL sweep. Spilled keys expire without being read.
+    fn sweep(&mut self, now: Timestamp) -> OperatorResult<()> {
+        let step_keys = self.tiers.keys_per_step(self.last_batch_rows);
+        let TieredState { state, access, cold, .. } = &mut self.tiers;
+        let expired = access.ttls.sweep(state, now, step_keys);
+        access.changes.mark_changed(&expired);
+
+        let Some(cold) = cold else { return Ok(()) };
+        cold.expire(now);
+        cold.limit_tombstones(state, access)
     }
 
     /// Reports the backlog of changed keys, and writes a step of it if a checkpoint is due. Returns whether
@@ -338,7 +341,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
             self.advance_backlog()?;
         }
         if self.next_sweep().is_some_and(|due| due <= now) {
-            self.sweep(now);
+            self.sweep(now)?;
         }
         self.tiers.state.on_processing_time(now, &mut self.tiers.access, out)
     }

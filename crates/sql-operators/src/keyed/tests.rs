@@ -239,6 +239,22 @@ fn early_writes_keep_pace_with_large_batches_while_memory_is_scarce() {
 }
 
 #[test]
+fn ttl_sweep_drops_a_bounded_part_of_the_keys_at_a_time() {
+    let mut operator = text_aggregation(AggregateFunction::Max).with_ttl(Duration::from_secs(1));
+    operator.open(&OperatorContext::detached("operator", 0, 1)).unwrap();
+    for first in (0..2_000).step_by(100) {
+        push_long_texts(&mut operator, first..first + 100);
+    }
+
+    while operator.next_processing_time() == Some(1_000) {
+        let before = operator.tiers.state.table().len();
+        operator.on_processing_time(1_000, &mut Vec::new()).unwrap();
+        assert!((before - operator.tiers.state.table().len()) * LONG_TEXT_BYTES <= 4 << 20);
+    }
+    assert!(operator.tiers.state.table().is_empty());
+}
+
+#[test]
 fn record_whose_pages_have_expired_is_not_restored() {
     let make = || text_aggregation(AggregateFunction::Count).with_ttl(Duration::from_secs(1));
     let rows = |count: usize| text_rows(vec![7; count], (0..count).map(|value| value.to_string()).collect());

@@ -1,7 +1,7 @@
 //! State TTL: `table.exec.state.ttl` and the `STATE_TTL` hint.
 //!
 //! As in Flink, the TTL is in processing time, a write renews it, and expiry emits nothing. Expired state is
-//! dropped when the next row of its key arrives, or by a periodic sweep.
+//! dropped when the next row of its key arrives, or by a periodic sweep, which takes one step per batch.
 //!
 //! The entries of a key, such as join rows or DISTINCT values, also [expire
 //! individually](KeyedLogic::expire_entries). The *cutoff*, the write time before which entries have expired,
@@ -12,6 +12,7 @@
 //! Invariants: no row sees an expired key, or an entry that was written before the cutoff.
 //! A key with [pending rows](KeyedLogic::has_pending_rows) does not expire.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,10 +47,17 @@ struct Ttl {
     /// When the subtask was opened. This is the access time of the keys that have not been written yet.
     opened_at: Timestamp,
     next_sweep: Timestamp,
+    sweep: Option<Sweep>,
     /// Entries that were written before this time have expired. It is `None` if entries have no write times.
     cutoff: Option<Timestamp>,
     /// By key id: whether the key is known to have no entries from before the cutoff.
     is_scanned: Vec<bool>,
+}
+
+/// A sweep in progress. A key that moves to a visited id waits for the next sweep.
+struct Sweep {
+    remaining_ids: Range<u32>,
+    step_keys: usize,
 }
 
 impl Ttl {
@@ -139,6 +147,7 @@ impl Ttls {
             access_times: Vec::new(),
             opened_at: 0,
             next_sweep: Timestamp::MAX,
+            sweep: None,
             cutoff: None,
             is_scanned: Vec::new(),
         };
@@ -277,13 +286,25 @@ impl Ttls {
         self.ttls.iter().filter(|ttl| ttl.is_enabled()).map(|ttl| ttl.next_sweep).min()
     }
 
-    /// Drops the expired state in memory, for each TTL whose sweep is due. Returns the expired keys.
-    pub(super) fn sweep(&mut self, state: &mut impl KeyedLogic, now: Timestamp) -> Vec<u32> {
+    /// Advances each due sweep by about `step_keys` keys, and drops their expired state. A sweep stays due
+    /// until it has visited all keys in memory. Returns the expired keys.
+    pub(super) fn sweep(
+        &mut self,
+        state: &mut impl KeyedLogic,
+        now: Timestamp,
+        step_keys: usize,
+    ) -> Vec<u32> {
         let mut expired = Vec::new();
         let is_due = |ttl: &Ttl| ttl.is_enabled() && ttl.next_sweep <= now;
         for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| is_due(ttl)) {
-            ttl.next_sweep = now.saturating_add((ttl.ttl_ms / SWEEPS_PER_TTL).max(1));
-            let ids = state.table().ids();
+            let remaining_ids = 0..state.table().capacity() as u32;
+            let sweep = ttl.sweep.get_or_insert(Sweep { remaining_ids, step_keys });
+            // The caller's step shrinks as the table empties, although the keys are no larger.
+            let ids = state.table().take_ids(&mut sweep.remaining_ids, sweep.step_keys.max(step_keys));
+            if sweep.remaining_ids.is_empty() {
+                ttl.sweep = None;
+                ttl.next_sweep = now.saturating_add((ttl.ttl_ms / SWEEPS_PER_TTL).max(1));
+            }
             expired.extend(ttl.expire(index, state, &ids, now));
         }
         expired

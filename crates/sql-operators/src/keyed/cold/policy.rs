@@ -55,14 +55,24 @@ impl ColdState {
         access: &mut LastAccess,
         new_rows: usize,
     ) -> OperatorResult<()> {
+        self.limit_tombstones(state, access)?;
+        self.spill_if_needed(state, states, access, new_rows)?;
+        self.share.check_growth(state.bytes(new_rows).saturating_sub(state.bytes(0)))
+    }
+
+    /// Writes the deleted keys if they are many, and applies the backpressure of the runs.
+    pub(in crate::keyed) fn limit_tombstones(
+        &mut self,
+        state: &mut impl KeyedLogic,
+        access: &mut LastAccess,
+    ) -> OperatorResult<()> {
         if state.table().tombstones().len() >= MAX_TOMBSTONES {
             self.write_deletions(state, access)?;
         }
         if access.changes.is_tracking() {
             self.wait_for_room()?;
         }
-        self.spill_if_needed(state, states, access, new_rows)?;
-        self.share.check_growth(state.bytes(new_rows).saturating_sub(state.bytes(0)))
+        Ok(())
     }
 
     /// Fails if there is no memory for a copy of the rows of `key_count` keys.
