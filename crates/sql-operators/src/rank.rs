@@ -232,6 +232,10 @@ impl KeyedLogic for RankState {
         Ok(())
     }
 
+    fn is_compacting(&self) -> bool {
+        self.stored.packed.is_compacting()
+    }
+
     fn is_passive(&self) -> bool {
         !self.emits_only_at_end
     }

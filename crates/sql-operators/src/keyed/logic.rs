@@ -210,6 +210,12 @@ pub trait KeyedLogic {
         Ok(())
     }
 
+    /// Whether [`KeyedLogic::compact`] must be repeated, even if it has freed no memory yet.
+    #[doc(hidden)]
+    fn is_compacting(&self) -> bool {
+        false
+    }
+
     /// Drops one state of these keys, because its TTL has expired. `state` is 0 if one TTL applies to all
     /// states.
     fn expire(&mut self, state: usize, ids: &[u32]) {

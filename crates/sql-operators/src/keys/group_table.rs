@@ -458,7 +458,15 @@ impl GroupTable {
         self.free_ids.push(id);
     }
 
-    /// Reclaims the storage of removed keys.
+    /// Whether [`Self::compact`] has further steps to take.
+    pub(crate) fn is_compacting(&self) -> bool {
+        match &self.store {
+            Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } => numbered.keys.is_compacting(),
+            _ => false,
+        }
+    }
+
+    /// Takes a step towards reclaiming the storage of removed keys.
     pub(crate) fn compact(&mut self) {
         if let Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } = &mut self.store {
             numbered.keys.compact();

@@ -8,7 +8,7 @@
 //! live at [`PackedRows::commit`] are copied.
 //!
 //! Invariants: a slot identifies one row until that row is removed, even across compaction. No row is staged
-//! between two batches. After a commit, holes take at most about a third of the slab.
+//! between two batches. Holes that take a third of the slab start a compaction.
 
 mod layout;
 mod slab;
@@ -33,12 +33,21 @@ const TOLERATED_HOLE_BYTES: usize = 256 << 10;
 /// A slab up to this size is compacted in one step.
 const MIN_COMPACTION_STEP_BYTES: usize = 16 << 20;
 
+/// With more slots, visiting all of them is a long pause, so the slab is [evacuated](Slab::evacuate) instead.
+const MAX_VISITED_SLOTS: usize = 1 << 20;
+const EVACUATION_STEP_BYTES: usize = 2 << 20;
+
+/// New rows cannot reuse the old holes during an evacuation, so it must outrun them.
+const EVACUATED_BYTES_PER_NEW_BYTE: usize = 4;
+
 /// Stores rows as byte strings, and addresses them by stable slots.
 pub(crate) struct PackedRows {
     layout: RowLayout,
     slab: Slab,
     /// The size of the holes after the last compaction or check for one.
     checked_hole_bytes: usize,
+    /// The size of the slab after the last step of an evacuation.
+    bytes_after_step: usize,
     /// The location of each slot's row.
     locations: Vec<Location>,
     free_slots: Vec<u32>,
@@ -56,6 +65,7 @@ impl PackedRows {
             layout: RowLayout::new(columns.iter().map(|column| column.data_type.to_arrow()).collect()),
             slab: Slab::default(),
             checked_hole_bytes: 0,
+            bytes_after_step: 0,
             locations: Vec::new(),
             free_slots: Vec::new(),
             staged_columns: Vec::new(),
@@ -185,33 +195,57 @@ impl PackedRows {
     /// Compacts a part of the slab if holes take a third of it. The part suffices to free the new holes.
     pub(crate) fn compact_if_sparse(&mut self) {
         let hole_bytes = self.slab.hole_bytes();
-        if hole_bytes > self.slab.memory_bytes() / 3 + self.locations.len() + TOLERATED_HOLE_BYTES {
+        if self.is_compacting()
+            || hole_bytes > self.slab.memory_bytes() / 3 + self.locations.len() + TOLERATED_HOLE_BYTES
+        {
             let new_hole_bytes = hole_bytes.saturating_sub(self.checked_hole_bytes);
-            self.compact_up_to(self.compaction_step_bytes().max(3 * new_hole_bytes));
+            self.compact_up_to(MIN_COMPACTION_STEP_BYTES.max(3 * new_hole_bytes));
         }
         self.checked_hole_bytes = self.slab.hole_bytes();
     }
 
     /// Frees a part of the memory of removed rows, unless that memory is less than an eighth of the slab.
     pub(crate) fn compact(&mut self) {
-        self.compact_up_to(self.compaction_step_bytes());
+        self.compact_up_to(MIN_COMPACTION_STEP_BYTES);
     }
 
-    /// The size of the pages that one step compacts. It is large enough to pay for visiting every slot.
-    fn compaction_step_bytes(&self) -> usize {
-        MIN_COMPACTION_STEP_BYTES.max(self.locations.len())
+    /// Whether [`Self::compact`] has further steps to take, even if the last one freed nothing.
+    pub(crate) fn is_compacting(&self) -> bool {
+        self.slab.is_evacuating()
+    }
+
+    fn has_many_holes(&self) -> bool {
+        self.slab.hole_bytes() > self.slab.memory_bytes() / 8
     }
 
     fn compact_up_to(&mut self, max_bytes: usize) {
-        if self.slab.hole_bytes() > self.slab.memory_bytes() / 8 {
-            self.slab.compact(&mut self.locations, max_bytes);
-            self.checked_hole_bytes = self.slab.hole_bytes();
+        if !self.is_compacting() && !self.has_many_holes() {
+            return;
         }
+        if self.locations.len() > MAX_VISITED_SLOTS {
+            let growth = if self.is_compacting() {
+                self.slab.memory_bytes().saturating_sub(self.bytes_after_step)
+            } else {
+                0
+            };
+            self.slab.evacuate(
+                &mut self.locations,
+                EVACUATION_STEP_BYTES.max(EVACUATED_BYTES_PER_NEW_BYTE * growth),
+            );
+            self.bytes_after_step = self.slab.memory_bytes();
+        } else {
+            self.slab.compact(&mut self.locations, max_bytes);
+        }
+        self.checked_hole_bytes = self.slab.hole_bytes();
     }
 
     /// Retains only the rows in `slots`, and updates those slots in place. Returns the mapping from old to
     /// new slots.
     pub(crate) fn retain(&mut self, slots: Vec<&mut u32>) -> Renumbering {
+        if self.is_compacting() {
+            self.slab.evacuate(&mut self.locations, usize::MAX);
+        }
+
         let mut is_retained = vec![false; self.capacity()];
         slots.iter().for_each(|slot| is_retained[**slot as usize] = true);
         for (location, is_retained) in self.locations.iter().zip(&is_retained) {
@@ -227,7 +261,10 @@ impl PackedRows {
         if let Some(times) = &mut self.write_times {
             times.renumber(&renumbering);
         }
-        self.compact_up_to(usize::MAX);
+        if self.has_many_holes() {
+            self.slab.compact(&mut self.locations, usize::MAX);
+        }
+        self.checked_hole_bytes = self.slab.hole_bytes();
         renumbering
     }
 }

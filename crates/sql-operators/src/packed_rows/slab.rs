@@ -1,7 +1,7 @@
 //! An allocator for byte strings that are replaced often. Short strings share pages, and a free list per size
 //! lets a new string reuse the space (the *hole*) of a removed one. A long string has its own page.
 //!
-//! Invariant: a string moves only in [`Slab::compact`].
+//! Invariant: a string moves only in [`Slab::compact`] and [`Slab::evacuate`].
 
 use std::ops::Deref;
 
@@ -14,6 +14,9 @@ const UNIT_BYTES: usize = 8;
 /// Shared pages grow with the slab, within these bounds.
 const MIN_PAGE_BYTES: usize = 2 << 10;
 const MAX_PAGE_BYTES: usize = 64 << 10;
+
+/// Freeing memory is about this much faster than moving strings.
+const FREED_BYTES_PER_MOVED_BYTE: usize = 4;
 
 /// The location of a slot's row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,10 +103,28 @@ fn byte_range(offset: u16, units: u8) -> std::ops::Range<usize> {
     start..start + usize::from(units) * UNIT_BYTES
 }
 
+/// A pass over the slots that moves all strings out of the shared pages, and then frees those pages.
+struct Evacuation {
+    /// By page: whether it is one of the old pages, and not freed yet. Their holes are not reused.
+    is_retired: Vec<bool>,
+    next_slot: usize,
+    /// The size of the strings that exist twice. The budget's reserve for a copy of the state covers them.
+    copied_bytes: usize,
+}
+
+impl Evacuation {
+    #[inline]
+    fn has_retired(&self, page: u32) -> bool {
+        self.is_retired.get(page as usize) == Some(&true)
+    }
+}
+
 /// Pages of byte strings, and the holes in them.
 #[derive(Default)]
 pub(super) struct Slab {
     pages: Vec<Page>,
+    /// By page: whether short strings share it, unless it is released.
+    has_short_strings: Vec<bool>,
     /// The indices of released pages.
     free_pages: Vec<u32>,
     /// The shared page that is being filled, and its unused units.
@@ -114,13 +135,15 @@ pub(super) struct Slab {
     hole_count: usize,
     hole_bytes: usize,
     page_bytes: usize,
+    evacuation: Option<Evacuation>,
 }
 
 impl Slab {
     /// The approximate memory of the slab, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         let free_lists = vector_bytes(&self.holes, 0) + self.hole_count * size_of::<Location>();
-        self.page_bytes + vector_bytes(&self.pages, 0) + free_lists
+        let copied_bytes = self.evacuation.as_ref().map_or(0, |evacuation| evacuation.copied_bytes);
+        self.page_bytes.saturating_sub(copied_bytes) + vector_bytes(&self.pages, 0) + free_lists
     }
 
     /// The total size of the holes, which [`Slab::compact`] would free.
@@ -175,6 +198,7 @@ impl Slab {
             let page_units =
                 (self.page_bytes / 8).clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES).next_power_of_two() / UNIT_BYTES;
             self.open_page = self.add_page(zeroed_page(page_units * UNIT_BYTES));
+            self.has_short_strings[self.open_page as usize] = true;
             self.unused = 0..page_units as u16;
         }
 
@@ -187,9 +211,11 @@ impl Slab {
         self.page_bytes += page.len();
         if let Some(index) = self.free_pages.pop() {
             self.pages[index as usize] = page;
+            self.has_short_strings[index as usize] = false;
             return index;
         }
         self.pages.push(page);
+        self.has_short_strings.push(false);
         (self.pages.len() - 1) as u32
     }
 
@@ -197,6 +223,8 @@ impl Slab {
     #[inline]
     pub(super) fn release(&mut self, location: Location) {
         match location {
+            Location::Shared { page, .. }
+                if self.evacuation.as_ref().is_some_and(|evacuation| evacuation.has_retired(page)) => {}
             Location::Shared { units, .. } => {
                 let units = usize::from(units);
                 if self.holes.len() <= units {
@@ -217,6 +245,7 @@ impl Slab {
     /// Frees about `max_bytes` of the pages with the most holes, and moves their strings. `locations` must
     /// have all strings. Each old page is freed before the next is copied.
     pub(super) fn compact(&mut self, locations: &mut [Location], max_bytes: usize) {
+        debug_assert!(!self.is_evacuating());
         let is_retired = self.retire_sparsest_pages(max_bytes);
         let mut moved = Vec::new();
         for (slot, location) in (0u32..).zip(&*locations) {
@@ -239,6 +268,62 @@ impl Slab {
                 locations[slot as usize] = location;
             }
         }
+    }
+
+    pub(super) fn is_evacuating(&self) -> bool {
+        self.evacuation.is_some()
+    }
+
+    /// Begins or continues an evacuation, by about `max_bytes`. Unlike [`Slab::compact`], a step does not
+    /// visit all `locations`, but the memory is freed only by the last steps. No string may change its slot
+    /// meanwhile.
+    pub(super) fn evacuate(&mut self, locations: &mut [Location], max_bytes: usize) {
+        let mut evacuation = self.evacuation.take().unwrap_or_else(|| self.retire_shared_pages());
+        let mut bytes = 0;
+        while bytes < max_bytes
+            && let Some(location) = locations.get_mut(evacuation.next_slot)
+        {
+            evacuation.next_slot += 1;
+            bytes += size_of::<Location>();
+            if let Location::Shared { page, offset, units } = *location
+                && evacuation.has_retired(page)
+            {
+                let old_page = std::mem::take(&mut self.pages[page as usize]);
+                let string = &old_page[byte_range(offset, units)];
+                *location = self.allocate(string.len());
+                self.get_mut(*location).copy_from_slice(string);
+                bytes += string.len();
+                evacuation.copied_bytes += string.len();
+                self.pages[page as usize] = old_page;
+            }
+        }
+
+        // The step has bytes left only after the last slot.
+        while bytes < max_bytes {
+            let Some(is_retired) = evacuation.is_retired.pop() else { return };
+            if is_retired {
+                let page = evacuation.is_retired.len();
+                let page_bytes = std::mem::take(&mut self.pages[page]).len();
+                self.free_pages.push(page as u32);
+                self.page_bytes -= page_bytes;
+                evacuation.copied_bytes = evacuation.copied_bytes.saturating_sub(page_bytes);
+                bytes += page_bytes / FREED_BYTES_PER_MOVED_BYTE;
+            }
+        }
+        self.evacuation = Some(evacuation);
+    }
+
+    fn retire_shared_pages(&mut self) -> Evacuation {
+        self.holes = Vec::new();
+        self.hole_count = 0;
+        self.hole_bytes = 0;
+        self.unused = 0..0;
+        let is_retired = self
+            .pages
+            .iter()
+            .zip(&self.has_short_strings)
+            .map(|(page, is_shared)| *is_shared && !page.is_empty());
+        Evacuation { is_retired: is_retired.collect(), next_slot: 0, copied_bytes: 0 }
     }
 
     /// Excludes the pages with the most holes from allocation and from `page_bytes`. Returns a flag per page.
@@ -301,6 +386,39 @@ mod tests {
         for (version, pages) in (0..).zip(snapshots) {
             assert_eq!(bytes_at(&pages, location), [version; 8]);
         }
+    }
+
+    #[test]
+    fn evacuation_step_moves_a_bounded_part_while_strings_are_replaced() {
+        const STEP_BYTES: usize = 16 << 10;
+        let mut random = streamkeeper_test_rounds::Xorshift(1);
+        let mut slab = Slab::default();
+        let mut locations = vec![Location::Free; 500];
+        let mut model = vec![Vec::new(); locations.len()];
+        let mut completed = 0;
+        while completed < 5 {
+            for _ in 0..40 {
+                let slot = random.below(model.len() as u64) as usize;
+                model[slot] = random.below(1 << 60).to_le_bytes().repeat(1 + random.below(300) as usize);
+                slab.release(locations[slot]);
+                locations[slot] = slab.allocate(model[slot].len());
+                slab.get_mut(locations[slot]).copy_from_slice(&model[slot]);
+            }
+
+            let before = locations.clone();
+            slab.evacuate(&mut locations, STEP_BYTES);
+            completed += usize::from(!slab.is_evacuating());
+            let moved = locations.iter().zip(&before).filter(|(new, old)| new != old);
+            assert!(moved.map(|(new, _)| slab.get(*new).len()).sum::<usize>() < STEP_BYTES + MIN_PAGE_BYTES);
+            assert_eq!(slab.page_bytes, slab.pages.iter().map(|page| page.len()).sum::<usize>());
+            for (location, string) in locations.iter().zip(&model) {
+                assert!(string.is_empty() || slab.get(*location) == string);
+            }
+        }
+
+        locations.drain(..).for_each(|location| slab.release(location));
+        slab.evacuate(&mut locations, usize::MAX);
+        assert_eq!(slab.page_bytes, 0);
     }
 
     #[test]

@@ -198,6 +198,9 @@ impl ColdState {
         let bytes = state.bytes(0);
         state.compact()?;
         state.table_mut().compact();
+        if state.is_compacting() || state.table().is_compacting() {
+            return Ok(false);
+        }
         Ok(bytes <= MAX_COMPACTED_BYTES || state.bytes(0) + MAX_COMPACTED_BYTES / 16 > bytes)
     }
 
