@@ -22,7 +22,7 @@ use super::rows::{flatten_lists, list_column, list_type};
 use super::take_all;
 use super::wide::SpilledValueFormat;
 use crate::keyed::RestoredChunks;
-use crate::keys::{GroupTable, hash_columns};
+use crate::keys::{GroupTable, hash_columns, may_have_wide_keys};
 
 /// The number of (group, value) pairs that are copied at a time when groups are renumbered or spilled.
 const RENUMBER_CHUNK_PAIRS: usize = 1 << 16;
@@ -230,6 +230,12 @@ impl DistinctValues {
             self.wide.has(*group)
                 || self.table.by_group.group_entries(*group).nth(budget.least_entries() - 1).is_some()
         };
+        let narrow_pairs =
+            |group| if is_wide(&group) { 0 } else { self.table.by_group.group_entries(group).count() };
+        if !may_have_wide_keys(self.groups, self.table.pairs.len(), narrow_pairs) {
+            return Ok(false);
+        }
+
         let groups = (0..self.groups as u32).filter(is_wide);
         let mut pairs: Vec<u32> = groups.flat_map(|group| self.table.by_group.group_entries(group)).collect();
         if !is_good_part(pairs.len(), self.table.pairs.len() + self.groups) {

@@ -29,7 +29,7 @@ use super::wide::SpilledValueFormat;
 use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES, growth};
 use crate::expr::equality::in_order;
 use crate::keyed::RestoredChunks;
-use crate::keys::EncodedSortKey;
+use crate::keys::{EncodedSortKey, may_have_wide_keys};
 
 /// The result to compute from the value counts.
 pub(super) enum ValueCountResult {
@@ -51,6 +51,8 @@ pub(super) struct ValueCountAccumulator<T = ()> {
     clock: Option<Arc<dyn Clock>>,
     /// The heap memory of the values, in bytes.
     heap_bytes: usize,
+    /// The number of values in memory.
+    value_count: usize,
     result_kind: ValueCountResult,
     /// The spilled values of groups that have very many values.
     wide: WideKeyStore,
@@ -95,6 +97,7 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
             codec: RowCodec::new(argument)?,
             groups: Vec::new(),
             heap_bytes: 0,
+            value_count: 0,
             result_kind,
             wide: WideKeyStore::default(),
             format: SpilledValueFormat::new(std::slice::from_ref(argument), 1, clock.is_some())?,
@@ -236,6 +239,7 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
 
     fn add_count(&mut self, group: u32, value: &[u8], count: i64, time: Timestamp) {
         let change = self.groups[group as usize].add(value, count, time);
+        self.value_count = self.value_count.saturating_add_signed(change);
         self.heap_bytes = self.heap_bytes.saturating_add_signed(change * heap_bytes(value) as isize);
     }
 
@@ -318,6 +322,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
         self.wide.forget(group);
         self.spilled_value_bounds.remove(&group);
         let removed = std::mem::take(&mut self.groups[group as usize]);
+        self.value_count -= removed.len();
         self.heap_bytes -= removed.iter().map(|(value, _)| heap_bytes(value)).sum::<usize>();
     }
 
@@ -334,6 +339,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
                 *time = T::from_timestamp(cutoff);
                 return true;
             }
+            self.value_count -= 1;
             self.heap_bytes -= heap_bytes(value);
             false
         });
@@ -356,6 +362,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
         let bounds = std::mem::take(&mut self.spilled_value_bounds).into_iter();
         self.spilled_value_bounds =
             bounds.filter_map(|(group, bound)| Some((groups.get(group)?, bound))).collect();
+        self.value_count = self.groups.iter().map(CountedValues::len).sum();
         self.heap_bytes =
             self.groups.iter().flat_map(CountedValues::iter).map(|(value, _)| heap_bytes(value)).sum();
         Ok(())
@@ -366,7 +373,13 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
     }
 
     fn spill_wide_groups(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
-        if self.extreme_finder().is_none() {
+        let narrow_values = |group: u32| {
+            let count = self.groups[group as usize].len();
+            if count < budget.least_entries() { count } else { 0 }
+        };
+        if self.extreme_finder().is_none()
+            || !may_have_wide_keys(self.groups.len(), self.value_count, narrow_values)
+        {
             return Ok(false);
         }
 
@@ -416,6 +429,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
             let mut freed = 0;
             group_values.retain(|value, _| {
                 let is_resident = self.result_order(value, &last).is_le();
+                self.value_count -= usize::from(!is_resident);
                 freed += if is_resident { 0 } else { heap_bytes(value) };
                 is_resident
             });

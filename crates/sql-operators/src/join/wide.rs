@@ -21,6 +21,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
 use super::keyed_rows::KeyedRows;
 use crate::keyed::containers::Container;
 use crate::keyed::{RestoredChunks, WideSource};
+use crate::keys::may_have_wide_keys;
 use crate::write_times::stored_write_times;
 
 /// Rows that were reloaded as matches are spilled again when they occupy this fraction (1/n) of the memory.
@@ -75,6 +76,11 @@ impl WideRows {
         let is_wide = |key: &u32| {
             self.spilled.has(*key) || side.slots_of_key(*key).nth(budget.least_entries() - 1).is_some()
         };
+        let narrow_rows = |key| if is_wide(&key) { 0 } else { side.slots_of_key(key).count() };
+        if self.spilled.is_empty() && !may_have_wide_keys(key_capacity, side.rows.len(), narrow_rows) {
+            return (Vec::new(), 0);
+        }
+
         let wide: Vec<u32> = (0..key_capacity as u32).filter(is_wide).collect();
         let rows = wide.iter().map(|key| side.slots_of_key(*key).count()).sum();
         (wide, rows)

@@ -10,6 +10,7 @@ mod index;
 mod interner;
 mod packed;
 mod repeats;
+mod skew;
 mod sort_key;
 
 use std::ops::Range;
@@ -22,6 +23,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 pub use self::group_table::{GroupTable, NO_GROUP};
 pub(crate) use self::index::Index;
+pub(crate) use self::skew::may_have_wide_keys;
 pub(crate) use self::sort_key::EncodedSortKey;
 use crate::integer_columns::widen;
 

@@ -40,6 +40,9 @@ const MAX_UNINDEXED_SCANS: usize = 2;
 /// State up to this size is rebuilt whenever that may free memory. Rebuilding more would be a long pause.
 const MAX_QUICK_REBUILD_BYTES: usize = 32 << 20;
 
+/// Larger state is rebuilt once evictions have left only this many rows in its tables.
+const MAX_QUICK_REBUILD_ROWS: usize = 1 << 17;
+
 /// Deleted keys are written to the runs, which frees their ids, once there are this many.
 const MAX_TOMBSTONES: usize = 1 << 12;
 
@@ -133,6 +136,14 @@ impl ColdState {
             return Ok(());
         }
 
+        // If a large state is still over budget, the next pass follows at once. Only a rebuild frees the
+        // capacity of its tables, and that is a long pause until few rows are left.
+        let is_large = state.bytes(0) > MAX_QUICK_REBUILD_BYTES && state.rows_kept() > MAX_QUICK_REBUILD_ROWS;
+        if is_large && state.rows_kept() <= pass.rows_before / 8 * 7 {
+            self.charge(state, access);
+            return Ok(());
+        }
+
         // `bytes_before` excludes the index of the runs, which grows regardless of how many keys were evicted.
         let has_freed_enough = pass.has_evicted
             && (self.shrink(state, states, access, new_rows)?
@@ -167,7 +178,15 @@ impl ColdState {
         // An odd stride does not resonate with the batch size.
         let stride = (remaining_ids.len() / HEAT_SAMPLE_KEYS) | 1;
         let rates = access.heat.rates_for_half(&evictable_keys(state, remaining_ids.clone().step_by(stride)));
-        Ok(Eviction { rates, remaining_ids, bytes_before, has_evicted: has_split, elapsed: Duration::ZERO })
+        Ok(Eviction {
+            rates,
+            remaining_ids,
+            step_keys: 2 * keys_per_chunk(state),
+            rows_before: state.rows_kept(),
+            bytes_before,
+            has_evicted: has_split,
+            elapsed: Duration::ZERO,
+        })
     }
 
     /// Takes one step of an eviction pass. Returns whether it was the last.
@@ -179,12 +198,13 @@ impl ColdState {
         pass: &mut Eviction,
         new_rows: usize,
     ) -> OperatorResult<bool> {
-        // The bounds are in rows, and the step is in ids.
-        let ids_per_row = state.table().capacity() as f64 / state.rows_kept().max(1) as f64;
+        // The bounds are in rows, and the step is in keys.
+        let keys_per_row = state.table().len() as f64 / state.rows_kept().max(1) as f64;
         let min_rows = (VISITED_KEYS_PER_ROW * new_rows).max(state.unindexed_rows() / MAX_UNINDEXED_SCANS);
-        let step = (2 * keys_per_chunk(state)).max((min_rows as f64 * ids_per_row) as usize);
+        let step = pass.step_keys.max((min_rows as f64 * keys_per_row) as usize);
 
-        let visited = evictable_keys(state, pass.remaining_ids.by_ref().take(step));
+        let visited =
+            evictable_keys(state, state.table().take_ids(&mut pass.remaining_ids, step).into_iter());
         let coldest = access.heat.take_coldest(&visited, &pass.rates);
         if !coldest.is_empty() {
             self.evict(state, states, access, &coldest)?;

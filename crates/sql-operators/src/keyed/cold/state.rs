@@ -65,6 +65,8 @@ impl KeySizes {
 pub(super) struct Eviction {
     pub(super) rates: EvictionRates,
     pub(super) remaining_ids: std::ops::Range<u32>,
+    pub(super) step_keys: usize,
+    pub(super) rows_before: usize,
     /// The size of the state when the pass began.
     pub(super) bytes_before: usize,
     pub(super) has_evicted: bool,
