@@ -34,6 +34,9 @@ const HEAT_SAMPLE_KEYS: usize = 1 << 12;
 /// A step of an eviction pass visits at least this many keys per new row, so that the pass outruns the input.
 const VISITED_KEYS_PER_ROW: usize = 8;
 
+/// Limits a step over very small keys, whose cost does not follow their size.
+const MAX_STEP_KEYS: usize = 1 << 16;
+
 /// An eviction pass scans the [unindexed rows](KeyedLogic::unindexed_rows) at most this often.
 const MAX_UNINDEXED_SCANS: usize = 2;
 
@@ -181,7 +184,7 @@ impl ColdState {
         Ok(Eviction {
             rates,
             remaining_ids,
-            step_keys: 2 * keys_per_chunk(state),
+            step_keys: MAX_STEP_KEYS.min(2 * keys_per_chunk(state)),
             rows_before: state.rows_kept(),
             bytes_before,
             has_evicted: has_split,
