@@ -95,6 +95,23 @@ impl ColdState {
             && state.bytes(0) < self.next_spill_bytes
     }
 
+    /// Whether the tables of a large state could double beyond the budget before a pass evicts anything. The
+    /// first half of a pass may find only hot keys. The caller must charge the actual size afterwards.
+    fn would_outgrow_budget_during_pass(
+        &mut self,
+        state: &impl KeyedLogic,
+        access: &LastAccess,
+        new_rows: usize,
+    ) -> bool {
+        let key_count = state.table().len();
+        if !access.is_under_pressure || self.eviction.is_some() || key_count <= 2 * MAX_STEP_KEYS {
+            return false;
+        }
+
+        let step_count = key_count / eviction_step_keys(state).max(VISITED_KEYS_PER_ROW * new_rows);
+        self.share.is_too_large(self.required_bytes(state, access, (step_count / 2 + 2) * new_rows))
+    }
+
     /// Spills state if `new_rows` rows would exceed the budget. Some state stays in memory under any budget.
     fn spill_if_needed(
         &mut self,
@@ -103,7 +120,9 @@ impl ColdState {
         access: &mut LastAccess,
         new_rows: usize,
     ) -> OperatorResult<()> {
-        let is_too_large = self.share.is_too_large(self.required_bytes(state, access, new_rows));
+        let will_be_too_large = self.would_outgrow_budget_during_pass(state, access, new_rows);
+        let is_too_large =
+            self.share.is_too_large(self.required_bytes(state, access, new_rows)) || will_be_too_large;
         let memory = self.share.memory();
         access.is_under_pressure = memory.used() > memory.limit() / 4;
 
@@ -184,7 +203,7 @@ impl ColdState {
         Ok(Eviction {
             rates,
             remaining_ids,
-            step_keys: MAX_STEP_KEYS.min(2 * keys_per_chunk(state)),
+            step_keys: eviction_step_keys(state),
             rows_before: state.rows_kept(),
             bytes_before,
             has_evicted: has_split,
@@ -347,6 +366,11 @@ pub(crate) fn warn_about_spilling(memory: &StateMemory) {
 /// The state's size with `new_rows` new keys, plus the scratch memory that spilling needs.
 fn bytes_with_scratch(state: &impl KeyedLogic, new_rows: usize) -> usize {
     state.bytes(new_rows) + state.table().capacity_with(new_rows) * SPILL_SCRATCH_BYTES_PER_KEY
+}
+
+/// The number of keys that a step visits, in order to evict about a chunk.
+fn eviction_step_keys(state: &impl KeyedLogic) -> usize {
+    MAX_STEP_KEYS.min(2 * keys_per_chunk(state))
 }
 
 /// The keys among `ids` that may leave memory.
