@@ -8,10 +8,9 @@ use std::ops::Range;
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_types::row_kind::UPDATE_BEFORE;
+use streamkeeper_types::row_kind::{ROW_KIND_COLUMN, UPDATE_BEFORE};
 
 use super::{KeyedLogic, TieredState};
-use crate::ROW_KIND;
 use crate::batch_size::{array_bytes, row_bytes};
 use crate::gather::take_rows;
 use crate::keys::{NO_GROUP, key_columns};
@@ -75,7 +74,7 @@ fn split_rows(
     reloaded_bytes: impl Fn(usize) -> usize,
     piece_bytes: usize,
 ) -> Vec<Range<usize>> {
-    let kinds = batch.column_by_name(ROW_KIND).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+    let kinds = batch.column_by_name(ROW_KIND_COLUMN).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
     let mut pieces = Vec::new();
     let mut start = 0;
     let mut bytes = 0;

@@ -343,7 +343,7 @@ impl History {
         })
     }
 
-    /// The spilled rows that distinct keys have in a retained epoch, or `None` if that epoch has spilled nothing.
+    /// The spilled rows that distinct keys have in a retained epoch, or `None` if it has spilled nothing.
     pub(super) fn find_spilled_rows(
         &self,
         epoch: Epoch,

@@ -1,7 +1,7 @@
 //! The rows of one table version that have been replaced since, on the local disk.
 //!
-//! A version has at most one row per key, so this is a plain map. It is never checkpointed, because a restored
-//! table has no earlier versions.
+//! A version has at most one row per key, so this is a plain map. It is never checkpointed, because a
+//! restored table has no earlier versions.
 
 use std::sync::Arc;
 
