@@ -40,7 +40,7 @@ def file_sizes(directory: Path) -> dict[str, int]:
 
 
 class Workload:
-    """The input files and the script of a job."""
+    """The input files and the script of a job. `query` is SQL, or a name in `QUERIES`."""
 
     def __init__(self, directory: Path, query: str) -> None:
         self.directory = directory
@@ -72,7 +72,7 @@ class Workload:
         statements += [
             "CREATE VIEW texts AS SELECT * FROM inserts UNION ALL SELECT * FROM deletes",
             "CREATE TABLE results (k BIGINT, v STRING) WITH ('connector' = 'print')",
-            f"INSERT INTO results {QUERIES[self.query]}",
+            f"INSERT INTO results {QUERIES.get(self.query, self.query)}",
         ]
         path = self.directory / "job.sql"
         path.write_text("".join(f"{statement};\n" for statement in statements))

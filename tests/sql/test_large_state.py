@@ -1,5 +1,6 @@
 """The costs of checkpoints, restores and rescales follow the changes, and not the size of the state."""
 
+import random
 import time
 from functools import partial
 from pathlib import Path
@@ -7,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness import memory_store
-from harness.large_state import QUERIES, TEXT_BYTES, Workload, file_sizes, run
+from harness.large_state import QUERIES, TEXT_BYTES, Workload, file_sizes, run, text_of
 
 
 def start(binary, workload, parallelism, *options):
@@ -54,6 +55,84 @@ def test_rescale_after_a_kill_serves_the_stored_rows_without_rewriting_them(bina
         assert io_counter(job, "wchar") < 4 * sum(job.stored_files().values())
         job.await_checkpoint()
         assert sorted(job.results) == list(range(1, 1000, 2))
+
+
+def summary_by_group(source, *aggregates):
+    return f"SELECT g, CONCAT_WS('_', {', '.join(f'CAST({call} AS STRING)' for call in aggregates)}) FROM {source} GROUP BY g"
+
+
+def distinct_summary(keys, _probe_count):
+    return len(keys), sum(key % 5 == 0 for key in keys), len({key // 7 for key in keys}), min(keys), max(map(text_of, keys))
+
+
+def join_summary(keys, probe_count):
+    return probe_count * len(keys), probe_count * sum(keys), probe_count * len(keys) * TEXT_BYTES
+
+
+GROUP_COUNT = 3
+DISTINCT = summary_by_group(f"(SELECT *, MOD(k, {GROUP_COUNT}) AS g FROM texts)",
+                            "COUNT(DISTINCT v)", "COUNT(DISTINCT v) FILTER (WHERE MOD(k, 5) = 0)", "COUNT(DISTINCT k / 7)", "MIN(k)", "MAX(v)")
+# The texts are used after the join, so that it stores them.
+JOIN = summary_by_group(f"(SELECT t.*, p.k AS g FROM texts t JOIN probes p ON MOD(t.k, {GROUP_COUNT}) = p.k)",
+                        "COUNT(*)", "SUM(k)", "SUM(CHAR_LENGTH(v || CAST(g AS STRING)) - 1)")
+
+
+@pytest.mark.parametrize(("query", "summarize", "ttl"), [
+    pytest.param(DISTINCT, distinct_summary, "1d", id="expiring distinct values", marks=pytest.mark.nightly),
+    pytest.param(DISTINCT, distinct_summary, "0", id="distinct values", marks=pytest.mark.nightly),
+    pytest.param(JOIN, join_summary, "0", id="join", marks=pytest.mark.nightly),
+    pytest.param(JOIN.replace("texts", "inserts"), join_summary, "0", id="insert-only join", marks=pytest.mark.nightly),
+])
+def test_wide_keys_are_restored_and_changed_without_rewriting_their_entries(binary, tmp_path, query, summarize, ttl):
+    key_count = 60_000
+    workload = Workload(tmp_path, query)
+    live = set(range(key_count))
+    options = [f"--set=table.exec.state.ttl={ttl}"]
+
+    def await_results(job, probe_count=1):
+        groups = {group: [key for key in live if key % GROUP_COUNT == group] for group in range(GROUP_COUNT)}
+        expected = {group: "_".join(map(str, summarize(keys, probe_count))) for group, keys in groups.items()}
+        job.wait_until(lambda: job.results == expected)
+        job.await_checkpoint()
+
+    def change(new_keys, deleted_keys):
+        workload.insert(new_keys)
+        live.update(new_keys)
+        if "texts" in query:
+            workload.delete(deleted_keys)
+            live.difference_update(deleted_keys)
+
+    workload.probe(range(GROUP_COUNT))
+    workload.insert(range(key_count))
+    with start(binary, workload, 2, *options) as job:
+        await_results(job)
+
+    options += ["--from-checkpoint", tmp_path / "checkpoints"]
+    new_fractions = []
+    for number, parallelism in enumerate([3, 1, 2], start=1):
+        earlier = job.stored_files()
+        change(range(number * key_count, number * key_count + 30), random.Random(number).sample(sorted(live), 30))
+        with start(binary, workload, parallelism, *options) as job:
+            await_results(job)
+            new_fractions.append(new_bytes(job, earlier) / sum(job.stored_files().values()))
+    # A restore may finish a merge that the kill has interrupted.
+    assert min(new_fractions) < 0.2, new_fractions
+
+    # The next minimums are spilled, and a probe reads all rows of its key.
+    change([], sorted(live)[:10_000])
+    workload.probe(range(GROUP_COUNT))
+    with start(binary, workload, 2, *options) as job:
+        await_results(job, probe_count=2)
+
+
+@pytest.mark.nightly
+def test_idle_job_frees_the_storage_of_deleted_keys(binary, tmp_path):
+    key_count = 60_000
+    workload = Workload(tmp_path, "join")
+    with start(binary, workload, 2) as job:
+        fill(workload, job, key_count)
+        workload.delete(range(key_count // 5, key_count))
+        job.wait_until(lambda: sum(job.stored_files().values()) < 2 * key_count // 5 * (TEXT_BYTES + 25))
 
 
 @pytest.mark.nightly
