@@ -319,7 +319,16 @@ impl Simulation {
             80 => {
                 let OwnedKey { position, suffix } = self.key();
                 for worker in &mut self.workers {
-                    worker.runs.delete_range(KeyRange::prefix(position, &suffix)).unwrap();
+                    let mut range = KeyRange::prefix(position, &suffix);
+                    let mut batch = WriteBatch::default();
+                    while !range.is_empty() {
+                        let delete = |entry: Entry<'_>| {
+                            batch.delete(entry.key);
+                            Ok(())
+                        };
+                        worker.runs.scan(&mut range, 1 << 20, delete).unwrap();
+                    }
+                    worker.runs.write(batch);
                 }
                 self.model
                     .entries

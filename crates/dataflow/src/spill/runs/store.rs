@@ -37,9 +37,6 @@ const BACKPRESSURE_WARNING_DELAY: Duration = Duration::from_secs(2);
 /// How often expiry alone, without writes or checkpoints, starts a search for garbage.
 const EXPIRY_UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The bytes that [`RunStore::delete_range`] scans at a time.
-const DELETE_PAGE_BYTES: usize = 1 << 20;
-
 /// An ordered map of byte strings in sorted runs, which a checkpoint shares instead of copying them.
 ///
 /// An empty store has no threads or files, and a small one needs no disk.
@@ -132,23 +129,6 @@ impl RunStore {
         let tree = &mut self.shared.lock().tree;
         tree.sealed.push_back(Arc::new(buffer));
         tree.content_version += 1;
-    }
-
-    /// Writes a tombstone for each entry in a range.
-    ///
-    /// # Errors
-    /// When a file is unreadable or corrupt.
-    pub fn delete_range(&mut self, mut range: KeyRange) -> OperatorResult<()> {
-        let reader = self.reader();
-        while !range.is_empty() {
-            let mut batch = WriteBatch::default();
-            reader.scan(&mut range, DELETE_PAGE_BYTES, |entry| {
-                batch.delete(entry.key);
-                Ok(())
-            })?;
-            self.write(batch);
-        }
-        Ok(())
     }
 
     /// Blocks while flushes or merges lag behind the writes. A long wait raises a warning with its cause.
