@@ -12,12 +12,14 @@ import time
 import urllib.request
 from collections.abc import Iterator
 from decimal import Decimal
+from pathlib import Path
 
 import pytest
 
 from harness import sqllogictest
 from harness.checks import until
 from harness.install import PGJDBC_VERSION
+from harness.large_state import file_sizes
 from harness.paths import FOREIGN, PROGRAMS, ROOT
 from harness.postgres_cluster import PostgresCluster
 from harness.postgres_drivers import connect, engine_of, outcome
@@ -146,6 +148,21 @@ def test_an_idle_transaction_loses_its_lock_to_a_waiting_one(host, db):
         with pytest.raises(psycopg.errors.SerializationFailure):
             idle.commit()
     assert outcome(db, "SELECT n FROM contended") == [(10,)]
+
+
+@pytest.mark.nightly
+def test_an_idle_table_frees_the_storage_of_deleted_rows(db, module_directory):
+    earlier = file_sizes(Path(module_directory))
+
+    def stored_bytes():
+        return sum(size for name, size in file_sizes(Path(module_directory)).items() if name.endswith(".run") and name not in earlier)
+
+    db.execute("CREATE TABLE shrinking (k BIGINT PRIMARY KEY, v TEXT)")
+    db.execute("INSERT INTO shrinking SELECT n, repeat(md5(n::text), 10) FROM generate_series(1, 20000) n")
+    full_bytes = stored_bytes()
+    db.execute("DELETE FROM shrinking WHERE k > 4000")
+    until("at most twice the live rows are stored", lambda: stored_bytes() < full_bytes * 2 / 5)
+    assert outcome(db, "SELECT count(*) FROM shrinking") == [(4000,)]
 
 
 ROWS = [

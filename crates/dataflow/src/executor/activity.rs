@@ -14,6 +14,8 @@ pub(super) type IdleListener = Box<dyn FnMut(Option<CheckpointId>) + Send>;
 pub(super) struct Activity {
     pub(super) listener: Option<IdleListener>,
     pub(super) progress: JobProgress,
+    /// Whether the next checkpoint to complete may still list files that a merge has replaced.
+    has_merged_files: bool,
 }
 
 impl ExecutorLoop {
@@ -29,7 +31,14 @@ impl ExecutorLoop {
         let progress = &mut self.activity.progress;
         progress.caught_up_at = progress.caught_up_at.or(is_caught_up.then_some(checkpoint));
         progress.is_suspended = self.setup.graph.is_suspended;
-        self.set_idle((is_caught_up && is_unchanged).then_some(checkpoint));
+        let has_merged_files = std::mem::take(&mut self.activity.has_merged_files);
+        self.set_idle((is_caught_up && is_unchanged && !has_merged_files).then_some(checkpoint));
+    }
+
+    /// Resumes the checkpoints, so that the storage of deleted rows is freed.
+    pub(super) fn on_files_merged(&mut self) {
+        self.activity.has_merged_files = true;
+        self.end_idle();
     }
 
     /// Ends the idle period, because a task has changed or is being replaced.
@@ -40,7 +49,7 @@ impl ExecutorLoop {
     }
 
     fn set_idle(&mut self, since: Option<CheckpointId>) {
-        let Activity { listener, progress } = &mut self.activity;
+        let Activity { listener, progress, .. } = &mut self.activity;
         let was_idle = std::mem::replace(&mut progress.is_idle, since.is_some());
         report_progress(&self.setup.lineage, *progress);
         if (was_idle || since.is_some())

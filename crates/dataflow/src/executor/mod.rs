@@ -133,6 +133,8 @@ enum Event {
     Notice(Notice),
     /// Whether any operator has a [write backlog](crate::spill::backlog).
     WriteBacklog(bool),
+    /// A merge has replaced state files that the latest checkpoint lists.
+    FilesMerged,
     ReportStalls(StallReports),
     ReportIdle(IdleListener),
     /// Shut down, with an optional cap on the cancellation timeout.
@@ -269,6 +271,8 @@ impl ExecutorLoop {
         let memory = StateMemory::of_process().for_job(setup.graph.state_limits());
         let backlog_events = events.clone();
         memory.backlog().set_listener(move |exists| drop(backlog_events.send(Event::WriteBacklog(exists))));
+        let merge_events = events.clone();
+        memory.set_merge_listener(move || drop(merge_events.send(Event::FilesMerged)));
         Self {
             memory,
             notices: Notices::new(job_log_label(setup.job), Some(send)),
@@ -332,6 +336,7 @@ impl ExecutorLoop {
             Event::WriteBacklog(exists) => {
                 self.report(Report::Progress(order::WRITE_BACKLOG, exists.then_some(0)))
             }
+            Event::FilesMerged => self.on_files_merged(),
             Event::ReportStalls(reports) => self.stall_reports = Some(reports),
             Event::ReportIdle(listener) => self.activity.listener = Some(listener),
             Event::Close(max_wait) => {

@@ -30,6 +30,15 @@ const CHECK_INTERVAL_BYTES: usize = 4 << 20;
 /// A job may exceed its memory limit by this much plus a quarter, for the batches that it is processing.
 const JOB_LIMIT_SLACK_BYTES: usize = 16 << 20;
 
+/// Called when a merge has replaced a store's oldest run, whose files only a further checkpoint releases.
+struct MergeListener(Box<dyn Fn() + Send>);
+
+impl std::fmt::Debug for MergeListener {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("MergeListener")
+    }
+}
+
 /// The memory budget and the spill directory for the state of operators that can spill.
 #[derive(Debug)]
 pub struct StateMemory {
@@ -39,6 +48,7 @@ pub struct StateMemory {
     directory: PathBuf,
     pub(super) pools: Pools,
     backlog: Arc<JobBacklog>,
+    merge_listener: Mutex<Option<MergeListener>>,
     machine: fn() -> Option<MemoryLimit>,
     /// The total state size up to which low system memory fails no job.
     blame_threshold: OnceLock<usize>,
@@ -79,6 +89,7 @@ impl StateMemory {
             directory: directory.into(),
             pools: Pools::new(),
             backlog: Arc::default(),
+            merge_listener: Mutex::new(None),
             machine: machine::scarcest,
             blame_threshold: OnceLock::new(),
             pressure_hook_once: Once::new(),
@@ -101,6 +112,16 @@ impl StateMemory {
     #[doc(hidden)]
     pub fn backlog(&self) -> &Arc<JobBacklog> {
         &self.backlog
+    }
+
+    pub(crate) fn set_merge_listener(&self, listener: impl Fn() + Send + 'static) {
+        *lock(&self.merge_listener) = Some(MergeListener(Box::new(listener)));
+    }
+
+    pub(super) fn report_merge(&self) {
+        if let Some(MergeListener(listener)) = &*lock(&self.merge_listener) {
+            listener();
+        }
     }
 
     pub(crate) fn disk_quota(&self) -> Option<Arc<DiskQuota>> {

@@ -305,8 +305,14 @@ impl SharedStore {
         }
         // Deleting the replaced files is slow, so they outlive the lock.
         let _replaced = tree.runs.clone();
+        let is_worth_a_checkpoint = tree.merges[0].is_worth_a_checkpoint;
         tree.install_merge_output(output);
+        let needs_checkpoint = is_worth_a_checkpoint && !tree.is_merging_oldest_run();
         self.on_runs_changed(state);
+
+        if needs_checkpoint {
+            self.resources.memory.report_merge();
+        }
         Ok(())
     }
 

@@ -35,6 +35,8 @@ pub(super) struct Merge {
     pub(super) output: Option<MergeOutput>,
     /// The size that the newer runs may reach before writes wait for this merge.
     write_allowance: u64,
+    /// Whether the merge may free enough checkpoint storage to wake an idle job.
+    pub(super) is_worth_a_checkpoint: bool,
 }
 
 impl Merge {
@@ -137,6 +139,7 @@ impl Tree {
         debug_assert!(self.merges.iter().all(|merge| merge.levels.end <= levels.start));
         if !levels.is_empty() {
             self.merges.push_front(Merge {
+                is_worth_a_checkpoint: levels.start == 0 && self.run_bytes() >= SMALL_FILE_BYTES as u64,
                 levels,
                 remaining: KeyRange::all(),
                 output: None,
