@@ -87,6 +87,8 @@ class Runs:
             snapshot = str(self.root / "home" / self.job.id)
         else:
             snapshot = re.findall(r"/\S+savepoint-\S+", self.job.command(f"{kind} JOB"))[0]
+        if kind == "stop":
+            until("the job has stopped", lambda: self.job.details()["state"] == "FINISHED")
         self.end()
         return snapshot
 
