@@ -111,7 +111,8 @@ impl WideRows {
         Ok(())
     }
 
-    /// Spills restored rows, which are grouped by their `keys`, with the hashes that [`Self::spill`] gave them.
+    /// Spills restored rows, which are grouped by their `keys`, with the hashes that [`Self::spill`] gave
+    /// them.
     pub(super) fn add_chunks(
         &mut self,
         side: &KeyedRows,

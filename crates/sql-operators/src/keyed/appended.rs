@@ -285,7 +285,8 @@ pub struct AppendedRows {
     pub(crate) may_list_runs: bool,
     /// `None` while the next checkpoint writes all rows, so that nothing is logged.
     log: Option<Log>,
-    /// The end of the operator's first open window, which checkpoints store. No deferred row is emitted earlier.
+    /// The end of the operator's first open window, which checkpoints store. No deferred row is emitted
+    /// earlier.
     pub(crate) first_window_end: Option<i64>,
     /// The size of the adopted files, while their rows are deferred.
     adopted_bytes: Option<usize>,

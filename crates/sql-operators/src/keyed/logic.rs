@@ -306,8 +306,8 @@ pub trait KeyedLogic {
         Ok(Vec::new())
     }
 
-    /// Returns restored entries to the stores of [`KeyedLogic::wide_sources`]. It precedes the import of their
-    /// keys' in-memory rows.
+    /// Returns restored entries to the stores of [`KeyedLogic::wide_sources`]. It precedes the import of
+    /// their keys' in-memory rows.
     ///
     /// # Errors
     /// When the rows are corrupt, or the spill file cannot be written.

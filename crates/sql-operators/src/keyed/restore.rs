@@ -1,8 +1,9 @@
 //! Restores keyed state within the memory budget.
 //!
 //! Runs are adopted as they are, and their keys are loaded on demand. They are imported row by row only if the
-//! layout or the TTL has changed, as full snapshots and the deltas of release 0.2.0 always are. Pinned keys are
-//! loaded at once, unless the operator is [passive](KeyedLogic::is_passive), so that they are merely wide.
+//! layout or the TTL has changed, as full snapshots and the deltas of release 0.2.0 always are. Pinned keys
+//! are loaded at once, unless the operator is [passive](KeyedLogic::is_passive), so that they are merely
+//! wide.
 //!
 //! A full snapshot stores each state of an operator separately, so the rows of one key arrive far apart, and
 //! some operators cannot spill before they have all rows of a key ([`KeyedLogic::is_settled`]). Such state is

@@ -13,7 +13,8 @@ const LOOKUP_END_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time that the results of the first lookup get to reach their sink.
 const OUTPUT_DELAY: Duration = Duration::from_millis(500);
 
-/// The progress of the first lookup after a restore, with the time at which background work starts regardless.
+/// The progress of the first lookup after a restore, with the time at which background work starts
+/// regardless.
 #[derive(Clone, Copy)]
 pub(super) enum HeadStart {
     BeforeLookup(Instant),

@@ -10,8 +10,8 @@
 //! A block holds the keys from its *separator* up to the next one. A separator has a suffix only if its
 //! position spans blocks. The empty suffixes after the last such separator are omitted.
 //!
-//! The *sparse index* has the form of a trailer without a filter, whose entries are spans of blocks. With it, a
-//! few keys are read from checkpoint storage without fetching the trailer.
+//! The *sparse index* has the form of a trailer without a filter, whose entries are spans of blocks. With it,
+//! a few keys are read from checkpoint storage without fetching the trailer.
 
 use std::ops::Range;
 

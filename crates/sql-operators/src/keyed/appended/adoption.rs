@@ -1,10 +1,11 @@
 //! Restores buffered rows without reading or rewriting them.
 //!
-//! The restored base and log remain the operator's checkpoint. The rows are *deferred*: new rows are only logged,
-//! and the operator *replays* all of them into its buffer before it emits any.
+//! The restored base and log remain the operator's checkpoint. The rows are *deferred*: new rows are only
+//! logged, and the operator *replays* all of them into its buffer before it emits any.
 //!
-//! Invariants: while rows are deferred, the operator's buffer has none, and the log does not end. All adopted key
-//! groups have the same watermark, because the operator's one watermark must identify their released rows.
+//! Invariants: while rows are deferred, the operator's buffer has none, and the log does not end. All adopted
+//! key groups have the same watermark, because the operator's one watermark must identify their released
+//! rows.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -56,7 +57,8 @@ impl InputFiles {
         Ok(Some(files))
     }
 
-    /// Adds the files of the key groups that a reassigned subtask retains. Returns false if they are not written.
+    /// Adds the files of the key groups that a reassigned subtask retains. Returns false if they are not
+    /// written.
     fn add_retained(
         &mut self,
         input: &mut InputLog,
@@ -118,7 +120,8 @@ fn has_one_watermark(context: &OperatorContext, retained: Timestamp) -> Operator
 pub(crate) struct Replay(Log);
 
 impl Replay {
-    /// Passes the rows of an input to `add`, which must drop those that the operator's watermark has released.
+    /// Passes the rows of an input to `add`, which must drop those that the operator's watermark has
+    /// released.
     pub(crate) fn read(
         &mut self,
         input: usize,
@@ -139,8 +142,8 @@ impl Replay {
 }
 
 impl AppendedRows {
-    /// Tries to defer the restored rows of each input, and those that a reassigned subtask retains at `watermark`.
-    /// If so, the operator must empty its buffer. Otherwise nothing has changed.
+    /// Tries to defer the restored rows of each input, and those that a reassigned subtask retains at
+    /// `watermark`. If so, the operator must empty its buffer. Otherwise nothing has changed.
     pub(crate) fn adopt(
         &mut self,
         context: &OperatorContext,
@@ -203,7 +206,8 @@ impl AppendedRows {
         log.stored_bytes > MAX_STORED_FACTOR * adopted_bytes
     }
 
-    /// Returns the deferred rows, if there are any. The operator reads each input, and calls [`Self::end_replay`].
+    /// Returns the deferred rows, if there are any. The operator reads each input, and calls
+    /// [`Self::end_replay`].
     pub(crate) fn begin_replay(&mut self) -> Option<Replay> {
         self.adopted_bytes.take()?;
         self.log.take().map(|log| Replay(Log { stored_bytes: 0, ..log }))
