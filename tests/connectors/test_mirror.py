@@ -623,9 +623,13 @@ def test_transaction_with_ddl_is_not_committed_in_part(request, create, mirror, 
         mirror.run("run", "pipeline.yaml", "-d", "--set", CHECKPOINTS, "-m", f"127.0.0.1:{request.getfixturevalue('cluster').rest['jm0']}")
     mirror.await_copy(source, target, "t")
 
+    # The reader checks the catalog at a table's first change, and would find the DDL before emitting any row.
+    source.run("INSERT INTO t VALUES (-1)")
+    mirror.await_copy(source, target, "t")
+
     source.run(f"INSERT INTO t SELECT generate_series(3, 20000); {ddl}; INSERT INTO t VALUES (0); INSERT INTO other VALUES (0)")
     mirror.await_copy(source, target, "other", "t")
-    assert {int(summary["total-records"]) for summary in summaries(Path(target.url, "public/t"))} == {2, len(source.rows("t"))}
+    assert {int(summary["total-records"]) for summary in summaries(Path(target.url, "public/t"))} == {2, 3, len(source.rows("t"))}
 
 
 @nightly
