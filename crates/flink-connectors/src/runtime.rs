@@ -111,7 +111,8 @@ pub struct JarConnectors {
     is_used: AtomicBool,
 }
 
-/// Writers with the same key share a JVM. A restarted writer gets a new one, without stale caches or stuck threads.
+/// Writers with the same key share a JVM. A restarted writer gets a new one, without stale caches or stuck
+/// threads.
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) struct SharedJvmKey {
     pub(crate) lineage: String,
@@ -239,7 +240,8 @@ impl JarConnectors {
         result.inspect(|response| drop(planner.responses.insert(key, response.clone())))
     }
 
-    /// Sends a request with side effects to the planning JVM, which saves the start of a JVM for each request.
+    /// Sends a request with side effects to the planning JVM, which saves the start of a JVM for each
+    /// request.
     pub(crate) fn call_uncached(
         &self,
         options: &BTreeMap<String, String>,

@@ -174,8 +174,8 @@ impl Worker {
         }
     }
 
-    /// Lets the connector close, and ends the process unless it is shared. A connector that does not close in time
-    /// ends a shared one too, because it could otherwise commit at the same time as its successor.
+    /// Lets the connector close, and ends the process unless it is shared. A connector that does not close in
+    /// time ends a shared one too, because it could otherwise commit at the same time as its successor.
     pub(crate) fn close(&mut self) {
         let request = if self.share.is_some() { tag::CLOSE_WRITER } else { tag::CLOSE };
         let has_closed = self.write_frame(request, &Payload::default()) == Ok(true) && self.await_closed();

@@ -45,8 +45,9 @@ pub trait Committer: Send + Sync {
         None
     }
 
-    /// Aborts the pending output of earlier attempts in the whole [namespace](Self::output_namespace), including
-    /// that of sinks which the job no longer has. Called once all sinks have [recovered](Self::recover).
+    /// Aborts the pending output of earlier attempts in the whole [namespace](Self::output_namespace),
+    /// including that of sinks which the job no longer has. Called once all sinks have
+    /// [recovered](Self::recover).
     #[doc(hidden)]
     fn abort_stale_output(&self, _lineage: &str, _attempt: Option<u32>) -> OperatorResult<()> {
         Ok(())

@@ -35,7 +35,8 @@ struct SharedState {
     committers: NamespaceCommitters,
 }
 
-/// A committer for each output namespace in which this or an earlier version of the job may have pending output.
+/// A committer for each output namespace in which this or an earlier version of the job may have pending
+/// output.
 #[derive(Default)]
 struct NamespaceCommitters(BTreeMap<String, Arc<dyn Committer>>);
 

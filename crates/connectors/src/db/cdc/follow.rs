@@ -93,8 +93,8 @@ pub(crate) trait ChangeLogReader: Sized + Send + Sync + 'static {
     /// Whether the table's position lies between two changes of one transaction.
     fn is_within_transaction(progress: &Self::Progress, table: usize) -> bool;
 
-    /// Whether the snapshot of a table without a key is partly emitted. No new connection can continue it, so a
-    /// failure restarts the job from its checkpoint, which by default precedes that snapshot.
+    /// Whether the snapshot of a table without a key is partly emitted. No new connection can continue it, so
+    /// a failure restarts the job from its checkpoint, which by default precedes that snapshot.
     fn is_in_keyless_snapshot(progress: &Self::Progress) -> bool;
 
     /// The log position before which all changes of the table were emitted.

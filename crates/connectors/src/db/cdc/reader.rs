@@ -208,8 +208,9 @@ impl<L: ChangeLogReader> Reader<L> {
         }
     }
 
-    /// Restarts the job unless the next stage can continue where a suspension has ended this one. It would commit
-    /// half a transaction of the suspended table, or have to resume the snapshot of a table without a key.
+    /// Restarts the job unless the next stage can continue where a suspension has ended this one. It would
+    /// commit half a transaction of the suspended table, or have to resume the snapshot of a table without a
+    /// key.
     fn check_suspensions(&self, ended: &ReaderThread<L>) -> OperatorResult<()> {
         // An observer discards the rows of a suspended table itself.
         if self.spec.observer.is_some() {

@@ -1,4 +1,5 @@
-//! Aborts the pending output of sinks that an upgrade has replaced or removed, such as open Kafka transactions.
+//! Aborts the pending output of sinks that an upgrade has replaced or removed, such as open Kafka
+//! transactions.
 //!
 //! Invariants: all sinks have committed the restored checkpoint first. Only output of attempts before the
 //! durable assignment is aborted, so no running task loses any.
@@ -51,7 +52,8 @@ impl Master {
         Ok(())
     }
 
-    /// The job must not wait for the target of a removed sink, whose outage may be the reason for the upgrade.
+    /// The job must not wait for the target of a removed sink, whose outage may be the reason for the
+    /// upgrade.
     fn abort_in_background(&self, committers: Vec<Arc<dyn Committer>>, attempt: u32) {
         if committers.is_empty() {
             return;
