@@ -454,7 +454,7 @@ def test_paimon_tables_share_a_jvm_and_its_write_buffers(create, mirror, paimon,
     [jvm] = process.children()
     for each in process, jvm:
         print(f"{each.name()}: {each.num_threads()} threads, {each.memory_info().rss >> 20} MiB")
-    assert jvm.num_threads() < 30 + 2 * os.cpu_count()
+    assert jvm.num_threads() < 30 + 2 * os.cpu_count() + given.tables // 64, "64 tables share a task, and its thread"
     assert "OutOfMemoryError" not in mirror.log.read_text()
     assert {snapshots(target.warehouse / "public.db" / name)[-1]["totalRecordCount"] for name in names} == {given.rows}
 
