@@ -125,8 +125,11 @@ impl HistoryRecorder {
 
         let directories = rollback?.directories;
         if is_first_start && let Some(record) = &self.record {
-            directories.iter().try_for_each(|directory| directory.write_start_marker(record))?;
+            // A read-only directory must not hide this run from the other directories.
+            let written =
+                Vec::from_iter(directories.iter().map(|directory| directory.write_start_marker(record)));
             self.delete_expired_histories(now_ms);
+            return written.into_iter().collect();
         }
         Ok(())
     }
