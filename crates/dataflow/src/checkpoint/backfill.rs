@@ -69,7 +69,7 @@ pub fn is_caught_up(manifest: &Manifest) -> bool {
     manifest.states.iter().all(|state| state.name != BACKLOG.0)
 }
 
-pub(super) fn grafted_operators(manifest: &Manifest) -> BTreeSet<String> {
+pub(crate) fn grafted_operators(manifest: &Manifest) -> BTreeSet<String> {
     let listed = manifest.names.get(GRAFTED_KEY).map_or("", String::as_str);
     listed.split_whitespace().map(str::to_owned).collect()
 }

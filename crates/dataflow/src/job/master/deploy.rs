@@ -19,6 +19,7 @@ use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{Subtask, VertexId, WorkerId};
 use crate::base::notice;
 use crate::base::sync::lock;
+use crate::checkpoint::backfill::grafted_operators;
 use crate::checkpoint::storage::RestoredCheckpoint;
 use crate::checkpoint::undo_log::StaleSink;
 use crate::data::live_config::ConfigSnapshot;
@@ -362,7 +363,9 @@ impl Master {
         let Some(plan) = self.graph.plan_info() else { return false };
         let is_unread =
             |uid: &String| latest.is_none_or(|latest| items(&latest.segments, uid, SPLITS.0).is_empty());
-        !plan.backfill_stages.is_empty() || plan.replacing_sources.iter().any(is_unread)
+        // A stage stays in the plan, but has rows only in the checkpoint into which it was grafted.
+        let grafted = latest.map(|latest| grafted_operators(&latest.manifest)).unwrap_or_default();
+        !plan.backfill_stages.is_disjoint(&grafted) || plan.replacing_sources.iter().any(is_unread)
     }
 
     /// The state with which a new enumerator was first deployed, if its start position has moved since.
