@@ -251,7 +251,7 @@ impl JobManagerHandle {
                     let job = JobId::random();
                     let inputs = self.input_tables(&spec);
                     jobs.started.push((table.clone(), job));
-                    self.submit(job, *spec)?;
+                    self.submit(job, *spec).map_err(|error| with_refresh_advice(error, &request))?;
                     (job, Some(inputs))
                 }
             };
@@ -306,7 +306,8 @@ impl JobManagerHandle {
             (RefreshAction::Create | RefreshAction::Refresh, ..) => Ok(NextRefreshJob::New(Box::new(spec?))),
             (RefreshAction::Keep, Some(old), _) => Ok(NextRefreshJob::Existing(old)),
             (_, Some(old), Some(old_documents)) if is_running(old_documents) => {
-                self.suspend_or_resume(table, old, spec?, &request.settings)?;
+                self.suspend_or_resume(table, old, spec?, &request.settings)
+                    .map_err(|error| with_refresh_advice(error, request))?;
                 Ok(NextRefreshJob::Existing(old))
             }
             (_, Some(old), Some(old_documents)) => {
@@ -471,6 +472,24 @@ impl JobManagerHandle {
 pub(super) enum NextRefreshJob {
     Existing(JobId),
     New(Box<JobSpec>),
+}
+
+/// Recommends REFRESH if a RESUME that sets the dead-letter table cannot restore the job's state.
+///
+/// The setting changes the plan of PostgreSQL subqueries. The general advice, to drop the state, would leave
+/// wrong rows in the table.
+fn with_refresh_advice(mut error: Error, request: &RefreshRequest) -> Error {
+    if request.wish == RefreshAction::Resume
+        && let Some(name) = request.settings.get(DEAD_LETTER_TABLE)
+        && let Error::InvalidJob { reason, .. } | Error::Table { reason, .. } = &mut error
+        && let Some((cause, _)) = reason.split_once(" To continue without that state")
+    {
+        *reason = format!(
+            "{cause} Adding or removing a dead-letter table can change the plan. To recompute the table, run \
+             SET '{DEAD_LETTER_TABLE}' = '{name}'; ALTER MATERIALIZED TABLE … REFRESH"
+        );
+    }
+    error
 }
 
 fn references(object: &CatalogObject, job: JobId) -> bool {
