@@ -3,6 +3,7 @@
 //! Keys spill only between batches, and the keys of the last three batches may stay in memory. With its index
 //! and a checkpoint's copy, a row can take several times its size there.
 
+use std::collections::HashSet;
 use std::ops::Range;
 
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
@@ -13,7 +14,7 @@ use streamkeeper_types::row_kind::{ROW_KIND_COLUMN, UPDATE_BEFORE};
 use super::{KeyedLogic, TieredState};
 use crate::batch_size::{array_bytes, row_bytes};
 use crate::gather::take_rows;
-use crate::keys::{NO_GROUP, key_columns};
+use crate::keys::{NO_GROUP, hash_columns, key_columns};
 
 /// A piece takes at most this fraction (1/n) of the operator's share, or else [`MIN_PIECE_BYTES`].
 const PIECE_MEMORY_DIVISOR: usize = 32;
@@ -42,11 +43,14 @@ impl<S: KeyedLogic> TieredState<S> {
         }
 
         let mut ids = Vec::new();
+        let mut hashes = Vec::new();
         if key_bytes > 0 && self.has_keys() {
-            self.state.table().lookup(&keys()?, batch.num_rows(), &mut ids)?;
+            let keys = keys()?;
+            self.state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
+            hash_columns(&keys, batch.num_rows(), &mut hashes)?;
         }
-        let reloaded_bytes = |row: usize| if ids.get(row) == Some(&NO_GROUP) { key_bytes } else { 0 };
-        let pieces = split_rows(batch, reloaded_bytes, piece_bytes);
+        let absent_key = |row: usize| (ids.get(row) == Some(&NO_GROUP)).then(|| hashes[row]);
+        let pieces = split_rows(batch, absent_key, key_bytes, piece_bytes);
         Ok((pieces.len() > 1).then_some(pieces))
     }
 
@@ -68,16 +72,19 @@ pub(super) fn copy_piece(batch: &RecordBatch, rows: Range<usize>) -> OperatorRes
     Ok(RecordBatch::try_new(batch.schema(), columns)?)
 }
 
-/// Ends a range as soon as it has `piece_bytes`, but not between the halves of an update.
+/// Ends a range as soon as it has `piece_bytes`, but not between the halves of an update. `absent_key`
+/// returns the hash of a row's key if it may be spilled. Each such key adds `key_bytes` to a range once.
 fn split_rows(
     batch: &RecordBatch,
-    reloaded_bytes: impl Fn(usize) -> usize,
+    absent_key: impl Fn(usize) -> Option<u64>,
+    key_bytes: usize,
     piece_bytes: usize,
 ) -> Vec<Range<usize>> {
     let kinds = batch.column_by_name(ROW_KIND_COLUMN).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
     let mut pieces = Vec::new();
     let mut start = 0;
     let mut bytes = 0;
+    let mut reloaded_keys = HashSet::new();
     for row in 0..batch.num_rows() {
         let completes_update = kinds.is_some_and(|kinds| {
             row > 0 && kinds.value(row - 1) == UPDATE_BEFORE && kinds.value(row) != UPDATE_BEFORE
@@ -86,8 +93,13 @@ fn split_rows(
             pieces.push(start..row);
             start = row;
             bytes = 0;
+            reloaded_keys.clear();
         }
-        bytes += row_bytes(batch.columns(), row) + reloaded_bytes(row);
+
+        bytes += row_bytes(batch.columns(), row);
+        if absent_key(row).is_some_and(|hash| reloaded_keys.insert(hash)) {
+            bytes += key_bytes;
+        }
     }
     pieces.push(start..batch.num_rows());
     pieces
