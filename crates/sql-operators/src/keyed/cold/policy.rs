@@ -166,8 +166,10 @@ impl ColdState {
             return Ok(());
         }
 
+        // An operator with wide keys also spills entries by itself, which leaves unused capacity.
+        let may_shrink = pass.has_evicted || !state.wide_keys().is_empty();
         // `bytes_before` excludes the index of the runs, which grows regardless of how many keys were evicted.
-        let has_freed_enough = pass.has_evicted
+        let has_freed_enough = may_shrink
             && (self.shrink(state, states, access, new_rows)?
                 || state.bytes(new_rows) <= pass.bytes_before / 8 * 7);
         if !has_freed_enough {
