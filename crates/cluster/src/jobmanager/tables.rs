@@ -474,7 +474,7 @@ pub(super) enum NextRefreshJob {
     New(Box<JobSpec>),
 }
 
-/// Recommends REFRESH if a RESUME that sets the dead-letter table cannot restore the job's state.
+/// Recommends REFRESH if a RESUME that sets the dead-letter table is rejected.
 ///
 /// The setting changes the plan of PostgreSQL subqueries. The general advice, to drop the state, would leave
 /// wrong rows in the table.
@@ -482,10 +482,9 @@ fn with_refresh_advice(mut error: Error, request: &RefreshRequest) -> Error {
     if request.wish == RefreshAction::Resume
         && let Some(name) = request.settings.get(DEAD_LETTER_TABLE)
         && let Error::InvalidJob { reason, .. } | Error::Table { reason, .. } = &mut error
-        && let Some((cause, _)) = reason.split_once(" To continue without that state")
     {
         *reason = format!(
-            "{cause} Adding or removing a dead-letter table can change the plan. To recompute the table, run \
+            "{reason}. If the dead-letter table has changed the plan, recompute the table instead: \
              SET '{DEAD_LETTER_TABLE}' = '{name}'; ALTER MATERIALIZED TABLE … REFRESH"
         );
     }
