@@ -78,7 +78,9 @@ where
 
     // The TTL passes while the watermark stands still. Pending rows must outlive it.
     clock.set(3 * TTL_MS);
-    task.processing_time(3 * TTL_MS).unwrap();
+    while task.next_processing_time().is_some_and(|due| due <= 3 * TTL_MS) {
+        task.processing_time(3 * TTL_MS).unwrap();
+    }
 
     let mut output = Vec::new();
     for watermark in (0..SPAN_MS as i64).step_by(9_000).chain([MAX_WATERMARK]) {

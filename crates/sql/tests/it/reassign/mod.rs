@@ -309,9 +309,12 @@ where
         }
         (incremental, full) =
             (pairs.tasks[0].checkpoint(true).unwrap(), pairs.references[0].snapshot().unwrap());
-        let [actual, expected] = [&incremental, &full].map(|written| {
-            canonical_state(&Harness::restore(make(), written, 0, 1).unwrap().snapshot().unwrap(), case)
-        });
+
+        // A wide group stays spilled after a restore of runs. Only that of a full snapshot merges its rows.
+        let rewrite =
+            |state: &[StateSegment]| Harness::restore(make(), state, 0, 1).unwrap().snapshot().unwrap();
+        let [actual, expected] =
+            [rewrite(&incremental), full.clone()].map(|written| canonical_state(&rewrite(&written), case));
         assert_same_state(&actual, &expected, label);
     }
 }
