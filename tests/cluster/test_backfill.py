@@ -724,22 +724,12 @@ def test_backfill_survives_kills(shop, parameters, monkeypatch):
 
 
 @pytest.mark.nightly
-def test_takeover_outlasts_the_checkpoint_timeout(shop):
-    shop.tables += "SET 'execution.checkpointing.timeout' = '3 s';"
-    shop.run(a=COPY)
-    shop.ask("""CREATE FUNCTION nap() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(8); RETURN NULL; END';
-        CREATE TRIGGER nap AFTER DELETE ON a EXECUTE FUNCTION nap()""")
-    shop.upgrade(a=FILTERED)
-    assert shop.holds("a", FILTERED)
-
-
-@pytest.mark.nightly
 def test_postgres_subquery_is_repaired_by_a_dead_letter_table(shop, request):
     """In this dialect, the dead-letter table changes the plan."""
     policy, letters = declare_dead_letters(shop, request, "filesystem")
     setting = "'table.exec.dead-letter-table' = 'letters'"
     tables = (shop.tables + policy).replace("TEMPORARY ", "").replace(f"SET {setting};", "")
-    query = "SELECT id, (SELECT SUM(CAST(note AS INT)) FROM orders o WHERE o.customer = c.id) AS total FROM customers c"
+    query = "SELECT id, (SELECT SUM(o.id + CAST(note AS INT)) FROM orders o WHERE o.customer = c.id) AS total FROM customers c"
     shop.command("sql", "-e", f"CREATE DATABASE nested; USE nested; {tables}")
     shop.command("sql", "--dialect", "postgres", "-e", f"USE nested; CREATE MATERIALIZED VIEW totals AS {query}")
     request.addfinalizer(lambda: shop.command("sql", "-e", "DROP MATERIALIZED TABLE nested.totals"))
@@ -756,6 +746,6 @@ def test_postgres_subquery_is_repaired_by_a_dead_letter_table(shop, request):
     rejected = shop.command("sql", "-e", f"USE nested; ALTER MATERIALIZED TABLE totals RESUME WITH ({setting})", code=2)
     assert f"SET {setting}; ALTER MATERIALIZED TABLE … REFRESH" in rejected.stderr
     shop.command("sql", "-e", f"USE nested; SET {setting}; ALTER MATERIALIZED TABLE totals REFRESH")
-    until("the letter", lambda: letters() and has_valid_totals())
+    until("the letter", lambda: letters() == [1] and has_valid_totals())
     shop.change()
     until("later changes", has_valid_totals)

@@ -128,15 +128,17 @@ def test_failed_subquery_skips_only_its_outer_row(binary, directory, mode, query
         assert CAST not in query or row["v"] in "xy"
 
 
-def test_letter_of_a_subquery_has_the_outer_row_and_the_bad_row(binary, directory):
+def test_letter_of_a_subquery_is_its_bad_row(binary, directory):
     tables = files(directory, "s", f"id INT, v STRING, {KEY}", "debezium-json", events([(1, "corrected"), (2, "x"), (1, "1")]))
     tables += files(directory, "o", "id INT, v INT", "csv", ["1,10", "2,20"]) + files(directory, "t", "a INT, b INT", "debezium-json")
     script = tables + f"INSERT INTO t SELECT id, v + (SELECT MAX({CAST}) FROM s a WHERE a.id = o.id) FROM o"
     assert '"v"' not in sql_error(binary, script)
 
     sql_rows(binary, LONG_TIMEOUT + policy(directory) + script, "-p", "2")
-    assert net_rows(directory) == [(1, 11)]
-    assert [(letter["row_data"], letter["source_position"]) for letter in committed(directory)] == [('{"id":2,"v0":20,"v":"x"}', f"{directory}/o, line 2")]
+    assert net_rows(directory) == [(1, 11), (2, None)]
+    [letter] = committed(directory)
+    assert letter["row_data"] == '{"id":2,"v":"x"}'
+    assert f"{directory}/s, line" in letter["source_position"]
 
 
 @pytest.mark.parametrize("table", ["d", "t", "t /*+ OPTIONS('lookup.cache' = 'FULL') */"], ids=["file", "by-key", "full-cache"])
