@@ -241,7 +241,7 @@ def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
         stack.callback(postgres.stop)
         postgres.start()
         postgres.ask(RECORD_WRITES)
-        broker = stack.enter_context(start_broker(dataclasses.replace(settings, directory=settings.directory / "freshness")))
+        broker = stack.enter_context(start_broker(settings))
         flink = stack.enter_context(start_flink(settings, driver, *downloaded("jdbc"), *downloaded("kafka"), heap_mib=FLINK_HEAP_MIB))
         for interval in INTERVALS:
             workload = Workload(settings, broker, postgres, interval)
