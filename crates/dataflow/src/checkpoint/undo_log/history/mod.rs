@@ -18,6 +18,8 @@ mod record;
 mod recorder;
 mod rollback;
 mod search;
+#[cfg(test)]
+mod simulation;
 mod stale_sink;
 mod store;
 #[cfg(test)]

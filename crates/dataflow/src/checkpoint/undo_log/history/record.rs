@@ -23,10 +23,17 @@ const IMPORT_KEY: &str = "$imported";
 /// The key in [`Manifest::names`] that holds the checkpoint directory of the lineage.
 const DIRECTORY_KEY: &str = "$directory";
 
+/// The key in [`Manifest::names`] that holds the lineage's [family](HistoryRecord::family), which must outlast
+/// its record.
+const FAMILY_KEY: &str = "$family";
+
 pub(super) const DAY_MS: i64 = 24 * 3_600_000;
 
-/// For how long after its last update a history is read. Its deletion follows a day later, which no clock skew spans.
+/// For how long after its last update a history is read.
 pub(super) const RETENTION_MS: i64 = 30 * DAY_MS;
+
+/// A history is deleted a day after its retention, which no clock skew spans.
+pub(super) const DELETION_AGE_MS: i64 = RETENTION_MS + DAY_MS;
 
 /// The limit for each list of checkpoint ids in a record. Old entries are merged.
 const MAX_LIST_LENGTH: usize = 100;
@@ -40,6 +47,8 @@ pub(in crate::checkpoint) struct RestorePoint {
     pub(super) taken_ms: Timestamp,
     /// The checkpoint directory of the lineage, if it is known.
     pub(super) directory: Option<PathBuf>,
+    /// The [family](HistoryRecord::family) of the lineage, if it is known.
+    pub(super) family: Option<String>,
     /// Whether the lineage itself continues from this state, instead of a new one.
     #[serde(skip)]
     pub(super) is_resumed: bool,
@@ -53,6 +62,7 @@ impl RestorePoint {
             kind: manifest.kind,
             taken_ms: manifest.timestamp_ms,
             directory: manifest.names.get(DIRECTORY_KEY).map(PathBuf::from),
+            family: manifest.names.get(FAMILY_KEY).cloned(),
             is_resumed: false,
         }
     }
@@ -67,6 +77,19 @@ impl RestorePoint {
         if manifest.names.contains_key(PLAN_KEY) {
             manifest.names.insert(DIRECTORY_KEY.to_owned(), directory.display().to_string());
         }
+    }
+
+    /// Records in a SQL job's manifest to which family its lineage belongs.
+    pub(super) fn set_family(manifest: &mut Manifest, family: &str) {
+        if manifest.names.contains_key(PLAN_KEY) {
+            manifest.names.insert(FAMILY_KEY.to_owned(), family.to_owned());
+        }
+    }
+
+    /// Stands in for the lineage's record, if that is missing.
+    pub(super) fn empty_record(&self) -> HistoryRecord {
+        let family = self.family.as_ref().unwrap_or(&self.lineage).clone();
+        HistoryRecord { family, ..HistoryRecord::new(&self.lineage) }
     }
 
     pub(super) fn is_savepoint(&self) -> bool {

@@ -165,6 +165,7 @@ impl HistoryRecorder {
             self.edit();
         }
         let Some(record) = &mut self.record else { return Ok(()) };
+        RestorePoint::set_family(manifest, &record.family);
         record.active_ms = record.active_ms.max(now_ms);
         let ended_at = manifest.kind.ends_job().then_some(manifest.checkpoint);
         let is_aging = now_ms - record.updated_ms > DAY_MS;
@@ -244,10 +245,10 @@ impl HistoryRecorder {
 
         let record = self.edit();
         record.active_ms = now_ms.max(rollback.last_active_ms() + 1);
+        record.family.clone_from(&rollback.origin().family);
         if !point.is_resumed {
             record.add_savepoint(point.checkpoint);
             record.parent = Some(point);
-            record.family.clone_from(&rollback.origin().family);
             record.imported_ms = record.active_ms;
         }
         Ok(rollback)

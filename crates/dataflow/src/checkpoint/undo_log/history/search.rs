@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use streamkeeper_files::disk;
 
-use super::record::{HistoryRecord, RestorePoint};
+use super::record::{DELETION_AGE_MS, HistoryRecord, RestorePoint};
 use super::store::CorruptRecord;
 use crate::base::error::Error;
 use crate::checkpoint::location::checkpoint_read_error;
@@ -36,7 +36,7 @@ pub(super) struct Histories {
 impl Histories {
     pub(super) fn search(storage: &CheckpointStorage, point: &RestorePoint) -> Result<Self, Error> {
         let mut histories = Self::default();
-        let mut origin_storage = histories.read(storage.with_own_runtime()?)?;
+        let mut origin_storage = histories.read(storage.with_own_runtime()?, point)?;
 
         let mut visited = BTreeSet::from_iter(storage.checkpoint_directory());
         while let Some(directory) = histories.next_directory(point, &visited) {
@@ -52,7 +52,7 @@ impl Histories {
         }
 
         if histories.records.get(&point.lineage).is_none_or(|origin| origin.storage.is_none()) {
-            let record = HistoryRecord::new(&point.lineage);
+            let record = point.empty_record();
             histories
                 .records
                 .insert(point.lineage.clone(), FoundRecord { record, storage: Some(origin_storage) });
@@ -61,7 +61,10 @@ impl Histories {
     }
 
     fn next_directory(&self, point: &RestorePoint, visited: &BTreeSet<PathBuf>) -> Option<PathBuf> {
-        let family = self.records.get(&point.lineage).map_or(&point.lineage, |origin| &origin.record.family);
+        let family = match self.records.get(&point.lineage) {
+            Some(origin) => &origin.record.family,
+            None => point.family.as_ref().unwrap_or(&point.lineage),
+        };
         let markers =
             self.records.values().filter(|found| found.storage.is_none() && found.record.family == *family);
         let referenced = markers.filter_map(|marker| marker.record.directory.as_ref());
@@ -75,13 +78,17 @@ impl Histories {
     ) -> Result<Option<Arc<CheckpointStorage>>, Error> {
         // Opening the storage would create the directory.
         match disk::about(directory) {
-            Ok(_) => self.read(CheckpointStorage::unchecked(directory, &point.lineage)?).map(Some),
+            Ok(_) => self.read(CheckpointStorage::unchecked(directory, &point.lineage)?, point).map(Some),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(checkpoint_read_error(directory, &error)),
         }
     }
 
-    fn read(&mut self, storage: CheckpointStorage) -> Result<Arc<CheckpointStorage>, Error> {
+    fn read(
+        &mut self,
+        storage: CheckpointStorage,
+        point: &RestorePoint,
+    ) -> Result<Arc<CheckpointStorage>, Error> {
         let storage = Arc::new(storage);
         let (records, corrupt_records) = storage.read_histories()?;
         for record in records {
@@ -93,7 +100,9 @@ impl Histories {
 
         let (markers, corrupt_markers) =
             storage.read_start_markers(|lineage| !self.records.contains_key(lineage))?;
-        for record in markers {
+        // A job that has continued for a month beside another run no longer depends on that run's directory.
+        let is_recent = |marker: &HistoryRecord| point.taken_ms - marker.updated_ms <= DELETION_AGE_MS;
+        for record in markers.into_iter().filter(is_recent) {
             self.records.insert(record.lineage.clone(), FoundRecord { record, storage: None });
         }
 

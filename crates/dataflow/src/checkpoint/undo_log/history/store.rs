@@ -1,6 +1,7 @@
 //! Reads, writes and expires the files of histories.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path as FilePath, PathBuf};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
 use streamkeeper_files::{disk, explain};
 
-use super::record::{DAY_MS, HistoryRecord, RETENTION_MS};
+use super::record::{DELETION_AGE_MS, HistoryRecord, RETENTION_MS, RestorePoint};
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::base::monotonic;
@@ -22,6 +23,9 @@ use crate::snapshot::manifest::{Manifest, StoredPlan};
 const RECORD_DIRECTORY: &str = ".history/records";
 const START_MARKER_DIRECTORY: &str = ".history/starts";
 const ARCHIVE_DIRECTORY: &str = ".history/logs";
+
+/// The limit for the expired start markers that a directory retains, since each restore reads them.
+const MAX_EXPIRED_MARKERS: usize = 1000;
 
 /// An archive is dropped if it would delay a checkpoint for longer.
 const COPY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,7 +45,10 @@ fn has_updating_sink(manifest: &Manifest) -> bool {
 impl CheckpointStorage {
     /// The directory that contains this lineage. `None` if it is in memory, or its path is not UTF-8.
     pub(super) fn checkpoint_directory(&self) -> Option<PathBuf> {
-        let directory = FilePath::new(&self.location).parent().filter(|_| self.is_durable())?;
+        if !self.is_durable() {
+            return None;
+        }
+        let directory = FilePath::new(&self.location).parent()?;
         disk::canonical(directory).ok().filter(|path| path.to_str().is_some())
     }
 
@@ -190,7 +197,7 @@ impl CheckpointStorage {
         }
 
         let stored = self.read_history(&latest.lineage, Some(latest.checkpoint))?;
-        let mut record = stored.unwrap_or_else(|| HistoryRecord::new(&latest.lineage));
+        let mut record = stored.unwrap_or_else(|| RestorePoint::of(latest).empty_record());
         record.add_savepoint(latest.checkpoint);
         self.write_history(&mut record, SystemClock.now_ms())
     }
@@ -222,10 +229,10 @@ impl CheckpointStorage {
     }
 
     pub(super) fn delete_expired_histories(&self, now_ms: Timestamp) -> Result<(), Error> {
-        let is_expired =
-            |file: &ObjectMeta| now_ms - file.last_modified.timestamp_millis() > RETENTION_MS + DAY_MS;
-        let markers = self.list_log_files(&child(&self.root, START_MARKER_DIRECTORY))?;
-        self.delete_all(markers.into_iter().filter(is_expired).map(|marker| marker.location).collect());
+        let is_expired = |file: &ObjectMeta| now_ms - file.last_modified.timestamp_millis() > DELETION_AGE_MS;
+        let mut markers = self.list_log_files(&child(&self.root, START_MARKER_DIRECTORY))?;
+        markers.retain(is_expired);
+        self.delete_expired_markers(markers)?;
 
         for file in self.list_log_files(&child(&self.root, RECORD_DIRECTORY))? {
             if is_expired(&file)
@@ -236,6 +243,35 @@ impl CheckpointStorage {
                 self.delete_all(vec![file.location.clone()]);
             }
         }
+        Ok(())
+    }
+
+    /// Retains a job's newest marker for each other directory. The job may still run there, and a restore of an
+    /// older state has no other way to find it.
+    fn delete_expired_markers(&self, mut markers: Vec<ObjectMeta>) -> Result<(), Error> {
+        markers.sort_by_key(|marker| Reverse(marker.last_modified));
+        let contents = self.request_all(&markers, |marker| self.read_history_at(&marker.location))?;
+        let own_directory = self.checkpoint_directory();
+
+        let mut references = BTreeSet::new();
+        let mut unneeded = Vec::new();
+        for (marker, bytes) in markers.into_iter().zip(contents) {
+            let Some(bytes) = bytes else { continue };
+            let is_retained = match serde_json::from_slice(&bytes) {
+                Ok(HistoryRecord { family, directory, .. }) => {
+                    directory.is_some()
+                        && directory != own_directory
+                        && references.len() < MAX_EXPIRED_MARKERS
+                        && references.insert((family, directory))
+                }
+                // A corrupt marker names no directory.
+                Err(_) => false,
+            };
+            if !is_retained {
+                unneeded.push(marker.location);
+            }
+        }
+        self.delete_all(unneeded);
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use crate::snapshot::plan::PlanInfo;
 use crate::snapshot::sink_results::SinkResult;
 use crate::snapshot::undo_log::{UndoLog, UndoLogScope, UndoLogStore};
 
-fn recorder(storage: &Arc<CheckpointStorage>, lineage: &str) -> HistoryRecorder {
+pub(super) fn recorder(storage: &Arc<CheckpointStorage>, lineage: &str) -> HistoryRecorder {
     let sink = SinkResult {
         is_upserted: true,
         replay_can_skip_keys: true,
