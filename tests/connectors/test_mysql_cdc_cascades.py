@@ -112,7 +112,7 @@ class Changelog(Copy):
 
 
 class Schema:
-    """Random tables whose columns `a` and `b` refer to any table's `id`, and random changes of them."""
+    """Random tables whose columns `a` and `b` refer to any table's `id`, and random changes of them. No key has `v`."""
 
     def __init__(self, chance, key_count):
         self.chance = chance
@@ -136,8 +136,8 @@ class Schema:
             rows = [f"({self.key(n)}, {self.key(n)}, {self.key(n)})" for n in range(self.key_count)]
         else:
             rows = [f"({self.key(n)}, {optional()}, {optional()})" for n in range(self.key_count)]
-        definition = ", ".join([f"{column} {self.type}" for column in ("id", "a", "b")] + list(constraints))
-        return f"CREATE TABLE {table} ({definition}); INSERT INTO {table} VALUES {', '.join(rows * (2 if table == 'keyless' else 1))};"
+        definition = ", ".join([f"{column} {self.type}" for column in ("id", "a", "b")] + ["v int DEFAULT 0", *constraints])
+        return f"CREATE TABLE {table} ({definition}); INSERT INTO {table} (id, a, b) VALUES {', '.join(rows * (2 if table == 'keyless' else 1))};"
 
     def reference(self, column, rules=None):
         on_delete, on_update = self.chance.choices(["CASCADE", "SET NULL", "RESTRICT"], [5, 4, 1], k=2)
@@ -157,12 +157,13 @@ class Schema:
         table = self.chance.choice(self.tables + self.parents)
         row = f"({self.key()}, {self.key()}, {self.key()})"
         return self.chance.choices([
-            f"INSERT INTO {table} VALUES {row}",
-            f"REPLACE INTO {table} VALUES {row}",
+            f"INSERT INTO {table} (id, a, b) VALUES {row}",
+            f"REPLACE INTO {table} (id, a, b) VALUES {row}",
             f"DELETE FROM {table} WHERE id IN ({self.key()}, {self.key()})",
             f"UPDATE {table} SET id = {self.key()} WHERE id = {self.key()}",
             f"UPDATE {table} SET {self.chance.choice('ab')} = {self.key()} WHERE id = {self.key()}",
-        ], [8, 1, 1, 5, 3])[0]
+            f"UPDATE {table} SET v = v + 1 WHERE id >= {self.key()}",
+        ], [8, 1, 1, 5, 3, 2])[0]
 
     def migration(self, captured):
         """DDL after which the job must index some tables again."""
@@ -224,6 +225,23 @@ def test_changelogs_add_up_when_random_cascades_overtake_the_index(binary, serve
                 copy.follows()
         copy.follows()
         copy.kill()
+
+
+@pytest.mark.parametrize("updated", ["grandchild", pytest.param("child", marks=pytest.mark.nightly)])
+def test_cascade_reaches_rows_that_were_updated_ahead_of_the_snapshot(binary, server, directory, cleanup, updated):
+    doublings = "".join(f"INSERT INTO child SELECT id + {7 << n}, a, b FROM child;" for n in range(5))
+    grandchild = f"""CREATE TABLE grandchild (id int PRIMARY KEY, a int, b int, FOREIGN KEY (a) REFERENCES child (id) {CASCADE});
+        INSERT INTO grandchild SELECT id, id, 0 FROM child"""
+    copy = Copy(binary, server, directory, cleanup, FAMILY + doublings + grandchild, ["grandchild"])
+    copy.options["scan.incremental.snapshot.chunk.size"] = 2
+    copy.start()
+
+    def update_until_copied():
+        server.ask(f"UPDATE {updated} SET b = b + 1 WHERE id > 210; DO SLEEP(0.005);" * 20)
+        return copy.read_changes().total() == 7 << 5
+
+    until("the snapshot has ended", update_until_copied, 120)
+    copy.follows("DELETE FROM parent WHERE id > 2")
 
 
 NEW_KEY = f"FOREIGN KEY (b) REFERENCES parent (id) {CASCADE}"

@@ -9,6 +9,8 @@
 //!
 //! An identity is a row's key, or else its SHA-256. Values are the server's text. A reference is only a hint, and
 //! is checked against its row.
+//!
+//! Invariant: each stored row has a reference for each of its parents, because a scan skips stored rows.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -252,18 +254,21 @@ impl RowIndex {
         }
     }
 
-    /// Inserts, deletes or updates a row.
+    /// Inserts, deletes or updates a row. Unless the node `has_all_rows`, the old row and its references may be
+    /// missing.
     pub(super) fn replace(
         &mut self,
         format: &RowFormat,
         old: Option<Row<'_>>,
         new: Option<Row<'_>>,
+        has_all_rows: bool,
         server: &mut Server,
     ) -> OperatorResult<()> {
         let has_key = !format.key.is_empty();
         let mut key_columns =
             format.key.iter().chain(format.foreign_keys.iter().flat_map(|(_, columns)| columns));
         if let (Some(old), Some(new)) = (old, new)
+            && has_all_rows
             && has_key
             && key_columns.all(|column| old.value(*column) == new.value(*column))
         {

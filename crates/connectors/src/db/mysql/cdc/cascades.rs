@@ -130,11 +130,12 @@ impl Cascades {
             return Ok(());
         }
 
+        let has_all_rows = node.scan == ScanProgress::Complete;
         let format = self.format(change.node, server)?;
         if let Some(old) = change.old {
             self.note_removal(&format, old);
         }
-        self.index.replace(&format, change.old, change.new, server)
+        self.index.replace(&format, change.old, change.new, has_all_rows, server)
     }
 
     /// Starts the cascades of a link's change.
