@@ -366,6 +366,19 @@ def test_restart_before_the_first_checkpoint_skips_no_change(runner, mode):
         has(runner, job, name, "2b")
 
 
+def test_snapshot_that_starts_over_after_a_kill_removes_the_rows_deleted_meanwhile(runner):
+    database = runner.database
+    database.ask("CREATE TABLE restarted (id int PRIMARY KEY, v varchar(20)); INSERT INTO restarted VALUES (1, 'a'), (2, 'b')")
+    with copying(runner, "restarted", "restarted", {}, "SET 'execution.checkpointing.interval' = '1 h';") as job:
+        has(runner, job, "restarted", "1a,2b")
+        job.kill()
+        assert not job.has_checkpoint()
+
+        database.ask("DELETE FROM restarted WHERE id = 1; INSERT INTO restarted VALUES (3, 'c')")
+        job.start()
+        has(runner, job, "restarted", "2b,3c")
+
+
 def test_many_tables_share_connections_and_are_not_read_again_when_one_is_added(runner, directory, parameters):
     database = runner.database
     names = [f"many{number}" for number in range(parameters(tables=(14, 1000)).tables)]
