@@ -110,7 +110,7 @@ impl<'a> Session<'a> {
         {
             notice::warn(format_args!(
                 "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
-                 sink that already published rows may keep those that were deleted in the meantime, \
+                 sink without an undo log may keep the rows that were deleted in the meantime, \
                  unless the job was started with --resnapshot",
                 outputs[0].names
             ));
