@@ -180,8 +180,9 @@ class Schema:
         body = "".join(f"START TRANSACTION; {self.statement()}; {self.statement()}; COMMIT; DO SLEEP(0.003);" for _ in range(count))
         done = server.run(f"""DROP PROCEDURE IF EXISTS changes;\nDELIMITER $$
             CREATE PROCEDURE changes() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; {body} END $$ CALL changes() $$""")
-        # No handler catches this error of MySQL, which ends the call.
-        assert done.returncode == 0 or "exceeds max depth" in done.stderr, done.stderr
+        # No handler catches these errors of a rejected cascade, which end the call.
+        is_rejected = "exceeds max depth" in done.stderr or "would lead to a duplicate entry" in done.stderr
+        assert done.returncode == 0 or is_rejected, done.stderr
 
 
 def test_changelogs_add_up_under_random_cascades_and_kills(binary, server, directory, cleanup, parameters):
