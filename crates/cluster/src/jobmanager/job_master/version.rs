@@ -196,11 +196,12 @@ fn prepare_switch(
             }
 
             let restored = recovered.resume_checkpoint();
-            let previous = PreviousVersion {
+            // A version that is replaced during its trial has not proved itself, so a rollback skips it.
+            let previous = recovered.previous_version().cloned().unwrap_or_else(|| PreviousVersion {
                 spec: recovered.spec.clone(),
                 parallelism: stored_parallelism,
                 checkpoint: restored,
-            };
+            });
             let state = UpgradeState::InProgress;
             let reason = point.fallback.map(|obstacle| obstacle.to_string());
             let upgraded = UpgradeStatus { id: wanted.id, state, savepoint, restored, reason };
