@@ -52,6 +52,9 @@ pub mod resolution;
 #[cfg(any(feature = "iceberg", feature = "kafka"))]
 mod sigv4;
 mod split_queue;
+#[cfg(any(feature = "db", feature = "kafka"))]
+#[cfg_attr(not(feature = "db"), allow(dead_code))]
+mod spool;
 mod statistics;
 pub mod table;
 mod upsert;

@@ -219,6 +219,20 @@ impl Producer {
         (!self.in_transaction.is_empty()).then_some(Transaction { id, producer })
     }
 
+    /// Flushes and commits the transaction. Further records form a new one with the same id and epoch, so the
+    /// next producer of that id fences this one for good.
+    ///
+    /// # Errors
+    /// If a batch or the commit is rejected, or times out.
+    #[doc(hidden)]
+    pub fn commit(&mut self) -> Result<(), Error> {
+        self.flush()?;
+        let Some(transaction) = self.transaction() else { return Ok(()) };
+        self.client.end_transaction(&transaction.id, transaction.producer, true)?;
+        self.in_transaction.clear();
+        Ok(())
+    }
+
     /// Aborts the transaction unless it is empty. An open transaction blocks `read_committed` consumers.
     ///
     /// # Errors

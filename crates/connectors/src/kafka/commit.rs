@@ -93,7 +93,6 @@ fn belongs_to_writer(id: &str, prefix: &str) -> bool {
 
 pub(super) struct KafkaCommitter {
     prefix: String,
-    /// Identifies the brokers and the prefix.
     namespace: String,
     uid: String,
     id_pool: Arc<TransactionalIdPool>,
@@ -107,7 +106,7 @@ impl KafkaCommitter {
         uid: String,
         id_pool: Arc<TransactionalIdPool>,
     ) -> Self {
-        let namespace = format!("kafka {} {prefix}", settings.bootstrap.join(","));
+        let namespace = namespace(&settings, &prefix);
         Self { prefix, namespace, uid, id_pool, client: Mutex::new(Client::new(settings)) }
     }
 }
@@ -243,15 +242,45 @@ impl KafkaCommitter {
     }
 }
 
+/// Identifies the brokers and the prefix.
+fn namespace(settings: &Settings, prefix: &str) -> String {
+    format!("kafka {} {prefix}", settings.bootstrap.join(","))
+}
+
+/// The namespaces in which this process is searching for orphaned transactions.
+static ORPHAN_SEARCHES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// An entry of [`ORPHAN_SEARCHES`], which is removed when it is dropped.
+struct OrphanSearch(String);
+
+impl OrphanSearch {
+    /// Returns `None` if the same search is running.
+    fn start(settings: &Settings, prefix: &str) -> Option<Self> {
+        let namespace = namespace(settings, prefix);
+        let is_new = ORPHAN_SEARCHES.lock().unwrap_or_else(PoisonError::into_inner).insert(namespace.clone());
+        is_new.then(|| Self(namespace))
+    }
+}
+
+impl Drop for OrphanSearch {
+    fn drop(&mut self) {
+        ORPHAN_SEARCHES.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+    }
+}
+
 /// Aborts the transactions with this prefix that killed processes on this machine left open, because they
 /// block `read_committed` consumers. Runs once per process, in the background.
 pub(super) fn abort_orphaned_transactions(settings: &Settings, prefix: &str, id_pool: &TransactionalIdPool) {
     if id_pool.has_checked_lingering.swap(true, Ordering::Relaxed) {
         return;
     }
+    // Each of the sinks that share a prefix would abort the transactions of all.
+    let Some(search) = OrphanSearch::start(settings, prefix) else { return };
+
     let mut client = Client::new(settings.clone());
     let prefix = prefix.to_owned();
     let abort = move || {
+        let _search = search;
         let aborted = client.open_transactions().and_then(|open| {
             let orphaned = orphaned_transactions(&prefix, &open);
             orphaned.into_iter().try_for_each(|id| {

@@ -17,6 +17,12 @@ pub(super) fn lineage_prefix(prefix: &str, lineage: &str) -> String {
     format!("{prefix}-{}-", shorten(lineage))
 }
 
+/// The id under which a topic's replacement is committed in parts. All attempts have the same one, so that each
+/// fences the earlier ones.
+pub(super) fn replacement_id(prefix: &str, topic: &str) -> String {
+    format!("{prefix}-replacement-{topic}")
+}
+
 fn shorten(text: &str) -> &str {
     text.get(..16).unwrap_or(text)
 }

@@ -4,7 +4,8 @@
 //! - `splits`: topic partitions and their assignment to readers; `flink`: offsets from Flink's savepoints
 //! - `reader`: the source reader; `rows`: decodes records into batches; `metadata`: metadata columns;
 //!   `dead_letters`: the dead letter topic; `unacknowledged`: the rows that a broker can still reject
-//! - `sink`: encodes rows as records; `commit`: exactly-once transactions; `ids`: transactional ids
+//! - `sink`: encodes rows as records; `commit`: exactly-once transactions; `ids`: transactional ids;
+//!   `withheld`: the records that wait for a resnapshot outside a transaction
 //! - `contents`: deletes the keys of an `upsert-kafka` table; `retractions`: the rows of a changelog topic
 //! - `admin`: creates topics; `inference`: the columns of a table that declares none
 //! - `typed`: the source and sink of the typed API
@@ -28,6 +29,7 @@ mod sink;
 mod splits;
 mod typed;
 mod unacknowledged;
+mod withheld;
 
 #[doc(hidden)]
 pub use admin::TopicAdmin;

@@ -9,7 +9,7 @@ use regex::Regex;
 use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_files::logins::{AwsRole, process_credentials, role_credentials};
-use streamkeeper_formats::declared::{OptionSpec, choice, ignored, needless, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_kafka::client::{Client, OffsetQuery};
 use streamkeeper_kafka::msk::{Query, RoleOptions};
@@ -52,6 +52,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         "properties.*",
         "scan.topic-partition-discovery.interval",
         "sink.delivery-guarantee",
+        COMMIT_IN_PARTS_OPTION,
         "sink.semantic",
         "sink.transactional-id-prefix",
     ];
@@ -132,6 +133,7 @@ fn read_to_end(options: &mut OptionMap) {
     options.insert("scan.bounded.mode".to_owned(), "latest-offset".to_owned());
 }
 
+const COMMIT_IN_PARTS_OPTION: &str = "sink.resnapshot.commit-in-parts";
 const DEAD_LETTER_TOPIC_OPTION: &str = "scan.dead-letter.topic";
 
 /// The options that `kafka` and `upsert-kafka` share.
@@ -176,7 +178,7 @@ const OPTIONS: &[OptionSpec] = &[
         &["at-least-once", "exactly-once", "none"],
         "`exactly-once` writes in transactions",
     ),
-    text("sink.transactional-id-prefix", "none", "required for `exactly-once`; must be unique to this sink"),
+    text("sink.transactional-id-prefix", "none", "required for `exactly-once`; must be unique to this job"),
     text("sink.semantic", "none", "legacy name of `sink.delivery-guarantee`"),
     choice(
         "sink.partitioner",
@@ -200,6 +202,12 @@ const PLAIN_OPTIONS: &[OptionSpec] = &[
     ),
     text("scan.startup.timestamp-millis", "none", "for `timestamp`"),
     text("scan.startup.specific-offsets", "none", "for `specific-offsets`"),
+    flag(
+        COMMIT_IN_PARTS_OPTION,
+        "`false`",
+        "with `exactly-once`, a [resnapshot](resnapshot.md#kafka-transactions) that is too large for one transaction \
+         takes several",
+    ),
 ];
 
 /// The options that only the `upsert-kafka` connector has.
@@ -594,6 +602,7 @@ fn build_sink(
         headers_column: written_column("headers"),
         is_upsert,
         is_resnapshot: false,
+        commits_in_parts: !is_upsert && options.bool(COMMIT_IN_PARTS_OPTION, false)?,
         uid: request.uid.clone(),
         id_pool: Arc::default(),
     };

@@ -5,6 +5,7 @@
 //! another process.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use arrow::array::{Array, AsArray, BooleanArray, Int8Array, RecordBatch};
 use arrow::compute::filter_record_batch;
@@ -26,6 +27,7 @@ use super::commit::{KafkaCommitter, PendingTransaction, TransactionalIdPool, abo
 use super::contents::{StaleKeys, TopicContents};
 use super::retractions::retract_all;
 use super::unacknowledged::UnacknowledgedRows;
+use super::withheld::{Contents, WithheldRecord, WithheldRecords};
 use super::{ids, to_operator_error};
 use crate::api::bad_rows::{RowScreen, encode_rows};
 
@@ -64,10 +66,26 @@ pub(super) struct KafkaSink {
     pub(super) is_upsert: bool,
     /// Whether the rows before the first barrier after a start without a checkpoint replace those of the topic.
     pub(super) is_resnapshot: bool,
+    /// Whether such a replacement may take several transactions.
+    pub(super) commits_in_parts: bool,
     pub(super) uid: String,
     pub(super) screen: RowScreen,
     /// Transactional ids that can be used again.
     pub(super) id_pool: Arc<TransactionalIdPool>,
+}
+
+impl KafkaSink {
+    /// What a new writer withholds until its first barrier, if anything.
+    fn withheld_contents(&self, context: &OperatorContext) -> Option<Contents> {
+        // A withheld record no longer has its row, so a broker's rejection could not make it a dead letter.
+        if self.transactional_id_prefix.is_none() || context.bad_rows().has_dead_letters() {
+            return None;
+        }
+        if self.is_resnapshot && context.is_fresh_start() {
+            return self.commits_in_parts.then_some(Contents::Replacement);
+        }
+        context.awaits_resnapshot().then_some(Contents::Changes)
+    }
 }
 
 impl Sink<RecordBatch> for KafkaSink {
@@ -104,12 +122,16 @@ impl Sink<RecordBatch> for KafkaSink {
             ack_check_deadline: None,
             stale_keys: None,
             unacknowledged: None,
+            withheld: None,
         };
         if context.bad_rows().is_tolerant() {
             writer.producer.skip_rejected_records();
             writer.unacknowledged = Some(UnacknowledgedRows::default());
         }
-        writer.begin_transaction();
+        match self.withheld_contents(context) {
+            Some(contents) => writer.start_withholding(context, contents)?,
+            None => writer.begin_transaction(),
+        }
         if self.is_resnapshot && context.is_fresh_start() {
             if self.is_upsert {
                 writer.read_stale_keys()?;
@@ -196,6 +218,75 @@ struct Writer {
     stale_keys: Option<StaleKeys>,
     /// Set if the job can continue after a bad row.
     unacknowledged: Option<UnacknowledgedRows>,
+    /// Set while the first barrier waits for a resnapshot. No transaction is open then.
+    withheld: Option<WithheldRecords>,
+}
+
+impl Writer {
+    fn start_withholding(&mut self, context: &OperatorContext, contents: Contents) -> OperatorResult<()> {
+        if let (Contents::Replacement, Some(prefix)) = (contents, &self.sink.transactional_id_prefix) {
+            self.producer.begin(ids::replacement_id(prefix, &self.sink.topic));
+            self.producer.identify().map_err(to_operator_error)?;
+        }
+        self.withheld = Some(WithheldRecords::new(context, contents, self.sink.settings.transaction_timeout));
+        Ok(())
+    }
+
+    /// Sends the withheld records before the barrier, if they exceed their budget.
+    fn release_if_full(&mut self) -> OperatorResult<()> {
+        let Some(mut withheld) = self.withheld.take_if(|withheld| withheld.is_full()) else { return Ok(()) };
+        if withheld.contents == Contents::Changes {
+            return self.release(withheld, None);
+        }
+
+        notice::warn(format_args!(
+            "the replacement of topic '{}' is committed in parts, so consumers see some rows missing until it is \
+             complete. A longer 'properties.transaction.timeout.ms' permits a larger transaction",
+            self.sink.topic
+        ));
+        let max_age = self.sink.settings.transaction_timeout / 2;
+        let mut began_at = Instant::now();
+        withheld.drain(|record| {
+            if self.send_withheld(&record)? && began_at.elapsed() > max_age {
+                self.producer.commit().map_err(to_operator_error)?;
+                began_at = Instant::now();
+            }
+            Ok(())
+        })?;
+        self.producer.commit().map_err(to_operator_error)?;
+
+        self.withheld = Some(withheld);
+        self.report_rejected_rows()
+    }
+
+    /// Sends the withheld records in a transaction that belongs to the next checkpoint.
+    fn release(&mut self, mut withheld: WithheldRecords, deadline: Option<Instant>) -> OperatorResult<()> {
+        self.begin_transaction();
+        let now = self.clock.now_ms();
+        withheld.drain(|record| {
+            self.first_row_at.get_or_insert(now);
+            self.transaction_row_count += 1;
+            if self.send_withheld(&record)? && deadline.is_some_and(|deadline| Instant::now() > deadline) {
+                return Err(OperatorError::recoverable(format!(
+                    "cannot send the records of topic '{}' that have waited for a resnapshot within half of \
+                     'properties.transaction.timeout.ms': raise that timeout",
+                    self.sink.topic
+                )));
+            }
+            Ok(())
+        })
+    }
+
+    /// Passes a record to the producer. Returns whether that has sent its buffer.
+    fn send_withheld(&mut self, record: &WithheldRecord<'_>) -> OperatorResult<bool> {
+        record.push_to(&mut self.producer).map_err(to_operator_error)?;
+
+        let is_due = self.producer.num_bytes() >= SEND_THRESHOLD_BYTES;
+        if is_due {
+            self.send(self.clock.now_ms())?;
+        }
+        Ok(is_due)
+    }
 }
 
 impl Writer {
@@ -217,6 +308,11 @@ impl Writer {
         retract_all(&topic, |partition, key, delete| {
             self.check_partition(partition, key)?;
             let now = self.clock.now_ms();
+            if let Some(withheld) = &mut self.withheld {
+                withheld.push(&WithheldRecord::new(partition, now, (Some(key), Some(delete)), &[]))?;
+                return self.release_if_full();
+            }
+
             self.first_row_at.get_or_insert(now);
             self.transaction_row_count += 1;
             self.producer.push(partition, now, (Some(key), Some(delete)), &[]).map_err(to_operator_error)?;
@@ -373,7 +469,7 @@ impl Writer {
         let now = self.clock.now_ms();
         let partition_count = self.producer.partitions();
         self.next_partition = self.producer.available((self.next_partition + 1) % partition_count);
-        if batch.num_rows() > 0 {
+        if batch.num_rows() > 0 && self.withheld.is_none() {
             self.first_row_at.get_or_insert(now);
         }
 
@@ -445,6 +541,11 @@ impl Writer {
                 stale_keys.remove(partition, key);
             }
 
+            if let Some(withheld) = &mut self.withheld {
+                withheld.push(&WithheldRecord::new(partition, time, (key, value), &record_headers))?;
+                continue;
+            }
+
             if self.sink.partitioner == Partitioner::Default && key.is_none() {
                 let pushed = self.producer.push_rotating(partition, time, (key, value), &record_headers);
                 partition = pushed.map_err(to_operator_error)?;
@@ -473,6 +574,7 @@ impl Writer {
 impl SinkWriter<RecordBatch> for Writer {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         self.sink.screen.clone().write(&batch, &mut |rows| self.produce(rows))?;
+        self.release_if_full()?;
         self.report_rejected_rows()
     }
 
@@ -481,6 +583,10 @@ impl SinkWriter<RecordBatch> for Writer {
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        if let Some(withheld) = self.withheld.take() {
+            let deadline = withheld.barrier_deadline();
+            self.release(withheld, Some(deadline))?;
+        }
         if let Some(mut stale_keys) = self.stale_keys.take() {
             self.write_tombstones(&mut stale_keys)?;
         }

@@ -149,6 +149,21 @@ impl OperatorContext {
         self
     }
 
+    /// Whether the first barrier may wait for a snapshot that replaces the contents of any sink, however long
+    /// that takes.
+    #[doc(hidden)]
+    pub fn awaits_resnapshot(&self) -> bool {
+        self.restored.awaits_resnapshot
+    }
+
+    /// Sets the result of [`Self::awaits_resnapshot`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_awaited_resnapshot(mut self, awaits_resnapshot: bool) -> Self {
+        self.restored.awaits_resnapshot = awaits_resnapshot;
+        self
+    }
+
     /// Registers an operator that can write its changed keys ahead of a barrier.
     #[doc(hidden)]
     pub fn write_backlog(&self) -> WriteBacklog {
@@ -225,6 +240,7 @@ impl OperatorContext {
         })?;
         restored.is_fresh_start = self.is_fresh_start();
         restored.expects_checkpoints = self.expects_checkpoints();
+        restored.awaits_resnapshot = self.awaits_resnapshot();
         restored.undo_logs.clone_from(&self.restored.undo_logs);
         restored.uploader = self.restored.uploader();
         restored.event_time_reset = self.restored.event_time_reset;

@@ -159,6 +159,8 @@ impl ExecutorLoop {
         ));
         let fresh_operators =
             Arc::new(manifest.as_ref().map(|manifest| fresh_operators(&graph, manifest)).unwrap_or_default());
+        let awaits_resnapshot = graph.plan_info().is_some_and(|info| !info.replacing_sources.is_empty())
+            && (manifest.is_none() || !fresh_operators.is_empty());
         let records_backlog = graph.plan_info().is_some_and(|info| Generations::of(&info.record).is_shadow());
         let mailboxes: HashMap<Subtask, Arc<Mailbox>> =
             local_tasks.iter().map(|task| ((task.vertex, task.subtask), Arc::default())).collect();
@@ -222,6 +224,7 @@ impl ExecutorLoop {
                     .is_some_and(|manifest| manifest.finished.contains(&vertex.uid)),
                 is_fresh_start: deployment.restore.is_none(),
                 expects_checkpoints: graph.expects_checkpoints(),
+                awaits_resnapshot,
                 fresh_operators: fresh_operators.clone(),
                 records_backlog,
                 kept: reused.as_ref().map(|reused| reused.retained_state(&key_groups)).unwrap_or_default(),

@@ -267,6 +267,8 @@ pub struct RestoredState {
     pub(crate) is_fresh_start: bool,
     /// Whether the job is unbounded, and takes periodic checkpoints.
     pub(crate) expects_checkpoints: bool,
+    /// Whether the first barrier may wait for a snapshot that replaces the contents of a sink.
+    pub(crate) awaits_resnapshot: bool,
     /// The undo logs that follow the restored checkpoint.
     pub(crate) undo_logs: Option<Arc<dyn UndoLogStore>>,
     pub(crate) event_time_reset: Option<EventTimeReset>,
@@ -452,6 +454,7 @@ impl RestoredState {
         Self {
             is_fresh_start: self.is_fresh_start,
             expects_checkpoints: self.expects_checkpoints,
+            awaits_resnapshot: self.awaits_resnapshot,
             undo_logs: None,
             uploader: self.uploader.clone(),
             event_time_reset: self.event_time_reset,

@@ -149,6 +149,8 @@ pub(crate) struct TaskSetup {
     pub(crate) is_fresh_start: bool,
     /// Whether the job is unbounded, and takes periodic checkpoints.
     pub(crate) expects_checkpoints: bool,
+    /// Whether the first barrier may wait for a snapshot that replaces the contents of a sink.
+    pub(crate) awaits_resnapshot: bool,
     /// The operators that a backfill adds to the restored job. They start as if there were no checkpoint.
     pub(crate) fresh_operators: Arc<BTreeSet<String>>,
     /// Whether a source marks the checkpoints at which it has a [`BACKLOG`].
@@ -245,6 +247,7 @@ impl TaskSetup {
         }
         .with_undo_logs(self.undo_logs.clone())
         .with_expected_checkpoints(self.expects_checkpoints)
+        .with_awaited_resnapshot(self.awaits_resnapshot)
         .part(uid, name)
     }
 }

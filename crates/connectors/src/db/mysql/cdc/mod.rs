@@ -7,7 +7,7 @@
 //! - `follow`: streams the binlog, and reads snapshot `chunks` between its transactions; `window`: changes
 //!   during a chunk; `progress`, `binlog_position`: the checkpointed position; `chunk_reader`: parallel queries
 //! - `events`: binlog events; `compression`: compressed ones; `transactions`: filters committed transactions,
-//!   buffering them in a `spool`; `xa`: finds prepared XA transactions
+//!   buffering them; `xa`: finds prepared XA transactions
 //! - `changes`: dispatches events; `emitter`: converts them to rows; `change_counter`: resumes inside a transaction
 //! - `table_map`: a table's columns as the binlog records them; `statements`: DDL statements; `layout`: the
 //!   columns that DDL defines; `tokenizer`: the SQL tokenizer; `added_columns`: columns that a job starts to
@@ -53,7 +53,6 @@ mod reader;
 mod reader_progress;
 mod server;
 mod setup;
-mod spool;
 mod statements;
 mod table_map;
 mod tokenizer;

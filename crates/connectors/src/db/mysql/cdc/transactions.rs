@@ -16,7 +16,7 @@ use super::compression::{PayloadEvents, inflate_event};
 use super::events::{self, Body, Event};
 use super::pattern::TableRouter;
 use super::progress::{BinlogPosition, EVENTS_NOT_STORED};
-use super::spool::Spool;
+use crate::spool::Spool;
 
 /// Maximum total size of the prepared XA transactions in a checkpoint. A transaction that does not fit is
 /// read from the binlog again when it commits.

@@ -6,9 +6,9 @@ use streamkeeper_dataflow::OperatorResult;
 use super::binlog_position::Offset;
 use super::follow::{Session, open, reader_closed_error};
 use super::progress::BinlogPosition;
-use super::spool::Spool;
 use super::transactions::Transactions;
 use crate::db::cdc::RESNAPSHOT;
+use crate::spool::Spool;
 
 impl Session<'_> {
     /// The captured events of the XA transaction `xid`, which commits at `commit`.

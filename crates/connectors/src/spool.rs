@@ -1,4 +1,4 @@
-//! Buffers the events of one transaction: in memory, and beyond [`MAX_MEMORY_BYTES`] in a temporary file.
+//! Buffers the events of one transaction: in memory, and beyond a limit in a temporary file.
 //!
 //! Invariant: the content is the first `spilled_bytes` bytes of the file, followed by `tail`. Each event is
 //! preceded by its length, as in the prepared XA transactions of a checkpoint.
@@ -11,10 +11,11 @@ use std::sync::Arc;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-const MAX_MEMORY_BYTES: usize = if cfg!(test) { 256 } else { 16 << 20 };
+const DEFAULT_MEMORY_BYTES: usize = if cfg!(test) { 256 } else { 16 << 20 };
 
-pub(super) struct Spool {
+pub(crate) struct Spool {
     memory: Arc<StateMemory>,
+    max_memory_bytes: usize,
     file: Option<File>,
     spilled_bytes: u64,
     tail: Vec<u8>,
@@ -25,18 +26,31 @@ pub(super) struct Spool {
 }
 
 impl Spool {
-    pub(super) fn new(memory: Arc<StateMemory>) -> Self {
-        Self { memory, file: None, spilled_bytes: 0, tail: Vec::new(), cursor: 0, event: Vec::new() }
+    pub(crate) fn new(memory: Arc<StateMemory>) -> Self {
+        Self::with_memory_limit(memory, DEFAULT_MEMORY_BYTES)
     }
 
-    pub(super) fn len(&self) -> u64 {
+    pub(crate) fn with_memory_limit(memory: Arc<StateMemory>, max_memory_bytes: usize) -> Self {
+        Self {
+            memory,
+            max_memory_bytes,
+            file: None,
+            spilled_bytes: 0,
+            tail: Vec::new(),
+            cursor: 0,
+            event: Vec::new(),
+        }
+    }
+
+    pub(crate) fn len(&self) -> u64 {
         self.spilled_bytes + self.tail.len() as u64
     }
 
-    pub(super) fn push(&mut self, event: &[u8]) -> OperatorResult<()> {
+    /// Appends an event. If spilling fails, the event is still buffered in memory.
+    pub(crate) fn push(&mut self, event: &[u8]) -> OperatorResult<()> {
         self.tail.extend((event.len() as u32).to_le_bytes());
         self.tail.extend_from_slice(event);
-        if self.tail.len() > MAX_MEMORY_BYTES {
+        if self.tail.len() > self.max_memory_bytes {
             self.spill().map_err(|error| self.spill_error(&error))?;
         }
         Ok(())
@@ -62,41 +76,41 @@ impl Spool {
     }
 
     /// Discards everything after the first `length` bytes, an earlier value of [`Spool::len`].
-    pub(super) fn truncate(&mut self, length: u64) {
+    pub(crate) fn truncate(&mut self, length: u64) {
         self.spilled_bytes = self.spilled_bytes.min(length);
         self.tail.truncate((length - self.spilled_bytes) as usize);
     }
 
     /// Discards all events, and frees the disk space.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         (self.file, self.spilled_bytes, self.cursor, self.event) = (None, 0, 0, Vec::new());
         self.tail.clear();
-        self.tail.shrink_to(MAX_MEMORY_BYTES);
+        self.tail.shrink_to(self.max_memory_bytes);
     }
 
     /// The content, unless a part of it was spilled.
-    pub(super) fn in_memory_bytes(&self) -> Option<&[u8]> {
+    pub(crate) fn in_memory_bytes(&self) -> Option<&[u8]> {
         (self.spilled_bytes == 0).then_some(&self.tail)
     }
 
     /// Replaces the content with the result of [`Spool::in_memory_bytes`].
-    pub(super) fn restore(&mut self, bytes: Vec<u8>) {
+    pub(crate) fn restore(&mut self, bytes: Vec<u8>) {
         self.clear();
         self.tail = bytes;
     }
 
-    pub(super) fn has_next(&self) -> bool {
+    pub(crate) fn has_next(&self) -> bool {
         self.cursor < self.len()
     }
 
-    pub(super) fn next(&mut self) -> OperatorResult<&[u8]> {
+    pub(crate) fn next(&mut self) -> OperatorResult<&[u8]> {
         let spill_file = if self.cursor < self.spilled_bytes { self.file.as_ref() } else { None };
         let Some(file) = spill_file else {
             let rest = self.tail.get((self.cursor - self.spilled_bytes) as usize..).unwrap_or_default();
             let event = rest
                 .split_first_chunk()
                 .and_then(|(length, rest)| rest.get(..u32::from_le_bytes(*length) as usize))
-                .ok_or_else(|| OperatorError::fatal("a buffered binlog event is truncated"))?;
+                .ok_or_else(|| OperatorError::fatal("a buffered event is truncated"))?;
             self.cursor += 4 + event.len() as u64;
             return Ok(event);
         };
@@ -131,7 +145,7 @@ mod tests {
                     expected.push((spool.len(), event.clone()));
                     spool.push(&event).expect("the directory is writable");
                 }
-                assert!(spool.tail.len() <= MAX_MEMORY_BYTES);
+                assert!(spool.tail.len() <= DEFAULT_MEMORY_BYTES);
             }
             for (_, event) in &expected {
                 assert_eq!(spool.next().expect("an event"), event, "seed {seed}");
