@@ -5,6 +5,7 @@ import csv
 import itertools
 import json
 import os
+import random
 import subprocess
 import threading
 import time
@@ -617,10 +618,7 @@ def test_transaction_with_ddl_is_not_committed_in_part(request, create, mirror, 
     target = create("iceberg")
     source.run(table("t") + table("other"))
     mirror.define(source, target, pipeline={"schema.check.interval": "5 s"})
-    if place == "local":
-        mirror.start()
-    else:
-        mirror.run("run", "pipeline.yaml", "-d", "--set", CHECKPOINTS, "-m", f"127.0.0.1:{request.getfixturevalue('cluster').rest['jm0']}")
+    start_mirror(request, mirror, place)
     mirror.await_copy(source, target, "t")
 
     # The reader checks the catalog at a table's first change, and would find the DDL before emitting any row.
@@ -630,6 +628,115 @@ def test_transaction_with_ddl_is_not_committed_in_part(request, create, mirror, 
     source.run(f"INSERT INTO t SELECT generate_series(3, 20000); {ddl}; INSERT INTO t VALUES (0); INSERT INTO other VALUES (0)")
     mirror.await_copy(source, target, "other", "t")
     assert {int(summary["total-records"]) for summary in summaries(Path(target.url, "public/t"))} == {2, 3, len(source.rows("t"))}
+
+
+def committed_counts(target, names):
+    """The row counts of Iceberg tables without deletes, after each checkpoint that has changed any."""
+    from harness.iceberg_reader import summaries
+
+    changes = collections.defaultdict(dict)
+    for name in names:
+        for summary in summaries(Path(target.url, "public", name)):
+            if checkpoint := summary.get("streamkeeper.checkpoint-id"):
+                changes[int(checkpoint)][name] = int(summary["total-records"])
+    return list(itertools.accumulate((changes[checkpoint] for checkpoint in sorted(changes)), lambda counts, changed: counts | changed))
+
+
+def start_mirror(request, mirror, place):
+    if place == "local":
+        mirror.start()
+    else:
+        mirror.run("run", "pipeline.yaml", "-d", "--set", CHECKPOINTS, "-m", f"127.0.0.1:{request.getfixturevalue('cluster').rest['jm0']}")
+
+
+@pytest.mark.parametrize(("origin", "place"), [
+    ("postgres", "local"),
+    pytest.param("postgres", "cluster", marks=nightly),
+    pytest.param("mysql", "local", marks=nightly),
+    pytest.param("mysql", "cluster", marks=nightly),
+])
+def test_no_target_is_committed_ahead_of_a_suspended_table(request, create, mirror, parameters, origin, place):
+    source = create(origin)
+    target = create("iceberg")
+    names = ["a", "b", "c"]
+    source.run("".join(table(name) for name in names))
+    mirror.define(source, target, pipeline={"schema.change.behavior": "evolve", "schema.check.interval": "1 s"})
+    start_mirror(request, mirror, place)
+    mirror.await_copy(source, target, *names)
+
+    chance = random.Random(f"{origin} {place}")
+    ids = itertools.count(3)
+    for migration in range(parameters(migrations=(1, 12)).migrations):
+        # The second statement tends to arrive while the first one's table is read again.
+        for step, name in enumerate(chance.sample(names, 2)):
+            statements = [f"ALTER TABLE {name} {retype(source, 'v', f'varchar({10 + 2 * migration + step})')};", f"ALTER TABLE {name} DROP n, ADD n int DEFAULT {migration};"]
+            if origin == "postgres":
+                statements.append(f"TRUNCATE {name}; INSERT INTO {name} (id) SELECT id FROM {names[names.index(name) - 1]};")
+            source.run(chance.choice(statements))
+
+            for _ in range(chance.randint(3, 10)):
+                key = next(ids)
+                source.run("BEGIN;" + "".join(f"INSERT INTO {name} (id) VALUES ({key});" for name in names) + "COMMIT")
+                time.sleep(0.15)
+        mirror.await_copy(source, target, *names)
+
+    history = committed_counts(target, names)
+    assert len(history) > 1
+    assert [counts for counts in history if len(set(counts.values())) > 1] == []
+
+
+@nightly
+@pytest.mark.parametrize("place", ["local", "cluster"])
+def test_table_that_is_truncated_all_the_time_does_not_starve_the_others(request, create, mirror, cleanup, place):
+    source = create("mysql")
+    target = create("iceberg")
+    source.run(table("staging") + table("other"))
+    mirror.define(source, target)
+    start_mirror(request, mirror, place)
+    mirror.await_copy(source, target, "staging", "other")
+
+    is_done = threading.Event()
+
+    def reload_staging():
+        while not is_done.wait(0.3):
+            source.run("TRUNCATE staging; INSERT INTO staging (id) VALUES (7)")
+
+    thread = threading.Thread(target=reload_staging)
+    thread.start()
+    cleanup.callback(is_done.set)
+    for step in range(3):
+        source.run(f"ALTER TABLE other ADD c{step} int DEFAULT 7; INSERT INTO other (id) VALUES ({10 + step})")
+        mirror.await_copy(source, target, "other")
+
+    is_done.set()
+    thread.join()
+    mirror.await_copy(source, target, "staging")
+
+
+@nightly
+@pytest.mark.needs("kafka")
+@pytest.mark.parametrize("rows", [2, 60_000])
+def test_reread_outlasts_the_transaction_timeout_of_kafka(create, mirror, rows):
+    source = create("mysql")
+    target = create("debezium-json")
+    target.options["properties.transaction.timeout.ms"] = 10_000
+    source.run(f"CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t SELECT seq, repeat('x', 200) FROM seq_1_to_{rows};" + table("other"))
+    mirror.define(source, target)
+    mirror.start()
+    mirror.await_copy(source, target, "t", "other")
+
+    # The lock holds the snapshot back. Brokers look for expired transactions every 10 s.
+    migration = threading.Thread(target=source.run, args=["LOCK TABLES t WRITE; ALTER TABLE t ADD w int DEFAULT 7; DO sleep(30)"])
+    migration.start()
+    keys = itertools.count(3)
+    while migration.is_alive():
+        source.run(f"INSERT INTO other (id) VALUES ({next(keys)})")
+        time.sleep(0.5)
+    mirror.await_copy(source, target, "t", "other")
+
+    log = mirror.log.read_text()
+    assert "transaction.timeout.ms' (" not in log and "restart" not in log, log
+    assert ("committed in parts" in log) == (rows > 2), log
 
 
 @nightly
@@ -653,10 +760,11 @@ def test_failed_jobs_of_the_same_name_are_each_resumed_once(create, mirror, clus
 
 @nightly
 @pytest.mark.needs("kafka")
-def test_open_transaction_of_a_replaced_sink_does_not_block_the_reread(create, mirror, kafka):
+@pytest.mark.parametrize("ddl", ["ALTER TABLE t ADD w int DEFAULT 7", "DROP TABLE t"])
+def test_open_transaction_of_a_replaced_or_removed_sink_is_aborted(create, mirror, kafka, ddl):
     source = create("postgres")
     target = create("debezium-json")
-    source.run(table("t"))
+    source.run(table("t") + table("other"))
     mirror.define(source, target)
     mirror.start()
     mirror.await_copy(source, target, "t")
@@ -666,15 +774,21 @@ def test_open_transaction_of_a_replaced_sink_does_not_block_the_reread(create, m
     topic = f"{target.schema}.t"
     pipeline = json.loads((mirror.directory / "pipeline.mirror/pipeline.json").read_text())["state"]["id"]
     lineage = next(mirror.directory.glob("*.mirror/*/*/_latest")).parent.name
-    producer = kafka.producer(**{"transactional.id": f"{pipeline}-{topic}-{lineage[:16]}-olduid-a0-0-remote-0-0-1", "transaction.timeout.ms": 900_000})
+    producer = kafka.producer(**{"transactional.id": f"{pipeline}-{lineage[:16]}-olduid-a0-0-remote-0-0-1", "transaction.timeout.ms": 900_000})
     producer.init_transactions(120)
     producer.begin_transaction()
     producer.produce(topic, "{}", "{}")
     assert producer.flush(120) == 0
 
-    source.run("ALTER TABLE t ADD w int DEFAULT 7")
+    # Consumers do not get past an open transaction to this record.
+    other_producer = kafka.producer()
+    other_producer.produce(topic, json.dumps({"before": None, "after": {"id": 9}, "op": "c"}, separators=(",", ":")), '{"id":9}')
+    assert other_producer.flush(120) == 0
+
+    rows = source.rows("t") + [{"id": 9}]
+    source.run(ddl)
     mirror.start()
-    mirror.await_copy(source, target, "t")
+    mirror.await_rows(target, "t", source.rows("t") or rows)
 
 
 @nightly

@@ -33,6 +33,8 @@ pub struct PipelineJob<'a> {
     pub tables: Option<Vec<TableStatus>>,
     /// Whether this version has completed a checkpoint.
     pub has_checkpoint: bool,
+    /// Whether a suspended table blocks this version's checkpoints.
+    pub is_blocked: bool,
     /// The latest version and its error, if it has failed before its first checkpoint.
     pub failed_version: Option<(JobSpec, String)>,
 }

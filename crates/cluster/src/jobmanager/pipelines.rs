@@ -11,10 +11,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
+use streamkeeper_dataflow::source::blocks_checkpoints;
 use streamkeeper_dataflow::table_status::TableStatus;
 
 use super::backfill::BackfillScope;
-use super::documents::desired::{UpgradeRequest, UpgradeState, last_upgrade, upgrade_request};
+use super::documents::desired::{
+    UpgradeRequest, UpgradeState, last_upgrade, stored_upgrade_status, upgrade_request,
+};
 use super::documents::retained_spec::{self, RESUMES_KEY};
 use super::handle::JobManagerHandle;
 use super::view::JobView;
@@ -65,9 +68,20 @@ pub(crate) fn source_tables(job: &JobView) -> Vec<TableStatus> {
     TableStatus::from_metrics(metrics.map(|(name, value)| (name.as_str(), *value)))
 }
 
+fn is_blocked(job: &JobView) -> bool {
+    let mut subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
+    subtasks.any(|subtask| subtask.state == "RUNNING" && blocks_checkpoints(&subtask.own))
+}
+
+fn is_on_trial(job: &JobView) -> bool {
+    job.upgrade.as_ref().is_some_and(|last| !last.has_ended())
+}
+
 fn has_checkpoint(job: &JobView) -> bool {
-    job.history.completed > 0
-        || job.upgrade.as_ref().is_some_and(|last| last.state == UpgradeState::Completed)
+    let is_upgraded = job.upgrade.as_ref().is_some_and(|last| last.state == UpgradeState::Completed);
+    // The history also has the checkpoints of earlier versions.
+    let awaits_first = is_on_trial(job) && !job.state.is_terminal();
+    is_upgraded || (job.history.completed > 0 && !awaits_first)
 }
 
 impl PipelineSupervisor {
@@ -126,7 +140,7 @@ impl JobManagerHandle {
         {
             let checked = if has_failed {
                 self.resume_pipeline(job, &mut *controller)
-            } else if last_upgrade(documents).is_some_and(|last| !last.has_ended()) {
+            } else if self.awaits_upgrade(job, documents).unwrap_or(true) {
                 std::thread::park_timeout(controller.interval());
                 continue;
             } else {
@@ -176,7 +190,7 @@ impl JobManagerHandle {
         let is_upgraded = self.apply_revision(action, job, spec, JobId::random(), false)?;
         match last_upgrade(documents) {
             // Back off, because each attempt interrupts the job.
-            Some(last) if is_upgraded && last.state != UpgradeState::Completed => {
+            Some(last) if is_upgraded && last.has_ended() && last.state != UpgradeState::Completed => {
                 Err(invalid(spec, last.reason.unwrap_or_default()))
             }
             _ => Ok(()),
@@ -271,6 +285,7 @@ impl JobManagerHandle {
             definition: open_pipeline(spec),
             tables: view.filter(|view| !view.state.is_terminal()).map(source_tables),
             has_checkpoint: view.is_some_and(has_checkpoint),
+            is_blocked: view.is_some_and(is_blocked),
             failed_version: view.map_or(Ok(None), |view| self.failed_version(view, spec))?,
         };
         controller.revise(&current, cause).map_err(|reason| invalid(spec, reason))
@@ -285,7 +300,9 @@ impl JobManagerHandle {
             return Ok(request.map(|request| request.spec).zip(last.reason.clone()));
         }
 
-        if has_checkpoint(view) || (view.state != JobState::Failed && view.restarts < MAX_FAILED_STARTS) {
+        let may_recover =
+            view.state != JobState::Failed && (is_on_trial(view) || view.restarts < MAX_FAILED_STARTS);
+        if has_checkpoint(view) || may_recover {
             return Ok(None);
         }
         let last_failure = view.failures.entries.back().map(|failure| &failure.message);
@@ -294,7 +311,16 @@ impl JobManagerHandle {
 
     fn is_upgrading(&self, job: JobId) -> Result<bool> {
         let live = self.read_job_documents(job)?.filter(|documents| documents.result.is_none());
-        Ok(live.as_ref().and_then(last_upgrade).is_some_and(|last| !last.has_ended()))
+        live.map_or(Ok(false), |documents| self.awaits_upgrade(job, &documents))
+    }
+
+    /// Whether an upgrade is in progress, and can end. A new version whose checkpoints are blocked must be
+    /// replaced instead.
+    fn awaits_upgrade(&self, job: JobId, documents: &Job) -> Result<bool> {
+        let Some(last) = last_upgrade(documents).filter(|last| !last.has_ended()) else { return Ok(false) };
+        let stored = documents.status.as_ref().and_then(|status| stored_upgrade_status(&status.value));
+        let has_switched = stored.is_some_and(|stored| stored.id == last.id);
+        Ok(!has_switched || !self.job(job)?.as_ref().is_some_and(is_blocked))
     }
 
     /// Fails if another upgrade has replaced `spec`, or is about to.

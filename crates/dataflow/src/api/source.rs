@@ -21,6 +21,17 @@ pub const PENDING_RECORDS: &str = "pendingRecords";
 #[doc(hidden)]
 pub const CHECKPOINT_DEFERRED: &str = "checkpointDeferred";
 
+/// The metric that is 1 once a reader lets no further barrier pass. The job can then continue only from its last
+/// checkpoint.
+#[doc(hidden)]
+pub const CHECKPOINTS_BLOCKED: &str = "checkpointsBlocked";
+
+/// Whether a subtask's user metrics have [`CHECKPOINTS_BLOCKED`] set.
+#[doc(hidden)]
+pub fn blocks_checkpoints(metrics: &[(String, f64)]) -> bool {
+    metrics.iter().any(|(name, value)| name == CHECKPOINTS_BLOCKED && *value > 0.0)
+}
+
 /// The name of the metric that counts a reader's assigned splits. Only readers that know their backlog report
 /// it.
 #[doc(hidden)]

@@ -1,8 +1,8 @@
 //! Keeps a pipeline's job in line with its source.
 //!
 //! The controller is level-triggered: it sees no DDL statements, only the source's catalog as it is now. The
-//! job's reader suspends a table before the first change that no longer fits. The controller alters the
-//! target, and returns SQL that reads the table again.
+//! job's reader suspends a table before the first change that no longer fits, and transactional targets commit
+//! nothing from then on. The controller alters the target, and returns SQL that reads the table again.
 //!
 //! Invariant: a step depends only on the catalog, the targets and the [`State`] of the job's current version.
 //! It can therefore be repeated after a crash at any point.
@@ -27,7 +27,7 @@ use streamkeeper_sql::session::Session;
 use self::reconciliation::{Outcome, Reconciliation};
 use crate::definition::Definition;
 use crate::error::{Error, Result};
-use crate::expansion::script::Script;
+use crate::expansion::script::{Scan, Script};
 use crate::expansion::state::State;
 use crate::expansion::target::targets;
 use crate::expansion::validation::check_options;
@@ -73,6 +73,8 @@ pub struct JobObservation {
     pub snapshot_tables: BTreeSet<String>,
     /// Whether the job's current version has completed a checkpoint.
     pub has_checkpoint: bool,
+    /// Whether a suspended table blocks the job's checkpoints.
+    pub is_blocked: bool,
     /// The latest version, if it has failed.
     pub failed_version: Option<FailedVersion>,
     /// The user's request.
@@ -280,7 +282,7 @@ pub fn printable_script(definition: &Definition) -> Result<String> {
     let state = State::after(None, definition);
     let mut script = Script::new(definition, &state.id).standalone();
     for target in targets(definition, &tables) {
-        script.add(&target?, None);
+        script.add(&target?, &Scan::default());
     }
     let settings =
         definition.settings.iter().map(|(key, value)| format!("SET {} = {}", quote(key), quote(value)));

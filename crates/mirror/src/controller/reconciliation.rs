@@ -9,8 +9,9 @@ use super::{JobObservation, Rereads, Revision, describe, no_tables_error};
 use crate::definition::{Definition, SchemaChangeBehavior};
 use crate::error::{Error, ErrorKind, Result};
 use crate::expansion::alteration::{StoredColumn, alterations};
+use crate::expansion::interruptions::{Interruptions, MAX_INTERRUPTIONS};
 use crate::expansion::rereads::{PendingRereads, Queries};
-use crate::expansion::script::Script;
+use crate::expansion::script::{Scan, Script};
 use crate::expansion::state::{State, TargetState, query_digest};
 use crate::expansion::target::{Target, targets};
 use crate::schema::{Column, SourceTable, find_column};
@@ -82,6 +83,7 @@ impl<'a> Reconciliation<'a> {
         }
 
         let mut script = Script::new(self.definition, &state.id);
+        let mut interruptions = Interruptions::default();
         for mut target in planned {
             let name = target.id.to_string();
             let context = |error: Error| error.context(format_args!("cannot prepare the target {name}"));
@@ -89,12 +91,14 @@ impl<'a> Reconciliation<'a> {
             match self.prepare(&mut target, stored, &mut problems).map_err(context) {
                 Ok(next) => {
                     let last_reread_ms = self.previous_state(&target).and_then(|previous| previous.reread_ms);
-                    if next.reread_ms != last_reread_ms
-                        && let Some(query) = queries.get(&name)
-                    {
+                    let is_reread = next.reread_ms != last_reread_ms;
+                    if is_reread && let Some(query) = queries.get(&name) {
                         rereads.start(&name, query, self.now_ms);
                     }
-                    script.add(&target, next.reread_ms.map(|id| id.to_string()).as_deref());
+
+                    self.count_interruption(&target, is_reread, &mut interruptions);
+                    let scan = Scan { snapshot_id: next.reread_ms, may_lag: interruptions.may_lag(&name) };
+                    script.add(&target, &scan);
                     state.targets.insert(name, next);
                 }
                 Err(problem) if problem.kind == ErrorKind::Invalid && !is_edited => problems.push(problem),
@@ -102,14 +106,27 @@ impl<'a> Reconciliation<'a> {
             }
         }
 
-        // Completed rereads alone are no reason to restart the job.
-        if has_failure || self.previous != Some(&state) {
+        // Completed rereads and reset counts alone are no reason to restart the job.
+        if has_failure || self.previous != Some(&state) || !interruptions.has_effect_of(&state.interruptions)
+        {
             state.rereads = rereads;
+            state.interruptions = interruptions;
         }
 
         let statements = script.into_statements();
         let changes = self.previous.map(|previous| changes(previous, &state)).unwrap_or_default();
         Ok(Outcome::Expanded { revision: Revision { state, statements, changes }, problems })
+    }
+
+    fn count_interruption(&self, target: &Target<'_>, is_reread: bool, interruptions: &mut Interruptions) {
+        let Some(previous) = self.previous else { return };
+        let is_suspended = self.is_suspended(target);
+
+        // A checkpoint resets the count, unless the target is lagging during its backoff.
+        if !self.job.has_checkpoint || (is_suspended && !is_reread) {
+            let is_interrupted = is_suspended && self.job.is_blocked;
+            interruptions.continue_from(&previous.interruptions, &target.id.to_string(), is_interrupted);
+        }
     }
 
     /// The queries whose rereads are tracked. A start that reads all tables fails as a whole.
@@ -140,6 +157,7 @@ impl<'a> Reconciliation<'a> {
         if failed.state != *previous
             && failed.state.has_queries_of(previous)
             && self.job.suspended_tables.is_empty()
+            && !self.definition.sink.replaces_in_parts()
         {
             return None;
         }
@@ -225,6 +243,14 @@ impl<'a> Reconciliation<'a> {
         target.table_names().any(|name| self.job.suspended_tables.contains(&name))
     }
 
+    /// Whether a version that was rolled back may have deleted a part of the target's rows.
+    fn is_partly_replaced(&self, target: &Target<'_>, previous: &TargetState) -> bool {
+        let Some(failed) = &self.job.failed_version else { return false };
+        let failed_target = failed.state.targets.get(&target.id.to_string());
+        self.definition.sink.replaces_in_parts()
+            && failed_target.is_some_and(|failed| failed.reread_ms > previous.reread_ms)
+    }
+
     fn would_fail_writes(&self, target: &Target<'_>) -> bool {
         let Some(TargetState { columns, query: Some(_), reread_ms, .. }) = self.previous_state(target) else {
             return false;
@@ -273,9 +299,12 @@ impl<'a> Reconciliation<'a> {
         };
         let is_outdated = match previous {
             Some(previous) => {
+                // A backoff would delay all targets of a blocked job.
+                let may_reread = self.job.is_blocked || previous.may_reread(self.now_ms);
                 has_lost_values
                     || !previous.has_rows_of(target, self.definition)
-                    || (self.is_suspended(target) && previous.may_reread(self.now_ms))
+                    || (self.is_suspended(target) && may_reread)
+                    || self.is_partly_replaced(target, previous)
             }
             // An earlier run, or an interrupted attempt to add the table, may leave rows that were deleted since.
             // The first snapshots of a pipeline replace nothing, so that they can resume after a failure.
@@ -339,6 +368,15 @@ fn paused_error(target: &Target<'_>, cause: &str) -> Error {
 fn changes(previous: &State, next: &State) -> Vec<String> {
     let mut changes = Vec::new();
     for (name, target) in &next.targets {
+        match (previous.interruptions.may_lag(name), next.interruptions.may_lag(name)) {
+            (false, true) => changes.push(format!(
+                "{name} was suspended {MAX_INTERRUPTIONS} times without a checkpoint, so the other targets no \
+                 longer wait for it"
+            )),
+            (true, false) => changes.push(format!("the other targets wait for {name} again")),
+            _ => {}
+        }
+
         let change = match previous.targets.get(name) {
             None => "is added",
             Some(before) if before == target => continue,

@@ -1,22 +1,31 @@
-//! Tests of the controller's reaction to a version that has failed.
+//! Tests of the controller's reaction to a version that has failed, or whose checkpoints are blocked.
 
 use super::reconciliation::{Outcome, Reconciliation};
-use super::{FailedVersion, JobObservation};
+use super::{FailedVersion, JobObservation, Rereads, Revision};
 use crate::definition::Definition;
 use crate::error::Result;
 use crate::expansion::alteration::{Alteration, StoredColumn};
+use crate::expansion::interruptions::MAX_INTERRUPTIONS;
 use crate::expansion::state::State;
 use crate::expansion::target::Target;
 use crate::schema::{Column, SourceTable, TableId};
 use crate::systems::TargetSystem;
 use crate::types::ColumnType;
 
-/// A system in which every target is missing, and can be created.
-struct EmptySystem;
+const DATABASE: &str = "{type: mysql, hostname: t, username: u}";
+const KAFKA: &str = "{type: kafka, properties.bootstrap.servers: k}";
 
-impl TargetSystem for EmptySystem {
-    fn describe(&mut self, _: &Target<'_>) -> Result<Option<Vec<StoredColumn>>> {
-        Ok(None)
+/// A system in which every target already fits.
+struct FittingSystem;
+
+impl TargetSystem for FittingSystem {
+    fn describe(&mut self, target: &Target<'_>) -> Result<Option<Vec<StoredColumn>>> {
+        let stored = |column: &Column| StoredColumn {
+            name: column.name.clone(),
+            comment: String::new(),
+            is_key: target.key.contains(&column.name),
+        };
+        Ok(Some(target.columns.iter().map(stored).collect()))
     }
 
     fn storage_type(&self, _: &Target<'_>, column: &Column) -> String {
@@ -24,11 +33,11 @@ impl TargetSystem for EmptySystem {
     }
 
     fn create(&mut self, _: &Target<'_>) -> Result<()> {
-        Ok(())
+        unreachable!("every target exists")
     }
 
     fn alter(&mut self, _: &Target<'_>, _: &Alteration) -> Result<()> {
-        unreachable!("no target exists")
+        unreachable!("every target fits")
     }
 }
 
@@ -43,14 +52,25 @@ fn table(name: &str, columns: &[&str]) -> SourceTable {
 }
 
 fn next_state(previous: Option<&State>, job: &JobObservation, tables: &[SourceTable]) -> State {
-    let text = "source: {type: mysql, hostname: h, username: u, tables: app.\\.*}\n\
-                sink: {type: mysql, hostname: t, username: u}\n\
-                route: [{source-table: app.a, sink-table: ods.a}]\n\
-                pipeline: {schema.change.behavior: evolve}";
-    let definition = Definition::from_yaml(text, "test", &|_| None).unwrap();
+    next_revision(DATABASE, previous, job, tables).state
+}
+
+fn next_revision(
+    sink: &str,
+    previous: Option<&State>,
+    job: &JobObservation,
+    tables: &[SourceTable],
+) -> Revision {
+    let text = format!(
+        "source: {{type: mysql, hostname: h, username: u, tables: app.\\.*}}\n\
+         sink: {sink}\n\
+         route: [{{source-table: app.a, sink-table: ods.a}}]\n\
+         pipeline: {{schema.change.behavior: evolve}}"
+    );
+    let definition = Definition::from_yaml(&text, "test", &|_| None).unwrap();
     let reconciliation = Reconciliation {
         definition: &definition,
-        system: &mut EmptySystem,
+        system: &mut FittingSystem,
         previous,
         job,
         may_wait: false,
@@ -60,7 +80,7 @@ fn next_state(previous: Option<&State>, job: &JobObservation, tables: &[SourceTa
     let Outcome::Expanded { revision, .. } = reconciliation.run(tables).unwrap() else {
         panic!("the controller may not wait");
     };
-    revision.state
+    revision
 }
 
 #[test]
@@ -77,4 +97,51 @@ fn failed_reread_is_paused_unless_ddl_on_another_table_explains_the_failure() {
 
     let explained = next_state(Some(&failed), &job, &tables(&["id"]));
     assert_eq!(explained.rereads.pause_cause("ods.a"), None);
+}
+
+#[test]
+fn table_stops_blocking_checkpoints_only_while_it_prevents_all_of_them() {
+    let tables = [table("other", &["id"]), table("staging", &["id"])];
+    let step =
+        |previous: &Revision, job: &JobObservation| next_revision(KAFKA, Some(&previous.state), job, &tables);
+    let blocking_count =
+        |revision: &Revision| revision.statements.concat().matches("blocks-checkpoints").count();
+    let suspended = |is_blocked, has_checkpoint| JobObservation {
+        is_running: true,
+        suspended_tables: ["app.staging".to_owned()].into(),
+        is_blocked,
+        has_checkpoint,
+        ..JobObservation::default()
+    };
+
+    let mut revision = next_revision(KAFKA, None, &JobObservation::default(), &tables);
+    for has_checkpoint in [true; 10].into_iter().chain([false; MAX_INTERRUPTIONS as usize]) {
+        assert_eq!(blocking_count(&revision), 2);
+        let next = step(&revision, &suspended(true, has_checkpoint));
+        assert!(next.changes.contains(&"app.staging is read again".to_owned()), "there should be no backoff");
+        revision = next;
+    }
+    assert_eq!(blocking_count(&revision), 1);
+    assert_eq!(step(&revision, &suspended(false, true)).state, revision.state, "it should now back off");
+
+    let recovered = JobObservation { is_running: true, has_checkpoint: true, ..JobObservation::default() };
+    assert_eq!(blocking_count(&step(&revision, &recovered)), 2);
+    assert_eq!(blocking_count(&next_revision(DATABASE, None, &JobObservation::default(), &tables)), 0);
+}
+
+#[test]
+fn topic_is_not_followed_after_the_rollback_of_its_repair() {
+    for tables in [&[table("a", &["id"])][..], &[table("a", &["id"]), table("other", &["id"])]] {
+        let running = next_revision(KAFKA, None, &JobObservation::default(), tables).state;
+        let rereads = Rereads::Tables(["sink ods.a".to_owned()].into());
+        let mut job =
+            JobObservation { is_running: true, has_checkpoint: true, rereads, ..JobObservation::default() };
+        let repair = next_revision(KAFKA, Some(&running), &job, tables).state;
+
+        job.rereads = Rereads::None;
+        job.failed_version = Some(FailedVersion { state: repair, cause: "an error".to_owned() });
+        let next = next_revision(KAFKA, Some(&running), &job, tables);
+        let expected = if tables.len() == 1 { "ods.a is read again" } else { "ods.a is paused" };
+        assert_eq!(next.changes, [expected]);
+    }
 }

@@ -101,6 +101,22 @@ pub(crate) struct Sink {
 }
 
 impl Sink {
+    /// Whether rows become visible only when a checkpoint completes.
+    pub(crate) fn commits_at_checkpoints(&self) -> bool {
+        match self.kind {
+            SinkKind::Iceberg | SinkKind::Paimon => true,
+            SinkKind::Kafka => {
+                self.options.get("sink.delivery-guarantee").is_some_and(|value| value == "exactly-once")
+            }
+            SinkKind::Database(_) => false,
+        }
+    }
+
+    /// Whether a reread that fails can leave its target without some of the old rows.
+    pub(crate) fn replaces_in_parts(&self) -> bool {
+        self.kind == SinkKind::Kafka
+    }
+
     /// Identifies the target system, without credentials or tuning.
     pub(crate) fn address(&self) -> Vec<&str> {
         let names = ["url", "uri", "warehouse", "properties.bootstrap.servers"];

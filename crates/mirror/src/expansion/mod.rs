@@ -9,6 +9,7 @@
 //! - `validation`: checks connector options with the SQL planner
 
 pub(crate) mod alteration;
+pub(crate) mod interruptions;
 pub(crate) mod rereads;
 pub(crate) mod script;
 pub(crate) mod state;

@@ -13,6 +13,14 @@ use crate::definition::{Definition, Engine, Options, SinkKind};
 use crate::schema::{Column, find_column};
 use crate::types::ColumnType;
 
+/// How the job reads a target's shards.
+#[derive(Default)]
+pub(crate) struct Scan {
+    pub(crate) snapshot_id: Option<u64>,
+    /// Whether the other targets are committed while a shard is suspended.
+    pub(crate) may_lag: bool,
+}
+
 pub(crate) struct Script<'a> {
     definition: &'a Definition,
     /// Names the pipeline's replication slot and its Kafka transactions.
@@ -32,13 +40,13 @@ impl<'a> Script<'a> {
         Self { is_standalone: true, ..self }
     }
 
-    pub(crate) fn add(&mut self, target: &Target<'_>, snapshot_id: Option<&str>) {
-        self.add_with_sink(target, snapshot_id, &self.sink_options(target));
+    pub(crate) fn add(&mut self, target: &Target<'_>, scan: &Scan) {
+        self.add_with_sink(target, scan, &self.sink_options(target));
     }
 
-    pub(super) fn add_with_sink(&mut self, target: &Target<'_>, snapshot_id: Option<&str>, sink: &Options) {
+    pub(super) fn add_with_sink(&mut self, target: &Target<'_>, scan: &Scan, sink: &Options) {
         for shard in &target.shards {
-            let options = self.with_clause(&self.source_options(shard, snapshot_id));
+            let options = self.with_clause(&self.source_options(shard, scan));
             self.tables.push(format!("{} {options}", target.source_table(shard)));
         }
         let options = self.with_clause(sink);
@@ -62,7 +70,7 @@ impl<'a> Script<'a> {
         format!("WITH (\n{}\n)", Vec::from_iter(entries).join(",\n"))
     }
 
-    fn source_options(&self, shard: &Shard<'_>, snapshot_id: Option<&str>) -> Options {
+    fn source_options(&self, shard: &Shard<'_>, scan: &Scan) -> Options {
         let source = &self.definition.source;
         let table = shard.table;
         let mut options = source.options.clone();
@@ -93,8 +101,11 @@ impl<'a> Script<'a> {
 
         let can_reread = source.takes_snapshot() && !source.is_bounded() && !self.is_standalone;
         set_default("scan.divergence.mode", if can_reread { "suspend" } else { "fail" });
-        if can_reread && let Some(id) = snapshot_id {
-            set_default("scan.snapshot.id", id);
+        if can_reread && self.definition.sink.commits_at_checkpoints() && !scan.may_lag {
+            set_default("scan.divergence.blocks-checkpoints", "true");
+        }
+        if can_reread && let Some(id) = scan.snapshot_id {
+            set_default("scan.snapshot.id", &id.to_string());
         }
         options
     }
@@ -129,11 +140,10 @@ impl<'a> Script<'a> {
                 set("connector", "kafka");
                 set("topic", &target.id.dotted());
                 set("key.fields", &target.key.join(";"));
-                if sink.options.get("sink.delivery-guarantee").is_some_and(|value| value == "exactly-once") {
-                    set(
-                        "sink.transactional-id-prefix",
-                        &format!("{}-{}", self.pipeline_id, target.id.dotted()),
-                    );
+                if sink.commits_at_checkpoints() {
+                    // With one prefix, each version can abort the open transactions of the targets that it lacks.
+                    set("sink.transactional-id-prefix", self.pipeline_id);
+                    set("sink.resnapshot.commit-in-parts", "true");
                 }
             }
         }

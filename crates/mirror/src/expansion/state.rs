@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::digest;
+use super::interruptions::Interruptions;
 use super::rereads::{PendingRereads, Queries};
 use super::target::Target;
 use crate::definition::{Definition, Engine};
@@ -33,6 +34,8 @@ pub struct State {
     pub(crate) targets: BTreeMap<String, TargetState>,
     #[serde(default)]
     pub(crate) rereads: PendingRereads,
+    #[serde(default)]
+    pub(crate) interruptions: Interruptions,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +58,15 @@ impl State {
         }
         let id = previous.map_or_else(|| pipeline_id(definition), |previous| previous.id.clone());
         let rereads = previous.map(|previous| previous.rereads.clone()).unwrap_or_default();
-        Self { id, rules: digest(&definition.rules), schemas: BTreeMap::new(), targets, rereads }
+        let interruptions = previous.map(|previous| previous.interruptions.clone()).unwrap_or_default();
+        Self {
+            id,
+            rules: digest(&definition.rules),
+            schemas: BTreeMap::new(),
+            targets,
+            rereads,
+            interruptions,
+        }
     }
 
     /// Whether the first checkpoint of this version waits for tables that are read again.

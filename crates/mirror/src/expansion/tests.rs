@@ -1,4 +1,4 @@
-use super::script::Script;
+use super::script::{Scan, Script};
 use super::target::targets;
 use super::validation::check_options;
 use crate::definition::{Definition, UrlPipeline};
@@ -40,7 +40,7 @@ fn expand(text: &str) -> Result<String> {
         ..SourceTable::default()
     }];
     let mut script = Script::new(&definition, "test");
-    script.add(&targets(&definition, &tables).remove(0)?, None);
+    script.add(&targets(&definition, &tables).remove(0)?, &Scan::default());
     Ok(script.into_statements().join(";\n"))
 }
 

@@ -1,7 +1,7 @@
 //! Validates the options that a pipeline passes on to its connectors, by planning the copy of a sample table.
 
 use super::plan;
-use super::script::Script;
+use super::script::{Scan, Script};
 use super::target::targets;
 use crate::definition::{Definition, Options, SinkKind};
 use crate::error::Result;
@@ -43,11 +43,11 @@ fn plan_sample(mut definition: Definition) -> Result<()> {
             // Only an existing table can be planned. The catalog validates the options when it creates one.
             script.add_with_sink(
                 &target?,
-                None,
+                &Scan::default(),
                 &Options::from([("connector".to_owned(), "blackhole".to_owned())]),
             );
         } else {
-            script.add(&target?, None);
+            script.add(&target?, &Scan::default());
         }
     }
     plan(&format!("SET 'execution.checkpointing.interval' = '1 s'; {}", script.into_statements().join(";")))

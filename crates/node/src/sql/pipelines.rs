@@ -79,6 +79,7 @@ impl PipelineController for MirrorController {
         let state = stored_state(job.spec)?;
         let mut observation = job.tables.as_deref().map(JobObservation::of_running).unwrap_or_default();
         observation.has_checkpoint = job.has_checkpoint;
+        observation.is_blocked = job.is_blocked;
         // The failed version may be the user's upgrade to a SQL script.
         if let Some((spec, error)) = &job.failed_version
             && spec.details.get(STATE_KEY).is_some()

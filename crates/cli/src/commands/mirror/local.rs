@@ -1,6 +1,6 @@
 //! Runs a pipeline in this process. Each new version of its job resumes from the last checkpoint.
 
-use std::sync::mpsc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use streamkeeper_cluster::JobId;
@@ -8,6 +8,7 @@ use streamkeeper_cluster::pipeline::MAX_FAILED_STARTS;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, RECOVERY_PATH};
 use streamkeeper_dataflow::job::trigger::Reply;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
+use streamkeeper_dataflow::source::blocks_checkpoints;
 use streamkeeper_dataflow::table_status::TableStatus;
 use streamkeeper_mirror::{
     Controller, ErrorKind, FailedVersion, JobObservation, Rereads, Revision, State, short_name,
@@ -58,6 +59,7 @@ impl RunningVersion {
     fn observe(&self, tables: &[TableStatus]) -> JobObservation {
         let mut observation = JobObservation::of_running(tables);
         observation.has_checkpoint = self.has_checkpoint();
+        observation.is_blocked = is_blocked(&self.job);
         if !observation.has_checkpoint && self.restart_count() >= u64::from(MAX_FAILED_STARTS) {
             let cause = "the job kept restarting, with the error above".to_owned();
             observation.failed_version = Some(FailedVersion { state: self.state.clone(), cause });
@@ -129,6 +131,7 @@ pub(super) fn run(
             (None, Err(error)) => mirror.revision_after_failure(&version.state, &error.to_string())?,
         };
         if directory.resumable_run()?.is_none() {
+            directory.store(&revision.state)?;
             revision = mirror.first_revision()?;
         }
     }
@@ -209,6 +212,10 @@ impl LocalMirror<'_> {
         };
         self.directory.store(&revision.state)?;
         let (_name, job) = start_job(*planned, session.config(), restore_path.as_deref(), true)?;
+        if revision.state.is_rereading() {
+            // A barrier that already waits for the snapshots passes before further DDL can block it.
+            job.trigger_aligned_checkpoint(Reply::new(drop));
+        }
         Ok(RunningVersion { id: JobId::random(), job, state: revision.state, script })
     }
 
@@ -251,7 +258,7 @@ impl LocalMirror<'_> {
         self.printer.tables(&tables);
 
         // The first checkpoint waits for the tables that are read again, which frequent DDL must not starve.
-        if !version.has_checkpoint() && version.restart_count() == 0 {
+        if !version.has_checkpoint() && version.restart_count() == 0 && !is_blocked(&version.job) {
             return Ok(None);
         }
         self.step(&version.state, &version.observe(&tables))
@@ -308,9 +315,21 @@ fn source_tables(job: &JobHandle) -> Vec<TableStatus> {
     TableStatus::from_metrics(metrics.iter().map(|(name, value)| (name.as_str(), *value)))
 }
 
+/// Whether a suspended table blocks the job's checkpoints.
+fn is_blocked(job: &JobHandle) -> bool {
+    let vertices = job.vertices();
+    vertices.iter().flat_map(|vertex| &vertex.subtasks).any(|task| blocks_checkpoints(&task.own.snapshot()))
+}
+
 fn await_checkpoint(job: &JobHandle) {
     let (sender, receiver) = mpsc::channel();
     job.trigger_aligned_checkpoint(Reply::new(move |outcome| drop(sender.send(outcome))));
-    let outcome = receiver.recv_timeout(SWITCH_TIMEOUT);
-    tracing::debug!(?outcome, "the checkpoint before the pipeline's next version");
+
+    let started_at = Instant::now();
+    while started_at.elapsed() < SWITCH_TIMEOUT && !is_blocked(job) {
+        match receiver.recv_timeout(POLL_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => {}
+            outcome => return tracing::debug!(?outcome, "the checkpoint before the pipeline's next version"),
+        }
+    }
 }

@@ -22,6 +22,8 @@ pub(crate) enum Obstacle {
     Failed(String),
     /// The barrier waits behind queued rows. It may still get through.
     Backpressure,
+    /// A source lets no barrier pass any more.
+    Blocked,
 }
 
 impl fmt::Display for Obstacle {
@@ -29,6 +31,7 @@ impl fmt::Display for Obstacle {
         match self {
             Self::Down(reason) => write!(f, "the job is not running ({reason})"),
             Self::Failed(error) => write!(f, "the attempt failed ({error})"),
+            Self::Blocked => write!(f, "a suspended table blocks the job's checkpoints"),
             Self::Backpressure => {
                 write!(f, "the barrier waits for a slow task ({SAVEPOINT_FALLBACK_TIMEOUT})")
             }

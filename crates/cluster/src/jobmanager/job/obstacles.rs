@@ -4,6 +4,7 @@
 //! the only copy of its state.
 
 use streamkeeper_dataflow::job::JobStatus;
+use streamkeeper_dataflow::source::blocks_checkpoints;
 
 use super::ManagedJob;
 use super::fallback::{FallbackTimer, GRACE_PERIOD_MS, Obstacle};
@@ -39,8 +40,19 @@ impl ManagedJob {
         }
     }
 
+    /// Whether a source lets no barrier pass any more.
+    fn is_blocked(&self) -> bool {
+        let mut tasks = self.graph.executions.values();
+        self.all_tasks_run()
+            && tasks.any(|task| !task.is_terminal() && blocks_checkpoints(&task.user_metrics))
+    }
+
     /// Why a request should stop waiting for its savepoint, if it should.
     pub(crate) fn savepoint_obstacle(&self, timer: FallbackTimer, now: ClockReading) -> Option<Obstacle> {
+        // Waiting cannot help, whatever the timeout.
+        if self.is_blocked() && !self.cancelled {
+            return Some(Obstacle::Blocked);
+        }
         if !self.may_fall_back(timer) || !timer.is_past_grace_period(now) {
             return None;
         }

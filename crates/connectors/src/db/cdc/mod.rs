@@ -48,6 +48,14 @@ pub(crate) const MAX_CHECKPOINT_DELAY: OptionSpec = text(
      for the snapshot",
 );
 
+/// The option that keeps the other tables from being committed beyond a suspended one.
+pub(crate) const BLOCKS_CHECKPOINTS: OptionSpec = flag(
+    "scan.divergence.blocks-checkpoints",
+    "`false`",
+    "with `suspend`, the job takes no checkpoint while the table is suspended, so that transactional sinks commit \
+     no changes of the other tables without those of this one",
+);
+
 /// The option that requests a new snapshot of one table. The planner implements it.
 pub(crate) const SNAPSHOT_ID: OptionSpec = text(
     sharing::SNAPSHOT_ID,

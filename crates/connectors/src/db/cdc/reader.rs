@@ -11,7 +11,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::notice::{self, Notices};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::shared_source::TableBatch;
-use streamkeeper_dataflow::source::{Poll, SourceReader, Split};
+use streamkeeper_dataflow::source::{CHECKPOINTS_BLOCKED, Poll, SourceReader, Split};
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -84,6 +84,8 @@ pub(super) struct Reader<L: ChangeLogReader> {
     awaited_tables: BTreeSet<usize>,
     /// The tables that may have emitted a part of the current transaction.
     torn_tables: BTreeSet<usize>,
+    /// Whether a suspended table blocks all barriers. The log is still read, to find further suspensions.
+    is_blocked: bool,
     next_reread_warning_at: Option<Instant>,
     alignment: CheckpointAlignment,
     /// Whether checkpoints wait for any snapshot as they do for a transaction.
@@ -139,6 +141,7 @@ impl<L: ChangeLogReader> Reader<L> {
             has_unread: false,
             awaited_tables: BTreeSet::new(),
             torn_tables: BTreeSet::new(),
+            is_blocked: false,
             next_reread_warning_at: None,
             alignment: CheckpointAlignment::new(
                 max_delay.unwrap_or_default(),
@@ -176,18 +179,25 @@ impl<L: ChangeLogReader> Reader<L> {
         self.has_unread && self.snapshot_started_at.is_none_or(|at| at.elapsed() < SNAPSHOT_CHECKPOINT_DELAY)
     }
 
-    fn warn_if_suspended(&self, table: usize) {
-        if let Some(cause) = self.stored.suspension(table) {
-            if let Some(observer) = &self.spec.observer {
-                return observer.on_suspension(table, cause);
-            }
-            let name = &self.spec.tables[table].name;
-            let option = SNAPSHOT_ID.name;
-            notice::warn(format_args!(
-                "table `{name}` is suspended: {cause}. A mirror reads it again by itself; any other job must \
-                 resume with a new '{option}'"
-            ));
+    /// Reports a table's suspension, if it has one, and blocks the barriers if its options ask for that.
+    fn apply_suspension(&mut self, table: usize) {
+        let Some(cause) = self.stored.suspension(table) else { return };
+        if let Some(observer) = &self.spec.observer {
+            return observer.on_suspension(table, cause);
         }
+
+        let CapturedTable { name, blocks_checkpoints, .. } = &self.spec.tables[table];
+        if *blocks_checkpoints {
+            self.is_blocked = true;
+            self.context.metrics.own.level(CHECKPOINTS_BLOCKED).set(1.0);
+        }
+
+        let effect = if *blocks_checkpoints { ", and checkpoints wait for it" } else { "" };
+        let option = SNAPSHOT_ID.name;
+        notice::warn(format_args!(
+            "table `{name}` is suspended{effect}: {cause}. A mirror reads it again by itself; any other job must \
+             resume with a new '{option}'"
+        ));
     }
 
     fn warn_of_long_reread(&mut self, now: Instant) {
@@ -219,8 +229,12 @@ impl<L: ChangeLogReader> Reader<L> {
 
         let Stage { tables, progress, .. } = &ended.stage;
         let suspensions = ended.signals.suspensions();
+        let is_blocked = self.is_blocked
+            || suspensions.iter().any(|(index, _)| self.spec.tables[tables[*index]].blocks_checkpoints);
         let is_torn = |index: usize| {
-            self.torn_tables.contains(&tables[index]) && L::is_within_transaction(progress, index)
+            !is_blocked
+                && self.torn_tables.contains(&tables[index])
+                && L::is_within_transaction(progress, index)
         };
         let needs_restart = |index: usize| is_torn(index) || L::is_in_keyless_snapshot(progress);
         let Some((index, cause)) = suspensions.iter().find(|(index, _)| needs_restart(*index)) else {
@@ -254,7 +268,7 @@ impl<L: ChangeLogReader> Reader<L> {
                     )));
                 }
                 self.stored.suspend(table, cause);
-                self.warn_if_suspended(table);
+                self.apply_suspension(table);
             }
         }
 
@@ -412,7 +426,7 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
             if let Some(cause) = self.spec.early_suspensions().get(&table) {
                 self.stored.suspend(table, cause);
             }
-            self.warn_if_suspended(table);
+            self.apply_suspension(table);
         }
 
         let names = self.spec.tables.iter().map(|table| table.name.as_str());
@@ -438,14 +452,17 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
     }
 
     fn is_in_transaction(&self) -> bool {
-        self.has_unread || self.stage().is_some_and(|stage| L::is_in_transaction(&stage.progress))
+        self.has_unread
+            || self.is_blocked
+            || self.stage().is_some_and(|stage| L::is_in_transaction(&stage.progress))
     }
 
     fn defers_checkpoint(&mut self) -> bool {
         if !self.awaited_tables.is_empty() {
             self.warn_of_long_reread(Instant::now());
         }
-        self.is_catching_up()
+        self.is_blocked
+            || self.is_catching_up()
             || !self.awaited_tables.is_empty()
             || (self.spec.hides_torn_checkpoints && self.is_snapshot_starting())
             || self.alignment.defers_barrier(Instant::now(), &self.context.name)

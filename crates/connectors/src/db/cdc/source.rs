@@ -19,7 +19,7 @@ use streamkeeper_types::ConnectorError;
 use super::follow::ChangeLogReader;
 use super::reader::{Reader, ReaderSpec, log_split};
 use super::stages::{CapturedTable, encode_progress};
-use super::{MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
+use super::{BLOCKS_CHECKPOINTS, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
 use crate::api::capabilities::ResolvedConnector;
 use crate::api::connector::OptionMap;
 use crate::api::create;
@@ -53,6 +53,7 @@ fn parse_table<L: ChangeLogReader>(
         settings: L::parse(table, request, options)?,
         max_checkpoint_delay: table.options.contains_key(MAX_CHECKPOINT_DELAY.name).then_some(delay),
         replaces_sink,
+        blocks_checkpoints: options.bool(BLOCKS_CHECKPOINTS.name, false)?,
         is_joining: false,
     })
 }

@@ -23,6 +23,8 @@ pub(super) struct CapturedTable<L: ChangeLogReader> {
     pub(super) max_checkpoint_delay: Option<Duration>,
     /// Whether a sink replaces its contents with the table's new snapshot, at the first barrier.
     pub(super) replaces_sink: bool,
+    /// Whether no barrier passes while the table is suspended.
+    pub(super) blocks_checkpoints: bool,
     /// Whether the table may come from a backfill's slot, so that it does not determine the job's slot.
     pub(super) is_joining: bool,
 }

@@ -84,8 +84,8 @@ use crate::api::sharing::Sharing;
 use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    self, APPEND_ONLY, CdcProjection, DIVERGENCE_MODE, DivergenceMode, is_append_only, is_rereadable,
-    metadata_type, takes_snapshot,
+    self, APPEND_ONLY, CdcProjection, DivergenceMode, is_append_only, is_rereadable, metadata_type,
+    takes_snapshot,
 };
 use crate::db::mysql::client::Address;
 use crate::db::mysql::values::zone;
@@ -113,7 +113,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         "debezium.database.ssl*",
         "scan.transaction.*",
         "scan.newly-added-table.enabled",
-        DIVERGENCE_MODE,
+        "scan.divergence.*",
         "jdbc.properties.*",
         "scan.incremental.snapshot.*",
         options::IDENTICAL_COPIES,

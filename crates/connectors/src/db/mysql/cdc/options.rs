@@ -2,7 +2,7 @@
 
 use streamkeeper_formats::declared::{OptionSpec, choice, fixed, flag, needless, only, secret, text};
 
-use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
+use crate::db::cdc::{APPEND_ONLY, BLOCKS_CHECKPOINTS, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
 use crate::db::values::LEGACY_CONVERSIONS;
 
 /// The option that names the tables which RENAME TABLE may swap in for a captured one.
@@ -73,6 +73,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         "the response to [DDL that adds or removes rows](#schema-changes), and to a newly read column that \
          already has values",
     ),
+    BLOCKS_CHECKPOINTS,
     flag(
         CASCADES,
         "`true` with `initial`, unless append-only",

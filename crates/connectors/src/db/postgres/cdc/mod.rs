@@ -77,8 +77,8 @@ use crate::api::sharing::Sharing;
 use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    self, APPEND_ONLY, CdcProjection, DIVERGENCE_MODE, DivergenceMode, SNAPSHOT_ID, is_append_only,
-    is_rereadable, metadata_type, takes_snapshot,
+    self, APPEND_ONLY, CdcProjection, DivergenceMode, SNAPSHOT_ID, is_append_only, is_rereadable,
+    metadata_type, takes_snapshot,
 };
 use crate::db::postgres::client::{Address, Connection, Tls};
 use crate::db::values::{LEGACY_CONVERSIONS, ReadRules};
@@ -102,7 +102,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         "debezium.database.ssl*",
         "scan.transaction.*",
         "scan.newly-added-table.enabled",
-        DIVERGENCE_MODE,
+        "scan.divergence.*",
         "slot.*",
         "decoding.plugin.name",
         "debezium.slot.*",

@@ -5,7 +5,7 @@ use streamkeeper_formats::infinity::INFINITY;
 
 use super::job_slot::SUFFIX_OPTION;
 use super::temporary_slot::TEMPORARY_OPTION;
-use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
+use crate::db::cdc::{APPEND_ONLY, BLOCKS_CHECKPOINTS, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
 use crate::db::values::LEGACY_CONVERSIONS;
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
@@ -87,6 +87,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         &["fail", "warn", "suspend"],
         "what the job does after [changes that the WAL lacks](#schema-changes)",
     ),
+    BLOCKS_CHECKPOINTS,
     text("debezium.snapshot.mode", "none", "must agree with `scan.startup.mode`"),
     text("debezium.slot.name", "none", "must equal `slot.name`"),
     needless("chunk-key.even-distribution.factor.lower-bound"),
