@@ -220,6 +220,14 @@ where
         })
     }
 
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        self.values.as_ref()?.next_maintenance()
+    }
+
+    fn processing_time<N: Push<G::Out>>(&mut self, _: Timestamp, _: &mut N) -> OperatorResult<()> {
+        self.values.as_mut().map_or(Ok(()), Values::continue_maintenance)
+    }
+
     fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         self.values.as_mut().map(Values::snapshot).transpose()
     }

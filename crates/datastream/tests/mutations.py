@@ -12,8 +12,8 @@ from mutate import main  # noqa: E402
 # name, file, text, text in its place
 MUTATIONS = [
     ("restored splits wait in the enumerator", "dataflow/src/job/master/deploy.rs", "for i in 0..restored_split_count.max(parallelism) {", "for i in 0..restored_split_count.max(parallelism).min(0) {"),
-    ("event timers are not in the snapshot", "datastream/src/state/resident.rs", "for domain in TimeDomain::BOTH {", "for domain in [TimeDomain::ProcessingTime] {"),
-    ("processing timers are not in the snapshot", "datastream/src/state/resident.rs", "for domain in TimeDomain::BOTH {", "for domain in [TimeDomain::EventTime] {"),
+    ("event timers are not in the snapshot", "datastream/src/state/resident.rs", "self.keys.timers.of_slot(slot) {", "self.keys.timers.of_slot(slot).filter(|timer| timer.0 != TimeDomain::EventTime) {"),
+    ("processing timers are not in the snapshot", "datastream/src/state/resident.rs", "self.keys.timers.of_slot(slot) {", "self.keys.timers.of_slot(slot).filter(|timer| timer.0 == TimeDomain::EventTime) {"),
     ("event timers are not restored", "datastream/src/state/backend.rs", "TimeDomain::BOTH.into_iter().try_for_each(", "TimeDomain::BOTH.into_iter().skip(1).try_for_each("),
 ] + [
     (f"{kind} state is not restored", "datastream/src/state/backend.rs", "in restore.frames(&name, decoder.stored_layout())? {", f'in restore.frames(&name, decoder.stored_layout())?.filter(|_| kind != "{kind}") {{')
@@ -28,7 +28,7 @@ MUTATIONS = [
     ("the end does not wait for async calls", "datastream/src/async_io/operator.rs", "        self.queue.is_empty() && self.due_watermark.is_none()", "        true"),
     ("results that wait for their turn are not in the snapshot", "datastream/src/async_io/queue.rs", "        self.records.values().map(|record| (&record.value, record.timestamp))", "        self.records.iter().filter(|(n, _)| !self.segments.iter().any(|s| s.completed.iter().any(|(d, _)| d == *n))).map(|(_, record)| (&record.value, record.timestamp))"),
     ("ordered results leave as they come", "datastream/src/async_io/queue.rs", "if !is_segment_open || self.mode == OutputMode::Ordered {", "if !is_segment_open {"),
-    ("a changed key is not in the snapshot", "datastream/src/state/slots.rs", "self.changes.note(key_slot.slot as usize, || key.key_hash());", ""),
+    ("a changed key is not in the snapshot", "datastream/src/state/slots.rs", "changes.note(slot.index as usize, || key.key_hash());", ""),
     ("a removed key stays in the runs", "datastream/src/state/spill/batch.rs", "writes.delete(key_at(*address));", ""),
     ("panes of aligned windows are not restored", "datastream/src/window/aligned.rs", "in restore.frames(name, decoder.stored_layout())? {", "in restore.frames(name, decoder.stored_layout())?.take(0) {"),
     ("windows by key are not restored", "datastream/src/window/store.rs", "in restore.frames(CONTENTS_STATE, decoder.stored_layout())? {", "in restore.frames(CONTENTS_STATE, decoder.stored_layout())?.take(0) {"),

@@ -135,10 +135,9 @@ where
     ) -> OperatorResult<()> {
         let Some(RunningKeyed { backend, state, .. }) = &mut self.running else { return Ok(()) };
         while !pacing::should_yield()
-            && let Some((time_ms, key)) = backend.pop_due(domain, now)?
+            && let Some((time_ms, key_slot)) = backend.pop_due(domain, now)?
         {
             streamkeeper_dataflow::interrupt::check()?;
-            let key_slot = backend.find(&key)?;
             let (key, timers) = backend.enter(key_slot)?;
             let timestamp = if domain == TimeDomain::EventTime { time_ms } else { Timestamp::MIN };
             self.out.set_timestamp(timestamp);
@@ -222,10 +221,14 @@ where
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.running.as_ref()?.backend.next_timer(TimeDomain::ProcessingTime)
+        let backend = &self.running.as_ref()?.backend;
+        backend.next_maintenance().or_else(|| backend.next_timer(TimeDomain::ProcessingTime))
     }
 
     fn processing_time<N: Push<F::Out>>(&mut self, now_ms: Timestamp, next: &mut N) -> OperatorResult<()> {
+        if let Some(running) = &mut self.running {
+            running.backend.continue_maintenance()?;
+        }
         self.fire_timers(TimeDomain::ProcessingTime, now_ms, next)
     }
 

@@ -25,22 +25,22 @@ impl<'a, K: Key> KeyedContext<'a, K> {
     /// Registers a timer that calls `on_timer` for the current key when the watermark reaches `time_ms`. A
     /// timer that is registered twice fires once.
     pub fn register_event_time_timer(&mut self, time_ms: Timestamp) {
-        self.timers.register(TimeDomain::EventTime, time_ms, self.key.clone());
+        self.timers.register(TimeDomain::EventTime, time_ms, self.key);
     }
 
     /// Registers a timer that calls `on_timer` for the current key when processing time reaches `time_ms`.
     pub fn register_processing_time_timer(&mut self, time_ms: Timestamp) {
-        self.timers.register(TimeDomain::ProcessingTime, time_ms, self.key.clone());
+        self.timers.register(TimeDomain::ProcessingTime, time_ms, self.key);
     }
 
     /// Deletes the current key's event-time timer for `time_ms`, if there is one.
     pub fn delete_event_time_timer(&mut self, time_ms: Timestamp) {
-        self.timers.delete(TimeDomain::EventTime, time_ms, self.key.clone());
+        self.timers.delete(TimeDomain::EventTime, time_ms, self.key);
     }
 
     /// Deletes the current key's processing-time timer for `time_ms`, if there is one.
     pub fn delete_processing_time_timer(&mut self, time_ms: Timestamp) {
-        self.timers.delete(TimeDomain::ProcessingTime, time_ms, self.key.clone());
+        self.timers.delete(TimeDomain::ProcessingTime, time_ms, self.key);
     }
 }
 

@@ -18,17 +18,13 @@ use super::migration::{self, Selection};
 use super::resident::{FIRST_USER_STATE_NUMBER, NamedState, ResidentState};
 use super::schema::Schema;
 use super::slots::{KeySlot, Keys};
-use super::spill::{KeyedRestore, MAX_LOAD_KEYS, Spillable, Spiller, TimerIndexNames, decode_key};
+use super::spill::{Division, KeyedRestore, MAX_LOAD_KEYS, Spillable, Spiller, TimerIndexNames, decode_key};
 use super::table::{RestoreSettings, Table};
 use super::timers::{TIMER_FINGERPRINT, TimeDomain, Timers};
 use super::ttl::{ExpiryGranularity, StateDescriptor};
 use crate::Data;
 use crate::current_key::CurrentKey;
 use crate::key::Key;
-
-/// The number of keys looked up together. It is small enough that their data is still in the CPU cache when
-/// their records are processed.
-pub(crate) const LOOKUP_BATCH_KEYS: usize = 256;
 
 /// The key count above which values are prefetched. With fewer keys, the values fit in the CPU cache.
 const PREFETCH_THRESHOLD_KEYS: usize = 1 << 14;
@@ -53,7 +49,8 @@ pub struct StateBackend<K> {
 struct Cleanup {
     /// The number of keys to check per record.
     keys_per_record: usize,
-    /// The bucket of the key table that was checked last.
+    /// The segment and bucket that were checked last.
+    segment: usize,
     bucket: usize,
 }
 
@@ -61,10 +58,8 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Creates a backend for the key groups of `context`. States are restored from `context` when they are
     /// registered.
     pub fn new(context: &OperatorContext) -> Self {
-        let keys = Keys::new(context);
-        let timers = Timers::new(context.max_parallelism);
         Self {
-            resident: ResidentState { keys, states: Vec::new(), timers },
+            resident: ResidentState { keys: Keys::new(context), states: Vec::new() },
             spiller: Spiller::new(context),
             restore: KeyedRestore::new(context),
             clock: context.clock.clone(),
@@ -77,8 +72,11 @@ impl<K: Key + Sync> StateBackend<K> {
     /// retains. The states must be registered again.
     pub fn reassign(mut self, context: &OperatorContext) -> Self {
         if let Some(kept) = context.keeps_of(&self.resident.keys.key_groups) {
-            self.resident.retain(&|hash| kept.keeps(hash));
+            for segment in 0..self.resident.segment_count() {
+                self.resident.divide(segment, &Division::retaining(&|hash| kept.keeps(hash)));
+            }
         }
+        self.spiller.reassign(context);
         self.resident.keys.key_groups = context.key_groups.clone();
         self.resident.states.iter_mut().for_each(|state| state.is_declared = false);
         let restore = KeyedRestore::new(context);
@@ -133,15 +131,15 @@ impl<K: Key + Sync> StateBackend<K> {
         self.clean_up(1);
         // Clear the current key first, because the lookup may move keys even if it fails.
         self.current = None;
-        let key_slot = self.resident.keys.find_and_retain(key)?;
+        let key_slot = self.resident.keys.find_and_retain(&key.to_owned())?;
         self.current = Some(key_slot);
-        self.resident.keys.enter(key_slot)
+        Ok(self.resident.keys.enter(key_slot)?.0)
     }
 
     /// Ends the processing of the current key, and removes the key if no state has a value for it.
     pub fn release(&mut self) {
         if let Some(key_slot) = self.current.take() {
-            self.resident.keys.release(key_slot.bucket);
+            self.resident.keys.release(key_slot);
         }
     }
 
@@ -237,7 +235,7 @@ impl<K: Key + Sync> StateBackend<K> {
                     resident,
                     entries,
                     |(key, _)| key.key_hash(),
-                    |resident, (key, entry)| resident.keys.put(&key, |slot| table.restore(slot, entry)),
+                    |resident, (key, entry)| resident.keys.put(&key, |slot, _| table.restore(slot, entry)),
                 )?;
             }
             Ok(())
@@ -307,8 +305,7 @@ impl<K: Key + Sync> StateBackend<K> {
                 timers,
                 |(_, key)| key.key_hash(),
                 |resident, (time, key)| {
-                    resident.timers.register(domain, time, key);
-                    Ok(())
+                    resident.keys.put(&key, |_, timers| timers.register(domain, time, &key))
                 },
             )
         };
@@ -364,7 +361,7 @@ impl<K: Key + Sync> StateBackend<K> {
     ) -> OperatorResult<()> {
         self.clean_up(records.len());
 
-        let ResidentState { keys, states, .. } = &mut self.resident;
+        let ResidentState { keys, states } = &mut self.resident;
         key_slots.clear();
         keys.begin_batch(records.len());
         for record in records {
@@ -388,7 +385,7 @@ impl<K: Key + Sync> StateBackend<K> {
     #[inline]
     pub(crate) fn enter(&mut self, key_slot: KeySlot) -> OperatorResult<(&K, &mut Timers<K>)> {
         self.refresh_ttl_clock();
-        Ok((self.resident.keys.enter(key_slot)?, &mut self.resident.timers))
+        self.resident.keys.enter(key_slot)
     }
 
     /// Ends the processing of these keys, and removes those that have no state.
@@ -407,19 +404,25 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Runs the incremental TTL cleanup, which checks a few keys per record.
     fn clean_up(&mut self, records: usize) {
         self.refresh_ttl_clock();
-        let (Some(cleanup), ResidentState { keys, states, .. }) = (&mut self.cleanup, &mut self.resident)
-        else {
+        let (Some(cleanup), ResidentState { keys, states }) = (&mut self.cleanup, &mut self.resident) else {
             return;
         };
         let mut remaining = cleanup.keys_per_record.saturating_mul(records);
 
         // Scan at most 16 buckets per key to check: most buckets may be empty, because the table is sized for
         // its peak key count.
-        for _ in 0..remaining.saturating_mul(16).min(keys.bucket_count()) {
-            cleanup.bucket = if cleanup.bucket + 1 < keys.bucket_count() { cleanup.bucket + 1 } else { 0 };
-            let Some((_, slot)) = keys.entry_in_bucket(cleanup.bucket) else { continue };
-            states.iter().for_each(|state| state.table.remove_expired(*slot as usize));
-            keys.release(cleanup.bucket);
+        let bucket_count = |keys: &Keys<K>, segment: usize| keys.segments[segment].index.bucket_count();
+        let all_buckets = bucket_count(keys, cleanup.segment) * keys.segments.len();
+        for _ in 0..remaining.saturating_mul(16).min(all_buckets) {
+            cleanup.bucket += 1;
+            if cleanup.bucket >= bucket_count(keys, cleanup.segment) {
+                cleanup.segment = (cleanup.segment + 1) % keys.segments.len();
+                cleanup.bucket = 0;
+            }
+
+            let Some((_, key_slot)) = keys.in_bucket(cleanup.segment, cleanup.bucket) else { continue };
+            states.iter().for_each(|state| state.table.remove_expired(key_slot.slot));
+            keys.release(key_slot);
             remaining -= 1;
             if remaining == 0 {
                 break;
@@ -429,18 +432,33 @@ impl<K: Key + Sync> StateBackend<K> {
 
     /// Returns a lower bound on the firing time of the next timer of a time domain, in memory or spilled.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
-        self.resident.timers.next(domain).into_iter().chain(self.spiller.next_due(domain)).min()
+        self.resident.keys.timers.next(domain).into_iter().chain(self.spiller.next_due(domain)).min()
     }
 
-    /// Removes the earliest timer of a time domain that is due at `now`, and reloads its key if it is
-    /// spilled. The caller must [enter](Self::enter) the key, which records the change.
+    /// The time at which [`Self::continue_maintenance`] has work, if it has any.
+    pub(crate) fn next_maintenance(&self) -> Option<Timestamp> {
+        self.spiller.next_maintenance()
+    }
+
+    /// Takes a step of the maintenance that must go on without input.
+    pub(crate) fn continue_maintenance(&mut self) -> OperatorResult<()> {
+        self.spiller.continue_maintenance(&mut self.resident)
+    }
+
+    /// Removes the earliest timer of a time domain that is due at `now`, and looks up its key. The caller must
+    /// [enter](Self::enter) the key, which records the change, and then [release](Self::release_all) it.
     pub(crate) fn pop_due(
         &mut self,
         domain: TimeDomain,
         now: Timestamp,
-    ) -> OperatorResult<Option<(Timestamp, K)>> {
-        self.spiller.reload_due(&mut self.resident, domain, now, |resident| resident.timers.next(domain))?;
-        Ok(self.resident.timers.pop_due(domain, now))
+    ) -> OperatorResult<Option<(Timestamp, KeySlot)>> {
+        self.spiller
+            .reload_due(&mut self.resident, domain, now, |resident| resident.keys.timers.next(domain))?;
+        let Some((time, key)) = self.resident.keys.timers.pop_due(domain, now) else { return Ok(None) };
+
+        let key_slot = self.find(&key)?;
+        self.resident.keys.timers.remove_from_slot(key_slot.slot, domain, time);
+        Ok(Some((time, key_slot)))
     }
 
     /// Calls `visit` once for each key that has state, with that key as the current key.
@@ -460,7 +478,9 @@ impl<K: Key + Sync> StateBackend<K> {
 
         let chunk_size = self.spiller.max_load_keys();
         if !self.spiller.disk.has_spilled_keys() {
-            let keys: Vec<K> = self.resident.keys.iter().map(|(key, _)| key.clone()).collect();
+            let with_state =
+                self.resident.keys.iter().filter(|(_, slot)| self.resident.keys.slots.has_value(*slot));
+            let keys: Vec<K> = with_state.map(|(key, _)| key.clone()).collect();
             return keys.chunks(chunk_size).try_for_each(|keys| visit(self, keys));
         }
 
@@ -477,9 +497,8 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Takes a snapshot of all states and timers, after spilling if memory is short.
     pub(crate) fn spill_and_snapshot(&mut self) -> OperatorResult<SnapshotFn> {
         self.expire_stored();
-        self.spiller.relieve(&mut self.resident)?;
         let writers = self.resident.checkpoint_writers();
-        Ok(self.spiller.disk.snapshot(&mut self.resident, writers, Some(TIMER_INDEXES)))
+        self.spiller.snapshot(&mut self.resident, writers, Some(TIMER_INDEXES))
     }
 
     /// Captures a backend that a program has created itself. The snapshot is empty, because only the operators of

@@ -12,11 +12,11 @@ use streamkeeper_dataflow::time::Timestamp;
 use super::layout::Layout;
 use super::slots::Keys;
 use super::spill::{
-    Changes, CheckpointWriter, EarliestTimers, MemoryUsage, NEVER_EXPIRES, Sample, SpillBatch, Spillable,
-    StateColumn, decode, heap_bytes,
+    Changes, CheckpointWriter, Division, EarliestTimers, InlineKeys, MemoryUsage, NEVER_EXPIRES, Sample,
+    Selection, Slot, SpillBatch, Spillable, StateColumn, decode, heap_bytes, share_of,
 };
 use super::table::AnyTable;
-use super::timers::{TIMER_FINGERPRINT, TimeDomain, Timers};
+use super::timers::{TIMER_FINGERPRINT, TimeDomain};
 use crate::key::Key;
 
 /// The state number of the first user-declared state. The lower numbers belong to the timers.
@@ -35,7 +35,6 @@ pub(super) struct NamedState<K> {
 pub(super) struct ResidentState<K> {
     pub(super) keys: Keys<K>,
     pub(super) states: Vec<NamedState<K>>,
-    pub(super) timers: Timers<K>,
 }
 
 impl<K: Key> ResidentState<K> {
@@ -55,69 +54,88 @@ impl<K: Key> ResidentState<K> {
 
 impl<K: Key> MemoryUsage for ResidentState<K> {
     fn key_count(&self) -> usize {
-        // A key that has only timers occupies no slot, so the timer count is used if it is larger.
-        self.keys.len().max(self.timers.len())
+        // A few keys can fill the memory with their timers.
+        self.keys.len().max(self.keys.timers.len())
     }
 
     fn memory_bytes(&self, additional: usize) -> usize {
-        let values =
-            self.states.iter().map(|state| state.table.memory_bytes(self.keys.slot_count_after(additional)));
-        self.keys.memory_bytes(additional) + values.sum::<usize>() + self.timers.memory_bytes()
+        let additional = share_of(additional, self.keys.segments.len());
+        let mut bytes = self.keys.timers.memory_bytes();
+        for (number, segment) in self.keys.segments.iter().enumerate() {
+            let slot_count = segment.slot_count_after(additional);
+            bytes += self.keys.memory_bytes(number, additional);
+            bytes +=
+                self.states.iter().map(|state| state.table.memory_bytes(number, slot_count)).sum::<usize>();
+        }
+        bytes
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {
-        if !std::mem::needs_drop::<K>() && !self.states.iter().any(|state| state.table.has_heap()) {
+        let Self { keys, states } = self;
+        let has_heap = std::mem::needs_drop::<K>() || states.iter().any(|state| state.table.has_heap());
+        if !has_heap && keys.timers.len() <= keys.len() {
             return 0;
         }
-        let key_bytes = |(key, slot): &(K, u32)| {
-            heap_bytes(key)
-                + self.states.iter().map(|state| state.table.heap_bytes(*slot as usize)).sum::<usize>()
+
+        let bucket_bytes = |segment: usize, bucket: usize| {
+            let Some((key, key_slot)) = keys.in_bucket(segment, bucket) else { return 0 };
+            let value_bytes: usize = states.iter().map(|state| state.table.heap_bytes(key_slot.slot)).sum();
+            heap_bytes(key) + value_bytes + keys.timers.heap_bytes_at(key_slot.slot)
         };
-        sample.sum(self.keys.bucket_count(), |bucket| self.keys.entry_in_bucket(bucket).map_or(0, key_bytes))
-            + self.timers.heap_bytes()
+        let bucket_counts = keys.segments.iter().map(|segment| segment.index.bucket_count());
+        sample.sum_over_parts(bucket_counts, bucket_bytes) + keys.timers.heap_bytes()
     }
 }
 
 impl<K: Key> Spillable for ResidentState<K> {
-    fn changes(&mut self) -> &mut Changes {
-        &mut self.keys.changes
+    fn segment_count(&self) -> usize {
+        self.keys.segments.len()
     }
 
-    fn write(&self, batch: &mut SpillBatch<'_>) -> OperatorResult<()> {
+    fn segment_len(&self, segment: usize) -> usize {
+        self.keys.segments[segment].index.len()
+    }
+
+    fn changes(&mut self, segment: usize) -> &mut Changes {
+        &mut self.keys.segments[segment].changes
+    }
+
+    fn write(&self, segment: usize, selection: &Selection<'_>, batch: &mut SpillBatch) -> OperatorResult<()> {
         let numbered = (FIRST_USER_STATE_NUMBER..).zip(&self.states);
         let columns: Vec<_> = numbered
             .map(|(number, state)| StateColumn { number, name: &state.name, codec: state.table.codec() })
             .collect();
-        for (key, slot) in self.keys.iter() {
-            let Some(address) = batch.select(key.key_hash()) else { continue };
-            for (state, column) in self.states.iter().zip(&columns) {
-                state.table.write(key, *slot as usize, address, column, batch)?;
-            }
-        }
-
         let codec = Codec::of::<(Timestamp, K)>();
-        for domain in TimeDomain::BOTH {
-            let column = StateColumn { number: domain as usize, name: domain.state_name(), codec };
-            for (time, key) in self.timers.iter(domain) {
-                let Some(address) = batch.select(key.key_hash()) else { continue };
-                batch.push(&column, address, NEVER_EXPIRES, &(time, key))?;
-                batch.push_timer(address, domain as usize, time);
-            }
-        }
-        Ok(())
+
+        self.keys.segments[segment].index.for_each_selected(
+            selection,
+            &InlineKeys,
+            |(key, index), address| {
+                let slot = Slot::new(segment, *index);
+                for (state, column) in self.states.iter().zip(&columns) {
+                    state.table.write(key, slot, address, column, batch)?;
+                }
+                for (domain, time) in self.keys.timers.of_slot(slot) {
+                    let column = StateColumn { number: domain as usize, name: domain.state_name(), codec };
+                    batch.push(&column, address, NEVER_EXPIRES, &(time, key))?;
+                    batch.push_timer(address, domain as usize, time);
+                }
+                Ok(())
+            },
+        )
     }
 
-    fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
-        let slots = self.keys.retain(keep);
-        self.states.iter().for_each(|state| state.table.renumber(&slots));
-        self.timers.retain(keep);
+    fn divide(&mut self, segment: usize, division: &Division<'_>) {
+        let new_segment = self.segment_count();
+        let moves = self.keys.divide(segment, division);
+        self.states.iter().for_each(|state| state.table.divide(segment, new_segment, &moves));
     }
 
     fn read(&mut self, state: usize, entry: &[u8]) -> OperatorResult<EarliestTimers> {
         let mut earliest = EarliestTimers::default();
         if let Some(domain) = TimeDomain::BOTH.get(state) {
             let (time, key) = decode(entry)?;
-            self.timers.register(*domain, time, key);
+            self.keys.put(&key, |_, timers| timers.register(*domain, time, &key))?;
             earliest[state] = Some(time);
         } else {
             self.states[state - FIRST_USER_STATE_NUMBER].table.read(&mut self.keys, entry)?;

@@ -5,28 +5,30 @@
 
 use std::borrow::Borrow;
 use std::cell::{Cell, RefCell};
-use std::hash::{BuildHasher, Hash};
 use std::ops::Range;
 use std::rc::Rc;
 
-use foldhash::fast::RandomState;
-use hashbrown::HashTable;
 use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
+use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::spill::Changes;
-use crate::key::Key;
+use super::column::Column;
+use super::spill::{Changes, Division, InlineKeys, KeyTable, Probe, Slot, SlotMoves};
+use super::timers::Timers;
+use crate::key::{Key, KeyHash};
+
+/// The number of keys looked up together. It is small enough that their data is still in the CPU cache when
+/// their records are processed.
+pub(crate) const LOOKUP_BATCH_KEYS: usize = 256;
 
 /// Tracks which slots hold state values, and the slot of the current key. Shared by all states of a backend.
 #[derive(Default)]
 pub(crate) struct Slots {
-    pub(super) current: Cell<usize>,
+    current: Cell<Slot>,
     /// How many states have a value at each slot.
-    value_counts: RefCell<Vec<u32>>,
+    value_counts: RefCell<Column<u32>>,
     /// Whether some slot may have lost its last value.
     is_any_empty: Cell<bool>,
     /// The current processing time, maintained only if a state has a TTL.
@@ -40,19 +42,24 @@ impl Slots {
     }
 
     #[inline]
-    pub(crate) fn current(&self) -> usize {
+    pub(crate) fn current(&self) -> Slot {
         self.current.get()
     }
 
     #[inline]
-    pub(crate) fn value_added(&self, slot: usize) {
-        self.value_counts.borrow_mut()[slot] += 1;
+    pub(crate) fn value_added(&self, slot: Slot) {
+        *self.value_counts.borrow_mut().get_or_default(slot) += 1;
     }
 
     #[inline]
-    pub(crate) fn value_removed(&self, slot: usize) {
-        self.value_counts.borrow_mut()[slot] -= 1;
+    pub(crate) fn value_removed(&self, slot: Slot) {
+        *self.value_counts.borrow_mut().get_or_default(slot) -= 1;
         self.is_any_empty.set(true);
+    }
+
+    #[inline]
+    pub(super) fn has_value(&self, slot: Slot) -> bool {
+        self.value_counts.borrow().get(slot).is_some_and(|count| *count > 0)
     }
 }
 
@@ -60,18 +67,40 @@ impl Slots {
 #[derive(Debug, Clone, Copy)]
 pub struct KeySlot {
     pub(super) bucket: usize,
-    pub(super) slot: u32,
+    pub(super) slot: Slot,
 }
 
-/// The in-memory keys of one subtask.
-pub struct Keys<K> {
-    index: HashTable<(K, u32)>,
-    hasher: RandomState,
-    pub(super) slots: Rc<Slots>,
+/// The keys of one segment.
+pub(super) struct KeySegment<K> {
+    /// The keys, each with the index of its slot.
+    pub(super) index: KeyTable<(K, u32)>,
+    slot_count: u32,
     free_slots: Vec<u32>,
-    /// The buckets of the keys that were added since [`Keys::begin_batch`].
-    added_buckets: Vec<usize>,
     pub(super) changes: Changes,
+}
+
+impl<K> KeySegment<K> {
+    /// Creates a segment whose slots will be used by the first `slot_count` keys of `index`.
+    fn new(index: KeyTable<(K, u32)>, slot_count: usize) -> Self {
+        Self { index, slot_count: slot_count as u32, free_slots: Vec::new(), changes: Changes::default() }
+    }
+
+    /// Returns the slot count after adding `additional` keys.
+    pub(super) fn slot_count_after(&self, additional: usize) -> usize {
+        self.slot_count as usize + additional.saturating_sub(self.free_slots.len())
+    }
+}
+
+/// The in-memory keys of one subtask, with their timers.
+pub struct Keys<K> {
+    pub(super) segments: Vec<KeySegment<K>>,
+    len: usize,
+    pub(super) slots: Rc<Slots>,
+    pub(super) timers: Timers<K>,
+    /// The keys that were added since [`Keys::begin_batch`].
+    added: Vec<KeySlot>,
+    /// If there are several segments, those that may lack room for a whole batch.
+    grown_segments: Vec<usize>,
     pub(super) key_groups: Range<u16>,
     pub(super) max_parallelism: u16,
 }
@@ -79,53 +108,55 @@ pub struct Keys<K> {
 impl<K: Key> Keys<K> {
     pub(super) fn new(context: &OperatorContext) -> Self {
         Self {
-            index: HashTable::new(),
-            hasher: RandomState::default(),
+            segments: vec![KeySegment::new(KeyTable::default(), 0)],
+            len: 0,
             slots: Rc::default(),
-            free_slots: Vec::new(),
-            added_buckets: Vec::new(),
-            changes: Changes::default(),
+            timers: Timers::new(context.max_parallelism),
+            added: Vec::new(),
+            grown_segments: Vec::new(),
             key_groups: context.key_groups.clone(),
             max_parallelism: context.max_parallelism,
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.index.len()
+        self.len
     }
 
     /// Iterates over the keys, each with its slot.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &(K, u32)> {
-        self.index.iter()
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&K, Slot)> {
+        self.segments.iter().enumerate().flat_map(|(number, segment)| {
+            segment.index.iter().map(move |(key, index)| (key, Slot::new(number, *index)))
+        })
     }
 
-    pub(super) fn bucket_count(&self) -> usize {
-        self.index.num_buckets()
+    /// Returns the key in a bucket of a segment, if there is one.
+    pub(super) fn in_bucket(&self, segment: usize, bucket: usize) -> Option<(&K, KeySlot)> {
+        let (key, index) = self.segments[segment].index.get(bucket)?;
+        Some((key, KeySlot { bucket, slot: Slot::new(segment, *index) }))
     }
 
-    pub(super) fn entry_in_bucket(&self, bucket: usize) -> Option<&(K, u32)> {
-        self.index.get_bucket(bucket)
+    /// Returns the memory use of a segment after adding `additional` keys to it.
+    pub(super) fn memory_bytes(&self, segment: usize, additional: usize) -> usize {
+        let KeySegment { index, free_slots, changes, .. } = &self.segments[segment];
+        let slot_count = self.segments[segment].slot_count_after(additional);
+        index.memory_bytes(additional)
+            + self.slots.value_counts.borrow().memory_bytes(segment, slot_count)
+            + self.timers.slot_bytes(segment, slot_count)
+            + vector_bytes(free_slots, 0)
+            + changes.memory_bytes()
     }
 
-    /// Returns the slot count after adding `additional` keys.
-    pub(super) fn slot_count_after(&self, additional: usize) -> usize {
-        self.slots.value_counts.borrow().len() + additional.saturating_sub(self.free_slots.len())
-    }
-
-    /// Returns the memory use after adding `additional` keys.
-    pub(super) fn memory_bytes(&self, additional: usize) -> usize {
-        let index = table_bytes(self.index.allocation_size(), self.index.capacity(), self.len() + additional);
-        index
-            + vector_bytes(&self.slots.value_counts.borrow(), self.slot_count_after(additional))
-            + vector_bytes(&self.free_slots, 0)
-            + self.changes.memory_bytes()
-    }
-
-    /// Starts a batch of up to `keys` lookups, and reserves capacity for them.
+    /// Starts a batch of up to `key_count` lookups, and reserves capacity for them.
     #[inline]
-    pub(super) fn begin_batch(&mut self, keys: usize) {
-        let hasher = &self.hasher;
-        self.index.reserve(keys, |(key, _)| hasher.hash_one(key));
+    pub(super) fn begin_batch(&mut self, key_count: usize) {
+        debug_assert!(key_count <= LOOKUP_BATCH_KEYS);
+        if let [only] = &mut self.segments[..] {
+            only.index.reserve(key_count, &InlineKeys);
+        }
+        while let Some(segment) = self.grown_segments.pop() {
+            self.segments[segment].index.reserve(LOOKUP_BATCH_KEYS, &InlineKeys);
+        }
     }
 
     /// Looks up a key, and inserts it if it is missing.
@@ -136,25 +167,47 @@ impl<K: Key> Keys<K> {
     pub(crate) fn find<Q>(&mut self, key: &Q) -> OperatorResult<KeySlot>
     where
         K: Borrow<Q>,
-        Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
+        Q: ?Sized + KeyHash + ToOwned<Owned = K>,
     {
-        let hash = self.hasher.hash_one(key);
-        match self.index.find_entry(hash, |(stored, _)| stored.borrow() == key) {
-            Ok(entry) => Ok(KeySlot { bucket: entry.bucket_index(), slot: entry.get().1 }),
-            Err(_) => self.add(hash, key.to_owned()),
+        let mut probe = Probe::new(key);
+        let segment = probe.segment(self.segments.len());
+        let KeySegment { index, slot_count, free_slots, .. } = &mut self.segments[segment];
+        let found = index.find_or_insert(&mut probe, &InlineKeys, || {
+            let slot = free_slots.pop().unwrap_or_else(|| std::mem::replace(slot_count, *slot_count + 1));
+            (key.to_owned(), slot)
+        });
+
+        let key_slot = KeySlot { bucket: found.bucket, slot: Slot::new(segment, found.entry.1) };
+        if found.is_new {
+            self.on_added(key_slot, probe.key_hash())?;
+        }
+        Ok(key_slot)
+    }
+
+    fn on_added(&mut self, key_slot: KeySlot, key_hash: u64) -> OperatorResult<()> {
+        self.len += 1;
+        if let Err(error) = self.check_owned(key_group(key_hash, self.max_parallelism)) {
+            self.release(key_slot);
+            return Err(error);
+        }
+
+        self.added.push(key_slot);
+        self.note_growth(key_slot.slot.segment as usize);
+        Ok(())
+    }
+
+    fn note_growth(&mut self, segment: usize) {
+        if self.segments.len() > 1 {
+            self.grown_segments.push(segment);
         }
     }
 
     /// Looks up or inserts a single key, outside a batch. A new key stays in the index until it is
     /// [released](Self::release).
-    pub(super) fn find_and_retain<Q>(&mut self, key: &Q) -> OperatorResult<KeySlot>
-    where
-        K: Borrow<Q>,
-        Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
-    {
+    pub(super) fn find_and_retain(&mut self, key: &K) -> OperatorResult<KeySlot> {
         self.begin_batch(1);
         let key_slot = self.find(key)?;
-        self.added_buckets.clear();
+        self.added.clear();
         Ok(key_slot)
     }
 
@@ -168,78 +221,94 @@ impl<K: Key> Keys<K> {
         )))
     }
 
-    fn add(&mut self, hash: u64, key: K) -> OperatorResult<KeySlot> {
-        self.check_owned(key_group(key.key_hash(), self.max_parallelism))?;
-        let slot = self.free_slots.pop().unwrap_or_else(|| {
-            let mut value_counts = self.slots.value_counts.borrow_mut();
-            value_counts.push(0);
-            value_counts.len() as u32 - 1
-        });
-        let hasher = &self.hasher;
-        let bucket =
-            self.index.insert_unique(hash, (key, slot), |(key, _)| hasher.hash_one(key)).bucket_index();
-        self.added_buckets.push(bucket);
-        Ok(KeySlot { bucket, slot })
-    }
-
-    /// Looks up or inserts a key, and calls `put` with its slot to store values.
-    pub(super) fn put(&mut self, key: &K, put: impl FnOnce(usize)) -> OperatorResult<()> {
+    /// Looks up or inserts a key, and calls `put` with its slot to store values or timers.
+    pub(super) fn put(&mut self, key: &K, put: impl FnOnce(Slot, &mut Timers<K>)) -> OperatorResult<()> {
         self.begin_batch(1);
-        let key_slot = self.find(key)?;
-        put(key_slot.slot as usize);
+        let slot = self.find(key)?.slot;
+        self.timers.scope_to(slot);
+        put(slot, &mut self.timers);
         self.end_batch(&[]);
         Ok(())
     }
 
-    /// Scopes all states to a key, which then counts as changed, and returns the stored key.
+    /// Scopes all states and the timers to a key, which then counts as changed. Returns the stored key.
     #[inline]
-    pub(super) fn enter(&mut self, key_slot: KeySlot) -> OperatorResult<&K> {
-        self.slots.current.set(key_slot.slot as usize);
-        let stored = self.index.get_bucket(key_slot.bucket).map(|(key, _)| key);
-        let key = stored.ok_or_else(|| {
+    pub(super) fn enter(&mut self, key_slot: KeySlot) -> OperatorResult<(&K, &mut Timers<K>)> {
+        let KeySlot { bucket, slot } = key_slot;
+        self.slots.current.set(slot);
+        self.timers.scope_to(slot);
+
+        let KeySegment { index, changes, .. } = &mut self.segments[slot.segment as usize];
+        let (key, _) = index.get(bucket).ok_or_else(|| {
             OperatorError::fatal("internal error: a key was removed while its records were being processed")
         })?;
-        self.changes.note(key_slot.slot as usize, || key.key_hash());
-        Ok(key)
+        changes.note(slot.index as usize, || key.key_hash());
+        Ok((key, &mut self.timers))
     }
 
-    /// Ends a batch of lookups, and removes those of its keys that have no state.
+    /// Ends a batch of lookups, and removes those of its keys that have neither state nor timers.
     #[inline]
     pub(super) fn end_batch(&mut self, key_slots: &[KeySlot]) {
-        if self.slots.is_any_empty.take() {
-            key_slots.iter().for_each(|key_slot| self.release(key_slot.bucket));
+        let has_lost_value = self.slots.is_any_empty.take();
+        let has_lost_timer = self.timers.take_has_removed();
+        if has_lost_value || has_lost_timer {
+            key_slots.iter().for_each(|key_slot| self.release(*key_slot));
         }
-        while let Some(bucket) = self.added_buckets.pop() {
-            self.release(bucket);
+        while let Some(key_slot) = self.added.pop() {
+            self.release(key_slot);
         }
     }
 
-    /// Removes the key in a bucket if no state has a value for it.
+    /// Removes a key if it has neither state nor timers. It may already be removed.
     #[inline]
-    pub(super) fn release(&mut self, bucket: usize) {
-        if let Ok(entry) = self.index.get_bucket_entry(bucket)
-            && self.slots.value_counts.borrow()[entry.get().1 as usize] == 0
-        {
-            let (_, slot) = entry.remove().0;
-            self.changes.free_slot(slot as usize);
-            self.free_slots.push(slot);
+    pub(super) fn release(&mut self, KeySlot { bucket, slot }: KeySlot) {
+        if self.slots.has_value(slot) || self.timers.is_any_at(slot) {
+            return;
+        }
+
+        let segment = &mut self.segments[slot.segment as usize];
+        if let Some((_, index)) = segment.index.remove(bucket) {
+            debug_assert_eq!(index, slot.index);
+            segment.changes.free_slot(index as usize);
+            segment.free_slots.push(index);
+            self.len -= 1;
         }
     }
 
-    /// Retains the keys whose hash satisfies `keep`, and returns the renumbering of the slots.
-    pub(super) fn retain(&mut self, keep: &dyn Fn(u64) -> bool) -> Renumbering {
-        let mut is_retained = vec![false; self.slot_count_after(0)];
-        self.index.iter().for_each(|(key, slot)| is_retained[*slot as usize] = keep(key.key_hash()));
-        let renumbering = Renumbering::new(is_retained);
-        let hasher = &self.hasher;
-        for (key, slot) in std::mem::replace(&mut self.index, HashTable::with_capacity(renumbering.len())) {
-            if let Some(slot) = renumbering.get(slot) {
-                self.index.insert_unique(hasher.hash_one(&key), (key, slot), |(key, _)| hasher.hash_one(key));
+    /// Divides the keys of a segment. The caller must move their values in the same way.
+    pub(super) fn divide(&mut self, segment: usize, division: &Division<'_>) -> SlotMoves {
+        let old = &mut self.segments[segment];
+        let mut hashes = vec![None; old.slot_count as usize];
+        for (key, index) in old.index.iter() {
+            hashes[*index as usize] = Some(key.key_hash());
+        }
+        let moves = division.of_slots(hashes.into_iter());
+
+        let new_segment =
+            |key_count: usize| KeySegment::new(old.index.derive(key_count, division.is_split), key_count);
+        let mut staying = new_segment(moves.staying.len());
+        let mut moving = new_segment(moves.moving.len());
+        for (key, index) in std::mem::take(&mut old.index).into_entries() {
+            if let Some(index) = moves.staying.get(index) {
+                staying.index.add((key, index), &InlineKeys);
+            } else if let Some(index) = moves.moving.get(index) {
+                moving.index.add((key, index), &InlineKeys);
+            } else {
+                self.timers.drop_key(Slot::new(segment, index), key);
+                self.len -= 1;
             }
         }
-        renumbering.apply(&mut self.slots.value_counts.borrow_mut());
-        self.free_slots = Vec::new();
-        self.slots.current.set(0);
-        renumbering
+        *old = staying;
+
+        let segment_count = self.segments.len();
+        self.slots.value_counts.borrow_mut().divide(segment, segment_count, &moves);
+        self.timers.divide(segment, segment_count, &moves);
+        self.slots.current.take();
+        if division.is_split {
+            self.segments.push(moving);
+            self.note_growth(segment_count);
+        }
+        self.note_growth(segment);
+        moves
     }
 }

@@ -7,27 +7,28 @@ use std::cell::{Ref, RefCell, RefMut};
 use std::rc::Rc;
 
 use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::Data;
 use crate::key::Key;
+use crate::state::column::Column;
 use crate::state::layout::StateDecoder;
 use crate::state::migration::Migration;
 use crate::state::slots::{KeySlot, Keys, Slots};
-use crate::state::spill::{ExpiryFilter, NEVER_EXPIRES, SpillBatch, StateColumn, decode, heap_bytes};
+use crate::state::spill::{
+    ExpiryFilter, NEVER_EXPIRES, Slot, SlotMoves, SpillBatch, StateColumn, decode, heap_bytes,
+};
 use crate::state::ttl::{
     Expiry, ExpiryGranularity, StateTtlConfig, StateVisibility, UpdateType, WholeValueExpiry,
 };
 
 /// The values of one keyed state, indexed by key slot. The state's handle and the backend share the table.
 pub(crate) struct Table<V, L: ExpiryGranularity<V> = WholeValueExpiry> {
-    values: RefCell<Vec<Option<V>>>,
+    values: RefCell<Column<Option<V>>>,
     slots: Rc<Slots>,
     ttl: Option<StateTtlConfig>,
-    stamps: RefCell<Vec<L::Stamps>>,
+    stamps: RefCell<Column<L::Stamps>>,
 }
 
 /// The TTL context of an update: the value's timestamps, the current time and the TTL configuration. `None`
@@ -36,7 +37,7 @@ pub(crate) type TtlUpdate<'a, S> = Option<(&'a mut S, Expiry, StateTtlConfig)>;
 
 impl<V, L: ExpiryGranularity<V>> Table<V, L> {
     pub(crate) fn new(slots: Rc<Slots>, ttl: Option<StateTtlConfig>) -> Self {
-        Self { values: RefCell::new(Vec::new()), slots, ttl, stamps: RefCell::new(Vec::new()) }
+        Self { values: RefCell::default(), slots, ttl, stamps: RefCell::default() }
     }
 
     /// Takes over the values and TTL timestamps of `before`, a table with the same key slots.
@@ -77,10 +78,7 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         self.apply_ttl(true);
         let slot = self.slots.current();
         RefMut::map(self.values.borrow_mut(), |values| {
-            if values.len() <= slot {
-                values.resize_with(slot + 1, || None);
-            }
-            values[slot].get_or_insert_with(|| {
+            values.get_or_default(slot).get_or_insert_with(|| {
                 self.slots.value_added(slot);
                 let value = make();
                 self.stamp(slot, &value);
@@ -109,30 +107,22 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         self.put(slot, value);
     }
 
-    fn put(&self, slot: usize, value: V) {
-        let mut values = self.values.borrow_mut();
-        if values.len() <= slot {
-            values.resize_with(slot + 1, || None);
-        }
-        if values[slot].replace(value).is_none() {
+    fn put(&self, slot: Slot, value: V) {
+        if self.values.borrow_mut().get_or_default(slot).replace(value).is_none() {
             self.slots.value_added(slot);
         }
     }
 
     /// Sets the TTL timestamps of the value at `slot` to the current time, if the state has a TTL.
     #[inline]
-    fn stamp(&self, slot: usize, value: &V) {
+    fn stamp(&self, slot: Slot, value: &V) {
         if self.ttl.is_some() {
             self.put_stamps(slot, L::stamp(value, self.slots.now()));
         }
     }
 
-    fn put_stamps(&self, slot: usize, new_stamps: L::Stamps) {
-        let mut stamps = self.stamps.borrow_mut();
-        if stamps.len() <= slot {
-            stamps.resize_with(slot + 1, L::Stamps::default);
-        }
-        stamps[slot] = new_stamps;
+    fn put_stamps(&self, slot: Slot, new_stamps: L::Stamps) {
+        *self.stamps.borrow_mut().get_or_default(slot) = new_stamps;
     }
 
     pub(crate) fn take(&self) -> Option<V> {
@@ -175,7 +165,7 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
     }
 
     /// Removes the expired parts of the value at `slot`.
-    fn expire(&self, slot: usize, ttl: &StateTtlConfig) {
+    fn expire(&self, slot: Slot, ttl: &StateTtlConfig) {
         // Skip a value that the user function still borrows: its TTL has already been checked.
         let Ok(mut values) = self.values.try_borrow_mut() else { return };
         let Some(stored) = values.get_mut(slot) else { return };
@@ -233,7 +223,7 @@ impl<V: Data, L: ExpiryGranularity<V>> Table<V, L> {
     }
 
     /// Stores a restored value at `slot`.
-    pub(crate) fn restore(&self, slot: usize, (value, stamps): Restored<V, L>) {
+    pub(crate) fn restore(&self, slot: Slot, (value, stamps): Restored<V, L>) {
         match stamps {
             Some(stamps) => self.put_stamps(slot, stamps),
             None => self.stamp(slot, &value),
@@ -248,8 +238,8 @@ pub(crate) trait AnyTable<K> {
     /// Returns the table for downcasting.
     fn as_any(&self) -> &dyn Any;
 
-    /// Moves the retained values to their new slots, and drops the others.
-    fn renumber(&self, slots: &Renumbering);
+    /// Moves the values of a divided segment to their new slots, and drops those that have none.
+    fn divide(&self, segment: usize, new_segment: usize, moves: &SlotMoves);
 
     /// Prefetches the values of these keys into the CPU cache.
     fn prefetch(&self, keys: &[KeySlot]);
@@ -258,16 +248,16 @@ pub(crate) trait AnyTable<K> {
     fn expired_until(&self) -> Option<Timestamp>;
 
     /// Removes the expired parts of the value at `slot`.
-    fn remove_expired(&self, slot: usize);
+    fn remove_expired(&self, slot: Slot);
 
-    /// Returns the table's size with `slots` slots, excluding the heap use of its values.
-    fn memory_bytes(&self, slots: usize) -> usize;
+    /// Returns the size of a segment with `slot_count` slots, excluding the heap use of its values.
+    fn memory_bytes(&self, segment: usize, slot_count: usize) -> usize;
 
     /// Whether values of this type may own heap memory.
     fn has_heap(&self) -> bool;
 
     /// Estimates the heap use of the value at `slot`.
-    fn heap_bytes(&self, slot: usize) -> usize;
+    fn heap_bytes(&self, slot: Slot) -> usize;
 
     /// Returns the codec of the table's entries.
     fn codec(&self) -> &'static Codec;
@@ -276,10 +266,10 @@ pub(crate) trait AnyTable<K> {
     fn write(
         &self,
         key: &K,
-        slot: usize,
+        slot: Slot,
         address: u64,
         column: &StateColumn<'_>,
-        batch: &mut SpillBatch<'_>,
+        batch: &mut SpillBatch,
     ) -> OperatorResult<()>;
 
     /// Reloads a spilled entry.
@@ -294,15 +284,14 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
         self
     }
 
-    fn renumber(&self, slots: &Renumbering) {
-        slots.apply(&mut self.values.borrow_mut());
-        slots.apply(&mut self.stamps.borrow_mut());
+    fn divide(&self, segment: usize, new_segment: usize, moves: &SlotMoves) {
+        self.values.borrow_mut().divide(segment, new_segment, moves);
+        self.stamps.borrow_mut().divide(segment, new_segment, moves);
     }
 
     fn prefetch(&self, keys: &[KeySlot]) {
         let values = self.values.borrow();
-        let has_value =
-            |key: &KeySlot| usize::from(values.get(key.slot as usize).is_some_and(Option::is_some));
+        let has_value = |key: &KeySlot| usize::from(values.get(key.slot).is_some_and(Option::is_some));
         std::hint::black_box(keys.iter().map(has_value).sum::<usize>());
     }
 
@@ -311,21 +300,22 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
         Some(now.saturating_sub(Expiry::new(self.ttl.as_ref()?, now).ttl_ms))
     }
 
-    fn remove_expired(&self, slot: usize) {
+    fn remove_expired(&self, slot: Slot) {
         if let Some(ttl) = &self.ttl {
             self.expire(slot, ttl);
         }
     }
 
-    fn memory_bytes(&self, slots: usize) -> usize {
-        vector_bytes(&self.values.borrow(), slots) + vector_bytes(&self.stamps.borrow(), slots)
+    fn memory_bytes(&self, segment: usize, slot_count: usize) -> usize {
+        self.values.borrow().memory_bytes(segment, slot_count)
+            + self.stamps.borrow().memory_bytes(segment, slot_count)
     }
 
     fn has_heap(&self) -> bool {
         std::mem::needs_drop::<V>()
     }
 
-    fn heap_bytes(&self, slot: usize) -> usize {
+    fn heap_bytes(&self, slot: Slot) -> usize {
         self.values.borrow().get(slot).map_or(0, heap_bytes)
             + self.stamps.borrow().get(slot).map_or(0, heap_bytes)
     }
@@ -337,18 +327,18 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
     fn write(
         &self,
         key: &K,
-        slot: usize,
+        slot: Slot,
         address: u64,
         column: &StateColumn<'_>,
-        batch: &mut SpillBatch<'_>,
+        batch: &mut SpillBatch,
     ) -> OperatorResult<()> {
         let values = self.values.borrow();
         let Some(Some(value)) = values.get(slot) else { return Ok(()) };
-        if self.ttl.is_none() {
+        let stamps = self.stamps.borrow();
+        debug_assert_eq!(stamps.get(slot).is_some(), self.ttl.is_some());
+        let Some(stamps) = stamps.get(slot) else {
             return batch.push(column, address, NEVER_EXPIRES, &(key, value));
-        }
-
-        let stamps = &self.stamps.borrow()[slot];
+        };
         batch.push(column, address, L::latest_stamp(stamps), &(key, value, stamps))
     }
 
@@ -359,7 +349,7 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
                 decode::<(K, V, L::Stamps)>(entry).map(|(key, value, stamps)| (key, (value, Some(stamps))))?
             }
         };
-        keys.put(&key, |slot| self.restore(slot, restored))
+        keys.put(&key, |slot, _| self.restore(slot, restored))
     }
 
     fn expiry_filter(&self) -> Option<ExpiryFilter> {

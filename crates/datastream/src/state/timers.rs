@@ -8,8 +8,10 @@ use std::collections::BTreeSet;
 use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::time::Timestamp;
 
+use super::column::Column;
 use super::frames::Frames;
-use super::spill::heap_bytes;
+use super::key_timers::KeyTimers;
+use super::spill::{Slot, SlotMoves, heap_bytes};
 use crate::key::Key;
 
 /// The time domain of a timer.
@@ -41,30 +43,62 @@ impl TimeDomain {
     }
 }
 
-/// The event-time and processing-time timers of one operator.
+/// The event-time and processing-time timers of one operator. Those of the current key can be changed.
 pub(crate) struct Timers<K> {
     /// The timers of each time domain, as (time, key group, key).
     by_domain: [BTreeSet<(Timestamp, u16, K)>; 2],
+    /// The same timers, as (index of the time domain, time).
+    by_slot: Column<KeyTimers<(u8, Timestamp)>>,
+    current: Slot,
+    /// Whether a key may have lost its last timer.
+    has_removed: bool,
     max_parallelism: u16,
 }
 
 impl<K: Key> Timers<K> {
     pub(super) fn new(max_parallelism: u16) -> Self {
-        Self { by_domain: Default::default(), max_parallelism }
+        Self {
+            by_domain: Default::default(),
+            by_slot: Column::default(),
+            current: Slot::default(),
+            has_removed: false,
+            max_parallelism,
+        }
     }
 
     fn timer(&self, time: Timestamp, key: K) -> (Timestamp, u16, K) {
         (time, key_group(key.key_hash(), self.max_parallelism), key)
     }
 
-    pub(crate) fn register(&mut self, domain: TimeDomain, time: Timestamp, key: K) {
-        let timer = self.timer(time, key);
-        self.by_domain[domain as usize].insert(timer);
+    /// Makes the key at `slot` the current one.
+    #[inline]
+    pub(super) fn scope_to(&mut self, slot: Slot) {
+        self.current = slot;
     }
 
-    pub(crate) fn delete(&mut self, domain: TimeDomain, time: Timestamp, key: K) {
-        let timer = self.timer(time, key);
-        self.by_domain[domain as usize].remove(&timer);
+    pub(crate) fn register(&mut self, domain: TimeDomain, time: Timestamp, current_key: &K) {
+        if self.by_slot.get_or_default(self.current).insert((domain as u8, time)) {
+            let timer = self.timer(time, current_key.clone());
+            self.by_domain[domain as usize].insert(timer);
+        }
+    }
+
+    pub(crate) fn delete(&mut self, domain: TimeDomain, time: Timestamp, current_key: &K) {
+        if self.remove_from_slot(self.current, domain, time) {
+            let timer = self.timer(time, current_key.clone());
+            self.by_domain[domain as usize].remove(&timer);
+        }
+    }
+
+    /// Returns whether the key at `slot` had the timer.
+    pub(super) fn remove_from_slot(&mut self, slot: Slot, domain: TimeDomain, time: Timestamp) -> bool {
+        self.has_removed = true;
+        self.by_slot.get_mut(slot).is_some_and(|timers| timers.remove(&(domain as u8, time)))
+    }
+
+    #[inline]
+    pub(super) fn take_has_removed(&mut self) -> bool {
+        std::mem::take(&mut self.has_removed)
     }
 
     /// The earliest time at which a timer is due.
@@ -73,7 +107,7 @@ impl<K: Key> Timers<K> {
         self.by_domain[domain as usize].first().map(|(time, ..)| *time)
     }
 
-    /// Takes the earliest timer that is due at `now`.
+    /// Takes the earliest timer that is due at `now`. The caller must [remove it from its slot](Self::remove_from_slot).
     pub(super) fn pop_due(&mut self, domain: TimeDomain, now: Timestamp) -> Option<(Timestamp, K)> {
         if self.next(domain)? > now {
             return None;
@@ -81,8 +115,16 @@ impl<K: Key> Timers<K> {
         self.by_domain[domain as usize].pop_first().map(|(time, _, key)| (time, key))
     }
 
-    pub(super) fn iter(&self, domain: TimeDomain) -> impl Iterator<Item = (Timestamp, &K)> {
-        self.by_domain[domain as usize].iter().map(|(time, _, key)| (*time, key))
+    /// The timers of the key at `slot`.
+    #[inline]
+    pub(super) fn of_slot(&self, slot: Slot) -> impl Iterator<Item = (TimeDomain, Timestamp)> {
+        let timers = self.by_slot.get(slot).into_iter().flat_map(KeyTimers::iter);
+        timers.map(|(domain, time)| (TimeDomain::BOTH[usize::from(*domain)], *time))
+    }
+
+    #[inline]
+    pub(super) fn is_any_at(&self, slot: Slot) -> bool {
+        self.by_slot.get(slot).is_some_and(|timers| !timers.is_empty())
     }
 
     pub(super) fn len(&self) -> usize {
@@ -103,11 +145,28 @@ impl<K: Key> Timers<K> {
         self.by_domain.iter().map(key_bytes).sum()
     }
 
-    /// Retains the timers of the keys whose hash satisfies `keep`.
-    pub(super) fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
-        for timers in &mut self.by_domain {
-            *timers = std::mem::take(timers).into_iter().filter(|(.., key)| keep(key.key_hash())).collect();
+    /// The size of a segment's timers by key, with `slot_count` slots.
+    pub(super) fn slot_bytes(&self, segment: usize, slot_count: usize) -> usize {
+        self.by_slot.memory_bytes(segment, slot_count)
+    }
+
+    pub(super) fn heap_bytes_at(&self, slot: Slot) -> usize {
+        self.by_slot.get(slot).map_or(0, KeyTimers::heap_bytes)
+    }
+
+    /// Drops the timers of a key that leaves memory.
+    pub(super) fn drop_key(&mut self, slot: Slot, key: K) {
+        let Some(timers) = self.by_slot.get(slot).filter(|timers| !timers.is_empty()) else { return };
+        let mut timer = self.timer(Timestamp::MIN, key);
+        for (domain, time) in timers.iter() {
+            timer.0 = *time;
+            self.by_domain[usize::from(*domain)].remove(&timer);
         }
+    }
+
+    /// Moves the timers of a divided segment to their new slots.
+    pub(super) fn divide(&mut self, segment: usize, new_segment: usize, moves: &SlotMoves) {
+        self.by_slot.divide(segment, new_segment, moves);
     }
 }
 
@@ -119,10 +178,11 @@ mod tests {
     fn timers_fire_once_in_order() {
         let mut timers = Timers::<u32>::new(1);
         for (time, key) in [(20, 7), (10, 9), (10, 8), (10, 8), (22, 1), (30, 1)] {
-            timers.register(TimeDomain::EventTime, time, key);
+            timers.scope_to(Slot::new(0, key));
+            timers.register(TimeDomain::EventTime, time, &key);
         }
-        timers.register(TimeDomain::ProcessingTime, 5, 1);
-        timers.delete(TimeDomain::EventTime, 22, 1);
+        timers.register(TimeDomain::ProcessingTime, 5, &1);
+        timers.delete(TimeDomain::EventTime, 22, &1);
         let due: Vec<_> = std::iter::from_fn(|| timers.pop_due(TimeDomain::EventTime, 25)).collect();
         assert_eq!(due, [(10, 8), (10, 9), (20, 7)]);
         assert_eq!(TimeDomain::BOTH.map(|domain| timers.next(domain)), [Some(30), Some(5)]);

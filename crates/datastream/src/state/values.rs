@@ -1,20 +1,18 @@
 //! The state of a rolling aggregation: one value stored directly with each key, without slots.
 
 use std::borrow::Borrow;
-use std::hash::BuildHasher;
 use std::ops::Range;
 
-use foldhash::fast::RandomState;
-use hashbrown::HashTable;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::spill::memory::table_bytes;
 use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
+use streamkeeper_dataflow::time::Timestamp;
 
 use super::spill::{
-    Changes, CheckpointWriter, EarliestTimers, KeyedRestore, MemoryUsage, NEVER_EXPIRES, Sample, SpillBatch,
-    Spillable, Spiller, StateColumn, decode, heap_bytes,
+    Changes, CheckpointWriter, Division, EarliestTimers, InlineKeys, KeyTable, KeyedRestore, MemoryUsage,
+    NEVER_EXPIRES, Probe, Sample, Selection, SpillBatch, Spillable, Spiller, StateColumn, decode, heap_bytes,
+    share_of,
 };
 use super::{Layout, Schema};
 use crate::Data;
@@ -31,8 +29,11 @@ pub(crate) struct Values<K, V> {
 }
 
 struct InMemory<K, V> {
-    entries: HashTable<(K, V)>,
-    hasher: RandomState,
+    segments: Vec<Segment<K, V>>,
+}
+
+struct Segment<K, V> {
+    entries: KeyTable<(K, V)>,
     /// The changed keys, with their buckets as slots.
     changes: Changes,
 }
@@ -42,11 +43,7 @@ impl<K: Key, V: Data> Values<K, V> {
     /// previous state, whose values in the retained key groups are reused.
     pub(crate) fn open(before: Option<Self>, context: &OperatorContext) -> OperatorResult<Self> {
         let mut values = before.unwrap_or_else(|| Self {
-            resident: InMemory {
-                entries: HashTable::new(),
-                hasher: RandomState::default(),
-                changes: Changes::default(),
-            },
+            resident: InMemory { segments: vec![Segment::new(KeyTable::default())] },
             spiller: Spiller::new(context),
             key_groups: context.kept.clone(),
         });
@@ -54,6 +51,7 @@ impl<K: Key, V: Data> Values<K, V> {
             values.spiller.disk.retain(&mut values.resident, kept.groups())?;
         }
 
+        values.spiller.reassign(context);
         values.key_groups = context.key_groups.clone();
         values.restore(&KeyedRestore::new(context))?;
         Ok(values)
@@ -106,82 +104,118 @@ impl<K: Key, V: Data> Values<K, V> {
         K: Borrow<Q>,
         Q: ?Sized + KeyHash + ToOwned<Owned = K>,
     {
-        self.resident.reserve_one();
-        let InMemory { entries, hasher, changes } = &mut self.resident;
-        let found = entries.entry(
-            hasher.hash_one(key),
-            |(stored, _)| stored.borrow() == key,
-            |(stored, _)| hasher.hash_one(stored.borrow()),
-        );
-        let entry = found.or_insert_with(|| (key.to_owned(), make()));
-        changes.note(entry.bucket_index(), || key.key_hash());
-        let (key, value) = entry.into_mut();
-        (key, value)
+        let mut probe = Probe::new(key);
+        let Segment { entries, changes } = self.resident.segment_with_room(&mut probe);
+        let found = entries.find_or_insert(&mut probe, &InlineKeys, || (key.to_owned(), make()));
+        changes.note(found.bucket, || probe.key_hash());
+        (&found.entry.0, &mut found.entry.1)
+    }
+
+    /// The time at which [`Self::continue_maintenance`] has work, if it has any.
+    pub(crate) fn next_maintenance(&self) -> Option<Timestamp> {
+        self.spiller.next_maintenance()
+    }
+
+    /// Takes a step of the maintenance that must go on without input.
+    pub(crate) fn continue_maintenance(&mut self) -> OperatorResult<()> {
+        self.spiller.continue_maintenance(&mut self.resident)
     }
 
     /// Captures all in-memory and spilled values for a checkpoint.
     pub(crate) fn snapshot(&mut self) -> OperatorResult<SnapshotFn> {
-        self.spiller.relieve(&mut self.resident)?;
-        Ok(self.spiller.disk.snapshot(
+        self.spiller.snapshot(
             &mut self.resident,
             vec![CheckpointWriter::new(STATE_NAME, Self::layout())],
             None,
-        ))
+        )
+    }
+}
+
+impl<K, V> Segment<K, V> {
+    fn new(entries: KeyTable<(K, V)>) -> Self {
+        Self { entries, changes: Changes::default() }
     }
 }
 
 impl<K: Key, V> InMemory<K, V> {
-    /// Makes room for another key. Only this moves keys to other buckets.
+    /// Returns the segment of a key, after making room for it.
     #[inline]
-    fn reserve_one(&mut self) {
-        if self.entries.len() == self.entries.capacity() {
-            let hasher = &self.hasher;
-            self.entries.reserve(1, |(key, _)| hasher.hash_one(key));
-            self.changes.free_all_slots();
+    fn segment_with_room<Q: ?Sized + KeyHash>(&mut self, probe: &mut Probe<'_, Q>) -> &mut Segment<K, V> {
+        let number = probe.segment(self.segments.len());
+        let segment = &mut self.segments[number];
+        if segment.entries.reserve(1, &InlineKeys) {
+            segment.changes.free_all_slots();
         }
+        segment
     }
 
     /// Inserts a key, which must be new.
     fn insert(&mut self, entry: (K, V)) {
-        self.reserve_one();
-        let hasher = &self.hasher;
-        self.entries.insert_unique(hasher.hash_one(&entry.0), entry, |(key, _)| hasher.hash_one(key));
+        self.segment_with_room(&mut Probe::new(&entry.0)).entries.add(entry, &InlineKeys);
     }
 }
 
 impl<K: Key, V: Data> MemoryUsage for InMemory<K, V> {
     fn key_count(&self) -> usize {
-        self.entries.len()
+        self.segments.iter().map(|segment| segment.entries.len()).sum()
     }
 
     fn memory_bytes(&self, additional: usize) -> usize {
-        table_bytes(self.entries.allocation_size(), self.entries.capacity(), self.entries.len() + additional)
-            + self.changes.memory_bytes()
+        let additional = share_of(additional, self.segments.len());
+        let bytes = |segment: &Segment<K, V>| {
+            segment.entries.memory_bytes(additional) + segment.changes.memory_bytes()
+        };
+        self.segments.iter().map(bytes).sum()
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {
-        sample.sum(self.entries.num_buckets(), |bucket| self.entries.get_bucket(bucket).map_or(0, heap_bytes))
+        let bucket_counts = self.segments.iter().map(|segment| segment.entries.bucket_count());
+        sample.sum_over_parts(bucket_counts, |segment, bucket| {
+            self.segments[segment].entries.get(bucket).map_or(0, heap_bytes)
+        })
     }
 }
 
 impl<K: Key, V: Data> Spillable for InMemory<K, V> {
-    fn changes(&mut self) -> &mut Changes {
-        &mut self.changes
+    fn segment_count(&self) -> usize {
+        self.segments.len()
     }
 
-    fn write(&self, batch: &mut SpillBatch<'_>) -> OperatorResult<()> {
+    fn segment_len(&self, segment: usize) -> usize {
+        self.segments[segment].entries.len()
+    }
+
+    fn changes(&mut self, segment: usize) -> &mut Changes {
+        &mut self.segments[segment].changes
+    }
+
+    fn write(&self, segment: usize, selection: &Selection<'_>, batch: &mut SpillBatch) -> OperatorResult<()> {
         let column = StateColumn { number: 0, name: STATE_NAME, codec: Codec::of::<(K, V)>() };
-        self.entries.iter().try_for_each(|entry| match batch.select(entry.0.key_hash()) {
-            Some(address) => batch.push(&column, address, NEVER_EXPIRES, entry),
-            None => Ok(()),
+        self.segments[segment].entries.for_each_selected(selection, &InlineKeys, |entry, address| {
+            batch.push(&column, address, NEVER_EXPIRES, entry)
         })
     }
 
-    fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
-        self.entries.retain(|(key, _)| keep(key.key_hash()));
-        // Rebuild the table, because removing entries does not free its memory.
-        let compacted = HashTable::with_capacity(self.entries.len());
-        std::mem::replace(&mut self.entries, compacted).into_iter().for_each(|entry| self.insert(entry));
+    fn divide(&mut self, segment: usize, division: &Division<'_>) {
+        // Both parts get new tables, because removing entries does not free memory.
+        let mut old = std::mem::take(&mut self.segments[segment].entries);
+        let moves =
+            division.of_slots((0..old.bucket_count()).map(|bucket| Some(old.get(bucket)?.0.key_hash())));
+        let mut staying = old.derive(moves.staying.len(), division.is_split);
+        let mut moving = old.derive(moves.moving.len(), division.is_split);
+        for bucket in 0..old.bucket_count() {
+            let Some(entry) = old.remove(bucket) else { continue };
+            if moves.staying.get(bucket as u32).is_some() {
+                staying.add(entry, &InlineKeys);
+            } else if division.is_split {
+                moving.add(entry, &InlineKeys);
+            }
+        }
+
+        self.segments[segment] = Segment::new(staying);
+        if division.is_split {
+            self.segments.push(Segment::new(moving));
+        }
     }
 
     fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<EarliestTimers> {

@@ -7,9 +7,7 @@
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
-use std::hash::BuildHasher;
 
-use foldhash::fast::RandomState;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -20,13 +18,16 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use super::assigner::event_time;
 use super::operator::{CONTENTS_STATE, WindowRuntime};
-use super::panes::{HashedPane, PaneContext, PaneSnapshot, Panes, pane_state_name, pane_states};
+use super::panes::{PaneEntry, PaneSnapshot, Panes, pane_state_name, pane_states};
 use super::{Aligned, AlignedAs, TimeWindow, Window, WindowFold};
 use crate::Data;
 use crate::chain::Push;
 use crate::error::operator_error;
 use crate::key::{Key, KeyHash, KeySelector};
-use crate::state::spill::{CheckpointWriter, KeyedRestore, MemoryBudget, StoreContext, decode};
+use crate::state::spill::{
+    Backlog, CheckpointWriter, KeyedRestore, MemoryBudget, Probe, Slot, SpillProgress, Spillable,
+    StoreContext, decode,
+};
 use crate::state::{Layout, Schema};
 
 /// The window operator for aligned event-time windows, with one pane per window.
@@ -36,12 +37,13 @@ pub(crate) struct AlignedWindows<K, W, C> {
     /// The allowed lateness, in milliseconds.
     lateness: i64,
     panes: Panes<K, C>,
-    context: PaneContext,
+    context: StoreContext,
     budget: MemoryBudget,
+    backlog: Backlog,
     /// The start of the previous record's latest window, cached because the next record probably shares it.
     last_start: Timestamp,
     /// The position of the current record's key in each of its panes.
-    positions: Vec<u32>,
+    positions: Vec<Slot>,
 }
 
 impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
@@ -51,8 +53,9 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             window,
             lateness,
             panes: Panes::default(),
-            context: PaneContext { hasher: RandomState::default(), stores: StoreContext::new(context) },
+            context: StoreContext::new(context),
             budget: MemoryBudget::new(context),
+            backlog: Backlog::new(context),
             last_start: Timestamp::MIN,
             positions: Vec::new(),
         }
@@ -70,36 +73,78 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         for pane in &mut self.panes.panes {
             pane.with_runs(&self.context, |disk, pane| disk.retain(pane, kept.groups()))?;
         }
-        self.panes.retain(|pane| !pane.entries.is_empty() || pane.has_spilled_keys());
+        self.panes.retain(|pane| pane.key_count() > 0 || pane.has_spilled_keys());
         Ok(())
     }
 
     /// Reserves memory for a batch. The `hashes` of its keys are read only if memory is tight. Returns whether it is.
     fn reserve(&mut self, hashes: impl ExactSizeIterator<Item = u64>) -> OperatorResult<bool> {
-        let mut index_bytes = 0;
-        for pane in self.panes.panes.iter_mut().filter(|pane| pane.disk.is_some()) {
-            let key_count = pane.entries.len();
-            index_bytes += pane.with_runs(&self.context, |disk, pane| {
-                disk.maintain(pane, key_count).map(|()| disk.memory_bytes())
-            })?;
-        }
+        let index_bytes = self.maintain_panes(hashes.len())?;
+        self.advance_backlog(hashes.len());
         if !self.budget.is_under_pressure(&self.panes, index_bytes, hashes.len())? {
             return Ok(false);
         }
 
         let batch_keys = self.budget.batch_keys(hashes.len(), hashes);
-        self.budget.spill_if_needed(&mut self.panes, &batch_keys, |panes, plan| {
-            let memory = plan.memory / panes.panes.len();
+        self.budget.spill_if_needed(&mut self.panes, &batch_keys, |panes, plan, mut step_keys| {
+            let memory = plan.memory / panes.panes.len().max(1);
             for pane in &mut panes.panes {
-                if !pane.with_runs(&self.context, |disk, pane| {
-                    disk.spill(pane, &|address| plan.retains(address), memory)
-                })? {
-                    return Ok(false);
+                let progress = pane
+                    .with_runs(&self.context, |disk, pane| disk.spill(pane, plan, &mut step_keys, memory))?;
+                if progress != SpillProgress::Complete {
+                    return Ok(progress);
                 }
             }
-            Ok(true)
+            Ok(SpillProgress::Complete)
         })?;
         Ok(true)
+    }
+
+    /// Splits the segments and maintains the runs of the panes. Returns the memory use of the runs.
+    fn maintain_panes(&mut self, record_count: usize) -> OperatorResult<usize> {
+        let mut index_bytes = 0;
+        for pane in &mut self.panes.panes {
+            let key_count = pane.key_count();
+            let split_count = self.budget.due_splits(key_count, pane.segments.len(), record_count);
+            if split_count == 0 && pane.disk.is_none() {
+                continue;
+            }
+            index_bytes += pane.with_runs(&self.context, |disk, pane| {
+                disk.split(pane, split_count);
+                disk.maintain(pane, key_count).map(|()| disk.memory_bytes())
+            })?;
+        }
+        Ok(index_bytes)
+    }
+
+    fn advance_backlog(&mut self, record_count: usize) {
+        let changed_keys = self.panes.panes.iter_mut().map(Spillable::changed_key_count).sum();
+        let Some(mut step_keys) = self.backlog.due_keys(changed_keys, self.budget.step_keys(), record_count)
+        else {
+            return;
+        };
+
+        // The oldest panes are the least likely to change again.
+        for pane in &mut self.panes.panes {
+            if step_keys > 0
+                && !pane.with_runs(&self.context, |disk, pane| disk.write_ahead(pane, &mut step_keys))
+            {
+                return self.backlog.give_up();
+            }
+        }
+    }
+
+    /// The time at which [`Self::continue_maintenance`] has work, if it has any.
+    pub(crate) fn next_maintenance(&self) -> Option<Timestamp> {
+        (self.budget.is_evicting() || self.backlog.is_awaited()).then_some(Timestamp::MIN)
+    }
+
+    /// Takes a step of an eviction, or of the writes that a checkpoint waits for. Both must go on without input.
+    pub(crate) fn continue_maintenance(&mut self) -> OperatorResult<()> {
+        if self.next_maintenance().is_some() {
+            self.reserve(std::iter::empty())?;
+        }
+        Ok(())
     }
 
     /// Reloads some keys of a pane, if they are spilled.
@@ -190,8 +235,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
 
             let pane = &mut self.panes.panes[pane_index];
             for entry in entries.by_ref().take(count) {
-                pane.changes.note_hash(entry.0.key_hash());
-                HashedPane(pane, &self.context.hasher).add(entry);
+                pane.note_changed(entry.0.key_hash());
+                pane.add(entry);
             }
         }
         Ok(())
@@ -261,16 +306,15 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
 
         let earliest_start = earliest_start + slide;
         let pane_index = self.panes.locate(earliest_start, count, slide);
-        let hasher = &self.context.hasher;
         let positions = &mut self.positions;
         positions.clear();
         selector.with(&value, |key| {
-            let hash = hasher.hash_one(key);
+            let mut probe = Probe::new(key);
             positions.extend(
                 self.panes
                     .panes
                     .range_mut(pane_index..pane_index + count)
-                    .map(|pane| pane.find_or_insert::<S::Borrowed>(hasher, hash, key)),
+                    .map(|pane| pane.find_or_insert::<S::Borrowed>(&mut probe)),
             );
         });
 
@@ -280,11 +324,11 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             let Some(value) = value else { break };
             let pane = &mut self.panes.panes[pane_index + n];
             let start = pane.start;
-            let position = self.positions[n] as usize;
+            let position = self.positions[n];
             fold.add(&mut pane.entry_mut(position).1, value, timestamp);
             if self.max_timestamp(start) <= watermark {
                 let window = self.time_window(start);
-                let (key, contents) = &mut self.panes.panes[pane_index + n].entries[position];
+                let (key, contents) = self.panes.panes[pane_index + n].entry_mut(position);
                 services.fire(fold, key, &window, contents, true)?;
                 services.out.drain(next)?;
             }
@@ -323,7 +367,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
                 break;
             }
             if is_expired {
-                self.panes.drop_first();
+                self.panes.drop_first(|key_count| self.budget.segment_count_for(key_count));
             } else {
                 pane_index += 1;
             }
@@ -351,7 +395,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         let has_fired_before_restore =
             |key: &K| share.has_watermarks_ahead() && share.restored_watermark(key.key_hash()) >= Some(end);
 
-        let fire_key = |(key, contents): &mut (K, Option<C>)| {
+        let fire_key = |(key, contents): &mut PaneEntry<K, C>| {
             if contents.is_none() || has_fired_before_restore(key) {
                 return Ok(());
             }
@@ -366,19 +410,27 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     fn drain_pane(
         &mut self,
         pane_index: usize,
-        mut visit: impl FnMut(&mut (K, Option<C>)) -> OperatorResult<()>,
+        mut visit: impl FnMut(&mut PaneEntry<K, C>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let pane = &mut self.panes.panes[pane_index];
         loop {
-            for position in 0..pane.entries.len() {
-                if pane.entries[position].1.is_none() {
-                    continue;
+            for number in 0..pane.segments.len() {
+                let segment = &mut pane.segments[number];
+                for position in 0..segment.entries.len() {
+                    if segment.entries[position].1.is_none() {
+                        continue;
+                    }
+                    let entry = segment.entry_mut(position);
+                    visit(entry)?;
+                    entry.1 = None;
+                    if pacing::should_yield() {
+                        return Ok(());
+                    }
                 }
-                let entry = pane.entry_mut(position);
-                visit(entry)?;
-                entry.1 = None;
-                if pacing::should_yield() {
-                    return Ok(());
+
+                pane.clear_segment(number);
+                if pane.has_spilled_keys() && pane.changed_len(number) > 0 {
+                    pane.with_runs(&self.context, |disk, pane| disk.compact(pane, number, &|_| false))?;
                 }
             }
 
@@ -386,8 +438,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
                 return Ok(());
             }
             pane.with_runs(&self.context, |disk, pane| {
-                disk.compact(pane, &|_| false)?;
-                disk.maintain(pane, 0)?;
+                disk.flush();
+                disk.wait_for_room()?;
                 disk.load_more(pane)
             })?;
         }
@@ -397,11 +449,14 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     fn visit_pane(
         &mut self,
         pane_index: usize,
-        mut visit: impl FnMut(&mut (K, Option<C>)) -> OperatorResult<()>,
+        mut visit: impl FnMut(&mut PaneEntry<K, C>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let pane = &mut self.panes.panes[pane_index];
         if !pane.has_spilled_keys() {
-            return (0..pane.entries.len()).try_for_each(|position| visit(pane.entry_mut(position)));
+            for segment in &mut pane.segments {
+                (0..segment.entries.len()).try_for_each(|position| visit(segment.entry_mut(position)))?;
+            }
+            return Ok(());
         }
 
         let mut stored = pane.with_runs(&self.context, |disk, pane| disk.scan_all(pane, 0))?;
@@ -414,11 +469,10 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             self.reserve(keys.iter().map(K::key_hash))?;
             self.reload(pane_index, keys.iter().map(K::key_hash))?;
 
-            let hasher = &self.context.hasher;
             let pane = &mut self.panes.panes[pane_index];
             for key in &keys {
-                let position = pane.find_or_insert(hasher, hasher.hash_one(key), key);
-                visit(pane.entry_mut(position as usize))?;
+                let position = pane.find_or_insert(&mut Probe::new(key));
+                visit(pane.entry_mut(position))?;
             }
         }
         Ok(())
@@ -427,6 +481,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     /// Captures each pane, after spilling if memory is short.
     pub(crate) fn snapshot(&mut self) -> OperatorResult<Vec<SnapshotFn>> {
         self.reserve(std::iter::empty())?;
+        self.backlog.on_barrier();
+
         let layout = self.layout();
         // The panes share one copy of the schemas.
         let pane_layout = Layout::default().literal(layout.text());
@@ -458,10 +514,7 @@ mod tests {
         let mut windows = Sums::new(aligned(10), 0, &context);
         for (start, key, sum) in [(10, "a", 1), (-10, "b", 2), (10, "b", 3)] {
             let pane_index = windows.panes.locate(start, 1, 10);
-            let pane = &mut windows.panes.panes[pane_index];
-            let position =
-                pane.find_or_insert(&windows.context.hasher, windows.context.hasher.hash_one(key), key);
-            pane.entries[position as usize].1 = Some(sum);
+            windows.panes.panes[pane_index].add((key.to_owned(), sum));
         }
 
         let mut writer = StateWriter::new("op");
@@ -478,11 +531,9 @@ mod tests {
         restored.restore(&state()).expect("the windows are unchanged");
 
         let contents = |windows: &Sums| {
-            let panes = windows
-                .panes
-                .panes
-                .iter()
-                .flat_map(|pane| pane.entries.iter().map(|(key, sum)| (pane.start, key.clone(), *sum)));
+            let panes = windows.panes.panes.iter().flat_map(|pane| {
+                pane.segments[0].entries.iter().map(|(key, sum)| (pane.start, key.clone(), *sum))
+            });
             let mut contents: Vec<_> = panes.collect();
             contents.sort();
             contents

@@ -13,14 +13,14 @@ use streamkeeper_dataflow::time::Timestamp;
 use super::merging::add_window;
 use super::operator::WindowRuntime;
 use super::store::{KeyWindows, OpenWindow, Store};
-use super::trigger::{ScopedTimers, TriggerContext, WindowTimers};
+use super::trigger::{KeyWindowTimers, ScopedTimers, TriggerContext, WindowTimers};
 use super::{Trigger, TriggerResult, Window, WindowAssigner, WindowAssignerContext, WindowFold};
 use crate::Data;
 use crate::chain::Push;
 use crate::error::operator_error;
 use crate::key::{Key, KeyHash, KeySelector};
 use crate::state::TimeDomain;
-use crate::state::spill::Spiller;
+use crate::state::spill::{Slot, Spiller};
 
 /// The general window operator, which stores windows by key and uses timers.
 pub(crate) struct GeneralWindows<T, K, A, G, C>
@@ -44,15 +44,15 @@ where
 
 /// Builds a window's trigger context. It is a macro so that only these fields are borrowed.
 macro_rules! context {
-    ($services:expr, $timers:expr, $key_timer_count:expr, $slot:expr, $open:expr) => {
+    ($services:expr, $timers:expr, $key_timers:expr, $slot:expr, $open:expr) => {
         TriggerContext {
             watermark: $services.runtime.watermark,
             clock: $services.runtime.clock.as_ref(),
             timers: ScopedTimers {
                 all_timers: $timers,
-                slot: $slot,
+                slot: $slot.index,
                 window: &$open.window,
-                key_timer_count: $key_timer_count,
+                key_timers: $key_timers,
                 cached_timer: &mut $open.timer,
             },
             state: &mut $open.trigger,
@@ -99,7 +99,7 @@ where
         &mut self,
         is_event_time: bool,
         now: Timestamp,
-    ) -> OperatorResult<Option<(Timestamp, u32, A::Window)>> {
+    ) -> OperatorResult<Option<(Timestamp, Slot, A::Window)>> {
         let domain = if is_event_time { TimeDomain::EventTime } else { TimeDomain::ProcessingTime };
         self.spiller.reload_due(&mut self.store, domain, now, |store| store.next_timer(domain))?;
         Ok(self.store.pop_due(is_event_time, now))
@@ -168,7 +168,7 @@ where
     /// Adds a record to a window that is not late, and applies the trigger's result.
     fn add<F>(
         &mut self,
-        slot: u32,
+        slot: Slot,
         index: usize,
         record: T,
         timestamp: Timestamp,
@@ -179,11 +179,11 @@ where
         F: WindowFold<K, A::Window, T, Contents = C>,
     {
         let is_event_time = self.assigner.is_event_time();
-        let Some((key, open, key_timer_count, timers)) = borrow_window(&mut self.store, slot, index) else {
+        let Some((key, open, key_timers, timers)) = borrow_window(&mut self.store, slot, index) else {
             return Ok(());
         };
 
-        let mut context = context!(services, timers, key_timer_count, slot, open);
+        let mut context = context!(services, timers, key_timers, slot, open);
         let result = self
             .trigger
             .on_element(&record, timestamp, &open.window, &mut context)
@@ -194,13 +194,13 @@ where
 
         let window = open.window.clone();
         if let Some(time) = self.cleanup_time(&window)
-            && let Some((_, open, key_timer_count, all)) = borrow_window(&mut self.store, slot, index)
+            && let Some((_, open, key_timers, all)) = borrow_window(&mut self.store, slot, index)
         {
             ScopedTimers {
                 all_timers: all,
-                slot,
+                slot: slot.index,
                 window: &open.window,
-                key_timer_count,
+                key_timers,
                 cached_timer: &mut open.timer,
             }
             .register(is_event_time, time);
@@ -212,15 +212,15 @@ where
         Ok(())
     }
 
-    fn is_late_at_index(&self, slot: u32, index: usize, watermark: Timestamp) -> bool {
-        let key_windows = self.store.slots[slot as usize].as_ref();
+    fn is_late_at_index(&self, slot: Slot, index: usize, watermark: Timestamp) -> bool {
+        let key_windows = self.store.key(slot);
         let open = key_windows.and_then(|key_windows| key_windows.windows.get(index));
         open.is_some_and(|open| self.is_late(&open.window, watermark))
     }
 
     /// Returns the index of a key's window, creating the window if it is missing.
-    fn find_or_create(&mut self, slot: u32, window: A::Window) -> usize {
-        let Some(key_windows) = &mut self.store.slots[slot as usize] else { return 0 };
+    fn find_or_create(&mut self, slot: Slot, window: A::Window) -> usize {
+        let Some((key_windows, _)) = self.store.key_mut(slot) else { return 0 };
         let found = key_windows.windows.iter().position(|open| open.window == window);
         found.unwrap_or_else(|| {
             key_windows.windows.push(OpenWindow::new(window));
@@ -231,7 +231,7 @@ where
     /// Merges a new window with the key's windows, and returns the index of the result.
     fn merge<F>(
         &mut self,
-        slot: u32,
+        slot: Slot,
         window: A::Window,
         fold: &mut F,
         services: &mut WindowRuntime<K, A::Window, T, F::Out>,
@@ -240,7 +240,7 @@ where
         F: WindowFold<K, A::Window, T, Contents = C>,
     {
         let is_event_time = self.assigner.is_event_time();
-        let Some(key_windows) = &mut self.store.slots[slot as usize] else { return Ok(0) };
+        let Some((key_windows, timers)) = self.store.key_mut(slot) else { return Ok(0) };
 
         self.existing_windows.clear();
         self.existing_windows.extend(key_windows.windows.iter().map(|open| open.window.clone()));
@@ -260,9 +260,7 @@ where
             let contents = absorbed.iter_mut().filter_map(|other| other.contents.take());
             open.contents = contents.reduce(|a, b| fold.merge(a, b));
             let states = absorbed.iter_mut().filter_map(|other| other.trigger.take()).collect();
-            let timers = &mut self.store.timers;
-            let count = &mut key_windows.timers;
-            let mut context = context!(services, timers, count, slot, open);
+            let mut context = context!(services, timers, &mut key_windows.timers, slot, open);
             self.trigger.on_merge(&open.window, states, &mut context).map_err(operator_error)?;
         }
 
@@ -277,12 +275,12 @@ where
     /// merge.
     fn extend_window<O: Data>(
         &mut self,
-        slot: u32,
+        slot: Slot,
         index: usize,
         larger: A::Window,
         services: &mut WindowRuntime<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
-        let Some((_, open, key_timer_count, timers)) = borrow_window(&mut self.store, slot, index) else {
+        let Some((_, open, key_timers, timers)) = borrow_window(&mut self.store, slot, index) else {
             return Ok(());
         };
         if open.window == larger {
@@ -292,7 +290,7 @@ where
         let old_window = OpenWindow::new(std::mem::replace(&mut open.window, larger));
         open.timer = None;
         let states = open.trigger.take().into_iter().collect();
-        let mut context = context!(services, timers, key_timer_count, slot, open);
+        let mut context = context!(services, timers, key_timers, slot, open);
         self.trigger.on_merge(&open.window, states, &mut context).map_err(operator_error)?;
         self.clear(slot, old_window, self.assigner.is_event_time(), services)
     }
@@ -300,11 +298,11 @@ where
     /// Removes one of a key's windows.
     fn remove_window<O: Data>(
         &mut self,
-        slot: u32,
+        slot: Slot,
         index: usize,
         services: &mut WindowRuntime<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
-        let Some(key_windows) = &mut self.store.slots[slot as usize] else { return Ok(()) };
+        let Some((key_windows, _)) = self.store.key_mut(slot) else { return Ok(()) };
         let open = key_windows.windows.swap_remove(index);
         self.clear(slot, open, self.assigner.is_event_time(), services)
     }
@@ -312,17 +310,15 @@ where
     /// Calls [`Trigger::clear`] for a removed window, and deletes the window's cleanup timer.
     fn clear<O: Data>(
         &mut self,
-        slot: u32,
+        slot: Slot,
         mut removed: OpenWindow<A::Window, C, G::State>,
         is_event_time: bool,
         services: &mut WindowRuntime<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
         let cleanup = self.cleanup_time(&removed.window);
-        let Some(key_windows) = &mut self.store.slots[slot as usize] else { return Ok(()) };
-        let timers = &mut self.store.timers;
-        let count = &mut key_windows.timers;
+        let Some((key_windows, timers)) = self.store.key_mut(slot) else { return Ok(()) };
 
-        let mut context = context!(services, timers, count, slot, removed);
+        let mut context = context!(services, timers, &mut key_windows.timers, slot, removed);
         self.trigger.clear(&removed.window, &mut context).map_err(operator_error)?;
         if let Some(time) = cleanup {
             context.timers.delete(is_event_time, time);
@@ -332,8 +328,8 @@ where
 
     /// Removes a window if it has neither contents nor trigger state. This is not observable, because
     /// non-merging windows are recreated on demand.
-    fn drop_empty(&mut self, slot: u32, index: usize) {
-        if let Some(key_windows) = &mut self.store.slots[slot as usize]
+    fn drop_empty(&mut self, slot: Slot, index: usize) {
+        if let Some((key_windows, _)) = self.store.key_mut(slot)
             && key_windows
                 .windows
                 .get(index)
@@ -364,17 +360,17 @@ where
             let merging = self.assigner.is_merging();
             let is_cleanup = self.assigner.is_event_time() == is_event_time
                 && self.cleanup_time(&window).is_some_and(|cleanup| cleanup == time);
-            let key_windows = self.store.slots[slot as usize].as_ref();
+            let key_windows = self.store.key(slot);
             let exists = key_windows
                 .is_some_and(|key_windows| key_windows.windows.iter().any(|open| open.window == window));
             if exists || !merging {
                 let index = self.find_or_create(slot, window);
-                let Some((key, open, key_timer_count, timers)) = borrow_window(&mut self.store, slot, index)
+                let Some((key, open, key_timers, timers)) = borrow_window(&mut self.store, slot, index)
                 else {
                     continue;
                 };
                 open.timer.take_if(|cached| *cached == (is_event_time, time));
-                let mut context = context!(services, timers, key_timer_count, slot, open);
+                let mut context = context!(services, timers, key_timers, slot, open);
                 let result = if is_event_time {
                     self.trigger.on_event_time(time, &open.window, &mut context)
                 } else {
@@ -394,17 +390,17 @@ where
     }
 }
 
-/// Borrowed parts of the store: a key, one of its windows, the key's timer count, and the timers of all keys.
+/// Borrowed parts of the store: a key, one of its windows, the key's timers, and those of its segment.
 type BorrowedWindow<'a, K, W, C, S> =
-    (&'a K, &'a mut OpenWindow<W, C, S>, &'a mut u32, &'a mut WindowTimers<W>);
+    (&'a K, &'a mut OpenWindow<W, C, S>, &'a mut KeyWindowTimers<W>, &'a mut WindowTimers<W>);
 
 fn borrow_window<K, W, C, S>(
     store: &mut Store<K, W, C, S>,
-    slot: u32,
+    slot: Slot,
     index: usize,
 ) -> Option<BorrowedWindow<'_, K, W, C, S>> {
-    let KeyWindows { key, windows, timers } = store.slots[slot as usize].as_mut()?;
-    Some((key, windows.get_mut(index)?, timers, &mut store.timers))
+    let (KeyWindows { key, windows, timers }, all_timers) = store.key_mut(slot)?;
+    Some((key, windows.get_mut(index)?, timers, all_timers))
 }
 
 /// Applies a trigger result by firing or purging the window.

@@ -40,6 +40,7 @@
 //! All other windows are stored by key, with timers.
 mod aligned;
 mod assigner;
+mod earliest;
 mod entry;
 mod evictor;
 mod fold;

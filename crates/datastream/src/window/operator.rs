@@ -207,11 +207,13 @@ where
     F: WindowFold<S::Key, A::Window, T>,
 {
     /// Takes over the windows of `before`.
-    fn take_from(&mut self, before: Self) -> OperatorResult<()> {
+    fn take_from(&mut self, before: Self, context: &OperatorContext) -> OperatorResult<()> {
         match (self, before) {
             (Self::Aligned(windows), Self::Aligned(before)) => windows.take_from(before),
             (Self::General(windows, _), Self::General(before, _)) => {
-                (windows.store, windows.spiller) = (before.store, before.spiller)
+                windows.store = before.store;
+                windows.spiller = before.spiller;
+                windows.spiller.reassign(context);
             }
             (Self::Aligned(_), Self::General(..)) | (Self::General(..), Self::Aligned(_)) => {
                 return Err(OperatorError::recoverable(
@@ -343,7 +345,7 @@ where
             restore: Some(KeyedRestore::new(context)),
         };
         if let Some((before, share, watermark)) = before {
-            running.windows.take_from(before)?;
+            running.windows.take_from(before, context)?;
             (running.share, running.services.runtime.watermark) = (share, watermark);
         }
 
@@ -461,16 +463,32 @@ where
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        let (Running { windows, services, .. }, domain) =
-            (self.running.as_ref()?, TimeDomain::ProcessingTime);
-        let WindowOperator::General(windows, _) = windows else { return None };
-        let next_state_timer = services.states.as_ref().and_then(|states| states.backend.next_timer(domain));
-        windows.next_timer(domain).into_iter().chain(next_state_timer).min()
+        let Running { windows, services, .. } = self.running.as_ref()?;
+        let backend = services.states.as_ref().map(|states| &states.backend);
+        let state_maintenance = backend.and_then(|backend| backend.next_maintenance());
+        let windows = match windows {
+            WindowOperator::Aligned(windows) => return windows.next_maintenance().or(state_maintenance),
+            WindowOperator::General(windows, _) => windows,
+        };
+
+        let domain = TimeDomain::ProcessingTime;
+        let state_timer = backend.and_then(|backend| backend.next_timer(domain));
+        let times =
+            [windows.spiller.next_maintenance(), state_maintenance, windows.next_timer(domain), state_timer];
+        times.into_iter().flatten().min()
     }
 
     fn processing_time<N: Push<F::Out>>(&mut self, now_ms: Timestamp, next: &mut N) -> OperatorResult<()> {
         let Some(Running { fold, services, windows, .. }) = &mut self.running else { return Ok(()) };
-        let WindowOperator::General(windows, _) = windows else { return Ok(()) };
+        if let Some(states) = &mut services.states {
+            states.backend.continue_maintenance()?;
+        }
+        let windows = match windows {
+            WindowOperator::Aligned(windows) => return windows.continue_maintenance(),
+            WindowOperator::General(windows, _) => windows,
+        };
+
+        windows.spiller.continue_maintenance(&mut windows.store)?;
         windows.fire_timers(false, now_ms, fold, services, next)?;
         if pacing::has_yielded() {
             return Ok(());

@@ -1,27 +1,29 @@
 //! Panes, which store aligned event-time windows: one map of keys per window, emitted and dropped as a whole.
 //!
-//! Invariants: panes are ordered by start time. Within a pane, keys are in arrival order, so the output is
-//! deterministic while nothing is spilled. Each pane has its own runs, which are dropped with it.
+//! Invariants: panes are ordered by start time. Within a segment of a pane, keys are in arrival order, so the output
+//! is deterministic while the pane has one segment and nothing is spilled. Each pane has its own runs, which are
+//! dropped with it.
 
 use std::borrow::Borrow;
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, Hash};
 
-use foldhash::fast::RandomState;
-use hashbrown::HashTable;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
+use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::operator::CONTENTS_STATE;
 use crate::Data;
-use crate::key::Key;
+use crate::key::{Key, KeyHash};
 use crate::state::spill::{
-    Changes, EarliestTimers, MemoryUsage, NEVER_EXPIRES, Sample, SpillBatch, SpillStore, Spillable,
-    StateColumn, StoreContext, decode, heap_bytes,
+    Changes, Division, EarliestTimers, KeySource, KeyTable, MemoryUsage, NEVER_EXPIRES, Probe, Sample,
+    Selection, Slot, SpillBatch, SpillStore, Spillable, StateColumn, StoreContext, decode, heap_bytes,
+    share_of,
 };
+
+/// A segment of a new pane gets this fraction (1/n) of spare capacity, because keys divide unevenly.
+const SPARE_CAPACITY_DIVISOR: usize = 16;
 
 /// A window's start and its contents by key, as stored in checkpoints and spill files.
 pub(crate) type PaneSnapshot<K, C> = (Timestamp, Vec<(K, C)>);
@@ -39,68 +41,103 @@ pub(crate) fn pane_states(restored: &RestoredState) -> Vec<(String, Timestamp)> 
     restored.unclaimed().into_iter().filter_map(|(name, ..)| parse(name)).collect()
 }
 
+/// A key with its window contents. The contents are `None` while they are being changed, and after they were taken.
+pub(crate) type PaneEntry<K, C> = (K, Option<C>);
+
+impl<K: Key, C> KeySource<u32> for Vec<PaneEntry<K, C>> {
+    type Key = K;
+
+    #[inline]
+    fn key_of<'a>(&'a self, position: &'a u32) -> Option<&'a K> {
+        Some(&self[*position as usize].0)
+    }
+}
+
+pub(crate) struct PaneSegment<K, C> {
+    pub(crate) entries: Vec<PaneEntry<K, C>>,
+    /// Positions in `entries`.
+    index: KeyTable<u32>,
+    /// The changed keys, with their positions as slots.
+    changes: Changes,
+}
+
+impl<K: Key, C> PaneSegment<K, C> {
+    /// Returns an entry for an update.
+    #[inline]
+    pub(crate) fn entry_mut(&mut self, position: usize) -> &mut PaneEntry<K, C> {
+        let entry = &mut self.entries[position];
+        self.changes.note(position, || entry.0.key_hash());
+        entry
+    }
+}
+
 /// The contents of one window, by key.
 pub(crate) struct Pane<K, C> {
     /// The window's start time.
     pub(crate) start: Timestamp,
-    /// The keys with their window contents. The contents are `None` while they are being changed, and after
-    /// they were taken.
-    pub(crate) entries: Vec<(K, Option<C>)>,
-    /// Positions in `entries`, by hash.
-    index: HashTable<u32>,
-    /// The changed keys, with their positions as slots.
-    pub(crate) changes: Changes,
-    /// The runs, created at the first spill or snapshot.
+    pub(crate) segments: Vec<PaneSegment<K, C>>,
+    /// The number of keys in the segments that were cleared, unless the pane has spilled.
+    drained_key_count: usize,
+    /// The runs, created at the first spill, split or snapshot.
     pub(crate) disk: Option<Box<SpillStore>>,
 }
 
-/// What all panes of an operator share.
-pub(crate) struct PaneContext {
-    pub(crate) hasher: RandomState,
-    pub(crate) stores: StoreContext,
-}
-
 impl<K: Key, C> Pane<K, C> {
+    /// The number of keys in memory.
+    pub(crate) fn key_count(&self) -> usize {
+        self.segments.iter().map(|segment| segment.entries.len()).sum()
+    }
+
     /// Returns the position of a key's entry, creating the entry if it is missing.
     #[inline]
-    pub(crate) fn find_or_insert<Q>(&mut self, hasher: &RandomState, hash: u64, key: &Q) -> u32
+    pub(crate) fn find_or_insert<Q>(&mut self, probe: &mut Probe<'_, Q>) -> Slot
     where
         K: Borrow<Q>,
-        Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
+        Q: ?Sized + KeyHash + ToOwned<Owned = K>,
     {
-        let entries = &self.entries;
-        let found = self.index.entry(
-            hash,
-            |position| entries[*position as usize].0.borrow() == key,
-            |position| hasher.hash_one(entries[*position as usize].0.borrow()),
-        );
-        match found {
-            hashbrown::hash_table::Entry::Occupied(position) => *position.get(),
-            hashbrown::hash_table::Entry::Vacant(vacant) => {
-                let position = entries.len() as u32;
-                vacant.insert(position);
-                self.entries.push((key.to_owned(), None));
-                position
-            }
+        let segment = probe.segment(self.segments.len());
+        let PaneSegment { entries, index, .. } = &mut self.segments[segment];
+        index.reserve(1, entries);
+        let found = index.find_or_insert(probe, entries, || entries.len() as u32);
+        if found.is_new {
+            entries.push((probe.key.to_owned(), None));
         }
+        Slot::new(segment, *found.entry)
     }
 
     /// Returns an entry for an update.
     #[inline]
-    pub(crate) fn entry_mut(&mut self, position: usize) -> &mut (K, Option<C>) {
-        let entry = &mut self.entries[position];
-        self.changes.note(position, || entry.0.key_hash());
-        entry
+    pub(crate) fn entry_mut(&mut self, position: Slot) -> &mut PaneEntry<K, C> {
+        self.segments[position.segment as usize].entry_mut(position.index as usize)
+    }
+
+    /// Adds the contents of a key, which must be new.
+    pub(crate) fn add(&mut self, (key, contents): (K, C)) {
+        let position = self.find_or_insert(&mut Probe::new(&key));
+        self.segments[position.segment as usize].entries[position.index as usize].1 = Some(contents);
+    }
+
+    /// Frees a segment whose contents were all taken.
+    pub(crate) fn clear_segment(&mut self, segment: usize) {
+        let key_count = self.drained_key_count + self.segments[segment].entries.len();
+        self.drained_key_count = if self.has_spilled_keys() { 0 } else { key_count };
+
+        let PaneSegment { entries, index, changes } = &mut self.segments[segment];
+        debug_assert!(entries.iter().all(|(_, contents)| contents.is_none()));
+        *entries = Vec::new();
+        *index = index.derive(0, false);
+        changes.free_all_slots();
     }
 
     /// Calls `operation` with the pane's runs and its in-memory keys.
     pub(crate) fn with_runs<R>(
         &mut self,
-        context: &PaneContext,
-        operation: impl FnOnce(&mut SpillStore, &mut HashedPane<'_, K, C>) -> R,
+        context: &StoreContext,
+        operation: impl FnOnce(&mut SpillStore, &mut Self) -> R,
     ) -> R {
-        let mut disk = self.disk.take().unwrap_or_else(|| Box::new(SpillStore::new(&context.stores)));
-        let result = operation(&mut disk, &mut HashedPane(self, &context.hasher));
+        let mut disk =
+            self.disk.take().unwrap_or_else(|| Box::new(SpillStore::new(context, self.segments.len())));
+        let result = operation(&mut disk, self);
         self.disk = Some(disk);
         result
     }
@@ -111,41 +148,44 @@ impl<K: Key, C> Pane<K, C> {
     }
 }
 
-/// A pane together with the hasher of its keys.
-pub(crate) struct HashedPane<'a, K, C>(pub(crate) &'a mut Pane<K, C>, pub(crate) &'a RandomState);
-
-impl<K: Key, C: Data> HashedPane<'_, K, C> {
-    /// Adds the contents of a key, which must be new.
-    pub(crate) fn add(&mut self, (key, contents): (K, C)) {
-        let position = self.0.find_or_insert(self.1, self.1.hash_one(&key), &key);
-        self.0.entries[position as usize].1 = Some(contents);
-    }
-}
-
-impl<K: Key, C: Data> Spillable for HashedPane<'_, K, C> {
-    fn changes(&mut self) -> &mut Changes {
-        &mut self.0.changes
+impl<K: Key, C: Data> Spillable for Pane<K, C> {
+    fn segment_count(&self) -> usize {
+        self.segments.len()
     }
 
-    fn write(&self, batch: &mut SpillBatch<'_>) -> OperatorResult<()> {
+    fn segment_len(&self, segment: usize) -> usize {
+        self.segments[segment].entries.len()
+    }
+
+    fn changes(&mut self, segment: usize) -> &mut Changes {
+        &mut self.segments[segment].changes
+    }
+
+    fn write(&self, segment: usize, selection: &Selection<'_>, batch: &mut SpillBatch) -> OperatorResult<()> {
+        let PaneSegment { entries, index, .. } = &self.segments[segment];
         let column =
             StateColumn { number: 0, name: CONTENTS_STATE, codec: Codec::of::<PaneSnapshot<K, C>>() };
-        for (key, contents) in &self.0.entries {
-            if let (Some(address), Some(contents)) = (batch.select(key.key_hash()), contents) {
-                batch.push(&column, address, NEVER_EXPIRES, &(self.0.start, [(key, contents)].as_slice()))?;
-            }
-        }
-        Ok(())
+        index.for_each_selected(selection, entries, |position, address| {
+            let (key, Some(contents)) = &entries[*position as usize] else { return Ok(()) };
+            batch.push(&column, address, NEVER_EXPIRES, &(self.start, [(key, contents)].as_slice()))
+        })
     }
 
-    fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
-        let Self(Pane { entries, index, .. }, hasher) = self;
-        entries.retain(|(key, _)| keep(key.key_hash()));
-        entries.shrink_to_fit();
-        *index = HashTable::with_capacity(entries.len());
-        let hash = |position: &u32| hasher.hash_one(&entries[*position as usize].0);
-        for position in 0..entries.len() as u32 {
-            index.insert_unique(hash(&position), position, hash);
+    fn divide(&mut self, segment: usize, division: &Division<'_>) {
+        let old = &mut self.segments[segment];
+        let moves = division.of_slots(old.entries.iter().map(|(key, _)| Some(key.key_hash())));
+        let moved_entries = moves.apply(&mut old.entries);
+        old.entries.shrink_to_fit();
+
+        let [staying, moving] =
+            [std::mem::take(&mut old.entries), moved_entries].map(|entries| PaneSegment {
+                index: old.index.derive_index(entries.len(), division.is_split, &entries),
+                entries,
+                changes: Changes::default(),
+            });
+        *old = staying;
+        if division.is_split {
+            self.segments.push(moving);
         }
     }
 
@@ -156,22 +196,40 @@ impl<K: Key, C: Data> Spillable for HashedPane<'_, K, C> {
     }
 }
 
+/// The size of a new pane.
+#[derive(Clone, Copy)]
+struct SizeHint {
+    segment_count: usize,
+    keys_per_segment: usize,
+}
+
+impl SizeHint {
+    const EMPTY: Self = Self { segment_count: 1, keys_per_segment: 0 };
+}
+
 /// The panes of all windows that have not expired, ordered by start time.
 pub(crate) struct Panes<K, C> {
     pub(crate) panes: VecDeque<Pane<K, C>>,
     /// The index of the previous record's first pane, which the next record probably shares.
     last_pane_index: usize,
-    /// The key count of the last dropped pane, as a capacity hint for the next.
-    capacity_hint: usize,
+    /// The size of the last dropped pane, which the next one probably reaches too.
+    size_hint: SizeHint,
+    /// All panes derive their tables from this one, so that a key is hashed once for all its windows.
+    first_table: KeyTable<u32>,
 }
 
 impl<K, C> Default for Panes<K, C> {
     fn default() -> Self {
-        Self { panes: VecDeque::new(), last_pane_index: 0, capacity_hint: 0 }
+        Self {
+            panes: VecDeque::new(),
+            last_pane_index: 0,
+            size_hint: SizeHint::EMPTY,
+            first_table: KeyTable::default(),
+        }
     }
 }
 
-impl<K, C> Panes<K, C> {
+impl<K: Key, C> Panes<K, C> {
     /// Returns the index of the pane that starts at `first`. Creates any that are missing of the `count`
     /// panes that start at `first` and then every `slide` milliseconds.
     #[inline]
@@ -193,65 +251,72 @@ impl<K, C> Panes<K, C> {
             let pane_index = self.last_pane_index + n;
             let start = first + n as i64 * slide;
             if self.panes.get(pane_index).is_none_or(|pane| pane.start != start) {
-                let entries = Vec::with_capacity(self.capacity_hint);
-                self.panes.insert(
-                    pane_index,
-                    Pane {
-                        start,
-                        entries,
-                        index: HashTable::with_capacity(self.capacity_hint),
-                        changes: Changes::default(),
-                        disk: None,
-                    },
-                );
+                self.panes.insert(pane_index, self.new_pane(start));
             }
         }
         self.last_pane_index
+    }
+
+    fn new_pane(&self, start: Timestamp) -> Pane<K, C> {
+        let SizeHint { segment_count, keys_per_segment } = self.size_hint;
+        let new_segment = |_| PaneSegment {
+            entries: Vec::with_capacity(keys_per_segment),
+            index: self.first_table.derive(keys_per_segment, segment_count > 1),
+            changes: Changes::default(),
+        };
+        Pane {
+            start,
+            segments: (0..segment_count).map(new_segment).collect(),
+            drained_key_count: 0,
+            disk: None,
+        }
     }
 
     /// Retains the panes for which `keep` returns true.
     pub(crate) fn retain(&mut self, keep: impl FnMut(&mut Pane<K, C>) -> bool) {
         self.panes.retain_mut(keep);
         self.last_pane_index = 0;
-        self.capacity_hint = 0;
+        self.size_hint = SizeHint::EMPTY;
     }
 
-    /// Drops the first pane.
-    pub(crate) fn drop_first(&mut self) {
-        if let Some(pane) = self.panes.pop_front() {
-            self.capacity_hint = pane.entries.len();
-            self.last_pane_index = self.last_pane_index.saturating_sub(1);
+    /// Drops the first pane. `segment_count_for` returns how many segments a number of keys needs.
+    pub(crate) fn drop_first(&mut self, segment_count_for: impl FnOnce(usize) -> usize) {
+        let Some(pane) = self.panes.pop_front() else { return };
+        self.last_pane_index = self.last_pane_index.saturating_sub(1);
+
+        let key_count = pane.key_count() + pane.drained_key_count;
+        // Only a power of two divides the keys evenly.
+        let segment_count = segment_count_for(key_count).next_power_of_two();
+        let mut keys_per_segment = key_count / segment_count;
+        if segment_count > 1 {
+            keys_per_segment += keys_per_segment / SPARE_CAPACITY_DIVISOR;
         }
+        self.size_hint = SizeHint { segment_count, keys_per_segment };
     }
 }
 
 impl<K: Key, C: Data> MemoryUsage for Panes<K, C> {
     fn key_count(&self) -> usize {
-        self.panes.iter().map(|pane| pane.entries.len()).sum()
+        self.panes.iter().map(Pane::key_count).sum()
     }
 
     fn memory_bytes(&self, additional: usize) -> usize {
-        let pane_bytes = |Pane { entries, index, changes, .. }: &Pane<K, C>| {
-            let keys = entries.len() + additional;
-            vector_bytes(entries, keys)
-                + table_bytes(index.allocation_size(), index.capacity(), keys)
-                + changes.memory_bytes()
-        };
-        self.panes.iter().map(pane_bytes).sum()
+        let mut bytes = 0;
+        for pane in &self.panes {
+            let additional = share_of(additional, pane.segments.len());
+            for PaneSegment { entries, index, changes } in &pane.segments {
+                bytes += vector_bytes(entries, entries.len() + additional)
+                    + index.memory_bytes(additional)
+                    + changes.memory_bytes();
+            }
+        }
+        bytes
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {
-        // Compute each pane's end offset in the concatenation of all panes' entries.
-        let mut keys = 0;
-        let count = |pane: &Pane<K, C>| {
-            keys += pane.entries.len();
-            keys
-        };
-        let ends: Vec<usize> = self.panes.iter().map(count).collect();
-        sample.sum(keys, |at| {
-            let pane = ends.partition_point(|end| *end <= at);
-            heap_bytes(&self.panes[pane].entries[ends[pane] - at - 1])
-        })
+        let segments = Vec::from_iter(self.panes.iter().flat_map(|pane| &pane.segments));
+        let lengths = segments.iter().map(|segment| segment.entries.len());
+        sample.sum_over_parts(lengths, |segment, position| heap_bytes(&segments[segment].entries[position]))
     }
 }
 
@@ -272,7 +337,7 @@ mod tests {
         assert_eq!(panes.locate(20, 3, 10), 1);
         assert_eq!(starts(&panes), [10, 20, 30, 40]);
         assert_eq!(panes.locate(-10, 1, 10), 0);
-        panes.drop_first();
+        panes.drop_first(|_| 1);
         assert_eq!(starts(&panes), [10, 20, 30, 40]);
         assert_eq!(panes.locate(20, 2, 10), 1);
         assert_eq!(starts(&panes), [10, 20, 30, 40]);
@@ -280,17 +345,16 @@ mod tests {
 
     #[test]
     fn pane_stores_each_key_once_in_insertion_order() {
-        let hasher = RandomState::default();
         let mut panes = Panes::<String, u64>::default();
         panes.locate(0, 1, 10);
         let pane = &mut panes.panes[0];
         for n in 0..1000 {
             let key = format!("{}", n % 100);
-            let at = pane.find_or_insert(&hasher, hasher.hash_one(key.as_str()), key.as_str());
-            assert_eq!(at, n % 100);
-            *pane.entries[at as usize].1.get_or_insert_default() += 1;
+            let at = pane.find_or_insert(&mut Probe::new(key.as_str()));
+            assert_eq!(at, Slot::new(0, n % 100));
+            *pane.entry_mut(at).1.get_or_insert_default() += 1;
         }
-        assert_eq!(pane.entries.len(), 100);
-        assert!(pane.entries.iter().all(|(_, count)| *count == Some(10)));
+        assert_eq!(pane.key_count(), 100);
+        assert!(pane.segments[0].entries.iter().all(|(_, count)| *count == Some(10)));
     }
 }

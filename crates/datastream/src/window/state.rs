@@ -203,7 +203,7 @@ impl<K: Key + Sync, W: Window> FunctionState<K, W> {
         let (_, timers) = self.backend.enter(key_slot)?;
         call(&self.declared)?;
         if self.declared.per_window.iter().any(|(_, state)| state.contains(window)) {
-            timers.register(self.lifetime.domain, self.lifetime.cleanup_time(window), key.clone());
+            timers.register(self.lifetime.domain, self.lifetime.cleanup_time(window), key);
         }
         self.backend.release_all(&[key_slot]);
         Ok(())
@@ -211,8 +211,7 @@ impl<K: Key + Sync, W: Window> FunctionState<K, W> {
 
     /// Clears the state of expired windows. Called after the windows that are due at `now` have fired.
     pub(super) fn clear_expired(&mut self, domain: TimeDomain, now: Timestamp) -> OperatorResult<()> {
-        while let Some((time, key)) = self.backend.pop_due(domain, now)? {
-            let key_slot = self.backend.find(&key)?;
+        while let Some((time, key_slot)) = self.backend.pop_due(domain, now)? {
             self.backend.enter(key_slot)?;
             for (_, state) in &self.declared.per_window {
                 state.remove_where(&|window| self.lifetime.cleanup_time(window) <= time);

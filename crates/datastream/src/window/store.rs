@@ -1,31 +1,28 @@
 //! The store of the general window operator: each key's windows, with their contents, trigger state and
 //! timers.
 //!
-//! Invariants: a key has a slot, its index in [`Store::slots`], as long as it has windows or timers. Timers
-//! refer to their key by slot, so registering one copies no key. Everything is checkpointed by key group.
+//! Invariants: a key has a slot in its segment as long as it has windows or timers. Timers refer to their key by
+//! slot, so registering one copies no key. Everything is checkpointed by key group.
 
 use std::borrow::Borrow;
-use std::collections::BTreeSet;
-use std::hash::{BuildHasher, Hash};
 
-use foldhash::fast::RandomState;
-use hashbrown::HashTable;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
+use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::Window;
+use super::earliest::FirstTimers;
 use super::operator::CONTENTS_STATE;
 use super::panes::pane_states;
-use super::trigger::{CachedTimer, ScopedTimers, WindowTimer, WindowTimers};
+use super::trigger::{CachedTimer, KeyWindowTimers, ScopedTimers, WindowTimer, WindowTimers};
 use crate::Data;
-use crate::key::Key;
+use crate::key::{Key, KeyHash};
 use crate::state::spill::{
-    Changes, CheckpointWriter, EarliestTimers, KeyedRestore, MemoryUsage, NEVER_EXPIRES, Sample, SpillBatch,
-    Spillable, Spiller, StateColumn, TimerIndexNames, decode, heap_bytes,
+    Changes, CheckpointWriter, Division, EarliestTimers, KeySource, KeyTable, KeyedRestore, MemoryUsage,
+    NEVER_EXPIRES, Probe, Sample, Selection, Slot, SpillBatch, Spillable, Spiller, StateColumn,
+    TimerIndexNames, decode, heap_bytes, share_of,
 };
 use crate::state::{Layout, Schema, TimeDomain};
 
@@ -47,18 +44,44 @@ impl<W, C, S> OpenWindow<W, C, S> {
 pub(crate) struct KeyWindows<K, W, C, S> {
     pub(crate) key: K,
     pub(crate) windows: Vec<OpenWindow<W, C, S>>,
-    /// The number of timers of this key.
-    pub(crate) timers: u32,
+    pub(crate) timers: KeyWindowTimers<W>,
+}
+
+impl<K: Key, W, C, S> KeySource<u32> for Vec<Option<KeyWindows<K, W, C, S>>> {
+    type Key = K;
+
+    #[inline]
+    fn key_of<'a>(&'a self, slot: &'a u32) -> Option<&'a K> {
+        Some(&self[*slot as usize].as_ref()?.key)
+    }
+}
+
+/// The windows of one segment's keys.
+struct Segment<K, W, C, S> {
+    index: KeyTable<u32>,
+    slots: Vec<Option<KeyWindows<K, W, C, S>>>,
+    free_slots: Vec<u32>,
+    changes: Changes,
+    timers: WindowTimers<W>,
+}
+
+impl<K, W, C, S> Segment<K, W, C, S> {
+    fn new(index: KeyTable<u32>, slots: Vec<Option<KeyWindows<K, W, C, S>>>) -> Self {
+        Self {
+            index,
+            slots,
+            free_slots: Vec::new(),
+            changes: Changes::default(),
+            timers: WindowTimers::default(),
+        }
+    }
 }
 
 /// The windows of all keys of a subtask.
 pub(crate) struct Store<K, W, C, S> {
-    index: HashTable<u32>,
-    hasher: RandomState,
-    pub(crate) slots: Vec<Option<KeyWindows<K, W, C, S>>>,
-    free_slots: Vec<u32>,
-    changes: Changes,
-    pub(crate) timers: WindowTimers<W>,
+    segments: Vec<Segment<K, W, C, S>>,
+    /// By time domain. It is maintained only if there are several segments, and current once a key is released.
+    first_timers: [FirstTimers; 2],
 }
 
 /// The checkpointed form of a key: its windows, its event-time timers and its processing-time timers.
@@ -69,13 +92,26 @@ const TIMER_INDEXES: TimerIndexNames = ["$event-window-timer-index", "$processin
 impl<K, W, C, S> Default for Store<K, W, C, S> {
     fn default() -> Self {
         Self {
-            index: HashTable::new(),
-            hasher: RandomState::default(),
-            slots: Vec::new(),
-            free_slots: Vec::new(),
-            changes: Changes::default(),
-            timers: WindowTimers::default(),
+            segments: vec![Segment::new(KeyTable::default(), Vec::new())],
+            first_timers: Default::default(),
         }
+    }
+}
+
+impl<K, W, C, S> Store<K, W, C, S> {
+    #[inline]
+    pub(crate) fn key(&self, slot: Slot) -> Option<&KeyWindows<K, W, C, S>> {
+        self.segments[slot.segment as usize].slots[slot.index as usize].as_ref()
+    }
+
+    /// Returns a key, and the timers of its segment.
+    #[inline]
+    pub(crate) fn key_mut(
+        &mut self,
+        slot: Slot,
+    ) -> Option<(&mut KeyWindows<K, W, C, S>, &mut WindowTimers<W>)> {
+        let Segment { slots, timers, .. } = &mut self.segments[slot.segment as usize];
+        Some((slots[slot.index as usize].as_mut()?, timers))
     }
 }
 
@@ -118,33 +154,50 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     /// Adds a key, which must be new, with its windows and timers.
     fn add(&mut self, (key, windows, event, processing): KeySnapshot<K, W, C, S>) {
         let slot = self.find_or_allocate_slot(&key);
-        let Some(key_windows) = &mut self.slots[slot as usize] else { return };
+        let Some((key_windows, all_timers)) = self.key_mut(slot) else { return };
         let open = |(window, contents, trigger)| OpenWindow { window, contents, trigger, timer: None };
         key_windows.windows.extend(windows.into_iter().map(open));
         for (is_event_time, timers) in [(true, event), (false, processing)] {
             for (time, window) in timers {
                 ScopedTimers {
-                    all_timers: &mut self.timers,
-                    slot,
+                    all_timers,
+                    slot: slot.index,
                     window: &window,
-                    key_timer_count: &mut key_windows.timers,
+                    key_timers: &mut key_windows.timers,
                     cached_timer: &mut None,
                 }
                 .register(is_event_time, time);
             }
         }
+        self.update_first_timers(slot.segment as usize);
     }
 
-    fn domain_timers(&self, domain: TimeDomain) -> &BTreeSet<WindowTimer<W>> {
-        match domain {
-            TimeDomain::EventTime => &self.timers.event,
-            TimeDomain::ProcessingTime => &self.timers.processing,
+    #[inline]
+    fn first_timer_in(&self, segment: usize, domain: TimeDomain) -> Option<Timestamp> {
+        let WindowTimers { event, processing } = &self.segments[segment].timers;
+        let timers = if domain == TimeDomain::EventTime { event } else { processing };
+        timers.first().map(|(time, ..)| *time)
+    }
+
+    #[inline]
+    fn update_first_timers(&mut self, segment: usize) {
+        if self.segments.len() == 1 {
+            return;
         }
+        for domain in TimeDomain::BOTH {
+            let time = self.first_timer_in(segment, domain);
+            self.first_timers[domain as usize].set(segment, time);
+        }
+    }
+
+    #[inline]
+    fn earliest_segment(&self, domain: TimeDomain) -> usize {
+        self.first_timers[domain as usize].earliest_segment().unwrap_or(0)
     }
 
     /// Returns the time of the earliest timer of a time domain.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
-        self.domain_timers(domain).first().map(|(time, ..)| *time)
+        self.first_timer_in(self.earliest_segment(domain), domain)
     }
 
     fn layout() -> Layout {
@@ -154,176 +207,177 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
 
     /// Returns a key's slot, allocating one if necessary.
     #[inline]
-    pub(crate) fn find_or_allocate_slot<Q>(&mut self, key: &Q) -> u32
+    pub(crate) fn find_or_allocate_slot<Q>(&mut self, key: &Q) -> Slot
     where
         K: Borrow<Q>,
-        Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
+        Q: ?Sized + KeyHash + ToOwned<Owned = K>,
     {
-        let slots = &self.slots;
-        let hasher = &self.hasher;
-        let windows_at = |slot: &u32| slots[*slot as usize].as_ref();
-        let hash = hasher.hash_one(key);
-        let found = self.index.entry(
-            hash,
-            |slot| windows_at(slot).is_some_and(|key_windows| key_windows.key.borrow() == key),
-            |slot| windows_at(slot).map_or(0, |key_windows| hasher.hash_one(key_windows.key.borrow())),
-        );
-        match found {
-            hashbrown::hash_table::Entry::Occupied(slot) => *slot.get(),
-            hashbrown::hash_table::Entry::Vacant(vacant) => {
-                let key_windows = Some(KeyWindows { key: key.to_owned(), windows: Vec::new(), timers: 0 });
-                let slot = self.free_slots.pop().unwrap_or(slots.len() as u32);
-                vacant.insert(slot);
-                match self.slots.get_mut(slot as usize) {
-                    Some(reused) => *reused = key_windows,
-                    None => self.slots.push(key_windows),
-                }
-                slot
+        let mut probe = Probe::new(key);
+        let segment = probe.segment(self.segments.len());
+        let Segment { index, slots, free_slots, .. } = &mut self.segments[segment];
+        index.reserve(1, slots);
+        let found =
+            index.find_or_insert(&mut probe, slots, || free_slots.pop().unwrap_or(slots.len() as u32));
+
+        if found.is_new {
+            let key_windows = Some(KeyWindows {
+                key: key.to_owned(),
+                windows: Vec::new(),
+                timers: KeyWindowTimers::default(),
+            });
+            match slots.get_mut(*found.entry as usize) {
+                Some(reused) => *reused = key_windows,
+                None => slots.push(key_windows),
             }
         }
+        Slot::new(segment, *found.entry)
     }
 
-    /// Marks the key of a slot as changed, and removes it if it has neither windows nor timers.
+    /// Ends the changes of a key, and removes it if it has neither windows nor timers.
     #[inline]
-    pub(crate) fn release(&mut self, slot: u32) {
-        let stored = &mut self.slots[slot as usize];
+    pub(crate) fn release(&mut self, slot: Slot) {
+        self.update_first_timers(slot.segment as usize);
+
+        let Segment { index, slots, free_slots, changes, .. } = &mut self.segments[slot.segment as usize];
+        let stored = &mut slots[slot.index as usize];
         if let Some(key_windows) = stored {
-            self.changes.note(slot as usize, || key_windows.key.key_hash());
+            changes.note(slot.index as usize, || key_windows.key.key_hash());
         }
         if let Some(key_windows) =
-            stored.take_if(|key_windows| key_windows.windows.is_empty() && key_windows.timers == 0)
+            stored.take_if(|key_windows| key_windows.windows.is_empty() && key_windows.timers.is_empty())
         {
-            let hash = self.hasher.hash_one(&key_windows.key);
-            if let Ok(entry) = self.index.find_entry(hash, |other| *other == slot) {
-                entry.remove();
-            }
-            self.changes.free_slot(slot as usize);
-            self.free_slots.push(slot);
+            index.remove_key(&key_windows.key, |other| *other == slot.index);
+            changes.free_slot(slot.index as usize);
+            free_slots.push(slot.index);
         }
     }
 
-    /// Removes and returns the earliest timer of a time domain that is due at `now`, with its slot.
-    pub(crate) fn pop_due(&mut self, is_event_time: bool, now: Timestamp) -> Option<(Timestamp, u32, W)> {
-        let timers = if is_event_time { &mut self.timers.event } else { &mut self.timers.processing };
+    /// Removes and returns the earliest timer of a time domain that is due at `now`, with its slot. The caller must
+    /// [release](Self::release) that.
+    pub(crate) fn pop_due(&mut self, is_event_time: bool, now: Timestamp) -> Option<(Timestamp, Slot, W)> {
+        let domain = if is_event_time { TimeDomain::EventTime } else { TimeDomain::ProcessingTime };
+        let segment = self.earliest_segment(domain);
+        let Segment { slots, timers, .. } = &mut self.segments[segment];
+        let timers = timers.of_domain(is_event_time);
         if timers.first()?.0 > now {
             return None;
         }
-        let timer = timers.pop_first()?;
-        if let Some(key_windows) = &mut self.slots[timer.1 as usize] {
-            key_windows.timers -= 1;
+
+        let (time, index, window) = timers.pop_first()?;
+        let timer = (is_event_time, time, window);
+        if let Some(key_windows) = &mut slots[index as usize] {
+            key_windows.timers.remove(&timer);
         }
-        Some(timer)
+        Some((time, Slot::new(segment, index), timer.2))
     }
 
     /// Captures all keys for a checkpoint.
     pub(crate) fn snapshot(&mut self, spiller: &mut Spiller) -> OperatorResult<SnapshotFn> {
-        spiller.relieve(self)?;
-        Ok(spiller.disk.snapshot(
+        spiller.snapshot(
             self,
             vec![CheckpointWriter::new(CONTENTS_STATE, Self::layout())],
             Some(TIMER_INDEXES),
-        ))
+        )
     }
 }
 
 impl<K: Key + Sync, W: Window, C: Data, S: Data> MemoryUsage for Store<K, W, C, S> {
     fn key_count(&self) -> usize {
-        self.index.len()
+        self.segments.iter().map(|segment| segment.index.len()).sum()
     }
 
     fn memory_bytes(&self, additional: usize) -> usize {
-        let keys = self.index.len() + additional;
-        // Timers count twice, because ascending inserts leave B-tree nodes half full.
-        let timers =
-            2 * (self.timers.event.len() + self.timers.processing.len()) * size_of::<WindowTimer<W>>();
-        table_bytes(self.index.allocation_size(), self.index.capacity(), keys)
-            + vector_bytes(&self.slots, keys)
-            + timers
-            + self.changes.memory_bytes()
+        let additional = share_of(additional, self.segments.len());
+        let segment_bytes = |Segment { index, slots, changes, timers, .. }: &Segment<K, W, C, S>| {
+            // Timers count twice, because ascending inserts leave B-tree nodes half full.
+            let timer_bytes =
+                2 * (timers.event.len() + timers.processing.len()) * size_of::<WindowTimer<W>>();
+            index.memory_bytes(additional)
+                + vector_bytes(slots, index.len() + additional)
+                + timer_bytes
+                + changes.memory_bytes()
+        };
+        self.segments.iter().map(segment_bytes).sum()
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {
-        let key_bytes = |KeyWindows { key, windows, .. }: &KeyWindows<K, W, C, S>| {
+        let key_bytes = |KeyWindows { key, windows, timers }: &KeyWindows<K, W, C, S>| {
             let contents_bytes =
                 windows.iter().map(|open| heap_bytes(&open.contents) + heap_bytes(&open.trigger));
-            heap_bytes(key) + vector_bytes(windows, 0) + contents_bytes.sum::<usize>()
+            heap_bytes(key) + vector_bytes(windows, 0) + contents_bytes.sum::<usize>() + timers.heap_bytes()
         };
-        sample.sum(self.slots.len(), |slot| self.slots[slot].as_ref().map_or(0, key_bytes))
+        let slot_counts = self.segments.iter().map(|segment| segment.slots.len());
+        sample.sum_over_parts(slot_counts, |segment, slot| {
+            self.segments[segment].slots[slot].as_ref().map_or(0, key_bytes)
+        })
     }
 }
 
 impl<K: Key + Sync, W: Window, C: Data, S: Data> Spillable for Store<K, W, C, S> {
-    fn changes(&mut self) -> &mut Changes {
-        &mut self.changes
+    fn segment_count(&self) -> usize {
+        self.segments.len()
     }
 
-    fn write(&self, batch: &mut SpillBatch<'_>) -> OperatorResult<()> {
-        let address =
-            |key_windows: &Option<KeyWindows<K, W, C, S>>| batch.select(key_windows.as_ref()?.key.key_hash());
-        let addresses: Vec<Option<u64>> = self.slots.iter().map(address).collect();
+    fn segment_len(&self, segment: usize) -> usize {
+        self.segments[segment].index.len()
+    }
 
-        // Collect the selected keys' timers for each time domain, sorted by slot and then by time.
-        let mut timers = TimeDomain::BOTH.map(|domain| {
-            let selected_timers =
-                self.domain_timers(domain).iter().filter(|(_, slot, _)| addresses[*slot as usize].is_some());
-            let mut selected_timers: Vec<&WindowTimer<W>> = selected_timers.collect();
-            selected_timers.sort_by_key(|(_, slot, _)| *slot);
-            selected_timers.into_iter().peekable()
-        });
+    fn changes(&mut self, segment: usize) -> &mut Changes {
+        &mut self.segments[segment].changes
+    }
 
+    fn write(&self, segment: usize, selection: &Selection<'_>, batch: &mut SpillBatch) -> OperatorResult<()> {
+        let Segment { index, slots, .. } = &self.segments[segment];
         let column =
             StateColumn { number: 0, name: CONTENTS_STATE, codec: Codec::of::<KeySnapshot<K, W, C, S>>() };
         let mut windows = Vec::new();
-        let mut key_timers = [Vec::new(), Vec::new()];
-        for (slot, (key_windows, address)) in (0..).zip(self.slots.iter().zip(addresses.iter().copied())) {
-            let (Some(key_windows), Some(address)) = (key_windows, address) else { continue };
-            for ((domain, timers), key_timers) in
-                TimeDomain::BOTH.into_iter().zip(&mut timers).zip(&mut key_timers)
-            {
-                key_timers.clear();
-                while let Some((time, _, window)) = timers.next_if(|(_, timer_slot, _)| *timer_slot == slot) {
-                    key_timers.push((*time, window));
-                }
-                if let Some((time, _)) = key_timers.first() {
+        let mut timers = [Vec::new(), Vec::new()];
+
+        index.for_each_selected(selection, slots, |slot, address| {
+            let Some(key_windows) = &slots[*slot as usize] else { return Ok(()) };
+            timers.iter_mut().for_each(Vec::clear);
+            for (is_event_time, time, window) in key_windows.timers.iter() {
+                let domain = if *is_event_time { TimeDomain::EventTime } else { TimeDomain::ProcessingTime };
+                if timers[domain as usize].is_empty() {
                     batch.push_timer(address, domain as usize, *time);
                 }
+                timers[domain as usize].push((*time, window));
             }
+
             windows.clear();
             windows
                 .extend(key_windows.windows.iter().map(|open| (&open.window, &open.contents, &open.trigger)));
-            batch.push(
-                &column,
-                address,
-                NEVER_EXPIRES,
-                &(&key_windows.key, &windows, &key_timers[0], &key_timers[1]),
-            )?;
-        }
-        Ok(())
+            batch.push(&column, address, NEVER_EXPIRES, &(&key_windows.key, &windows, &timers[0], &timers[1]))
+        })
     }
 
-    fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
-        let is_retained = |key_windows: &Option<KeyWindows<K, W, C, S>>| {
-            key_windows.as_ref().is_some_and(|key_windows| keep(key_windows.key.key_hash()))
-        };
-        let renumbering = Renumbering::new(self.slots.iter().map(is_retained));
-        renumbering.apply(&mut self.slots);
-        self.free_slots = Vec::new();
-        self.index = HashTable::with_capacity(renumbering.len());
+    fn divide(&mut self, segment: usize, division: &Division<'_>) {
+        let old = &mut self.segments[segment];
+        let moves = division.of_slots(old.slots.iter().map(|stored| Some(stored.as_ref()?.key.key_hash())));
+        let moved_slots = moves.apply(&mut old.slots);
+        let [mut staying, mut moving] = [std::mem::take(&mut old.slots), moved_slots]
+            .map(|slots| Segment::new(old.index.derive_index(slots.len(), division.is_split, &slots), slots));
 
-        let retained = &self.slots;
-        let hasher = &self.hasher;
-        let hash = |slot: &u32| {
-            retained[*slot as usize].as_ref().map_or(0, |key_windows| hasher.hash_one(&key_windows.key))
-        };
-        for slot in 0..retained.len() as u32 {
-            self.index.insert_unique(hash(&slot), slot, hash);
+        for is_event_time in [true, false] {
+            let mut staying_timers = Vec::new();
+            let mut moving_timers = Vec::new();
+            for (time, slot, window) in std::mem::take(old.timers.of_domain(is_event_time)) {
+                if let Some(slot) = moves.staying.get(slot) {
+                    staying_timers.push((time, slot, window));
+                } else if let Some(slot) = moves.moving.get(slot) {
+                    moving_timers.push((time, slot, window));
+                }
+            }
+            *staying.timers.of_domain(is_event_time) = staying_timers.into_iter().collect();
+            *moving.timers.of_domain(is_event_time) = moving_timers.into_iter().collect();
         }
+        *old = staying;
 
-        for timers in [&mut self.timers.event, &mut self.timers.processing] {
-            let all = std::mem::take(timers).into_iter();
-            *timers =
-                all.filter_map(|(time, slot, window)| Some((time, renumbering.get(slot)?, window))).collect();
+        if division.is_split {
+            self.segments.push(moving);
+            self.update_first_timers(self.segments.len() - 1);
         }
+        self.update_first_timers(segment);
     }
 
     fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<EarliestTimers> {
@@ -343,13 +397,13 @@ mod tests {
 
     type Sums = Store<String, TimeWindow, i64, u64>;
 
-    fn set_timer(store: &mut Sums, slot: u32, window: TimeWindow, is_event_time: bool, time: Timestamp) {
-        let key_windows = store.slots[slot as usize].as_mut().expect("the slot is in use");
+    fn set_timer(store: &mut Sums, slot: Slot, window: TimeWindow, is_event_time: bool, time: Timestamp) {
+        let (key_windows, all_timers) = store.key_mut(slot).expect("the slot is in use");
         ScopedTimers {
-            all_timers: &mut store.timers,
-            slot,
+            all_timers,
+            slot: slot.index,
             window: &window,
-            key_timer_count: &mut key_windows.timers,
+            key_timers: &mut key_windows.timers,
             cached_timer: &mut None,
         }
         .register(is_event_time, time);
@@ -362,7 +416,10 @@ mod tests {
         set_timer(&mut store, a, TimeWindow::new(0, 10), true, 9);
         set_timer(&mut store, a, TimeWindow::new(0, 10), true, 9);
         store.release(a);
-        assert_eq!((store.find_or_allocate_slot("a"), store.find_or_allocate_slot("b")), (a, a + 1));
+        assert_eq!(
+            (store.find_or_allocate_slot("a"), store.find_or_allocate_slot("b")),
+            (a, Slot::new(0, 1))
+        );
         assert_eq!(store.pop_due(true, 8), None);
         assert_eq!(store.pop_due(true, 9), Some((9, a, TimeWindow::new(0, 10))));
         assert_eq!(store.pop_due(true, 9), None);
@@ -377,7 +434,7 @@ mod tests {
             let slot = store.find_or_allocate_slot(format!("{n}").as_str());
             let window = TimeWindow::new(n, n + 10);
             let open = OpenWindow { window, contents: Some(n), trigger: Some(7), timer: None };
-            store.slots[slot as usize].as_mut().expect("the slot is in use").windows.push(open);
+            store.key_mut(slot).expect("the slot is in use").0.windows.push(open);
             set_timer(&mut store, slot, window, n % 2 == 0, n);
         }
 
@@ -400,14 +457,14 @@ mod tests {
                 .expect("the types are unchanged");
             for is_event_time in [true, false] {
                 while let Some((time, slot, window)) = new_store.pop_due(is_event_time, 1000) {
-                    let key_windows = new_store.slots[slot as usize].as_ref().expect("the slot is in use");
+                    let key_windows = new_store.key(slot).expect("the slot is in use");
                     assert_eq!(key_windows.key, format!("{time}"));
                     assert_eq!((key_windows.windows[0].window, window.start), (window, time));
                     assert_eq!(
                         (key_windows.windows[0].contents, key_windows.windows[0].trigger),
                         (Some(time), Some(7))
                     );
-                    assert_eq!((key_windows.timers, is_event_time), (0, time % 2 == 0));
+                    assert_eq!((key_windows.timers.is_empty(), is_event_time), (true, time % 2 == 0));
                     timer_times.push(time);
                 }
             }

@@ -7,6 +7,7 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use super::Window;
 use crate::Data;
 use crate::error::Result;
+use crate::state::KeyTimers;
 
 /// The action that a trigger requests for a window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,7 +150,10 @@ pub trait Trigger<T, W: Window>: Clone + Send + Sync + 'static {
 /// A window timer: its firing time, the slot (table index) of its key, and its window.
 pub(crate) type WindowTimer<W> = (Timestamp, u32, W);
 
-/// The event-time and processing-time timers of all windows.
+/// The timers of one key, as `(is_event_time, time, window)`.
+pub(crate) type KeyWindowTimers<W> = KeyTimers<(bool, Timestamp, W)>;
+
+/// The event-time and processing-time timers of a segment's windows.
 #[derive(Debug)]
 pub(crate) struct WindowTimers<W> {
     pub(crate) event: BTreeSet<WindowTimer<W>>,
@@ -162,16 +166,23 @@ impl<W> Default for WindowTimers<W> {
     }
 }
 
+impl<W> WindowTimers<W> {
+    #[inline]
+    pub(crate) fn of_domain(&mut self, is_event_time: bool) -> &mut BTreeSet<WindowTimer<W>> {
+        if is_event_time { &mut self.event } else { &mut self.processing }
+    }
+}
+
 /// The window's most recently registered timer, as `(is_event_time, time)`. Registering it again skips the
 /// lookup in [`WindowTimers`].
 pub(crate) type CachedTimer = Option<(bool, Timestamp)>;
 
-/// A view of the timers that is scoped to one window, with the timer count of the window's key.
+/// A view of the timers that is scoped to one window, with the timers of the window's key.
 pub(crate) struct ScopedTimers<'a, W> {
     pub(crate) all_timers: &'a mut WindowTimers<W>,
     pub(crate) slot: u32,
     pub(crate) window: &'a W,
-    pub(crate) key_timer_count: &'a mut u32,
+    pub(crate) key_timers: &'a mut KeyWindowTimers<W>,
     pub(crate) cached_timer: &'a mut CachedTimer,
 }
 
@@ -181,14 +192,16 @@ impl<W: Window> ScopedTimers<'_, W> {
             return;
         }
         *self.cached_timer = Some((is_event_time, time_ms));
-        let timers = if is_event_time { &mut self.all_timers.event } else { &mut self.all_timers.processing };
-        *self.key_timer_count += u32::from(timers.insert((time_ms, self.slot, self.window.clone())));
+        if self.key_timers.insert((is_event_time, time_ms, self.window.clone())) {
+            self.all_timers.of_domain(is_event_time).insert((time_ms, self.slot, self.window.clone()));
+        }
     }
 
     pub(crate) fn delete(&mut self, is_event_time: bool, time_ms: Timestamp) {
         self.cached_timer.take_if(|cached| *cached == (is_event_time, time_ms));
-        let timers = if is_event_time { &mut self.all_timers.event } else { &mut self.all_timers.processing };
-        *self.key_timer_count -= u32::from(timers.remove(&(time_ms, self.slot, self.window.clone())));
+        if self.key_timers.remove(&(is_event_time, time_ms, self.window.clone())) {
+            self.all_timers.of_domain(is_event_time).remove(&(time_ms, self.slot, self.window.clone()));
+        }
     }
 }
 
@@ -240,18 +253,12 @@ impl<W: Window, S> TriggerContext<'_, W, S> {
 
     /// Returns a context for a nested trigger, with the same window and timers but with `state` as its state.
     pub fn with_state<'b, X>(&'b mut self, state: &'b mut Option<X>) -> TriggerContext<'b, W, X> {
-        let ScopedTimers { all_timers: all, slot, window, key_timer_count, cached_timer: cached } =
+        let ScopedTimers { all_timers: all, slot, window, key_timers, cached_timer: cached } =
             &mut self.timers;
         TriggerContext {
             watermark: self.watermark,
             clock: self.clock,
-            timers: ScopedTimers {
-                all_timers: all,
-                slot: *slot,
-                window,
-                key_timer_count,
-                cached_timer: cached,
-            },
+            timers: ScopedTimers { all_timers: all, slot: *slot, window, key_timers, cached_timer: cached },
             state,
         }
     }

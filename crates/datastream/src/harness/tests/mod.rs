@@ -7,6 +7,7 @@
 mod functions;
 mod incremental;
 mod on_disk;
+mod pauses;
 mod serde_types;
 mod windows;
 

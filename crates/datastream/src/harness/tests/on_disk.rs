@@ -16,10 +16,10 @@ use streamkeeper_test_rounds::{Xorshift, is_long, pairs, seeds};
 use super::{GENERATIONS, STEP_MS, WATERMARK_LAG_MS, state_bytes};
 use crate::chain::Feed;
 use crate::harness::{HarnessOutput, HarnessSnapshot, OperatorHarness};
-use crate::state::spill::SPILL_COUNT;
+use crate::state::spill::{SEGMENT_KEYS, SPILL_COUNT};
 use crate::state::{ListState, ValueState};
 use crate::window::{EventTimeSessionWindows, TumblingEventTimeWindows};
-use crate::{Collector, Data, KeyedContext, KeyedProcessFunction, OpenContext, Result, TimeDomain};
+use crate::{Collector, Data, Key, KeyedContext, KeyedProcessFunction, OpenContext, Result, TimeDomain};
 
 /// A batch type that supports concatenation.
 pub(super) trait ConcatBatches: Feed + Clone {
@@ -84,6 +84,8 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
         let label = format!("{name} on disk, seed {seed}");
         let random = &mut Xorshift(seed + 1);
         let budget = [600, 1, 6_000, 1][seed as usize % 4];
+        // At most one side has several segments, so that the other reveals a fault in those.
+        SEGMENT_KEYS.set([Some((budget, 1)), Some((usize::MAX, 1)), None][seed as usize % 3]);
         let mut templates =
             [budget, usize::MAX].map(|bytes| with_memory_budget(harness, bytes, directory.path()));
         let mut task_sets =
@@ -155,6 +157,7 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
         task_sets.iter_mut().flatten().for_each(|task| task.finish().expect("the input ends"));
         compare(&mut task_sets);
     }
+    SEGMENT_KEYS.set(None);
     assert!(SPILL_COUNT.get() > spilled_before, "{name}: no state was spilled");
 }
 
@@ -211,11 +214,11 @@ fn run_with_many_keys<O: Data>(
 #[derive(Clone)]
 struct BufferNotes;
 
-impl KeyedProcessFunction<u64, Note> for BufferNotes {
+impl<K: Key + Sync + Copy + Into<u64>> KeyedProcessFunction<K, Note> for BufferNotes {
     type Out = (u64, usize);
     type State = (ListState<String>, ValueState<Timestamp>);
 
-    fn open(&mut self, context: &mut OpenContext<'_, u64>) -> Result<Self::State> {
+    fn open(&mut self, context: &mut OpenContext<'_, K>) -> Result<Self::State> {
         Ok((context.list_state("notes")?, context.value_state("timer")?))
     }
 
@@ -223,7 +226,7 @@ impl KeyedProcessFunction<u64, Note> for BufferNotes {
         &mut self,
         (_, note): Note,
         (notes, timer): &mut Self::State,
-        context: &mut KeyedContext<'_, u64>,
+        context: &mut KeyedContext<'_, K>,
         _: &mut Collector<Self::Out>,
     ) -> Result {
         notes.add(note);
@@ -239,10 +242,10 @@ impl KeyedProcessFunction<u64, Note> for BufferNotes {
         _: Timestamp,
         _: TimeDomain,
         (notes, _): &mut Self::State,
-        context: &mut KeyedContext<'_, u64>,
+        context: &mut KeyedContext<'_, K>,
         out: &mut Collector<Self::Out>,
     ) -> Result {
-        out.collect((*context.current_key(), notes.take().concat().len()));
+        out.collect(((*context.current_key()).into(), notes.take().concat().len()));
         Ok(())
     }
 }
@@ -263,7 +266,15 @@ pub(super) type NotesHarness = OperatorHarness<Records<Note>, (u64, usize)>;
 
 /// One operator for each kind of keyed store.
 pub(super) fn notes_harnesses() -> [(&'static str, NotesHarness); 4] {
-    let (key, size) = (|(key, _): &Note| *key, |(key, note): Note| (key, note.len()));
+    notes_harnesses_by(std::convert::identity)
+}
+
+/// Like [`notes_harnesses`], with another type of key.
+pub(super) fn notes_harnesses_by<K: Key + Sync + Copy + Into<u64>>(
+    to_key: fn(u64) -> K,
+) -> [(&'static str, NotesHarness); 4] {
+    let key = move |(key, _): &Note| to_key(*key);
+    let size = |(key, note): Note| (key, note.len());
     let second = Duration::from_secs(1);
     let harnesses = [
         ("process", OperatorHarness::new(|notes| notes.key_by(key).process(BufferNotes))),

@@ -1,6 +1,6 @@
 //! The encoding of keyed state in runs.
 //!
-//! A run maps a key's *address* ([`place`] of its hash) to all entries of one state at that address. Each entry
+//! A run maps a key's *address* (the `place` of its hash) to all entries of one state at that address. Each entry
 //! follows its length as a varint, and is encoded as in a checkpoint frame. Keys with the same address are stored,
 //! loaded and evicted together, so no key needs a canonical encoding.
 
@@ -9,7 +9,6 @@ use std::ops::Range;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use streamkeeper_dataflow::codec::{self, Codec, CodecError};
-use streamkeeper_dataflow::spill::place;
 use streamkeeper_dataflow::spill::runs::{Key, WriteBatch};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -29,9 +28,8 @@ pub(crate) struct StateColumn<'a> {
 }
 
 /// The serialized entries and timers of the keys that are written to the runs.
-pub(crate) struct SpillBatch<'a> {
-    max_parallelism: u16,
-    is_selected: &'a dyn Fn(u64) -> bool,
+#[derive(Default)]
+pub(crate) struct SpillBatch {
     /// The entries by state number.
     pub(super) states: Vec<SerializedState>,
     /// The addresses and times of the timers, by time domain.
@@ -50,18 +48,7 @@ struct SerializedEntry {
     bytes: Range<usize>,
 }
 
-impl<'a> SpillBatch<'a> {
-    pub(super) fn new(max_parallelism: u16, is_selected: &'a dyn Fn(u64) -> bool) -> Self {
-        Self { max_parallelism, is_selected, states: Vec::new(), timers: Default::default() }
-    }
-
-    /// Returns the address of a key if the key belongs in this batch.
-    #[inline]
-    pub(crate) fn select(&self, hash: u64) -> Option<u64> {
-        let address = place(hash, self.max_parallelism);
-        (self.is_selected)(address).then_some(address)
-    }
-
+impl SpillBatch {
     /// Adds an entry. `stamp` is its latest TTL timestamp. The runs store that instead of an expiry time, because a
     /// restore can change the TTL.
     pub(crate) fn push(

@@ -1,9 +1,9 @@
-//! The memory budget and eviction policy. When a batch does not fit, half of the keys are spilled, idle keys
-//! first.
+//! The memory budget and eviction policy. When a batch does not fit, a *pass* spills half of the keys, idle
+//! keys first. It visits a few segments per batch, so a larger budget does not lengthen the stream's pauses.
 //!
 //! Invariant: the keys of the current batch are never evicted.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use foldhash::HashSet;
 use streamkeeper_dataflow::OperatorResult;
@@ -13,10 +13,14 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::{RETRY_INTERVAL, place};
 
+use super::segments::keys_per_segment;
 use super::{MAX_LOAD_KEYS, Sample};
 
 /// After a spill that freed little memory, spilling backs off for this multiple of that spill's duration.
 const BACKOFF_FACTOR: u32 = 8;
+
+/// A step of a pass visits at least this many keys per record of the batch, so that it outruns the input.
+const VISITED_KEYS_PER_RECORD: usize = 8;
 
 /// Heap use is sampled again after this many records, or after one record per key if that is fewer.
 const SAMPLE_INTERVAL_RECORDS: usize = 4096;
@@ -25,6 +29,9 @@ const SAMPLE_INTERVAL_RECORDS: usize = 4096;
 thread_local! {
     /// The number of keys that this thread has spilled. Small runs stay in memory, so no file reveals a spill.
     pub(crate) static SPILL_COUNT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+
+    /// A memory limit, and the keys per segment of the stores with that limit, so that a few keys fill several.
+    pub(crate) static SEGMENT_KEYS: std::cell::Cell<Option<(usize, usize)>> = const { std::cell::Cell::new(None) };
 }
 
 /// Reports the memory use of a keyed store.
@@ -76,14 +83,14 @@ impl RecentKeys {
     }
 }
 
-/// Decides which keys one spill evicts.
+/// Decides which keys one pass evicts.
 pub(crate) struct EvictionPlan {
     batch_keys: HashSet<u64>,
     recent: RecentKeys,
     /// The fractions of idle and of recently used keys to retain, scaled to 2^32.
     retained_fractions: [u64; 2],
-    /// The seed of this eviction's pseudo-random choice of keys.
-    round: u64,
+    /// Identifies the pass, and seeds its pseudo-random choice of keys.
+    pub(super) round: u64,
     /// The store's share of the memory budget, in bytes.
     pub(crate) memory: usize,
 }
@@ -97,6 +104,22 @@ impl EvictionPlan {
     }
 }
 
+/// The outcome of one step of a pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SpillProgress {
+    Failed,
+    Partial,
+    Complete,
+}
+
+/// An eviction that is in progress.
+struct EvictionPass {
+    plan: EvictionPlan,
+    key_count_before: usize,
+    spilled_key_count: usize,
+    elapsed: Duration,
+}
+
 /// Tracks one keyed store's memory use against its share of the state memory, and decides when to spill.
 pub(crate) struct MemoryBudget {
     share: MemoryShare,
@@ -104,6 +127,8 @@ pub(crate) struct MemoryBudget {
     recent: RecentKeys,
     /// The heap bytes of a key and its values, as of the last sample.
     heap_per_key: usize,
+    /// The average key count beyond which a segment is split, as of the last sample. It is 0 before the first.
+    segment_keys: usize,
     records_since_sample: usize,
     /// Counts samplings and evictions, so that each uses a different seed.
     round: u64,
@@ -114,6 +139,7 @@ pub(crate) struct MemoryBudget {
     has_spilled: bool,
     /// Spilling backs off until this time, after an attempt failed or freed little memory.
     next_spill_at: Option<Instant>,
+    pass: Option<EvictionPass>,
 }
 
 impl MemoryBudget {
@@ -123,13 +149,46 @@ impl MemoryBudget {
             max_parallelism: context.max_parallelism,
             recent: RecentKeys::default(),
             heap_per_key: 0,
+            segment_keys: 0,
             records_since_sample: 0,
             round: 0,
             spill_index_bytes: 0,
             is_too_large: false,
             has_spilled: false,
             next_spill_at: None,
+            pass: None,
         }
+    }
+
+    /// The number of segments that `key_count` keys need.
+    pub(crate) fn segment_count_for(&self, key_count: usize) -> usize {
+        if self.segment_keys == 0 { 1 } else { key_count.div_ceil(self.segment_keys).max(1) }
+    }
+
+    /// How many segments a store should add before a batch of `records` records.
+    pub(crate) fn due_splits(&self, key_count: usize, segment_count: usize, records: usize) -> usize {
+        let missing = self.segment_count_for(key_count).saturating_sub(segment_count);
+        missing.min(1 + records / self.segment_keys.max(1))
+    }
+
+    /// The number of keys that a step of maintenance should handle. It is at least 1, so that a pass ends.
+    pub(crate) fn step_keys(&self) -> usize {
+        1 + self.segment_keys / 2
+    }
+
+    /// The number of records for which a step need not be larger than usual.
+    pub(crate) fn records_per_step(&self) -> usize {
+        self.step_keys() / VISITED_KEYS_PER_RECORD
+    }
+
+    /// Whether a pass has further steps to take.
+    pub(crate) fn is_evicting(&self) -> bool {
+        self.pass.is_some()
+    }
+
+    /// Marks a batch's keys as recently used.
+    pub(crate) fn note_used(&mut self, batch_keys: &BatchKeys) {
+        batch_keys.addresses.iter().for_each(|address| self.recent.add(*address));
     }
 
     /// Collects the keys of a batch of `records` records from their hashes.
@@ -153,8 +212,15 @@ impl MemoryBudget {
         let keys = resident.key_count();
         if keys > 0 && self.records_since_sample >= keys.min(SAMPLE_INTERVAL_RECORDS) {
             self.round += 1;
-            (self.heap_per_key, self.records_since_sample) =
-                (resident.heap_bytes(Sample(self.round)) / keys, 0);
+            self.records_since_sample = 0;
+            self.heap_per_key = resident.heap_bytes(Sample(self.round)) / keys;
+            self.segment_keys = keys_per_segment(self.heap_per_key + resident.memory_bytes(0) / keys);
+            #[cfg(test)]
+            if let Some((_, key_count)) =
+                SEGMENT_KEYS.get().filter(|(limit, _)| *limit == self.share.memory().limit())
+            {
+                self.segment_keys = key_count;
+            }
         }
 
         self.records_since_sample += records;
@@ -165,7 +231,8 @@ impl MemoryBudget {
             self.check_growth(resident, records)?;
         }
         let memory = self.share.memory();
-        Ok(self.is_too_large || (memory.used() > memory.limit() / 2 && demand > self.share.part() / 2))
+        let is_tight = memory.used() > memory.limit() / 2 && demand > self.share.part() / 2;
+        Ok(self.is_too_large || is_tight || self.is_evicting())
     }
 
     /// Fails if the process lacks the memory to grow the tables for `records` more keys. Called when no spill
@@ -184,32 +251,57 @@ impl MemoryBudget {
         resident.memory_bytes(additional) + heap + runs + self.recent.words.len() * size_of::<u64>()
     }
 
-    /// Spills keys if [`MemoryBudget::is_under_pressure`] found the budget exceeded. `spill` writes them, and
-    /// returns whether it succeeded.
+    /// Takes a step of a pass, if one has begun or [`MemoryBudget::is_under_pressure`] found the budget exceeded.
+    /// `spill` gets the number of keys to visit.
     pub(crate) fn spill_if_needed<H: MemoryUsage>(
         &mut self,
         resident: &mut H,
         batch_keys: &BatchKeys,
-        spill: impl FnOnce(&mut H, &EvictionPlan) -> OperatorResult<bool>,
+        spill: impl FnOnce(&mut H, &EvictionPlan, usize) -> OperatorResult<SpillProgress>,
     ) -> OperatorResult<()> {
-        let Some(plan) = self.plan_eviction(resident, batch_keys) else {
+        let Some(mut pass) = self.resume_pass(resident, batch_keys) else {
             return self.check_growth(resident, batch_keys.records);
         };
 
         let started_at = Instant::now();
         let keys = resident.key_count();
-        let has_spilled = spill(resident, &plan)?;
+        let step_keys = self.step_keys().max(VISITED_KEYS_PER_RECORD * batch_keys.records);
+        let progress = spill(resident, &pass.plan, step_keys)?;
         let spilled_keys = keys.saturating_sub(resident.key_count());
         #[cfg(test)]
         SPILL_COUNT.set(SPILL_COUNT.get() + spilled_keys);
+        pass.spilled_key_count += spilled_keys;
+        pass.elapsed += started_at.elapsed();
 
         self.is_too_large = self.share.is_too_large(self.memory_demand(resident, batch_keys.records));
-        if !has_spilled {
-            self.next_spill_at = Some(Instant::now() + RETRY_INTERVAL);
-        } else if self.is_too_large && spilled_keys <= keys / 8 {
-            self.next_spill_at = Some(Instant::now() + BACKOFF_FACTOR * started_at.elapsed());
+        match progress {
+            SpillProgress::Failed => self.next_spill_at = Some(Instant::now() + RETRY_INTERVAL),
+            SpillProgress::Partial => self.pass = Some(pass),
+            SpillProgress::Complete
+                if self.is_too_large && pass.spilled_key_count <= pass.key_count_before / 8 =>
+            {
+                self.next_spill_at = Some(Instant::now() + BACKOFF_FACTOR * pass.elapsed);
+            }
+            SpillProgress::Complete => {}
         }
         Ok(())
+    }
+
+    /// Returns the pass in progress, or begins one if that is necessary.
+    fn resume_pass(&mut self, resident: &dyn MemoryUsage, batch_keys: &BatchKeys) -> Option<EvictionPass> {
+        if let Some(mut pass) = self.pass.take() {
+            self.note_used(batch_keys);
+            pass.plan.batch_keys = batch_keys.addresses.iter().copied().collect();
+            return Some(pass);
+        }
+
+        let plan = self.plan_eviction(resident, batch_keys)?;
+        Some(EvictionPass {
+            plan,
+            key_count_before: resident.key_count(),
+            spilled_key_count: 0,
+            elapsed: Duration::ZERO,
+        })
     }
 
     /// Marks the batch's keys as recently used. Returns which keys to evict, or `None` if spilling is
@@ -220,7 +312,7 @@ impl MemoryBudget {
             self.recent = RecentKeys::for_keys(2 * keys);
         }
 
-        batch_keys.addresses.iter().for_each(|address| self.recent.add(*address));
+        self.note_used(batch_keys);
         // Do not spill if the demand is mostly the index of spilled keys, which spilling cannot free.
         let would_free_little = self.memory_demand(resident, batch_keys.records) - self.spill_index_bytes
             <= self.share.part() / 4;

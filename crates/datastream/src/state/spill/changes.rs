@@ -1,9 +1,9 @@
 //! Tracks which keys have changed since they were last written to the runs.
 
-/// The hashes of changed and removed keys. A flag per slot saves hashing a key for each record.
+/// The hashes of a segment's changed and removed keys. A flag per slot saves hashing a key for each record.
 #[derive(Default)]
 pub(crate) struct Changes {
-    /// Without tracking, all keys count as changed, and the runs are empty.
+    /// Without tracking, all keys count as changed, and the runs have none of them.
     is_tracking: bool,
     is_noted: Vec<bool>,
     hashes: Vec<u64>,
@@ -13,6 +13,12 @@ impl Changes {
     /// Starts tracking, with these keys as changed.
     pub(super) fn tracking(hashes: Vec<u64>) -> Self {
         Self { is_tracking: true, is_noted: Vec::new(), hashes }
+    }
+
+    /// The changes of the keys whose hash satisfies `keep`, for a segment in which they have other slots.
+    pub(super) fn restricted_to(&self, keep: impl Fn(u64) -> bool) -> Self {
+        let hashes = self.hashes.iter().copied().filter(|hash| keep(*hash)).collect();
+        Self { is_tracking: self.is_tracking, is_noted: Vec::new(), hashes }
     }
 
     /// Marks the key at `slot` as changed.

@@ -17,26 +17,50 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorResult, interrupt, notice};
 
 use super::batch::{EarliestTimers, SpillBatch, for_each_entry, key_at};
+use super::budget::{EvictionPlan, SpillProgress};
 use super::changes::Changes;
+use super::key_table::{SelectedAddresses, Selection};
+use super::segments::{Division, next_to_split, segment_of};
 use super::timer_index::TimerIndex;
 
-/// The records of removed keys are dropped when they outnumber the live keys by this many.
+/// The records of removed keys are dropped when they outnumber the live keys of their segment by this many.
 const MAX_EXCESS_ADDRESSES: usize = 1 << 14;
 
 /// The bounds of the bytes that a scan loads at a time.
 const MIN_PAGE_BYTES: usize = 1 << 10;
 const MAX_PAGE_BYTES: usize = 128 << 10;
 
-/// Keyed state whose keys can be written to runs and reloaded.
+/// Keyed state whose keys can be written to runs and reloaded, one [segment](super::segments) at a time.
 pub(crate) trait Spillable {
-    /// The keys that have changed.
-    fn changes(&mut self) -> &mut Changes;
+    fn segment_count(&self) -> usize;
 
-    /// Serializes the entries and timers of the keys that `batch` selects, without removing them.
-    fn write(&self, batch: &mut SpillBatch<'_>) -> OperatorResult<()>;
+    /// The number of keys in a segment.
+    fn segment_len(&self, segment: usize) -> usize;
 
-    /// Retains the keys whose hash satisfies `keep`, and frees the memory of the others. Calls `keep` for every key.
-    fn retain(&mut self, keep: &dyn Fn(u64) -> bool);
+    /// The keys of a segment that have changed.
+    fn changes(&mut self, segment: usize) -> &mut Changes;
+
+    /// Serializes the entries and timers of a segment's selected keys, without removing them.
+    fn write(&self, segment: usize, selection: &Selection<'_>, batch: &mut SpillBatch) -> OperatorResult<()>;
+
+    /// Divides a segment, and frees the memory of the keys that it drops. The caller must replace its changes.
+    fn divide(&mut self, segment: usize, division: &Division<'_>);
+
+    /// The number of keys that the next write of a segment handles.
+    fn changed_len(&mut self, segment: usize) -> usize {
+        let key_count = self.segment_len(segment);
+        self.changes(segment).hashes().map_or(key_count, <[u64]>::len)
+    }
+
+    /// The number of keys that a barrier would handle.
+    fn changed_key_count(&mut self) -> usize {
+        (0..self.segment_count()).map(|segment| self.changed_len(segment)).sum()
+    }
+
+    /// Marks a key as changed, whether or not it is in memory yet.
+    fn note_changed(&mut self, hash: u64) {
+        self.changes(segment_of(hash, self.segment_count())).note_hash(hash);
+    }
 
     /// Reloads an entry of the state with this number, without marking it as changed.
     fn read(&mut self, state: usize, entry: &[u8]) -> OperatorResult<EarliestTimers>;
@@ -70,7 +94,8 @@ impl StoreContext {
 
 /// Describes a cache that lacks some stored addresses.
 struct PartialCache {
-    addresses: HashSet<u64>,
+    /// The cached addresses of each segment, or `None` if all of its addresses are.
+    addresses: Vec<Option<HashSet<u64>>>,
     /// The keys that [`SpillStore::load_more`] has yet to load.
     unloaded: KeyRange,
 }
@@ -86,12 +111,25 @@ pub(crate) struct SpillStore {
     partial: Option<PartialCache>,
     /// Whether the runs were written since the last check for backpressure and background errors.
     has_new_writes: bool,
+    /// The [round](EvictionPlan::round) of the latest eviction, and the segments that it has visited.
+    eviction_round: u64,
+    evicted_segment_count: usize,
+    /// The segment with which the next write ahead of a barrier begins.
+    next_written_segment: usize,
 }
 
 impl SpillStore {
-    pub(crate) fn new(context: &StoreContext) -> Self {
-        let timers = [(), ()].map(|()| TimerIndex::new(context.new_runs()));
-        Self { context: context.clone(), states: Vec::new(), timers, partial: None, has_new_writes: false }
+    pub(crate) fn new(context: &StoreContext, segment_count: usize) -> Self {
+        Self {
+            context: context.clone(),
+            states: Vec::new(),
+            timers: [(), ()].map(|()| TimerIndex::new(context.new_runs(), segment_count)),
+            partial: None,
+            has_new_writes: false,
+            eviction_round: 0,
+            evicted_segment_count: 0,
+            next_written_segment: 0,
+        }
     }
 
     /// Whether some keys may be only in the runs.
@@ -102,8 +140,8 @@ impl SpillStore {
 
     /// Returns the size of the in-memory indexes and buffers, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let addresses =
-            self.partial.as_ref().map_or(0, |cache| cache.addresses.capacity() * size_of::<u64>());
+        let sets = self.partial.iter().flat_map(|cache| cache.addresses.iter().flatten());
+        let addresses = sets.map(HashSet::capacity).sum::<usize>() * size_of::<u64>();
         let timers: usize = self.timers.iter().map(TimerIndex::memory_bytes).sum();
         addresses + timers + self.states.iter().map(RunStore::memory_bytes).sum::<usize>()
     }
@@ -119,73 +157,150 @@ impl SpillStore {
         self.states.iter_mut().chain(self.timers.iter_mut().map(|index| &mut index.runs))
     }
 
-    /// Bounds the bookkeeping for `key_count` keys in memory, and applies backpressure. Call it before a batch.
-    pub(crate) fn maintain(&mut self, resident: &mut dyn Spillable, key_count: usize) -> OperatorResult<()> {
+    /// Starts writing the buffered keys in the background.
+    pub(crate) fn flush(&mut self) {
+        self.all_runs().for_each(RunStore::flush);
+    }
+
+    /// Applies backpressure while the disk or the checkpoint storage cannot keep up.
+    pub(crate) fn wait_for_room(&mut self) -> OperatorResult<()> {
         if std::mem::take(&mut self.has_new_writes) || self.has_spilled_keys() {
             self.all_runs().try_for_each(|runs| runs.wait_for_room(interrupt::check))?;
         }
+        Ok(())
+    }
 
-        let change_count = resident.changes().hashes().map_or(0, <[u64]>::len);
+    /// Bounds the bookkeeping for `key_count` keys in memory, and applies backpressure. Call it before a batch.
+    pub(crate) fn maintain(&mut self, resident: &mut dyn Spillable, key_count: usize) -> OperatorResult<()> {
+        self.wait_for_room()?;
+
+        let mut segments = 0..resident.segment_count();
+        let mut noted_count = |segment| resident.changes(segment).hashes().map_or(0, <[u64]>::len);
         let Some(cache) = &self.partial else {
-            if change_count >= key_count.max(1) {
+            if segments.clone().map(&mut noted_count).sum::<usize>() >= key_count.max(1) {
                 // Writing all keys costs no more than writing these changes, and needs no merge.
-                *resident.changes() = Changes::default();
+                segments.for_each(|segment| *resident.changes(segment) = Changes::default());
                 self.states.iter_mut().for_each(RunStore::clear);
                 self.timers.iter_mut().for_each(TimerIndex::clear);
             }
             return Ok(());
         };
 
-        if change_count.max(cache.addresses.len()) > 2 * key_count + MAX_EXCESS_ADDRESSES {
-            self.compact(resident, &|_| true)?;
+        let has_excess = |segment: &usize| {
+            let cached_count = cache.addresses[*segment].as_ref().map_or(0, HashSet::len);
+            resident.changed_len(*segment).max(cached_count)
+                > 2 * resident.segment_len(*segment) + MAX_EXCESS_ADDRESSES
+        };
+        if let Some(segment) = segments.find(has_excess) {
+            self.compact(resident, segment, &|_| true)?;
+            self.flush();
         }
         Ok(())
     }
 
-    /// Writes all changes, and uncaches the addresses that have no keys or fail `keep`. These must have no entries.
+    /// Adds `count` segments.
+    pub(crate) fn split(&mut self, resident: &mut dyn Spillable, count: usize) {
+        for _ in 0..count {
+            let new_segment = resident.segment_count();
+            let segment = next_to_split(new_segment);
+            let stays = |hash: u64| segment_of(hash, new_segment + 1) == segment;
+
+            let changes = std::mem::take(resident.changes(segment));
+            resident.divide(segment, &Division { stays: &stays, is_split: true });
+            *resident.changes(segment) = changes.restricted_to(stays);
+            *resident.changes(new_segment) = changes.restricted_to(|hash| !stays(hash));
+
+            self.timers.iter_mut().for_each(|index| index.split(segment, stays));
+            if let Some(PartialCache { addresses, .. }) = &mut self.partial {
+                let parts =
+                    addresses[segment].take().map(|all| all.into_iter().partition(|address| stays(*address)));
+                let (staying, moving) = parts.unzip();
+                addresses[segment] = staying;
+                addresses.push(moving);
+            }
+        }
+    }
+
+    /// Writes a segment's changes, and uncaches its addresses that have no keys or fail `keep`. These must have no
+    /// entries.
     pub(crate) fn compact(
         &mut self,
         resident: &mut dyn Spillable,
+        segment: usize,
         keep: &dyn Fn(u64) -> bool,
     ) -> OperatorResult<()> {
         let unloaded = self.partial.as_ref().map_or_else(KeyRange::all, |cache| cache.unloaded.clone());
-        self.write_all(resident)?;
-        self.evict(resident, keep, unloaded)
+        self.write_segments(resident, &[segment])?;
+        self.evict(resident, segment, keep, unloaded)
     }
 
     /// Writes all changed keys.
     pub(super) fn write_all(&mut self, resident: &mut dyn Spillable) -> OperatorResult<()> {
-        self.write_where(resident, &|_| true)?;
-        *resident.changes() = Changes::tracking(Vec::new());
+        let segments = Vec::from_iter(0..resident.segment_count());
+        self.write_segments(resident, &segments)
+    }
+
+    /// Writes the changed keys of the next segments, and subtracts them from `key_count` until that is 0. Returns
+    /// false if one cannot be serialized.
+    pub(crate) fn write_ahead(&mut self, resident: &mut dyn Spillable, key_count: &mut usize) -> bool {
+        let segment_count = resident.segment_count();
+        let mut segments = Vec::new();
+        while *key_count > 0 && segments.len() < segment_count {
+            let segment = self.next_written_segment;
+            self.next_written_segment = (segment + 1) % segment_count;
+            *key_count = key_count.saturating_sub(resident.changed_len(segment));
+            segments.push(segment);
+        }
+
+        let is_written = self.write_segments(resident, &segments).is_ok();
+        self.flush();
+        is_written
+    }
+
+    fn write_segments(&mut self, resident: &mut dyn Spillable, segments: &[usize]) -> OperatorResult<()> {
+        self.write_where(resident, segments, &|_| true)?;
+        for segment in segments {
+            *resident.changes(*segment) = Changes::tracking(Vec::new());
+        }
         Ok(())
     }
 
-    /// Writes the changed keys at the selected addresses, or nothing if one cannot be serialized.
+    /// Writes the changed keys at the selected addresses of some segments, or nothing if one cannot be serialized.
     fn write_where(
         &mut self,
         resident: &mut dyn Spillable,
+        segments: &[usize],
         is_selected: &dyn Fn(u64) -> bool,
     ) -> OperatorResult<()> {
         let max_parallelism = self.context.max_parallelism;
-        let changed: Option<HashSet<u64>> = resident.changes().hashes().map(|hashes| {
-            hashes
-                .iter()
-                .map(|hash| place(*hash, max_parallelism))
-                .filter(|address| is_selected(*address))
-                .collect()
-        });
-        if changed.as_ref().is_some_and(HashSet::is_empty) {
-            return Ok(());
+        let mut batch = SpillBatch::default();
+        let mut replaced = Vec::new();
+        for &segment in segments {
+            let changed: Option<HashSet<u64>> = resident.changes(segment).hashes().map(|hashes| {
+                hashes
+                    .iter()
+                    .map(|hash| place(*hash, max_parallelism))
+                    .filter(|address| is_selected(*address))
+                    .collect()
+            });
+            let addresses = match &changed {
+                Some(changed) if changed.is_empty() => continue,
+                Some(changed) => SelectedAddresses::Listed(changed),
+                None => SelectedAddresses::Matching(is_selected),
+            };
+            resident.write(segment, &Selection { max_parallelism, addresses }, &mut batch)?;
+            replaced.extend(changed.iter().flatten());
         }
 
-        let is_written =
-            |address| changed.as_ref().map_or_else(|| is_selected(address), |all| all.contains(&address));
-        let mut batch = SpillBatch::new(max_parallelism, &is_written);
-        resident.write(&mut batch)?;
-        let SpillBatch { mut states, timers, .. } = batch;
-        self.has_new_writes = true;
+        if !batch.states.is_empty() || !replaced.is_empty() {
+            self.apply(batch, replaced.into());
+        }
+        Ok(())
+    }
 
-        let replaced: Arc<[u64]> = changed.iter().flatten().copied().collect();
+    /// Hands a batch to the runs. It replaces all entries of the `replaced` addresses.
+    fn apply(&mut self, SpillBatch { mut states, timers }: SpillBatch, replaced: Arc<[u64]>) {
+        self.has_new_writes = true;
         for (index, timers) in self.timers.iter_mut().zip(timers) {
             index.update(&replaced, timers);
         }
@@ -197,54 +312,80 @@ impl SpillStore {
                 runs.write_deferred(state.memory_bytes(), move || Ok(state.into_writes(&replaced)));
             }
         }
-        Ok(())
     }
 
-    /// Spills the addresses that fail `keep`. After a failure, logs a warning, leaves the keys in memory and returns
-    /// false. `memory_share` sizes the filters and buffers.
+    /// Applies an eviction plan to the next segments, and subtracts their keys from `key_count` until that is 0.
+    /// After a failure, logs a warning and leaves the keys in memory. `memory_share` sizes the filters and buffers.
     pub(crate) fn spill(
         &mut self,
         resident: &mut dyn Spillable,
-        keep: &dyn Fn(u64) -> bool,
+        plan: &EvictionPlan,
+        key_count: &mut usize,
         memory_share: usize,
-    ) -> OperatorResult<bool> {
+    ) -> OperatorResult<SpillProgress> {
+        if std::mem::replace(&mut self.eviction_round, plan.round) != plan.round {
+            self.evicted_segment_count = 0;
+        }
+        let segment_count = resident.segment_count();
+        if self.evicted_segment_count == segment_count {
+            return Ok(SpillProgress::Complete);
+        }
+        if *key_count == 0 {
+            return Ok(SpillProgress::Partial);
+        }
+
         let mut result = self.runs_of(0).check_disk();
         if result.as_ref().is_err_and(|error| !error.is_recoverable()) {
-            return result.map(|()| false);
+            return result.map(|()| SpillProgress::Failed);
         }
         let used_count = self.all_runs().filter(|runs| !runs.is_empty()).count().max(1);
         self.all_runs().for_each(|runs| runs.set_memory_share(memory_share / used_count));
 
-        result = result.and_then(|()| self.evict(resident, keep, KeyRange::all()));
+        while result.is_ok() && *key_count > 0 && self.evicted_segment_count < segment_count {
+            let segment = self.evicted_segment_count;
+            self.evicted_segment_count += 1;
+            *key_count = key_count.saturating_sub(resident.segment_len(segment));
+            result = self.evict(resident, segment, &|address| plan.retains(address), KeyRange::all());
+        }
         if let Err(error) = &result {
             // Do not fail yet: the state may still fit in memory.
             notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
+            return Ok(SpillProgress::Failed);
         }
-        Ok(result.is_ok())
+
+        self.flush();
+        Ok(if self.evicted_segment_count == segment_count {
+            SpillProgress::Complete
+        } else {
+            SpillProgress::Partial
+        })
     }
 
-    /// Writes and drops the addresses that fail `keep`. `unloaded` must cover those that have entries.
+    /// Writes and drops a segment's addresses that fail `keep`. `unloaded` must cover those that have entries.
     fn evict(
         &mut self,
         resident: &mut dyn Spillable,
+        segment: usize,
         keep: &dyn Fn(u64) -> bool,
         unloaded: KeyRange,
     ) -> OperatorResult<()> {
-        self.write_where(resident, &|address| !keep(address))?;
+        self.write_where(resident, &[segment], &|address| !keep(address))?;
 
         let max_parallelism = self.context.max_parallelism;
         let address_of = |hash: &u64| place(*hash, max_parallelism);
         let retained = RefCell::new(Vec::new());
-        resident.retain(&|hash| {
+        let stays = |hash: u64| {
             let is_retained = keep(address_of(&hash));
             if is_retained {
                 retained.borrow_mut().push(hash);
             }
             is_retained
-        });
+        };
+        let changes = std::mem::take(resident.changes(segment));
+        resident.divide(segment, &Division::retaining(&stays));
         let retained = retained.into_inner();
 
-        let changed = resident.changes().hashes().unwrap_or(&retained).iter().copied();
+        let changed = changes.hashes().unwrap_or(&retained).iter().copied();
         let mut changed: Vec<u64> = changed.filter(|hash| keep(address_of(hash))).collect();
         changed.sort_unstable();
         changed.dedup();
@@ -253,18 +394,26 @@ impl SpillStore {
         for hash in &changed {
             addresses.insert(address_of(hash));
         }
-        *resident.changes() = Changes::tracking(changed);
+        *resident.changes(segment) = Changes::tracking(changed);
 
-        self.timers.iter_mut().for_each(|index| index.unload(|address| addresses.contains(&address)));
-        self.partial = Some(PartialCache { addresses, unloaded });
-        self.all_runs().for_each(RunStore::flush);
+        self.timers
+            .iter_mut()
+            .for_each(|index| index.unload(segment, |address| addresses.contains(&address)));
+        let mut all =
+            self.partial.take().map_or_else(|| vec![None; resident.segment_count()], |cache| cache.addresses);
+        all[segment] = Some(addresses);
+        self.partial = Some(PartialCache { addresses: all, unloaded });
         Ok(())
     }
 
     /// Caches these addresses.
     pub(crate) fn reload(&mut self, resident: &mut dyn Spillable, addresses: &[u64]) -> OperatorResult<()> {
         let Some(cache) = &mut self.partial else { return Ok(()) };
-        let missing = addresses.iter().filter(|address| cache.addresses.insert(**address));
+        let segment_count = cache.addresses.len();
+        let missing = addresses.iter().filter(|address| {
+            let cached = &mut cache.addresses[segment_of(**address, segment_count)];
+            cached.as_mut().is_some_and(|cached| cached.insert(**address))
+        });
         let keys: Vec<_> = missing.map(|address| key_at(*address)).collect();
         if keys.is_empty() {
             return Ok(());
@@ -324,7 +473,7 @@ impl SpillStore {
         first_state: usize,
     ) -> OperatorResult<StoredKeys> {
         self.write_all(resident)?;
-        self.all_runs().for_each(RunStore::flush);
+        self.flush();
         Ok(StoredKeys::new(
             &self.context,
             self.states.get(first_state..).unwrap_or_default(),
@@ -346,14 +495,14 @@ impl SpillStore {
     ) -> OperatorResult<()> {
         let max_parallelism = self.context.max_parallelism;
         let is_retained = |hash: u64| key_groups.contains(&key_group_of(place(hash, max_parallelism)));
-        resident.retain(&is_retained);
-        let changes = resident.changes();
-        if let Some(hashes) = changes.hashes() {
-            *changes = Changes::tracking(hashes.iter().copied().filter(|hash| is_retained(*hash)).collect());
+        for segment in 0..resident.segment_count() {
+            let changes = resident.changes(segment).restricted_to(is_retained);
+            resident.divide(segment, &Division::retaining(&is_retained));
+            *resident.changes(segment) = changes;
         }
 
-        if let Some(cache) = &mut self.partial {
-            cache.addresses.retain(|address| key_groups.contains(&key_group_of(*address)));
+        for cached in self.partial.iter_mut().flat_map(|cache| cache.addresses.iter_mut().flatten()) {
+            cached.retain(|address| key_groups.contains(&key_group_of(*address)));
         }
         self.timers.iter_mut().try_for_each(|index| index.retain(key_groups))?;
         self.states.iter_mut().try_for_each(|runs| runs.retain(key_groups))
@@ -368,7 +517,11 @@ impl SpillStore {
         kept: &Range<u16>,
     ) -> OperatorResult<()> {
         // Other states may have been restored into memory, at addresses that also have entries in these files.
-        self.evict(resident, &|address| kept.contains(&key_group_of(address)), KeyRange::all())?;
+        for segment in 0..resident.segment_count() {
+            self.evict(resident, segment, &|address| kept.contains(&key_group_of(address)), KeyRange::all())?;
+        }
+        self.flush();
+
         let runs = self.runs_of(state);
         runs.retain(kept)?;
         runs.restore(files)

@@ -6,29 +6,38 @@
 //! Invariant: while all keys fit, a record costs one flag, and nothing is read from the runs.
 //!
 //! - [`budget`]: when to spill, and which keys; [`size`]: estimates of memory use
+//! - [`segments`]: the parts of a large store, which bound each pause; [`key_table`]: the keys of one
+//! - [`backlog`]: writes ahead of a barrier
 //! - [`changes`]: the changed keys; [`batch`]: their encoding
 //! - [`disk`]: the runs, and which keys are cached; [`timer_index`]: the earliest timer of each stored key
 //! - [`checkpoint`]: snapshots and restores
 
+mod backlog;
 mod batch;
 mod budget;
 mod changes;
 mod checkpoint;
 mod disk;
+mod key_table;
+mod segments;
 mod size;
 mod timer_index;
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
+pub(crate) use self::backlog::Backlog;
 pub(crate) use self::batch::{EarliestTimers, NEVER_EXPIRES, SpillBatch, StateColumn, decode, decode_key};
+pub(crate) use self::budget::{MemoryBudget, MemoryUsage, SpillProgress};
 #[cfg(test)]
-pub(crate) use self::budget::SPILL_COUNT;
-pub(crate) use self::budget::{MemoryBudget, MemoryUsage};
+pub(crate) use self::budget::{SEGMENT_KEYS, SPILL_COUNT};
 pub(crate) use self::changes::Changes;
 pub(crate) use self::checkpoint::{CheckpointWriter, ExpiryFilter, KeyedRestore, TimerIndexNames};
 pub(crate) use self::disk::{SpillStore, Spillable, StoreContext};
+pub(crate) use self::key_table::{InlineKeys, KeySource, KeyTable, Probe, Selection};
+pub(crate) use self::segments::{Division, Slot, SlotMoves, share_of};
 pub(crate) use self::size::{Sample, heap_bytes};
 use super::TimeDomain;
 
@@ -38,12 +47,25 @@ pub(crate) const MAX_LOAD_KEYS: usize = 4096;
 /// The memory budget and the runs of one store.
 pub(crate) struct Spiller {
     budget: MemoryBudget,
+    backlog: Backlog,
     pub(crate) disk: SpillStore,
+    /// The records since the last maintenance, whose cost grows with the segment count.
+    unmaintained_records: usize,
 }
 
 impl Spiller {
     pub(crate) fn new(context: &OperatorContext) -> Self {
-        Self { budget: MemoryBudget::new(context), disk: SpillStore::new(&StoreContext::new(context)) }
+        Self {
+            budget: MemoryBudget::new(context),
+            backlog: Backlog::new(context),
+            disk: SpillStore::new(&StoreContext::new(context), 1),
+            unmaintained_records: 0,
+        }
+    }
+
+    /// Moves to the task of a rescaled subtask.
+    pub(crate) fn reassign(&mut self, context: &OperatorContext) {
+        self.backlog = Backlog::new(context);
     }
 
     /// Reserves memory for a batch, and reloads its spilled keys. `hashes` yields the hashes of the batch's keys,
@@ -53,26 +75,48 @@ impl Spiller {
         resident: &mut H,
         hashes: impl ExactSizeIterator<Item = u64>,
     ) -> OperatorResult<()> {
-        self.prepare_for(resident, hashes.len(), hashes)
+        self.unmaintained_records += hashes.len();
+        if self.unmaintained_records >= resident.segment_count().min(self.budget.records_per_step()) {
+            return self.maintain_and_reload(resident, hashes.len(), hashes);
+        }
+        if !self.disk.has_spilled_keys() {
+            return Ok(());
+        }
+
+        let batch_keys = self.budget.batch_keys(hashes.len(), hashes);
+        self.budget.note_used(&batch_keys);
+        self.disk.reload(resident, &batch_keys.addresses)
     }
 
-    fn prepare_for<H: MemoryUsage + Spillable>(
+    fn maintain_and_reload<H: MemoryUsage + Spillable>(
         &mut self,
         resident: &mut H,
         key_count: usize,
         hashes: impl Iterator<Item = u64>,
     ) -> OperatorResult<()> {
-        let Self { budget, disk } = self;
+        // The steps must also make up for the batches that took none.
+        let record_count = key_count.max(std::mem::take(&mut self.unmaintained_records));
+        let Self { budget, backlog, disk, .. } = self;
         let resident_count = resident.key_count();
         disk.maintain(resident, resident_count)?;
-        let is_under_pressure = budget.is_under_pressure(resident, disk.memory_bytes(), key_count)?;
+
+        let split_count = budget.due_splits(resident_count, resident.segment_count(), record_count);
+        disk.split(resident, split_count);
+        if let Some(mut step_keys) =
+            backlog.due_keys(resident.changed_key_count(), budget.step_keys(), record_count)
+            && !disk.write_ahead(resident, &mut step_keys)
+        {
+            backlog.give_up();
+        }
+
+        let is_under_pressure = budget.is_under_pressure(resident, disk.memory_bytes(), record_count)?;
         if !is_under_pressure && !disk.has_spilled_keys() {
             return Ok(());
         }
 
-        let batch_keys = budget.batch_keys(key_count, hashes);
-        budget.spill_if_needed(resident, &batch_keys, |resident, plan| {
-            disk.spill(resident, &|address| plan.retains(address), plan.memory)
+        let batch_keys = budget.batch_keys(record_count, hashes);
+        budget.spill_if_needed(resident, &batch_keys, |resident, plan, mut step_keys| {
+            disk.spill(resident, plan, &mut step_keys, plan.memory)
         })?;
         if !is_under_pressure {
             disk.warm_up(resident)?;
@@ -85,9 +129,33 @@ impl Spiller {
         self.budget.max_load_keys()
     }
 
-    /// Spills if memory is short. Other operators may need it even while this one receives no records.
-    pub(crate) fn relieve<H: MemoryUsage + Spillable>(&mut self, resident: &mut H) -> OperatorResult<()> {
-        self.prepare(resident, std::iter::empty())
+    /// The time at which [`Self::continue_maintenance`] has work, if it has any.
+    pub(crate) fn next_maintenance(&self) -> Option<Timestamp> {
+        (self.budget.is_evicting() || self.backlog.is_awaited()).then_some(Timestamp::MIN)
+    }
+
+    /// Takes a step of an eviction, or of the writes that a checkpoint waits for. Both must go on without input.
+    pub(crate) fn continue_maintenance<H: MemoryUsage + Spillable>(
+        &mut self,
+        resident: &mut H,
+    ) -> OperatorResult<()> {
+        if self.next_maintenance().is_none() {
+            return Ok(());
+        }
+        self.maintain_and_reload(resident, 0, std::iter::empty())
+    }
+
+    /// Captures the store at a barrier. `states` is indexed by state number.
+    pub(crate) fn snapshot<H: MemoryUsage + Spillable>(
+        &mut self,
+        resident: &mut H,
+        states: Vec<CheckpointWriter>,
+        timer_indexes: Option<TimerIndexNames>,
+    ) -> OperatorResult<SnapshotFn> {
+        // Other operators may need memory even while this one receives no records.
+        self.maintain_and_reload(resident, 0, std::iter::empty())?;
+        self.backlog.on_barrier();
+        Ok(self.disk.snapshot(resident, states, timer_indexes))
     }
 
     /// Merges restored entries into their keys' state with `add`, within the memory budget.
@@ -103,7 +171,7 @@ impl Spiller {
             let count = entries.len().min(self.max_load_keys());
             self.prepare(resident, entries.as_slice()[..count].iter().map(&key_hash))?;
             for entry in entries.by_ref().take(count) {
-                resident.changes().note_hash(key_hash(&entry));
+                resident.note_changed(key_hash(&entry));
                 add(resident, entry)?;
             }
         }
@@ -131,7 +199,7 @@ impl Spiller {
             .is_some_and(|due| due <= now && next_timer(resident).is_none_or(|first| due < first))
         {
             let key_count = self.max_load_keys();
-            self.prepare_for(resident, key_count, std::iter::empty())?;
+            self.maintain_and_reload(resident, key_count, std::iter::empty())?;
             let addresses = self.disk.timers[domain as usize].take_due(now, key_count)?;
             self.disk.reload(resident, &addresses)?;
         }

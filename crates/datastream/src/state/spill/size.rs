@@ -26,10 +26,27 @@ pub(crate) struct Sample(pub(super) u64);
 
 impl Sample {
     /// Estimates the sum of `bytes(index)` over `0..len`, from evenly spaced indices.
-    pub(crate) fn sum(self, len: usize, bytes: impl Fn(usize) -> usize) -> usize {
+    fn sum(self, len: usize, bytes: impl Fn(usize) -> usize) -> usize {
         let step = len.div_ceil(SAMPLE_KEYS).max(1);
         let first_index = hash_i64(self.0.cast_signed()) as usize % step;
         (first_index..len).step_by(step).map(bytes).sum::<usize>() * step
+    }
+
+    /// Estimates the sum of `bytes(part, index)` over all indices of parts with these lengths.
+    pub(crate) fn sum_over_parts(
+        self,
+        lengths: impl Iterator<Item = usize>,
+        bytes: impl Fn(usize, usize) -> usize,
+    ) -> usize {
+        let mut total = 0;
+        let starts = Vec::from_iter(lengths.map(|len| {
+            total += len;
+            total - len
+        }));
+        self.sum(total, |index| {
+            let part = starts.partition_point(|start| *start <= index) - 1;
+            bytes(part, index - starts[part])
+        })
     }
 }
 

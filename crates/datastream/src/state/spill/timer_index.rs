@@ -13,6 +13,8 @@ use streamkeeper_dataflow::spill::runs::{Key, KeyRange, RunStore, WriteBatch};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::segments::segment_of;
+
 /// Maximum number of timers that a cursor queues at a time.
 const MAX_QUEUED_PER_KEY_GROUP: usize = 128;
 
@@ -57,18 +59,30 @@ enum Queued {
 /// Finds the addresses whose timers are due.
 pub(super) struct TimerIndex {
     pub(super) runs: RunStore,
-    /// The indexed time of each address that is in memory, which its next write deletes.
-    cached: HashMap<u64, Timestamp>,
+    /// The indexed time of each address that is in memory, which its next write deletes, by segment.
+    cached: Vec<HashMap<u64, Timestamp>>,
     queue: BTreeSet<(Timer, Queued)>,
 }
 
 impl TimerIndex {
-    pub(super) fn new(runs: RunStore) -> Self {
-        Self { runs, cached: HashMap::default(), queue: BTreeSet::new() }
+    pub(super) fn new(runs: RunStore, segment_count: usize) -> Self {
+        Self { runs, cached: vec![HashMap::default(); segment_count], queue: BTreeSet::new() }
+    }
+
+    fn cached_near(&mut self, address: u64) -> &mut HashMap<u64, Timestamp> {
+        let segment = segment_of(address, self.cached.len());
+        &mut self.cached[segment]
+    }
+
+    /// Follows the split of a segment.
+    pub(super) fn split(&mut self, segment: usize, stays: impl Fn(u64) -> bool) {
+        let moved = self.cached[segment].extract_if(|address, _| !stays(*address)).collect();
+        self.cached[segment].shrink_to_fit();
+        self.cached.push(moved);
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.cached.capacity() * size_of::<Timer>()
+        self.cached.iter().map(HashMap::capacity).sum::<usize>() * size_of::<Timer>()
             + self.queue.len() * size_of::<(Timer, Queued)>()
             + self.runs.memory_bytes()
     }
@@ -81,35 +95,38 @@ impl TimerIndex {
 
     /// Records a stored timer of an address that is being loaded.
     pub(super) fn note_loaded(&mut self, address: u64, time: Timestamp) {
-        let earliest = self.cached.entry(address).or_insert(time);
+        let earliest = self.cached_near(address).entry(address).or_insert(time);
         *earliest = time.min(*earliest);
     }
 
     /// Indexes `timers`, by address and time, and removes the other timers of the `replaced` addresses.
     pub(super) fn update(&mut self, replaced: &[u64], mut timers: Vec<(u64, Timestamp)>) {
+        if timers.is_empty() && self.cached.iter().all(HashMap::is_empty) {
+            return;
+        }
         timers.sort_unstable();
         timers.dedup_by_key(|(address, _)| *address);
 
         let mut writes = WriteBatch::default();
         for &address in replaced {
-            if let Some(&time) = self.cached.get(&address)
+            if let Some(&time) = self.cached_near(address).get(&address)
                 && timers.binary_search(&(address, time)).is_err()
             {
-                self.cached.remove(&address);
+                self.cached_near(address).remove(&address);
                 Timer { time, address }.with_key(|key| writes.delete(key));
             }
         }
         for (address, time) in timers {
-            if self.cached.insert(address, time).is_none() {
+            if self.cached_near(address).insert(address, time).is_none() {
                 Timer { time, address }.with_key(|key| writes.put(key, &[], Timestamp::MAX));
             }
         }
         self.runs.write(writes);
     }
 
-    /// Rewinds the cursors to the timers of the addresses that have left memory.
-    pub(super) fn unload(&mut self, is_cached: impl Fn(u64) -> bool) {
-        let unloaded = self.cached.extract_if(|address, _| !is_cached(*address));
+    /// Rewinds the cursors to the timers of a segment's addresses that have left memory.
+    pub(super) fn unload(&mut self, segment: usize, is_cached: impl Fn(u64) -> bool) {
+        let unloaded = self.cached[segment].extract_if(|address, _| !is_cached(*address));
         let unloaded = unloaded.map(|(address, time)| Timer { time, address });
 
         let mut cursors = BTreeMap::new();
@@ -118,7 +135,7 @@ impl TimerIndex {
             *cursor = timer.min(*cursor);
         }
         self.queue = cursors.into_values().map(|timer| (timer, Queued::Cursor)).collect();
-        self.cached.shrink_to_fit();
+        self.cached[segment].shrink_to_fit();
     }
 
     /// Empties the queue, because all addresses are in memory.
@@ -171,13 +188,15 @@ impl TimerIndex {
     }
 
     pub(super) fn retain(&mut self, key_groups: &Range<u16>) -> OperatorResult<()> {
-        self.cached.retain(|address, _| key_groups.contains(&key_group_of(*address)));
+        for cached in &mut self.cached {
+            cached.retain(|address, _| key_groups.contains(&key_group_of(*address)));
+        }
         self.queue.retain(|(timer, _)| key_groups.contains(&key_group_of(timer.address)));
         self.runs.retain(key_groups)
     }
 
     pub(super) fn clear(&mut self) {
-        self.cached = HashMap::default();
+        self.cached.fill(HashMap::default());
         self.queue.clear();
         self.runs.clear();
     }
@@ -197,7 +216,7 @@ mod tests {
     fn addresses_are_returned_once_in_time_order_after_their_timers_moved() {
         let directory = tempfile::tempdir().unwrap();
         let memory = Arc::new(StateMemory::new(1 << 20, directory.path()));
-        let mut index = TimerIndex::new(RunStore::new(memory, Default::default()));
+        let mut index = TimerIndex::new(RunStore::new(memory, Default::default()), 1);
         let times = (-1_000..1_000).chain([Timestamp::MIN, Timestamp::MAX]);
         let mut timers: Vec<_> = times.map(|time| (place(hash_i64(time), 4), time)).collect();
         let addresses: Vec<u64> = timers.iter().map(|(address, _)| *address).collect();
@@ -205,7 +224,9 @@ mod tests {
         index.update(&[], addresses.iter().map(|address| (*address, 7)).collect());
         timers.remove(0);
         index.update(&addresses, timers.clone());
-        index.unload(|_| false);
+        index.split(0, |address| segment_of(address, 2) == 0);
+        index.unload(0, |_| false);
+        index.unload(1, |_| false);
 
         timers.sort_unstable_by_key(|(_, time)| *time);
         let mut due = Vec::new();
