@@ -735,6 +735,8 @@ def test_reread_outlasts_the_transaction_timeout_of_kafka(create, mirror, rows):
     mirror.await_copy(source, target, "t", "other")
 
     log = mirror.log.read_text()
+    # This warning appears after 10 s.
+    assert "checkpoints wait for the new snapshot" in log
     assert "transaction.timeout.ms' (" not in log and "restart" not in log, log
     assert ("committed in parts" in log) == (rows > 2), log
 
