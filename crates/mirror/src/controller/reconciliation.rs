@@ -28,6 +28,7 @@ pub(super) struct Reconciliation<'a> {
     pub(super) now_ms: u64,
 }
 
+#[expect(clippy::large_enum_variant, reason = "a step returns one")]
 pub(super) enum Outcome {
     /// Nothing was changed, because the job still writes a column that has to be dropped or altered.
     Waiting,

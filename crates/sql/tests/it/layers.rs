@@ -52,6 +52,7 @@ const CONNECTORS: &[&str] = &[
     "column_types",
     "flush_size",
     "rate_limit",
+    "spool",
     "full_cache",
     "sigv4",
     "split_queue",
