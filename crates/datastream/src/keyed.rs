@@ -16,7 +16,7 @@ use crate::env::Topology;
 use crate::key::{Key, KeySelector};
 use crate::pipeline::Then;
 use crate::process::{KeyedProcess, KeyedProcessFunction};
-use crate::state::Values;
+use crate::state::{LOOKUP_BATCH_KEYS, Values};
 use crate::stream::DataStream;
 use crate::task_input::FromPorts;
 
@@ -214,10 +214,16 @@ where
         let Self { fold, selector, values: Some(state), .. } = self else { return Ok(()) };
         let records: Vec<T> = values.collect();
         state.prepare(&records, selector)?;
-        records.into_iter().zip(timestamps).try_for_each(|(record, timestamp)| {
-            let (key, value) = selector.with(&record, |key| state.entry(key, || fold.empty()));
-            next.push(fold.fold(key, value, record), timestamp)
-        })
+
+        let mut records = records.into_iter();
+        for timestamps in timestamps.chunks(LOOKUP_BATCH_KEYS) {
+            state.read_ahead(&records.as_slice()[..timestamps.len().min(records.len())], selector);
+            for (timestamp, record) in timestamps.iter().zip(&mut records) {
+                let (key, value) = selector.with(&record, |key| state.entry(key, || fold.empty()));
+                next.push(fold.fold(key, value, record), *timestamp)?;
+            }
+        }
+        Ok(())
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {

@@ -28,7 +28,7 @@ MUTATIONS = [
     ("the end does not wait for async calls", "datastream/src/async_io/operator.rs", "        self.queue.is_empty() && self.due_watermark.is_none()", "        true"),
     ("results that wait for their turn are not in the snapshot", "datastream/src/async_io/queue.rs", "        self.records.values().map(|record| (&record.value, record.timestamp))", "        self.records.iter().filter(|(n, _)| !self.segments.iter().any(|s| s.completed.iter().any(|(d, _)| d == *n))).map(|(_, record)| (&record.value, record.timestamp))"),
     ("ordered results leave as they come", "datastream/src/async_io/queue.rs", "if !is_segment_open || self.mode == OutputMode::Ordered {", "if !is_segment_open {"),
-    ("a changed key is not in the snapshot", "datastream/src/state/slots.rs", "changes.note(slot.index as usize, || key.key_hash());", ""),
+    ("a changed key is not in the snapshot", "datastream/src/state/slots.rs", "changes.note(slot.index() as usize, || key.key_hash());", ""),
     ("a removed key stays in the runs", "datastream/src/state/spill/batch.rs", "writes.delete(key_at(*address));", ""),
     ("panes of aligned windows are not restored", "datastream/src/window/aligned.rs", "in restore.frames(name, decoder.stored_layout())? {", "in restore.frames(name, decoder.stored_layout())?.take(0) {"),
     ("windows by key are not restored", "datastream/src/window/store.rs", "in restore.frames(CONTENTS_STATE, decoder.stored_layout())? {", "in restore.frames(CONTENTS_STATE, decoder.stored_layout())?.take(0) {"),

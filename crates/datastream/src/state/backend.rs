@@ -18,7 +18,9 @@ use super::migration::{self, Selection};
 use super::resident::{FIRST_USER_STATE_NUMBER, NamedState, ResidentState};
 use super::schema::Schema;
 use super::slots::{KeySlot, Keys};
-use super::spill::{Division, KeyedRestore, MAX_LOAD_KEYS, Spillable, Spiller, TimerIndexNames, decode_key};
+use super::spill::{
+    Division, KeyedRestore, MAX_LOAD_KEYS, Spillable, Spiller, TimerIndexNames, decode_key, read_ahead,
+};
 use super::table::{RestoreSettings, Table};
 use super::timers::{TIMER_FINGERPRINT, TimeDomain, Timers};
 use super::ttl::{ExpiryGranularity, StateDescriptor};
@@ -364,6 +366,8 @@ impl<K: Key + Sync> StateBackend<K> {
         let ResidentState { keys, states } = &mut self.resident;
         key_slots.clear();
         keys.begin_batch(records.len());
+        let hashes = records.iter().map(|record| selector.hash_of(record));
+        read_ahead(hashes, keys.segments.len(), |segment| &keys.segments[segment].index);
         for record in records {
             key_slots.push(selector.find(record, keys)?);
         }
@@ -382,7 +386,7 @@ impl<K: Key + Sync> StateBackend<K> {
     }
 
     /// Scopes all states to a key. Returns the stored key and the timers.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn enter(&mut self, key_slot: KeySlot) -> OperatorResult<(&K, &mut Timers<K>)> {
         self.refresh_ttl_clock();
         self.resident.keys.enter(key_slot)

@@ -16,25 +16,27 @@ impl<T> Default for Column<T> {
 impl<T: Default> Column<T> {
     #[inline]
     pub(super) fn get(&self, slot: Slot) -> Option<&T> {
-        self.0.get(slot.segment as usize)?.get(slot.index as usize)
+        self.0.get(slot.segment())?.get(slot.index() as usize)
     }
 
     #[inline]
     pub(super) fn get_mut(&mut self, slot: Slot) -> Option<&mut T> {
-        self.0.get_mut(slot.segment as usize)?.get_mut(slot.index as usize)
+        self.0.get_mut(slot.segment())?.get_mut(slot.index() as usize)
     }
 
     #[inline]
     pub(super) fn get_or_default(&mut self, slot: Slot) -> &mut T {
-        let values = self.segment_mut(slot.segment as usize);
-        let index = slot.index as usize;
-        if values.len() <= index {
-            values.resize_with(index + 1, T::default);
+        if self.get(slot).is_none() {
+            self.extend_to(slot);
         }
-        &mut values[index]
+        &mut self.0[slot.segment()][slot.index() as usize]
     }
 
-    #[inline]
+    #[inline(never)]
+    fn extend_to(&mut self, slot: Slot) {
+        self.segment_mut(slot.segment()).resize_with(slot.index() as usize + 1, T::default);
+    }
+
     fn segment_mut(&mut self, segment: usize) -> &mut Vec<T> {
         if self.0.len() <= segment {
             self.0.resize_with(segment + 1, Vec::new);

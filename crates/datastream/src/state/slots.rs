@@ -163,7 +163,7 @@ impl<K: Key> Keys<K> {
     ///
     /// # Errors
     /// Fails if the key is new and this subtask does not own its key group.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn find<Q>(&mut self, key: &Q) -> OperatorResult<KeySlot>
     where
         K: Borrow<Q>,
@@ -171,29 +171,24 @@ impl<K: Key> Keys<K> {
     {
         let mut probe = Probe::new(key);
         let segment = probe.segment(self.segments.len());
-        let KeySegment { index, slot_count, free_slots, .. } = &mut self.segments[segment];
-        let found = index.find_or_insert(&mut probe, &InlineKeys, || {
-            let slot = free_slots.pop().unwrap_or_else(|| std::mem::replace(slot_count, *slot_count + 1));
-            (key.to_owned(), slot)
-        });
-
-        let key_slot = KeySlot { bucket: found.bucket, slot: Slot::new(segment, found.entry.1) };
-        if found.is_new {
-            self.on_added(key_slot, probe.key_hash())?;
+        match self.segments[segment].index.find(&mut probe, &InlineKeys) {
+            Some((bucket, (_, index))) => Ok(KeySlot { bucket, slot: Slot::new(segment, *index) }),
+            None => self.add(segment, key.to_owned()),
         }
-        Ok(key_slot)
     }
 
-    fn on_added(&mut self, key_slot: KeySlot, key_hash: u64) -> OperatorResult<()> {
-        self.len += 1;
-        if let Err(error) = self.check_owned(key_group(key_hash, self.max_parallelism)) {
-            self.release(key_slot);
-            return Err(error);
-        }
+    #[inline(never)]
+    fn add(&mut self, segment: usize, key: K) -> OperatorResult<KeySlot> {
+        self.check_owned(key_group(key.key_hash(), self.max_parallelism))?;
+        let KeySegment { index, slot_count, free_slots, .. } = &mut self.segments[segment];
+        let slot = free_slots.pop().unwrap_or_else(|| std::mem::replace(slot_count, *slot_count + 1));
+        let key_slot =
+            KeySlot { bucket: index.insert((key, slot), &InlineKeys), slot: Slot::new(segment, slot) };
 
+        self.len += 1;
         self.added.push(key_slot);
-        self.note_growth(key_slot.slot.segment as usize);
-        Ok(())
+        self.note_growth(segment);
+        Ok(key_slot)
     }
 
     fn note_growth(&mut self, segment: usize) {
@@ -232,17 +227,17 @@ impl<K: Key> Keys<K> {
     }
 
     /// Scopes all states and the timers to a key, which then counts as changed. Returns the stored key.
-    #[inline]
+    #[inline(always)]
     pub(super) fn enter(&mut self, key_slot: KeySlot) -> OperatorResult<(&K, &mut Timers<K>)> {
         let KeySlot { bucket, slot } = key_slot;
         self.slots.current.set(slot);
         self.timers.scope_to(slot);
 
-        let KeySegment { index, changes, .. } = &mut self.segments[slot.segment as usize];
+        let KeySegment { index, changes, .. } = &mut self.segments[slot.segment()];
         let (key, _) = index.get(bucket).ok_or_else(|| {
             OperatorError::fatal("internal error: a key was removed while its records were being processed")
         })?;
-        changes.note(slot.index as usize, || key.key_hash());
+        changes.note(slot.index() as usize, || key.key_hash());
         Ok((key, &mut self.timers))
     }
 
@@ -266,9 +261,9 @@ impl<K: Key> Keys<K> {
             return;
         }
 
-        let segment = &mut self.segments[slot.segment as usize];
+        let segment = &mut self.segments[slot.segment()];
         if let Some((_, index)) = segment.index.remove(bucket) {
-            debug_assert_eq!(index, slot.index);
+            debug_assert_eq!(index, slot.index());
             segment.changes.free_slot(index as usize);
             segment.free_slots.push(index);
             self.len -= 1;

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use super::spill::{
     Changes, CheckpointWriter, Division, EarliestTimers, InlineKeys, KeyTable, KeyedRestore, MemoryUsage,
     NEVER_EXPIRES, Probe, Sample, Selection, SpillBatch, Spillable, Spiller, StateColumn, decode, heap_bytes,
-    share_of,
+    read_ahead, share_of,
 };
 use super::{Layout, Schema};
 use crate::Data;
@@ -96,6 +96,16 @@ impl<K: Key, V: Data> Values<K, V> {
         )
     }
 
+    /// Loads the entries of the next few records into the CPU caches.
+    pub(crate) fn read_ahead<T, S: KeySelector<T, Key = K>>(&self, records: &[T], selector: &S)
+    where
+        K: Borrow<S::Borrowed>,
+    {
+        let hashes = records.iter().map(|record| selector.with(record, KeyHash::key_hash));
+        let segments = &self.resident.segments;
+        read_ahead(hashes, segments.len(), |segment| &segments[segment].entries);
+    }
+
     /// Returns the stored key and the value for a key of a [prepared](Self::prepare) batch. `make` creates a
     /// missing value.
     #[inline]
@@ -106,9 +116,10 @@ impl<K: Key, V: Data> Values<K, V> {
     {
         let mut probe = Probe::new(key);
         let Segment { entries, changes } = self.resident.segment_with_room(&mut probe);
-        let found = entries.find_or_insert(&mut probe, &InlineKeys, || (key.to_owned(), make()));
-        changes.note(found.bucket, || probe.key_hash());
-        (&found.entry.0, &mut found.entry.1)
+        let (bucket, (key, value)) =
+            entries.find_or_insert(&mut probe, &InlineKeys, || (key.to_owned(), make()));
+        changes.note(bucket, || probe.key_hash());
+        (key, value)
     }
 
     /// The time at which [`Self::continue_maintenance`] has work, if it has any.

@@ -50,7 +50,7 @@ macro_rules! context {
             clock: $services.runtime.clock.as_ref(),
             timers: ScopedTimers {
                 all_timers: $timers,
-                slot: $slot.index,
+                slot: $slot.index(),
                 window: &$open.window,
                 key_timers: $key_timers,
                 cached_timer: &mut $open.timer,
@@ -198,7 +198,7 @@ where
         {
             ScopedTimers {
                 all_timers: all,
-                slot: slot.index,
+                slot: slot.index(),
                 window: &open.window,
                 key_timers,
                 cached_timer: &mut open.timer,

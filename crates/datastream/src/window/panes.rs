@@ -97,24 +97,26 @@ impl<K: Key, C> Pane<K, C> {
     {
         let segment = probe.segment(self.segments.len());
         let PaneSegment { entries, index, .. } = &mut self.segments[segment];
-        index.reserve(1, entries);
-        let found = index.find_or_insert(probe, entries, || entries.len() as u32);
-        if found.is_new {
-            entries.push((probe.key.to_owned(), None));
+        if let Some((_, position)) = index.find(probe, entries) {
+            return Slot::new(segment, *position);
         }
-        Slot::new(segment, *found.entry)
+
+        let position = entries.len() as u32;
+        entries.push((probe.key.to_owned(), None));
+        index.add(position, entries);
+        Slot::new(segment, position)
     }
 
     /// Returns an entry for an update.
     #[inline]
     pub(crate) fn entry_mut(&mut self, position: Slot) -> &mut PaneEntry<K, C> {
-        self.segments[position.segment as usize].entry_mut(position.index as usize)
+        self.segments[position.segment()].entry_mut(position.index() as usize)
     }
 
     /// Adds the contents of a key, which must be new.
     pub(crate) fn add(&mut self, (key, contents): (K, C)) {
         let position = self.find_or_insert(&mut Probe::new(&key));
-        self.segments[position.segment as usize].entries[position.index as usize].1 = Some(contents);
+        self.segments[position.segment()].entries[position.index() as usize].1 = Some(contents);
     }
 
     /// Frees a segment whose contents were all taken.

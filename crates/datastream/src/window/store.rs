@@ -84,6 +84,9 @@ pub(crate) struct Store<K, W, C, S> {
     first_timers: [FirstTimers; 2],
 }
 
+/// A key, and the timers of its segment.
+type KeyWithTimers<'a, K, W, C, S> = (&'a mut KeyWindows<K, W, C, S>, &'a mut WindowTimers<W>);
+
 /// The checkpointed form of a key: its windows, its event-time timers and its processing-time timers.
 type KeySnapshot<K, W, C, S> = (K, Vec<(W, Option<C>, Option<S>)>, Vec<(Timestamp, W)>, Vec<(Timestamp, W)>);
 
@@ -101,17 +104,13 @@ impl<K, W, C, S> Default for Store<K, W, C, S> {
 impl<K, W, C, S> Store<K, W, C, S> {
     #[inline]
     pub(crate) fn key(&self, slot: Slot) -> Option<&KeyWindows<K, W, C, S>> {
-        self.segments[slot.segment as usize].slots[slot.index as usize].as_ref()
+        self.segments[slot.segment()].slots[slot.index() as usize].as_ref()
     }
 
-    /// Returns a key, and the timers of its segment.
     #[inline]
-    pub(crate) fn key_mut(
-        &mut self,
-        slot: Slot,
-    ) -> Option<(&mut KeyWindows<K, W, C, S>, &mut WindowTimers<W>)> {
-        let Segment { slots, timers, .. } = &mut self.segments[slot.segment as usize];
-        Some((slots[slot.index as usize].as_mut()?, timers))
+    pub(crate) fn key_mut(&mut self, slot: Slot) -> Option<KeyWithTimers<'_, K, W, C, S>> {
+        let Segment { slots, timers, .. } = &mut self.segments[slot.segment()];
+        Some((slots[slot.index() as usize].as_mut()?, timers))
     }
 }
 
@@ -161,7 +160,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
             for (time, window) in timers {
                 ScopedTimers {
                     all_timers,
-                    slot: slot.index,
+                    slot: slot.index(),
                     window: &window,
                     key_timers: &mut key_windows.timers,
                     cached_timer: &mut None,
@@ -169,7 +168,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
                 .register(is_event_time, time);
             }
         }
-        self.update_first_timers(slot.segment as usize);
+        self.update_first_timers(slot.segment());
     }
 
     #[inline]
@@ -215,40 +214,37 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         let mut probe = Probe::new(key);
         let segment = probe.segment(self.segments.len());
         let Segment { index, slots, free_slots, .. } = &mut self.segments[segment];
-        index.reserve(1, slots);
-        let found =
-            index.find_or_insert(&mut probe, slots, || free_slots.pop().unwrap_or(slots.len() as u32));
-
-        if found.is_new {
-            let key_windows = Some(KeyWindows {
-                key: key.to_owned(),
-                windows: Vec::new(),
-                timers: KeyWindowTimers::default(),
-            });
-            match slots.get_mut(*found.entry as usize) {
-                Some(reused) => *reused = key_windows,
-                None => slots.push(key_windows),
-            }
+        if let Some((_, slot)) = index.find(&mut probe, slots) {
+            return Slot::new(segment, *slot);
         }
-        Slot::new(segment, *found.entry)
+
+        let key_windows =
+            Some(KeyWindows { key: key.to_owned(), windows: Vec::new(), timers: KeyWindowTimers::default() });
+        let slot = free_slots.pop().unwrap_or(slots.len() as u32);
+        match slots.get_mut(slot as usize) {
+            Some(reused) => *reused = key_windows,
+            None => slots.push(key_windows),
+        }
+        index.add(slot, slots);
+        Slot::new(segment, slot)
     }
 
     /// Ends the changes of a key, and removes it if it has neither windows nor timers.
     #[inline]
     pub(crate) fn release(&mut self, slot: Slot) {
-        self.update_first_timers(slot.segment as usize);
+        self.update_first_timers(slot.segment());
 
-        let Segment { index, slots, free_slots, changes, .. } = &mut self.segments[slot.segment as usize];
-        let stored = &mut slots[slot.index as usize];
+        let Segment { index, slots, free_slots, changes, .. } = &mut self.segments[slot.segment()];
+        let stored = &mut slots[slot.index() as usize];
         if let Some(key_windows) = stored {
-            changes.note(slot.index as usize, || key_windows.key.key_hash());
+            changes.note(slot.index() as usize, || key_windows.key.key_hash());
         }
         if let Some(key_windows) =
             stored.take_if(|key_windows| key_windows.windows.is_empty() && key_windows.timers.is_empty())
         {
-            index.remove_key(&key_windows.key, |other| *other == slot.index);
-            changes.free_slot(slot.index as usize);
-            free_slots.push(slot.index);
+            index.remove_key(&key_windows.key, |other| *other == slot.index());
+            changes.free_slot(slot.index() as usize);
+            free_slots.push(slot.index());
         }
     }
 
@@ -401,7 +397,7 @@ mod tests {
         let (key_windows, all_timers) = store.key_mut(slot).expect("the slot is in use");
         ScopedTimers {
             all_timers,
-            slot: slot.index,
+            slot: slot.index(),
             window: &window,
             key_timers: &mut key_windows.timers,
             cached_timer: &mut None,

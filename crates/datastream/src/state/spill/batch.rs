@@ -98,8 +98,12 @@ impl SerializedState {
             });
         }
 
-        for address in replaced {
-            if self.entries.binary_search_by_key(address, |entry| entry.address).is_err() {
+        let mut replaced = replaced.to_vec();
+        replaced.sort_unstable();
+        let mut written = self.entries.iter().map(|entry| entry.address).peekable();
+        for address in &replaced {
+            while written.next_if(|written| written < address).is_some() {}
+            if written.peek() != Some(address) {
                 writes.delete(key_at(*address));
             }
         }

@@ -20,7 +20,7 @@ use super::{MAX_LOAD_KEYS, Sample};
 const BACKOFF_FACTOR: u32 = 8;
 
 /// A step of a pass visits at least this many keys per record of the batch, so that it outruns the input.
-const VISITED_KEYS_PER_RECORD: usize = 8;
+const VISITED_KEYS_PER_RECORD: usize = 4;
 
 /// Heap use is sampled again after this many records, or after one record per key if that is fewer.
 const SAMPLE_INTERVAL_RECORDS: usize = 4096;

@@ -253,7 +253,10 @@ impl SpillStore {
         }
 
         let is_written = self.write_segments(resident, &segments).is_ok();
-        self.flush();
+        // Without lookups to serve, the barrier's flush makes one run of all steps, which saves their merges.
+        if self.has_spilled_keys() {
+            self.flush();
+        }
         is_written
     }
 

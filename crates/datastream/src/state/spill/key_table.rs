@@ -5,11 +5,12 @@
 //! which that happens goes back to hashing the keys themselves.
 
 use std::borrow::Borrow;
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hasher};
 
 use foldhash::HashSet;
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
+use hashbrown::hash_table::OccupiedEntry;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::memory::table_bytes;
 use streamkeeper_dataflow::spill::place;
@@ -110,6 +111,22 @@ impl TableHasher {
     fn of_entry<T>(&self, entry: &T, keys: &impl KeySource<T>) -> u64 {
         keys.key_of(entry).map_or(0, |key| self.of_probe(&mut Probe::new(key)))
     }
+
+    /// Inserts a new entry, and sets `has_collisions` if too many others have its address.
+    fn insert<'a, T>(
+        &self,
+        table: &'a mut HashTable<T>,
+        hash: u64,
+        entry: T,
+        keys: &impl KeySource<T>,
+        has_collisions: &mut bool,
+    ) -> OccupiedEntry<'a, T> {
+        debug_assert!(table.len() < table.capacity(), "no room is reserved");
+        if self.input == HashInput::Address {
+            *has_collisions |= table.iter_hash(hash).nth(MAX_COLLISIONS).is_some();
+        }
+        table.insert_unique(hash, entry, |entry| self.of_entry(entry, keys))
+    }
 }
 
 /// The entries of one segment, by key.
@@ -191,49 +208,55 @@ impl<T> KeyTable<T> {
         self.entries.reserve(additional, |entry| self.hasher.of_entry(entry, keys));
     }
 
-    /// Returns a key's bucket and entry. A missing one is created with `make`, for which room must be
-    /// [reserved](Self::reserve). Until the caller has stored its key, `keys` is not asked for it.
+    /// Returns a key's bucket and entry.
     #[inline]
-    pub(crate) fn find_or_insert<Q, S>(
-        &mut self,
-        probe: &mut Probe<'_, Q>,
-        keys: &S,
-        make: impl FnOnce() -> T,
-    ) -> Found<'_, T>
+    pub(crate) fn find<Q, S>(&mut self, probe: &mut Probe<'_, Q>, keys: &S) -> Option<(usize, &mut T)>
     where
         Q: ?Sized + KeyHash,
         S: KeySource<T>,
         S::Key: Borrow<Q>,
     {
         let hash = self.hasher.of_probe(probe);
-        let mut comparison_count = 0;
-        let is_match = |entry: &T| {
-            comparison_count += 1;
-            keys.key_of(entry).is_some_and(|key| key.borrow() == probe.key)
-        };
-
-        let (entry, is_new) = match self.entries.find_entry(hash, is_match) {
-            Ok(entry) => (entry, false),
-            Err(absent) => {
-                self.has_collisions |=
-                    comparison_count >= MAX_COLLISIONS && self.hasher.input == HashInput::Address;
-                let table = absent.into_table();
-                debug_assert!(table.len() < table.capacity(), "no room is reserved");
-                (table.insert_unique(hash, make(), |entry| self.hasher.of_entry(entry, keys)), true)
-            }
-        };
-        Found { bucket: entry.bucket_index(), entry: entry.into_mut(), is_new }
+        let is_match = |entry: &T| keys.key_of(entry).is_some_and(|key| key.borrow() == probe.key);
+        let entry = self.entries.find_entry(hash, is_match).ok()?;
+        Some((entry.bucket_index(), entry.into_mut()))
     }
 
-    /// Adds the entry of a new key.
+    /// Like [`Self::find`], but creates a missing entry with `make`, for which room must be [reserved](Self::reserve).
+    #[inline]
+    pub(crate) fn find_or_insert<Q, S>(
+        &mut self,
+        probe: &mut Probe<'_, Q>,
+        keys: &S,
+        make: impl FnOnce() -> T,
+    ) -> (usize, &mut T)
+    where
+        Q: ?Sized + KeyHash,
+        S: KeySource<T>,
+        S::Key: Borrow<Q>,
+    {
+        let Self { entries, hasher, has_collisions } = self;
+        let hash = hasher.of_probe(probe);
+        let is_match = |entry: &T| keys.key_of(entry).is_some_and(|key| key.borrow() == probe.key);
+        let entry = match entries.find_entry(hash, is_match) {
+            Ok(entry) => entry,
+            Err(absent) => hasher.insert(absent.into_table(), hash, make(), keys, has_collisions),
+        };
+        (entry.bucket_index(), entry.into_mut())
+    }
+
+    /// Adds the entry of a new key, for which room must be [reserved](Self::reserve). Returns its bucket.
+    #[inline]
+    pub(crate) fn insert(&mut self, entry: T, keys: &impl KeySource<T>) -> usize {
+        let hash = self.hasher.of_entry(&entry, keys);
+        self.hasher.insert(&mut self.entries, hash, entry, keys, &mut self.has_collisions).bucket_index()
+    }
+
+    /// Makes room for the entry of a new key, and adds it.
     #[inline]
     pub(crate) fn add(&mut self, entry: T, keys: &impl KeySource<T>) {
         self.reserve(1, keys);
-        let hash = self.hasher.of_entry(&entry, keys);
-        if self.hasher.input == HashInput::Address {
-            self.has_collisions = self.entries.iter_hash(hash).nth(MAX_COLLISIONS).is_some();
-        }
-        self.entries.insert_unique(hash, entry, |entry| self.hasher.of_entry(entry, keys));
+        self.insert(entry, keys);
     }
 
     /// Removes the entry of a key, which `is_entry` recognizes.
@@ -289,9 +312,41 @@ impl KeyTable<u32> {
     }
 }
 
-/// The result of [`KeyTable::find_or_insert`].
-pub(crate) struct Found<'a, T> {
-    pub(crate) bucket: usize,
-    pub(crate) entry: &'a mut T,
-    pub(crate) is_new: bool,
+/// Loads the entries of the keys with these hashes into the CPU caches, if their store has several segments.
+///
+/// A lookup is too long for the CPU to overlap many cache misses. Each of these loops is short enough.
+pub(crate) fn read_ahead<'a, K: Key, V: 'a>(
+    hashes: impl Iterator<Item = u64>,
+    segment_count: usize,
+    table_of: impl Fn(usize) -> &'a KeyTable<(K, V)>,
+) {
+    if segment_count == 1 {
+        return;
+    }
+
+    let probes = Vec::from_iter(hashes.map(|hash| {
+        let table = table_of(segment_of(hash, segment_count));
+        (&table.entries, table.hasher.of_address(hash))
+    }));
+    let entries = Vec::from_iter(probes.iter().map(|(table, hash)| table.find(*hash, |_| true)));
+
+    let mut loader = FirstByteLoader(0);
+    for (key, _) in entries.into_iter().flatten() {
+        key.hash(&mut loader);
+    }
+    std::hint::black_box(loader.finish());
+}
+
+/// Loads a key of any type, with as few instructions as possible.
+struct FirstByteLoader(u8);
+
+impl Hasher for FirstByteLoader {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 ^= bytes.first().copied().unwrap_or_default();
+    }
+
+    fn finish(&self) -> u64 {
+        self.0.into()
+    }
 }

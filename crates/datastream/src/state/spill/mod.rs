@@ -36,7 +36,7 @@ pub(crate) use self::budget::{SEGMENT_KEYS, SPILL_COUNT};
 pub(crate) use self::changes::Changes;
 pub(crate) use self::checkpoint::{CheckpointWriter, ExpiryFilter, KeyedRestore, TimerIndexNames};
 pub(crate) use self::disk::{SpillStore, Spillable, StoreContext};
-pub(crate) use self::key_table::{InlineKeys, KeySource, KeyTable, Probe, Selection};
+pub(crate) use self::key_table::{InlineKeys, KeySource, KeyTable, Probe, Selection, read_ahead};
 pub(crate) use self::segments::{Division, Slot, SlotMoves, share_of};
 pub(crate) use self::size::{Sample, heap_bytes};
 use super::TimeDomain;

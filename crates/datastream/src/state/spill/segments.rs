@@ -27,8 +27,9 @@ pub(super) fn keys_per_segment(bytes_per_key: usize) -> usize {
 #[inline]
 pub(crate) fn segment_of(hash: u64, segment_count: usize) -> usize {
     let bits = ((hash & ADDRESS_BITS).wrapping_mul(MIXING_FACTOR) >> 32) as usize;
-    let mask = segment_count.next_power_of_two() - 1;
-    if bits & mask < segment_count { bits & mask } else { bits & (mask >> 1) }
+    let mask = usize::MAX >> segment_count.leading_zeros();
+    // A mispredicted branch would keep the cache misses of consecutive lookups from overlapping.
+    std::hint::select_unpredictable(bits & mask < segment_count, bits & mask, bits & (mask >> 1))
 }
 
 /// The only segment that loses keys if another one is added.
@@ -41,17 +42,25 @@ pub(crate) fn share_of(key_count: usize, segment_count: usize) -> usize {
     key_count.min(4 * key_count.div_ceil(segment_count))
 }
 
-/// The position of a key's data.
+/// The position of a key's data. It is one word, which is cheaper to store and load for each record than two.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Slot {
-    pub(crate) segment: u32,
-    pub(crate) index: u32,
-}
+pub(crate) struct Slot(u64);
 
 impl Slot {
     #[inline]
     pub(crate) fn new(segment: usize, index: u32) -> Self {
-        Self { segment: segment as u32, index }
+        Self((segment as u64) << 32 | u64::from(index))
+    }
+
+    #[inline]
+    pub(crate) fn segment(self) -> usize {
+        (self.0 >> 32) as usize
+    }
+
+    /// The position within the segment.
+    #[inline]
+    pub(crate) fn index(self) -> u32 {
+        self.0 as u32
     }
 }
 
