@@ -10,6 +10,7 @@
 mod bare;
 mod jobs;
 mod ours;
+mod pauses;
 mod report;
 #[cfg(feature = "renoir")]
 mod with_renoir;
@@ -22,6 +23,9 @@ fn main() {
     match arguments.as_slice() {
         [] => report::all(20_000_000),
         [records] => report::all(records.parse().expect("a number of records")),
+        [command, job, key_count, memory] if command == "pauses" => {
+            pauses::measure(job, key_count.parse().expect("a number of keys"), memory);
+        }
         [engine, job, parallelism, records] => {
             let parallelism = parallelism.parse().expect("a parallelism");
             let records = records.parse().expect("a number of records");
@@ -39,6 +43,6 @@ fn main() {
             let (cpu_s, peak_mib) = report::usage();
             println!("{wall_s} {checksum} {cpu_s} {peak_mib}");
         }
-        _ => eprintln!("usage: [RECORDS] | ENGINE JOB PARALLELISM RECORDS"),
+        _ => eprintln!("usage: [RECORDS] | ENGINE JOB PARALLELISM RECORDS | pauses JOB KEYS MEMORY"),
     }
 }
