@@ -230,8 +230,8 @@ where
         self.values.as_ref()?.next_maintenance()
     }
 
-    fn processing_time<N: Push<G::Out>>(&mut self, _: Timestamp, _: &mut N) -> OperatorResult<()> {
-        self.values.as_mut().map_or(Ok(()), Values::continue_maintenance)
+    fn processing_time<N: Push<G::Out>>(&mut self, now_ms: Timestamp, _: &mut N) -> OperatorResult<()> {
+        self.values.as_mut().map_or(Ok(()), |values| values.continue_maintenance(now_ms))
     }
 
     fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {

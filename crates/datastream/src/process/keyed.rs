@@ -222,12 +222,12 @@ where
 
     fn next_processing_time(&self) -> Option<Timestamp> {
         let backend = &self.running.as_ref()?.backend;
-        backend.next_maintenance().or_else(|| backend.next_timer(TimeDomain::ProcessingTime))
+        backend.next_maintenance().into_iter().chain(backend.next_timer(TimeDomain::ProcessingTime)).min()
     }
 
     fn processing_time<N: Push<F::Out>>(&mut self, now_ms: Timestamp, next: &mut N) -> OperatorResult<()> {
         if let Some(running) = &mut self.running {
-            running.backend.continue_maintenance()?;
+            running.backend.continue_maintenance(now_ms)?;
         }
         self.fire_timers(TimeDomain::ProcessingTime, now_ms, next)
     }

@@ -445,8 +445,8 @@ impl<K: Key + Sync> StateBackend<K> {
     }
 
     /// Takes a step of the maintenance that must go on without input.
-    pub(crate) fn continue_maintenance(&mut self) -> OperatorResult<()> {
-        self.spiller.continue_maintenance(&mut self.resident)
+    pub(crate) fn continue_maintenance(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
+        self.spiller.continue_maintenance(&mut self.resident, now_ms)
     }
 
     /// Removes the earliest timer of a time domain that is due at `now`, and looks up its key. The caller must

@@ -128,8 +128,8 @@ impl<K: Key, V: Data> Values<K, V> {
     }
 
     /// Takes a step of the maintenance that must go on without input.
-    pub(crate) fn continue_maintenance(&mut self) -> OperatorResult<()> {
-        self.spiller.continue_maintenance(&mut self.resident)
+    pub(crate) fn continue_maintenance(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
+        self.spiller.continue_maintenance(&mut self.resident, now_ms)
     }
 
     /// Captures all in-memory and spilled values for a checkpoint.

@@ -25,7 +25,7 @@ use crate::chain::Push;
 use crate::error::operator_error;
 use crate::key::{Key, KeyHash, KeySelector};
 use crate::state::spill::{
-    Backlog, CheckpointWriter, KeyedRestore, MemoryBudget, Probe, Slot, SpillProgress, Spillable,
+    Backlog, CheckpointWriter, KeyedRestore, MemoryBudget, Pace, Probe, Slot, SpillProgress, Spillable,
     StoreContext, decode,
 };
 use crate::state::{Layout, Schema};
@@ -40,6 +40,7 @@ pub(crate) struct AlignedWindows<K, W, C> {
     context: StoreContext,
     budget: MemoryBudget,
     backlog: Backlog,
+    pace: Pace,
     /// The start of the previous record's latest window, cached because the next record probably shares it.
     last_start: Timestamp,
     /// The position of the current record's key in each of its panes.
@@ -56,6 +57,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             context: StoreContext::new(context),
             budget: MemoryBudget::new(context),
             backlog: Backlog::new(context),
+            pace: Pace::new(context),
             last_start: Timestamp::MIN,
             positions: Vec::new(),
         }
@@ -77,15 +79,31 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         Ok(())
     }
 
-    /// Reserves memory for a batch. The `hashes` of its keys are read only if memory is tight. Returns whether it is.
+    /// Reserves memory for a batch. The `hashes` of its keys are read only if memory is tight. Returns whether it
+    /// may be.
     fn reserve(&mut self, hashes: impl ExactSizeIterator<Item = u64>) -> OperatorResult<bool> {
-        let index_bytes = self.maintain_panes(hashes.len())?;
-        self.advance_backlog(hashes.len());
-        if !self.budget.is_under_pressure(&self.panes, index_bytes, hashes.len())? {
+        let is_step_due = self.pace.count_records(hashes.len(), self.budget.records_per_step());
+        if is_step_due || !self.has_steps_left() {
+            return self.maintain(hashes);
+        }
+
+        if self.budget.is_evicting() {
+            let batch_keys = self.budget.batch_keys(hashes.len(), hashes);
+            self.budget.note_used(&batch_keys);
+        }
+        Ok(true)
+    }
+
+    /// Takes a step of each kind of maintenance that is due. Returns whether memory is tight.
+    fn maintain(&mut self, hashes: impl Iterator<Item = u64>) -> OperatorResult<bool> {
+        let record_count = self.pace.take_records();
+        let index_bytes = self.maintain_panes(record_count)?;
+        self.advance_backlog(record_count);
+        if !self.budget.is_under_pressure(&self.panes, index_bytes, record_count)? {
             return Ok(false);
         }
 
-        let batch_keys = self.budget.batch_keys(hashes.len(), hashes);
+        let batch_keys = self.budget.batch_keys(record_count, hashes);
         self.budget.spill_if_needed(&mut self.panes, &batch_keys, |panes, plan, mut step_keys| {
             let memory = plan.memory / panes.panes.len().max(1);
             for pane in &mut panes.panes {
@@ -134,15 +152,22 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         }
     }
 
+    fn has_steps_left(&self) -> bool {
+        self.budget.is_evicting() || self.backlog.is_awaited()
+    }
+
     /// The time at which [`Self::continue_maintenance`] has work, if it has any.
     pub(crate) fn next_maintenance(&self) -> Option<Timestamp> {
-        (self.budget.is_evicting() || self.backlog.is_awaited()).then_some(Timestamp::MIN)
+        self.has_steps_left().then(|| self.pace.next_step_at())
     }
 
     /// Takes a step of an eviction, or of the writes that a checkpoint waits for. Both must go on without input.
-    pub(crate) fn continue_maintenance(&mut self) -> OperatorResult<()> {
-        if self.next_maintenance().is_some() {
-            self.reserve(std::iter::empty())?;
+    pub(crate) fn continue_maintenance(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
+        if self.has_steps_left()
+            && let Some(start) = self.pace.begin_timer_step(now_ms)
+        {
+            self.maintain(std::iter::empty())?;
+            self.pace.end_timer_step(start);
         }
         Ok(())
     }
@@ -480,7 +505,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
 
     /// Captures each pane, after spilling if memory is short.
     pub(crate) fn snapshot(&mut self) -> OperatorResult<Vec<SnapshotFn>> {
-        self.reserve(std::iter::empty())?;
+        self.maintain(std::iter::empty())?;
         self.backlog.on_barrier();
 
         let layout = self.layout();

@@ -467,7 +467,9 @@ where
         let backend = services.states.as_ref().map(|states| &states.backend);
         let state_maintenance = backend.and_then(|backend| backend.next_maintenance());
         let windows = match windows {
-            WindowOperator::Aligned(windows) => return windows.next_maintenance().or(state_maintenance),
+            WindowOperator::Aligned(windows) => {
+                return windows.next_maintenance().into_iter().chain(state_maintenance).min();
+            }
             WindowOperator::General(windows, _) => windows,
         };
 
@@ -481,14 +483,14 @@ where
     fn processing_time<N: Push<F::Out>>(&mut self, now_ms: Timestamp, next: &mut N) -> OperatorResult<()> {
         let Some(Running { fold, services, windows, .. }) = &mut self.running else { return Ok(()) };
         if let Some(states) = &mut services.states {
-            states.backend.continue_maintenance()?;
+            states.backend.continue_maintenance(now_ms)?;
         }
         let windows = match windows {
-            WindowOperator::Aligned(windows) => return windows.continue_maintenance(),
+            WindowOperator::Aligned(windows) => return windows.continue_maintenance(now_ms),
             WindowOperator::General(windows, _) => windows,
         };
 
-        windows.spiller.continue_maintenance(&mut windows.store)?;
+        windows.spiller.continue_maintenance(&mut windows.store, now_ms)?;
         windows.fire_timers(false, now_ms, fold, services, next)?;
         if pacing::has_yielded() {
             return Ok(());

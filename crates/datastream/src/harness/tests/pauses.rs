@@ -75,6 +75,13 @@ struct MeasuredTask {
 }
 
 impl MeasuredTask {
+    /// Opens a subtask with small segments. `budget` is the memory budget of `template`.
+    fn open(template: &NotesHarness, budget: usize) -> Self {
+        SEGMENT_KEYS.set(Some((budget, KEYS_PER_SEGMENT)));
+        let task = template.subtask(0, 1).expect("the subtask opens");
+        Self { task, total_operations: 0, longest_call: (0, "") }
+    }
+
     fn measure<R>(&mut self, name: &'static str, call: impl FnOnce(&mut NotesHarness) -> R) -> R {
         OPERATION_COUNT.set(0);
         let result = call(&mut self.task);
@@ -107,10 +114,8 @@ impl MeasuredTask {
 fn run(name: &str, harness: &NotesHarness, budget: usize) -> MeasuredTask {
     let directory = tempfile::tempdir().expect("a directory");
     let template = with_memory_budget(harness, budget, directory.path());
-    SEGMENT_KEYS.set(Some((budget, KEYS_PER_SEGMENT)));
 
-    let task = template.subtask(0, 1).expect("the subtask opens");
-    let mut measured = MeasuredTask { task, total_operations: 0, longest_call: (0, "") };
+    let mut measured = MeasuredTask::open(&template, budget);
     let is_rare = |key: &u64| key.is_multiple_of(100);
     measured.push(0..KEY_COUNT);
     measured.checkpoint();
@@ -147,6 +152,41 @@ fn growth_evictions_and_barriers_handle_few_keys_at_a_time() {
             assert_eq!(SPILL_COUNT.get() > spilled_before, budget < usize::MAX, "{name}");
         }
     }
+}
+
+#[test]
+fn small_batches_share_the_steps_before_a_barrier() {
+    let directory = tempfile::tempdir().expect("a directory");
+    for (name, harness) in notes_harnesses_by(CountedKey::<1>) {
+        let template = with_memory_budget(&harness, usize::MAX, directory.path());
+        let mut measured = MeasuredTask::open(&template, usize::MAX);
+        measured.push(0..KEY_COUNT);
+        measured.task.context.memory.backlog().prepare_checkpoint();
+
+        let mut step_count = 0;
+        for key in 0..40 {
+            let operations_before = measured.total_operations;
+            measured.push(std::iter::once(key));
+            step_count += usize::from(measured.total_operations - operations_before > KEYS_PER_SEGMENT);
+        }
+        assert!((5..=15).contains(&step_count), "{name}: {step_count} steps");
+    }
+}
+
+#[test]
+fn keys_that_timers_have_changed_are_written_before_the_barrier() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let [(_, process), ..] = notes_harnesses_by(CountedKey::<1>);
+    let template = with_memory_budget(&process, usize::MAX, directory.path());
+    let mut measured = MeasuredTask::open(&template, usize::MAX);
+    measured.push(0..KEY_COUNT);
+    measured.checkpoint();
+
+    measured.task.watermark(0).expect("the timers fire");
+    assert_eq!(measured.task.take_records().len(), KEY_COUNT as usize);
+    measured.checkpoint();
+    let (operations, call) = measured.longest_call;
+    assert!(operations < MAX_OPERATIONS, "{operations} operations in {call}");
 }
 
 #[test]

@@ -7,7 +7,7 @@
 //!
 //! - [`budget`]: when to spill, and which keys; [`size`]: estimates of memory use
 //! - [`segments`]: the parts of a large store, which bound each pause; [`key_table`]: the keys of one
-//! - [`backlog`]: writes ahead of a barrier
+//! - [`backlog`]: writes ahead of a barrier; [`pace`]: the time that they and evictions leave to the input
 //! - [`changes`]: the changed keys; [`batch`]: their encoding
 //! - [`disk`]: the runs, and which keys are cached; [`timer_index`]: the earliest timer of each stored key
 //! - [`checkpoint`]: snapshots and restores
@@ -19,6 +19,7 @@ mod changes;
 mod checkpoint;
 mod disk;
 mod key_table;
+mod pace;
 mod segments;
 mod size;
 mod timer_index;
@@ -37,6 +38,7 @@ pub(crate) use self::changes::Changes;
 pub(crate) use self::checkpoint::{CheckpointWriter, ExpiryFilter, KeyedRestore, TimerIndexNames};
 pub(crate) use self::disk::{SpillStore, Spillable, StoreContext};
 pub(crate) use self::key_table::{InlineKeys, KeySource, KeyTable, Probe, Selection, read_ahead};
+pub(crate) use self::pace::Pace;
 pub(crate) use self::segments::{Division, Slot, SlotMoves, share_of};
 pub(crate) use self::size::{Sample, heap_bytes};
 use super::TimeDomain;
@@ -49,8 +51,7 @@ pub(crate) struct Spiller {
     budget: MemoryBudget,
     backlog: Backlog,
     pub(crate) disk: SpillStore,
-    /// The records since the last maintenance, whose cost grows with the segment count.
-    unmaintained_records: usize,
+    pace: Pace,
 }
 
 impl Spiller {
@@ -59,7 +60,7 @@ impl Spiller {
             budget: MemoryBudget::new(context),
             backlog: Backlog::new(context),
             disk: SpillStore::new(&StoreContext::new(context), 1),
-            unmaintained_records: 0,
+            pace: Pace::new(context),
         }
     }
 
@@ -75,8 +76,12 @@ impl Spiller {
         resident: &mut H,
         hashes: impl ExactSizeIterator<Item = u64>,
     ) -> OperatorResult<()> {
-        self.unmaintained_records += hashes.len();
-        if self.unmaintained_records >= resident.segment_count().min(self.budget.records_per_step()) {
+        let mut records_per_step = self.budget.records_per_step();
+        if !self.has_steps_left() {
+            // The remaining checks are cheap, but their cost grows with the segment count.
+            records_per_step = records_per_step.min(resident.segment_count());
+        }
+        if self.pace.count_records(hashes.len(), records_per_step) {
             return self.maintain_and_reload(resident, hashes.len(), hashes);
         }
         if !self.disk.has_spilled_keys() {
@@ -95,7 +100,7 @@ impl Spiller {
         hashes: impl Iterator<Item = u64>,
     ) -> OperatorResult<()> {
         // The steps must also make up for the batches that took none.
-        let record_count = key_count.max(std::mem::take(&mut self.unmaintained_records));
+        let record_count = key_count.max(self.pace.take_records());
         let Self { budget, backlog, disk, .. } = self;
         let resident_count = resident.key_count();
         disk.maintain(resident, resident_count)?;
@@ -129,20 +134,28 @@ impl Spiller {
         self.budget.max_load_keys()
     }
 
+    fn has_steps_left(&self) -> bool {
+        self.budget.is_evicting() || self.backlog.is_awaited()
+    }
+
     /// The time at which [`Self::continue_maintenance`] has work, if it has any.
     pub(crate) fn next_maintenance(&self) -> Option<Timestamp> {
-        (self.budget.is_evicting() || self.backlog.is_awaited()).then_some(Timestamp::MIN)
+        self.has_steps_left().then(|| self.pace.next_step_at())
     }
 
     /// Takes a step of an eviction, or of the writes that a checkpoint waits for. Both must go on without input.
     pub(crate) fn continue_maintenance<H: MemoryUsage + Spillable>(
         &mut self,
         resident: &mut H,
+        now_ms: Timestamp,
     ) -> OperatorResult<()> {
-        if self.next_maintenance().is_none() {
-            return Ok(());
+        if self.has_steps_left()
+            && let Some(start) = self.pace.begin_timer_step(now_ms)
+        {
+            self.maintain_and_reload(resident, 0, std::iter::empty())?;
+            self.pace.end_timer_step(start);
         }
-        self.maintain_and_reload(resident, 0, std::iter::empty())
+        Ok(())
     }
 
     /// Captures the store at a barrier. `states` is indexed by state number.
@@ -194,6 +207,12 @@ impl Spiller {
         now: Timestamp,
         next_timer: impl Fn(&H) -> Option<Timestamp>,
     ) -> OperatorResult<()> {
+        // Timers change keys as records do, and one watermark can fire them for many checkpoint intervals.
+        let is_due = next_timer(resident).is_some_and(|first| first <= now);
+        if is_due && self.pace.count_records(1, self.budget.records_per_step()) {
+            self.maintain_and_reload(resident, 0, std::iter::empty())?;
+        }
+
         while self
             .next_due(domain)
             .is_some_and(|due| due <= now && next_timer(resident).is_none_or(|first| due < first))
