@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import mmap
+import os
 import re
 import shutil
 import tempfile
@@ -14,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from benches.measure import cpu_time
+from benches.measure import cpu_time, peak_kib
 from benches.state.engines import command
 
 from . import markdown
@@ -29,12 +31,19 @@ KEY_BYTES = 130
 STATE_PER_MEMORY = 20
 LATENCY_S = 0.02
 INTERVAL_S = 2
-# While the state is filled, one in this many keys is printed.
-PROBE_STRIDE = 5_000
+PARALLELISM = 2
+# While the state is filled, one in this many keys is printed. Each batch of each subtask must have one: otherwise a pause
+# would include the regular work on several batches.
+PROBE_STRIDE = 250
+# The millions of keys, and the checkpoint storage. Flink runs where the storage is the disk.
+VARIANTS = [(1, "s3"), (10, "s3"), (1, "disk")]
 DELETE_ROUNDS = 10
+FLINK_MEMORY_MIB = 512
 FLINK_SETTINGS = {
     "state.backend.type": "rocksdb",
     "execution.checkpointing.incremental": "true",
+    # With a twentieth of the state, RocksDB is many times slower.
+    "taskmanager.memory.managed.size": f"{FLINK_MEMORY_MIB}m",
     "rest.bind-address": "127.0.0.1",
     "jobmanager.bind-host": "127.0.0.1",
     "taskmanager.bind-host": "127.0.0.1",
@@ -70,24 +79,32 @@ def object_store(directory: Path) -> Iterator[Storage]:
 
 
 class PauseMeter:
-    """Measures the most CPU time that a task's thread uses between two results."""
+    """Measures the most CPU time that a subtask's thread uses between two of its own results."""
 
     def __init__(self, pid: int) -> None:
-        self.cpu_ns: dict[Path, int] = {}
         self.longest_s = 0.0
+        # Linux lists threads in the order of their creation, which is that of the subtasks.
+        self.statistics: list[Path] = []
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 if re.search("GroupAgg|Join|Rank", (thread / "comm").read_text()):
-                    self.cpu_ns[thread] = self.read(thread)
+                    self.statistics.append(thread / "schedstat")
+        if len(self.statistics) != PARALLELISM:
+            raise RuntimeError(f"cannot measure the pauses: {len(self.statistics)} threads are named after the keyed operator")
+        self.cpu_ns = [self.read_cpu_ns(subtask) for subtask in range(PARALLELISM)]
 
-    @staticmethod
-    def read(thread: Path) -> int:
-        return int((thread / "schedstat").read_text().split()[0])
+    def read_cpu_ns(self, subtask: int) -> int:
+        # A file object would need more system calls, and each may wait for the interpreter lock.
+        descriptor = os.open(self.statistics[subtask], os.O_RDONLY)
+        try:
+            return int(os.read(descriptor, 100).split()[0])
+        finally:
+            os.close(descriptor)
 
-    def on_result(self) -> None:
-        for thread, before in self.cpu_ns.items():
-            self.cpu_ns[thread] = self.read(thread)
-            self.longest_s = max(self.longest_s, (self.cpu_ns[thread] - before) / 1e9)
+    def on_result(self, subtask: int) -> None:
+        before_ns = self.cpu_ns[subtask]
+        self.cpu_ns[subtask] = self.read_cpu_ns(subtask)
+        self.longest_s = max(self.longest_s, (self.cpu_ns[subtask] - before_ns) / 1e9)
 
 
 @dataclass
@@ -130,20 +147,19 @@ class Experiment:
         return Usage(cpu_s=cpu_time(job.process.pid).own_s, wall_s=time.monotonic() - began)
 
     def fill(self, job: RunningJob) -> float:
-        """Inserts all keys, and returns the longest pause."""
+        """Inserts all keys, and returns the longest pause. That of Flink is not measured."""
         printed = [*range(PROBE_STRIDE, self.key_count, PROBE_STRIDE), self.key_count]
         self.workload.probe(printed)
         job.await_checkpoint()
 
-        pauses = PauseMeter(job.process.pid)
-        if not (pauses.cpu_ns or self.flink_home):
-            raise RuntimeError("cannot measure the pauses: no thread is named after the keyed operator")
-        job.on_result = pauses.on_result
         self.workload.insert(range(1, self.key_count + 1))
+        pauses = None if self.flink_home else PauseMeter(job.process.pid)
+        if pauses:
+            job.on_result = pauses.on_result
         self.is_right &= job.await_texts(printed)
-        job.on_result = lambda: None
+        job.on_result = lambda _: None
         job.await_checkpoint()
-        return pauses.longest_s
+        return pauses.longest_s if pauses else 0.0
 
     def delete_keys(self, job: RunningJob) -> float:
         """Deletes a thousandth of the keys per checkpoint, and returns the longest time between two checkpoints."""
@@ -171,15 +187,16 @@ class Experiment:
     def measure(self) -> Usage:
         self.workload.insert([0])
         self.workload.probe([0])
-        with self.start(2) as job:
+        with self.start(PARALLELISM) as job:
             startup = self.await_first_result(job)
             pause_s = self.fill(job)
             checkpoint_s = self.delete_keys(job)
             cpu_s = cpu_time(job.process.pid).own_s - startup.cpu_s
+            peak_mib = round(peak_kib(job.process.pid) / 1024)
 
         stored_bytes = sum(self.storage.files().values())
-        restore, _ = self.restore(2)
-        rescale, uploaded_bytes = self.restore(3)
+        restore, _ = self.restore(PARALLELISM)
+        rescale, uploaded_bytes = self.restore(PARALLELISM + 1)
         costs: StateCosts = {
             "stored_mb": stored_bytes / 1e6,
             "pause_cpu_s": pause_s,
@@ -189,7 +206,7 @@ class Experiment:
             "rescale_cpu_s": rescale.cpu_s,
             "rescale_uploaded_mb": uploaded_bytes / 1e6,
         }
-        return Usage(cpu_s=round(cpu_s, 2), checkpoint_s=round(checkpoint_s, 2), rescale_s=round(rescale.wall_s, 2), state=costs)
+        return Usage(cpu_s=round(cpu_s, 2), peak_mib=peak_mib, checkpoint_s=round(checkpoint_s, 2), rescale_s=round(rescale.wall_s, 2), state=costs)
 
 
 def run_experiment(settings: Settings, query: str, key_count: int, is_remote: bool, flink_home: Path | None = None) -> tuple[Usage, bool]:
@@ -212,8 +229,7 @@ def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     add_harness_to_path()
     from harness.large_state import QUERIES
 
-    variants = [(query, millions, storage) for query in QUERIES for millions, storage in [(1, "s3"), (10, "s3"), (10, "disk")]]
-    for query, millions, storage in [*variants, ("aggregation", 100, "s3")]:
+    for query, (millions, storage) in itertools.product(QUERIES, VARIANTS):
         name = f"{query}/{millions}m/{storage}"
         if not settings.selects(name):
             continue
@@ -237,20 +253,23 @@ def describe(part: Part) -> list[str]:
         alone.append([row.query, *(f"{figure:,.2f}" for figure in figures)])
         if row.theirs and (theirs := row.theirs.state):
             times = [ours["startup_s"], ours["restore_s"], row.ours.rescale_s, theirs["startup_s"], theirs["restore_s"], row.theirs.rescale_s]
-            beside.append([row.query, markdown.ratio(row), *(f"{seconds:.1f}" for seconds in times)])
+            usages = [text for usage in (row.ours, row.theirs) for text in (f"{usage.cpu_s:.0f}", f"{usage.peak_mib:,.0f}")]
+            beside.append([row.query, *usages, markdown.ratio(row), *(f"{seconds:.1f}" for seconds in times)])
 
     alone_header = ["query, keys, storage", "stored MB", "restore: CPU s", "rescale: CPU s", "rescale: new MB", "longest pause: CPU s", "checkpoint gap s"]
-    beside_header = ["query", "rows per CPU s: ratio", "start s", "restore s", "rescale s", "Flink: start s", "restore s", "rescale s"]
+    beside_header = ["query", "CPU s", "peak MiB", "Flink: CPU s", "peak MiB", "CPU ratio"]
+    beside_header += ["start s", "restore s", "rescale s", "Flink: start s", "restore s", "rescale s"]
     return [
         markdown.table(alone_header, alone),
         markdown.table(beside_header, beside) if beside else "",
         markdown.bullets(
             """A restore and a rescale follow a kill, and last from the start of the process until its first result. *Start* is that time
                without state, which for Flink is mostly the JVM's.""",
-            f"""A pause is the CPU time of an operator's thread between two results, which are {PROBE_STRIDE:,} rows apart. The checkpoint gap is
+            f"""A pause is the CPU time of a subtask's thread between two of its results, which each batch has. The checkpoint gap is
                 the longest time between two checkpoints during the deletes, with an interval of {INTERVAL_S} s.""",
             f"""`s3` is a mock with {LATENCY_S * 1000:.0f} ms of latency. Beside Flink, both engines checkpoint incrementally to the local disk, and
-                run once.""",
+                run once. RocksDB gets {FLINK_MEMORY_MIB} MiB instead of a twentieth of the state. The CPU time covers the inserts and the
+                deletes, without startup.""",
             *markdown.failures(part),
         ),
     ]

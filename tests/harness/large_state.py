@@ -6,6 +6,7 @@ Each key has a text. A job prints the text of a key once that key is probed, so 
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import json
 import re
@@ -16,8 +17,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 TEXT_BYTES = 100
+# Consecutive keys share a hash, which would otherwise dominate the time to write the input.
+KEYS_PER_HASH = 16
 TIMEOUT_S = 600
-RESULT = re.compile(r"\+[IU]\[(\d+), (\w+)\]")
+RESULT = re.compile(r"(?:(?P<subtask>\d+)> )?\+[IU]\[(?P<key>\d+), (?P<text>\w+)\]")
 PROBED_ROWS = "(SELECT * FROM texts UNION ALL SELECT k, '' AS v FROM probes)"
 QUERIES = {
     "aggregation": f"SELECT k, MAX(v) FROM {PROBED_ROWS} GROUP BY k HAVING COUNT(*) > 1",
@@ -28,8 +31,14 @@ QUERIES = {
 TABLES = {"inserts": ("k BIGINT, v STRING", "csv"), "deletes": ("k BIGINT, v STRING", "debezium-json"), "probes": ("k BIGINT", "csv")}
 
 
+@functools.lru_cache(maxsize=1)
+def hash_of(group: int) -> str:
+    return hashlib.shake_128(str(group).encode()).hexdigest(KEYS_PER_HASH * TEXT_BYTES // 2)
+
+
 def text_of(key: int) -> str:
-    return hashlib.shake_128(str(key).encode()).hexdigest(TEXT_BYTES // 2)
+    start = key % KEYS_PER_HASH * TEXT_BYTES
+    return hash_of(key // KEYS_PER_HASH)[start : start + TEXT_BYTES]
 
 
 def file_sizes(directory: Path) -> dict[str, int]:
@@ -86,14 +95,15 @@ class RunningJob:
         self.stored_files = stored_files
         # The text that the job has printed for each key, and has not retracted.
         self.results: dict[int, str] = {}
-        self.on_result: Callable[[], None] = lambda: None
+        # Gets the index of the subtask that has printed a result.
+        self.on_result: Callable[[int], None] = lambda _: None
 
     def read_output(self) -> None:
         assert self.process.stdout
         for line in self.process.stdout:
             if added := RESULT.search(line):
-                self.results[int(added[1])] = added[2]
-                self.on_result()
+                self.results[int(added["key"])] = added["text"]
+                self.on_result(int(added["subtask"] or 1) - 1)
             elif retracted := re.search(r"-[DU]\[(\d+),", line):
                 self.results.pop(int(retracted[1]), None)
 
@@ -109,7 +119,14 @@ class RunningJob:
 
     def await_texts(self, keys: Sequence[int]) -> bool:
         """Waits for the results of probed keys, and returns whether they are right."""
-        self.wait_until(lambda: all(key in self.results for key in keys))
+        missing = list(keys)
+
+        def has_all() -> bool:
+            while missing and missing[-1] in self.results:
+                missing.pop()
+            return not missing
+
+        self.wait_until(has_all)
         return all(self.results[key] == text_of(key) for key in keys)
 
     def latest_checkpoint(self) -> int:
