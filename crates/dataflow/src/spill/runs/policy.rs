@@ -26,13 +26,21 @@ const GARBAGE_DIVISOR: usize = 3;
 const MAX_GARBAGE_SAMPLES: u64 = 160;
 const MIN_GARBAGE_SAMPLES: u64 = 16;
 
-/// Selects adjacent runs to merge, given their sizes from the oldest.
-pub(super) fn select_similar_runs(sizes: &[u64]) -> Option<Range<usize>> {
+/// Selects adjacent runs to merge, given their sizes from the oldest. Unless there are too many runs, only the
+/// newest ones that total at most `allowance` bytes are considered.
+pub(super) fn select_similar_runs(sizes: &[u64], allowance: u64) -> Option<Range<usize>> {
+    let mut first = sizes.len();
+    let mut newest_bytes = 0;
+    while first > 0 && newest_bytes + sizes[first - 1] <= allowance {
+        first -= 1;
+        newest_bytes += sizes[first];
+    }
+
     let mut end = sizes.len();
-    while end >= MERGE_FAN_IN {
+    while end >= first + MERGE_FAN_IN {
         let mut start = end - 1;
         let mut largest = sizes[start];
-        while start > 0 && sizes[start - 1] <= 2 * largest {
+        while start > first && sizes[start - 1] <= 2 * largest {
             start -= 1;
             largest = largest.max(sizes[start]);
         }

@@ -326,9 +326,11 @@ impl RunStore {
         self.open.is_empty() && tree.sealed.is_empty() && tree.runs.is_empty()
     }
 
-    /// Whether restored files are being copied to the local disk.
+    /// Whether restored files are being copied from checkpoint storage. Files that only move from memory to the
+    /// disk do not count, because they are quick to read meanwhile.
     pub fn is_downloading(&self) -> bool {
-        self.shared.lock().is_active(Activity::Download)
+        let state = self.shared.lock();
+        state.is_active(Activity::Download) && state.has_remote_files()
     }
 
     /// The estimated number of entries, including tombstones and superseded entries.

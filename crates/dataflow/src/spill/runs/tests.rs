@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -13,11 +13,11 @@ use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::shared_file::{FileContent, ListedFile, SharedFile, UploadQueue, Uploader};
 use crate::base::sync::lock;
 use crate::base::time::Timestamp;
-use crate::data::key_group::hash_i64;
+use crate::data::key_group::{hash_i64, range_of};
 use crate::spill::limits::{DISK_LIMIT_KEY, StateLimits};
 use crate::spill::memory::StateMemory;
 use crate::spill::pool::MAX_THREADS;
-use crate::spill::{SpilledRows, is_spill_failure, place};
+use crate::spill::{SpilledRows, is_spill_failure, key_group_of, place};
 
 const NEVER: Timestamp = Timestamp::MAX;
 const VALUE: &[u8] = &[7; 200];
@@ -111,6 +111,17 @@ fn restore_remotely(files: &[ListedFile], edit: impl Fn(&mut [u8])) -> (RunStore
     (store, read_bytes)
 }
 
+/// Blocks all download threads of a job until the result is dropped.
+fn occupy_download_threads(job: &StateMemory) -> Vec<mpsc::Sender<()>> {
+    let mut releases = Vec::new();
+    for _ in 0..*MAX_THREADS {
+        let (release, hang) = mpsc::channel();
+        job.pools.download.submit(Box::new(move || hang.recv().is_ok())).unwrap();
+        releases.push(release);
+    }
+    releases
+}
+
 /// Uploads that last until the test ends them.
 #[derive(Debug, Default)]
 struct SlowUploads(Mutex<Vec<SharedFile>>);
@@ -194,6 +205,78 @@ fn restore_reads_on_demand_and_a_rescale_writes_no_file() {
     let rescaled_ids = ids(&checkpoint(&mut store));
     assert!(rescaled_ids.len() < restored_ids.len() / 2);
     assert!(rescaled_ids.iter().all(|id| restored_ids.contains(id)));
+}
+
+/// Writes the keys among `numbers` that belong to `key_groups`, as one run.
+fn flush_owned(store: &mut RunStore, numbers: Range<i64>, key_groups: &Range<u16>) {
+    let mut batch = WriteBatch::default();
+    for key in numbers.map(key).filter(|key| key_groups.contains(&key_group_of(key.position))) {
+        batch.put(key, VALUE, NEVER);
+    }
+    store.write(batch);
+    checkpoint(store);
+}
+
+/// The files of two subtasks with different histories, each of which may end within a merge.
+fn files_of_random_subtasks(seed: i64) -> Vec<ListedFile> {
+    let mut files = Vec::new();
+    for subtask in 0..2 {
+        let mut store = new_store();
+        let mut first = 0;
+        let draw = |salt: i64, bound: u64| (hash_i64(seed << 32 | subtask << 24 | salt) % bound) as i64;
+        while first < 12_000 {
+            while store.step(Activity::Merge) {}
+            let end = first + 200 + draw(first, 2_000);
+            flush_owned(&mut store, first..end, &range_of(subtask as usize, 2, 128));
+            first = end;
+        }
+        for _ in 0..draw(first, 30) {
+            store.step(Activity::Merge);
+        }
+        files.extend(checkpoint(&mut store));
+    }
+    files
+}
+
+#[test]
+fn rescaled_runs_are_merged_only_as_new_writes_pay_for_it() {
+    let mut merged_count = 0;
+    for seed in 0..streamkeeper_test_rounds::count(12, 300) as i64 {
+        let files = files_of_random_subtasks(seed);
+        let parallelism = [1, 3][seed as usize % 2];
+        let key_groups = range_of(parallelism / 2, parallelism, 128);
+        let mut store = new_store();
+        store.restore(&files).unwrap();
+        store.retain(&key_groups).unwrap();
+        let restored_ids = ids(&files);
+        let new_bytes = |store: &mut RunStore| {
+            settle(store);
+            let mut files = checkpoint(store);
+            files.retain(|listed| !restored_ids.contains(&listed.file.id()));
+            size_of_files(&files)
+        };
+
+        flush_owned(&mut store, -10..0, &key_groups);
+        let restored_bytes = store.stored_bytes();
+        assert!(new_bytes(&mut store) <= restored_bytes / 20, "seed {seed}");
+
+        flush_owned(&mut store, -5_000..-10, &key_groups);
+        let flushed_bytes = store.stored_bytes() - restored_bytes;
+        merged_count += usize::from(new_bytes(&mut store) > 2 * flushed_bytes);
+    }
+    assert!(merged_count > 0, "restored runs are never merged");
+}
+
+#[test]
+fn files_in_memory_do_not_count_as_downloading_while_they_await_the_disk() {
+    let memory = memory(1 << 10);
+    let _releases = occupy_download_threads(&memory);
+    let mut original = new_store();
+    put(&mut original, 0..10, VALUE, NEVER);
+
+    let mut store = RunStore::new(memory, Uploader::default());
+    store.restore(&checkpoint(&mut original)).unwrap();
+    assert!(!store.is_downloading());
 }
 
 #[test]
@@ -380,12 +463,7 @@ fn disk_limit_covers_all_live_files_of_one_job() {
 fn job_whose_threads_all_hang_does_not_delay_the_download_of_another() {
     let process = memory(1 << 30);
     let hanging_job = process.for_job(StateLimits::default());
-    let mut releases = Vec::new();
-    for _ in 0..*MAX_THREADS {
-        let (release, hang) = std::sync::mpsc::channel::<()>();
-        hanging_job.pools.download.submit(Box::new(move || hang.recv().is_ok())).unwrap();
-        releases.push(release);
-    }
+    let releases = occupy_download_threads(&hanging_job);
 
     let mut original = new_store();
     put(&mut original, 0..10, VALUE, NEVER);

@@ -21,6 +21,10 @@ const MAX_RUNS: usize = 48;
 /// again as it advances. In total that is the third which it frees.
 const WRITE_ALLOWANCE_DIVISOR: u64 = 6;
 
+/// A rescale combines and clips runs, which can make their sizes similar. Merging them at once would upload the
+/// state again, so each flushed byte pays for merging this many.
+const MERGED_BYTES_PER_FLUSHED_BYTE: u64 = 4;
+
 /// Between checkpoints, garbage is estimated once flushes have changed this fraction of the store.
 const SAMPLING_CHANGE_FRACTION: f64 = 1.0 / 16.0;
 
@@ -63,6 +67,8 @@ pub(super) struct Tree {
     pub(super) may_have_new_garbage: bool,
     /// The fraction of the store that flushes have changed without setting `may_have_new_garbage`.
     unsampled_change: f64,
+    /// The size of the flushes since the latest restore or rescale.
+    flushed_bytes: u64,
 }
 
 impl Tree {
@@ -76,6 +82,7 @@ impl Tree {
             merge_epoch: 0,
             may_have_new_garbage: false,
             unsampled_change: 0.0,
+            flushed_bytes: 0,
         }
     }
 
@@ -85,6 +92,7 @@ impl Tree {
 
     pub(super) fn replace_runs(&mut self, runs: Vec<Run>) {
         self.runs = runs;
+        self.flushed_bytes = 0;
         self.content_version += 1;
         self.cancel_merges();
     }
@@ -104,6 +112,7 @@ impl Tree {
         self.sealed.pop_front();
         if !run.is_empty() {
             self.runs.push(run.clone());
+            self.flushed_bytes += run.bytes;
             self.count_change(run);
         }
         true
@@ -132,7 +141,8 @@ impl Tree {
     pub(super) fn due_merge(&self, first_level: usize) -> Option<Range<usize>> {
         let first = self.merges.iter().map(|merge| merge.levels.end).fold(first_level, usize::max);
         let sizes: Vec<u64> = self.runs[first..].iter().map(|run| run.bytes).collect();
-        select_similar_runs(&sizes).map(|levels| first + levels.start..first + levels.end)
+        let allowance = MERGED_BYTES_PER_FLUSHED_BYTE * self.flushed_bytes + SMALL_FILE_BYTES as u64;
+        select_similar_runs(&sizes, allowance).map(|levels| first + levels.start..first + levels.end)
     }
 
     pub(super) fn start_merge(&mut self, levels: Range<usize>) {
