@@ -1,16 +1,17 @@
 //! Reads a local file or an object, sequentially or by range.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
+use futures_util::TryStreamExt;
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt};
 
-use crate::bucket::{S3Bucket, await_result, begin, s3_bucket, store, wait};
+use crate::bucket::{S3Bucket, await_result, begin, explain, s3_bucket, store, wait};
 use crate::disk::PathMetadata;
 use crate::path::is_remote;
 
@@ -122,6 +123,31 @@ impl RangeReader {
             }
         }
     }
+}
+
+/// Fills `into` with an object's bytes from `offset` on. The response is copied as it arrives, so it needs no
+/// buffer of its own.
+///
+/// # Errors
+/// When the object is too short or cannot be read.
+#[doc(hidden)]
+pub async fn read_into(
+    store: &dyn ObjectStore,
+    key: &Key,
+    offset: u64,
+    mut into: &mut [u8],
+) -> io::Result<()> {
+    let to_io = |error| io::Error::other(explain(&error));
+    let options = GetOptions::default().with_range(Some(offset..offset + into.len() as u64));
+    let mut chunks = store.get_opts(key, options).await.map_err(to_io)?.into_stream();
+    while let Some(chunk) = chunks.try_next().await.map_err(to_io)? {
+        into.write_all(&chunk[..chunk.len().min(into.len())])?;
+    }
+
+    if !into.is_empty() {
+        return Err(ErrorKind::UnexpectedEof.into());
+    }
+    Ok(())
 }
 
 /// Requests a range of an object, on the condition that its ETag is still `version`.

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::Bytes;
-use object_store::ObjectStoreExt;
-use streamkeeper_files::explain;
+use streamkeeper_files::object::read_into;
 use streamkeeper_files::path::is_remote;
 
 use super::storage::CheckpointStorage;
@@ -55,9 +54,7 @@ impl FileContent for StoredFile {
             return Ok(());
         }
         let (store, path) = self.storage.resolve_object(&self.object).map_err(io::Error::other)?;
-        let response =
-            self.storage.runtime.block_on(store.get_range(&path, offset..offset + into.len() as u64));
-        response.map_err(|error| io::Error::other(explain(&error)))?.read_at(0, into)
+        self.storage.runtime.block_on(read_into(&*store, &path, offset, into))
     }
 
     fn read_ranges(&self, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {

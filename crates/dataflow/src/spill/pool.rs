@@ -19,6 +19,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of requests that one read sends to checkpoint storage at a time.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
+/// Large requests are limited to about this many bytes in flight, but not below [`MIN_CONCURRENT_REQUESTS`].
+/// Later requests then reuse the buffers of earlier ones, whereas fresh memory costs more CPU than the transfer.
+const MAX_BYTES_IN_FLIGHT: u64 = 1 << 20;
+const MIN_CONCURRENT_REQUESTS: usize = 6;
+
 /// A pool has up to one thread per core. Small machines get more, because the threads also wait for I/O.
 pub(super) static MAX_THREADS: LazyLock<usize> =
     LazyLock::new(|| thread::available_parallelism().map_or(1, NonZeroUsize::get).max(4));
@@ -112,6 +117,25 @@ pub(super) fn fetch_all<T: Sync, R: Send>(
     requests: &[T],
     fetch: impl Fn(&T) -> OperatorResult<R> + Sync,
 ) -> OperatorResult<Vec<R>> {
+    fetch_concurrently(requests, MAX_CONCURRENT_REQUESTS, fetch)
+}
+
+/// Like [`fetch_all`], for requests that drop their responses, which have `total_bytes` in all.
+pub(super) fn fetch_and_drop<T: Sync>(
+    requests: &[T],
+    total_bytes: u64,
+    fetch: impl Fn(&T) -> OperatorResult<()> + Sync,
+) -> OperatorResult<()> {
+    let concurrency = (MAX_BYTES_IN_FLIGHT * requests.len() as u64 / total_bytes.max(1)) as usize;
+    let concurrency = concurrency.clamp(MIN_CONCURRENT_REQUESTS, MAX_CONCURRENT_REQUESTS);
+    fetch_concurrently(requests, concurrency, fetch).map(drop)
+}
+
+fn fetch_concurrently<T: Sync, R: Send>(
+    requests: &[T],
+    concurrency: usize,
+    fetch: impl Fn(&T) -> OperatorResult<R> + Sync,
+) -> OperatorResult<Vec<R>> {
     let next = AtomicUsize::new(0);
     let results = Mutex::new(Vec::with_capacity(requests.len()));
     let work = || {
@@ -126,7 +150,7 @@ pub(super) fn fetch_all<T: Sync, R: Send>(
         }
     };
     thread::scope(|scope| {
-        for _ in 1..requests.len().min(MAX_CONCURRENT_REQUESTS) {
+        for _ in 1..requests.len().min(concurrency) {
             // With fewer threads, the requests only take longer.
             let builder = thread::Builder::new().name("state-fetch".into());
             if next.load(Ordering::Relaxed) >= requests.len() || builder.spawn_scoped(scope, work).is_err() {

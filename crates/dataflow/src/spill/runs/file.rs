@@ -175,22 +175,26 @@ impl StateFile {
         self.trailer_end < self.shared.size()
     }
 
-    /// Fetches an index for a lookup of `key_count` keys. The sparse index has no filter, so each key costs a
-    /// request. It is used until these requests would have paid for the trailer.
-    pub(super) fn fetch_index(&self, key_count: u64) -> OperatorResult<()> {
-        let request_count = self.early_lookup_count.fetch_add(key_count, Ordering::Relaxed) + key_count;
-        if !self.has_sparse_index()
-            || request_count * REQUEST_COST_BYTES > self.trailer_end - self.trailer_offset
-        {
-            return self.trailer().map(drop);
-        }
+    pub(super) fn trailer_bytes(&self) -> u64 {
+        self.trailer_end - self.trailer_offset
+    }
 
-        if self.sparse_index.get().is_none() {
-            let mut bytes = Vec::new();
-            self.read(self.trailer_end..self.shared.size(), &mut bytes)?;
-            let sparse_index = self.parse_sparse_index(&bytes)?;
-            self.sparse_index.get_or_init(|| sparse_index);
-        }
+    /// Counts a lookup of `key_count` keys, and returns whether it should use the sparse index. That has no
+    /// filter, so each key costs a request. It is used until these requests would have paid for the trailer.
+    pub(super) fn count_early_lookup(&self, key_count: u64) -> bool {
+        let request_count = self.early_lookup_count.fetch_add(key_count, Ordering::Relaxed) + key_count;
+        self.has_sparse_index() && request_count * REQUEST_COST_BYTES <= self.trailer_bytes()
+    }
+
+    pub(super) fn has_loaded_sparse_index(&self) -> bool {
+        self.sparse_index.get().is_some()
+    }
+
+    pub(super) fn fetch_sparse_index(&self) -> OperatorResult<()> {
+        let mut bytes = Vec::new();
+        self.read(self.trailer_end..self.shared.size(), &mut bytes)?;
+        let sparse_index = self.parse_sparse_index(&bytes)?;
+        self.sparse_index.get_or_init(|| sparse_index);
         Ok(())
     }
 
@@ -200,7 +204,7 @@ impl StateFile {
         Ok(Trailer::new(&self.resources, index, filter))
     }
 
-    /// The trailer, or the sparse index while [`Self::fetch_index`] prefers that.
+    /// The trailer, or the sparse index while [`Self::count_early_lookup`] prefers that.
     pub(super) fn lookup_index(&self) -> OperatorResult<&Trailer> {
         match self.sparse_index.get() {
             Some(sparse_index) if self.trailer.get().is_none() && self.is_remote() => Ok(sparse_index),

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::batch::WriteBatch;
 use super::file::resize_buffer;
 use super::key::{Entry, Key};
-use super::run::{Run, Slice};
+use super::run::{Run, Slice, prefetch_trailers};
 use crate::base::error::OperatorResult;
 use crate::base::sync::lock;
 use crate::spill::pool::fetch_all;
@@ -111,13 +111,27 @@ fn remove_all<T: Copy>(items: &mut Vec<T>, indexes: &[usize]) {
 }
 
 fn prefetch_indexes(runs: &[Run], positions: &[u64]) -> OperatorResult<()> {
-    let needs_index = |slice: &&Slice| {
-        slice.file.loaded_trailer().is_none()
-            && slice.file.is_remote()
-            && !targets_in(slice, positions).is_empty()
-    };
-    let slices: Vec<&Slice> = runs.iter().flat_map(Run::slices).filter(needs_index).collect();
-    fetch_all(&slices, |slice| slice.file.fetch_index(targets_in(slice, positions).len() as u64)).map(drop)
+    let mut needs_trailer = Vec::new();
+    let mut needs_sparse_index = Vec::new();
+    for slice in runs.iter().flat_map(Run::slices) {
+        let file = &slice.file;
+        if file.loaded_trailer().is_some() || !file.is_remote() {
+            continue;
+        }
+        let key_count = targets_in(slice, positions).len() as u64;
+        if key_count == 0 {
+            continue;
+        }
+
+        if !file.count_early_lookup(key_count) {
+            needs_trailer.push(slice);
+        } else if !file.has_loaded_sparse_index() {
+            needs_sparse_index.push(file);
+        }
+    }
+
+    fetch_all(&needs_sparse_index, |file| file.fetch_sparse_index())?;
+    prefetch_trailers(needs_trailer.into_iter())
 }
 
 fn targets_in(slice: &Slice, positions: &[u64]) -> Range<usize> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::file::StateFile;
 use super::key::{Key, KeyRange};
 use crate::base::error::OperatorResult;
-use crate::spill::pool::fetch_all;
+use crate::spill::pool::fetch_and_drop;
 
 /// The part of a file that a store reads. The rest was merged, or belongs to other subtasks.
 #[derive(Debug, Clone)]
@@ -105,5 +105,6 @@ pub(super) fn files_of(runs: &[Run]) -> impl DoubleEndedIterator<Item = &Arc<Sta
 pub(super) fn prefetch_trailers<'a>(slices: impl Iterator<Item = &'a Slice>) -> OperatorResult<()> {
     let files = slices.map(|slice| &slice.file);
     let missing: Vec<_> = files.filter(|file| file.loaded_trailer().is_none() && file.is_remote()).collect();
-    fetch_all(&missing, |file| file.trailer().map(drop)).map(drop)
+    let total_bytes = missing.iter().map(|file| file.trailer_bytes()).sum();
+    fetch_and_drop(&missing, total_bytes, |file| file.trailer().map(drop))
 }
