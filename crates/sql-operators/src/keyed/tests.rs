@@ -5,7 +5,7 @@ use std::time::Duration;
 use arrow::array::{Int64Array, RecordBatch, StringArray};
 use streamkeeper_dataflow::operator::{Operator, OperatorContext};
 use streamkeeper_dataflow::shared_file::Uploader;
-use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::spill::runs::{KeyRange, OwnedKey, RunStore, WriteBatch};
 use streamkeeper_dataflow::state::{RestoredState, StateSegment, StateWriter};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
@@ -151,8 +151,35 @@ fn each_batch_evicts_a_bounded_part_of_a_large_state() {
     }
 
     assert!(evicted.iter().sum::<usize>() * LONG_TEXT_BYTES > 24 << 20, "{evicted:?}");
-    assert!(evicted.iter().all(|keys| keys * LONG_TEXT_BYTES <= 8 << 20), "{evicted:?}");
+    assert!(evicted.iter().all(|keys| keys * LONG_TEXT_BYTES <= 4 << 20), "{evicted:?}");
     assert_eq!(push_long_texts(&mut operator, 0..2_000), 0);
+}
+
+#[test]
+fn tables_that_must_shrink_are_rebuilt_with_few_keys() {
+    const BUDGET: usize = 64 << 20;
+    let mut context = OperatorContext::detached("operator", 0, 1);
+    context.memory = Arc::new(StateMemory::new(BUDGET, std::env::temp_dir()));
+    let mut operator = text_aggregation(AggregateFunction::Max);
+    operator.open(&context).unwrap();
+
+    let mut neighbours = Vec::new();
+    let mut rebuilt_counts = Vec::new();
+    for first in (0..130_000).step_by(1_000) {
+        if first >= 100_000 && neighbours.len() < 15 {
+            let mut neighbour = MemoryShare::new(context.memory.clone());
+            neighbour.is_too_large(BUDGET / 16);
+            neighbours.push(neighbour);
+        }
+
+        let capacity = operator.tiers.state.table().capacity();
+        let rows = text_rows((first..first + 1_000).collect(), vec!["x".repeat(100); 1_000]);
+        operator.on_batch(0, rows, &mut Vec::new()).unwrap();
+        if operator.tiers.state.table().capacity() < capacity {
+            rebuilt_counts.push(operator.tiers.state.table().len());
+        }
+    }
+    assert!(rebuilt_counts.iter().max().is_some_and(|count| *count <= 1 << 15), "{rebuilt_counts:?}");
 }
 
 #[test]
@@ -216,7 +243,7 @@ fn prepared_checkpoint_writes_hot_keys_in_bounded_steps_with_or_without_input() 
                 push_long_texts(&mut operator, 0..100);
             }
             operator.on_processing_time(0, &mut Vec::new()).unwrap();
-            assert!(before <= changed_bytes(&operator) + (4 << 20));
+            assert!(before <= changed_bytes(&operator) + (2 << 20));
         }
         assert!(changed_bytes(&operator) <= 4 << 20);
 
@@ -249,7 +276,7 @@ fn ttl_sweep_drops_a_bounded_part_of_the_keys_at_a_time() {
     while operator.next_processing_time() == Some(1_000) {
         let before = operator.tiers.state.table().len();
         operator.on_processing_time(1_000, &mut Vec::new()).unwrap();
-        assert!((before - operator.tiers.state.table().len()) * LONG_TEXT_BYTES <= 4 << 20);
+        assert!((before - operator.tiers.state.table().len()) * LONG_TEXT_BYTES <= 2 << 20);
     }
     assert!(operator.tiers.state.table().is_empty());
 }

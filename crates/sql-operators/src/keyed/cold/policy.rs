@@ -41,10 +41,10 @@ const MAX_STEP_KEYS: usize = 1 << 16;
 const MAX_UNINDEXED_SCANS: usize = 2;
 
 /// State up to this size is rebuilt whenever that may free memory. Rebuilding more would be a long pause.
-const MAX_QUICK_REBUILD_BYTES: usize = 32 << 20;
+const MAX_QUICK_REBUILD_BYTES: usize = 8 << 20;
 
 /// Larger state is rebuilt once evictions have left only this many rows in its tables.
-const MAX_QUICK_REBUILD_ROWS: usize = 1 << 17;
+const MAX_QUICK_REBUILD_ROWS: usize = 1 << 14;
 
 /// Deleted keys are written to the runs, which frees their ids, once there are this many.
 const MAX_TOMBSTONES: usize = 1 << 12;

@@ -7,8 +7,9 @@ use crate::keyed::last_access::LastAccess;
 use crate::keyed::{CHUNK_ROWS, KeyedLogic, KeyedStateDescriptor, rows_of};
 use crate::keys::NO_GROUP;
 
-/// Rows are exported in chunks that take about this much memory in the operator.
-const CHUNK_BYTES: usize = 4 << 20;
+/// Rows are exported in chunks that take about this much memory in the operator. One pause can include
+/// several chunks: an early write, an eviction and a barrier may all fall between two batches.
+const CHUNK_BYTES: usize = 2 << 20;
 
 /// [`KeyedLogic::wide_keys`], sorted and deduplicated.
 pub(in crate::keyed) fn wide_keys(state: &impl KeyedLogic) -> Vec<u32> {

@@ -21,7 +21,7 @@ const MIN_LARGE_KEY_ENTRIES: usize = 64;
 
 /// Changed keys are written ahead of the next checkpoint once they fill this many chunks. That shortens the
 /// checkpoint and its preparation.
-const MAX_UNWRITTEN_CHUNKS: usize = 8;
+const MAX_UNWRITTEN_CHUNKS: usize = 16;
 
 /// The lower limit while memory is scarce. An eviction then finds most keys written, and the lookup after a
 /// barrier has little to encode.
