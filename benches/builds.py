@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs `streamkeeper bench` with two builds, and tells of each query the CPU time of the second as a part of the first's, and the peak memory of both.
 
-    builds.py BEFORE AFTER [--queries q0,q5] [--bids 3000000] [--rounds 3]
+    builds.py BEFORE AFTER [--queries q0,q5] [--bids 3000000] [--rounds 3] [--set KEY=VALUE]
 
 Both run at the same time on the same core, so that whatever else slows the machine down, slows both: one after the other they differ by a third on a shared
 machine, this way by a few percent. Only on Linux.
@@ -20,6 +20,7 @@ QUERIES = "q0,q1,q2,q3,q4,q5,q7,q7w,q8,q9,q11,q12,q15,q16,q17,q18,q19,q20,q21,q2
 
 def begin(args: argparse.Namespace, engine: str, query: str) -> subprocess.Popen[str]:
     command = [args.driver or args.after, "bench", "--engine", engine, "--data", args.data, "--bids", str(args.bids), "--queries", query]
+    command += [f"--set={setting}" for setting in args.set]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
@@ -40,6 +41,7 @@ def main() -> None:
     parser.add_argument("--queries", default=QUERIES)
     parser.add_argument("--bids", type=int, default=10_000_000)
     parser.add_argument("--rounds", type=int, default=3, help="of which the median counts")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for both builds, such as a checkpoint interval")
     parser.add_argument("--data", default="target/nexmark", help="where the events are generated")
     args = parser.parse_args()
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})

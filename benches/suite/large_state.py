@@ -8,6 +8,7 @@ import mmap
 import os
 import re
 import shutil
+import statistics
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -107,6 +108,10 @@ class PauseMeter:
         self.longest_s = max(self.longest_s, (self.cpu_ns[subtask] - before_ns) / 1e9)
 
 
+def median_times(usages: list[Usage]) -> Usage:
+    return Usage(cpu_s=statistics.median(usage.cpu_s for usage in usages), wall_s=statistics.median(usage.wall_s for usage in usages))
+
+
 @dataclass
 class Experiment:
     settings: Settings
@@ -115,6 +120,7 @@ class Experiment:
     key_count: int
     flink_home: Path | None
     is_right: bool = True
+    restore_count: int = 0
 
     @contextlib.contextmanager
     def start(self, parallelism: int) -> Iterator[RunningJob]:
@@ -175,7 +181,8 @@ class Experiment:
 
     def restore(self, parallelism: int) -> tuple[Usage, int]:
         """Returns the time until the first result, and the size of the new files three checkpoints later."""
-        keys = range(DELETE_ROUNDS + parallelism, self.key_count, 1000 * max(self.key_count // 500_000, 1))
+        self.restore_count += 1
+        keys = range(DELETE_ROUNDS + self.restore_count, self.key_count, 1000 * max(self.key_count // 500_000, 1))
         self.workload.probe(keys)
         earlier = self.storage.files()
         with self.start(parallelism) as job:
@@ -195,8 +202,12 @@ class Experiment:
             peak_mib = round(peak_kib(job.process.pid) / 1024)
 
         stored_bytes = sum(self.storage.files().values())
-        restore, _ = self.restore(PARALLELISM)
-        rescale, uploaded_bytes = self.restore(PARALLELISM + 1)
+        runs = 1 if self.flink_home else self.settings.runs
+        restore = median_times([self.restore(PARALLELISM)[0] for _ in range(runs)])
+        rescales = [self.restore(PARALLELISM + (run + 1) % 2) for run in range(runs)]
+        rescale = median_times([usage for usage, _ in rescales])
+        uploaded_bytes = max(new_bytes for _, new_bytes in rescales)
+
         costs: StateCosts = {
             "stored_mb": stored_bytes / 1e6,
             "pause_cpu_s": pause_s,
@@ -263,12 +274,13 @@ def describe(part: Part) -> list[str]:
         markdown.table(alone_header, alone),
         markdown.table(beside_header, beside) if beside else "",
         markdown.bullets(
-            """A restore and a rescale follow a kill, and last from the start of the process until its first result. *Start* is that time
-               without state, which for Flink is mostly the JVM's.""",
+            f"""A restore and a rescale follow a kill, and last from the start of the process until its first result. *Start* is that time
+                without state, which for Flink is mostly the JVM's. Streamkeeper's times are medians of {part.environment.runs}, and its new
+                bytes the maximum; its rescales alternate between parallelism {PARALLELISM} and {PARALLELISM + 1}.""",
             f"""A pause is the CPU time of a subtask's thread between two of its results, which each batch has. The checkpoint gap is
                 the longest time between two checkpoints during the deletes, with an interval of {INTERVAL_S} s.""",
             f"""`s3` is a mock with {LATENCY_S * 1000:.0f} ms of latency. Beside Flink, both engines checkpoint incrementally to the local disk, and
-                run once. RocksDB gets {FLINK_MEMORY_MIB} MiB instead of a twentieth of the state. The CPU time covers the inserts and the
+                are filled once. RocksDB gets {FLINK_MEMORY_MIB} MiB instead of a twentieth of the state. The CPU time covers the inserts and the
                 deletes, without startup.""",
             *markdown.failures(part),
         ),
