@@ -207,25 +207,27 @@ fn restore_reads_on_demand_and_a_rescale_writes_no_file() {
     assert!(rescaled_ids.iter().all(|id| restored_ids.contains(id)));
 }
 
-/// Writes the keys among `numbers` that belong to `key_groups`, as one run.
+/// Writes the keys among `numbers` that belong to `key_groups`, as one run. The values are large, because runs
+/// that total less than a small file are merged in any case.
 fn flush_owned(store: &mut RunStore, numbers: Range<i64>, key_groups: &Range<u16>) {
     let mut batch = WriteBatch::default();
     for key in numbers.map(key).filter(|key| key_groups.contains(&key_group_of(key.position))) {
-        batch.put(key, VALUE, NEVER);
+        batch.put(key, &[7; 2_000], NEVER);
     }
     store.write(batch);
     checkpoint(store);
 }
 
-/// The files of two subtasks with different histories, each of which may end within a merge.
+/// The files of two subtasks with different histories. Their merges may lag behind, or be unfinished.
 fn files_of_random_subtasks(seed: i64) -> Vec<ListedFile> {
     let mut files = Vec::new();
     for subtask in 0..2 {
         let mut store = new_store();
         let mut first = 0;
         let draw = |salt: i64, bound: u64| (hash_i64(seed << 32 | subtask << 24 | salt) % bound) as i64;
+        let lag_start = 12_000 - draw(1, 8_000);
         while first < 12_000 {
-            while store.step(Activity::Merge) {}
+            while first < lag_start && store.step(Activity::Merge) {}
             let end = first + 200 + draw(first, 2_000);
             flush_owned(&mut store, first..end, &range_of(subtask as usize, 2, 128));
             first = end;
