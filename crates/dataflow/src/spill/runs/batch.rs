@@ -1,9 +1,13 @@
 //! A batch of unsorted writes.
 
 use std::cmp::Reverse;
+use std::hint::black_box;
 
 use super::key::{Entry, Key};
 use crate::base::time::Timestamp;
+
+/// Sorted entries are fetched this many at a time, so that their cache misses overlap.
+const PREFETCHED_ENTRIES: usize = 64;
 
 /// Puts and deletes in any order. The last write of a key wins.
 #[derive(Debug, Default)]
@@ -22,6 +26,12 @@ struct Write {
 }
 
 impl WriteBatch {
+    /// Makes room for `count` more writes, whose keys and values total `bytes`.
+    pub fn reserve(&mut self, count: usize, bytes: usize) {
+        self.writes.reserve(count);
+        self.bytes.reserve(bytes);
+    }
+
     /// Sets the value of a key until `expires_at`, or forever with [`Timestamp::MAX`].
     #[inline]
     pub fn put(&mut self, key: Key<'_>, value: &[u8], expires_at: Timestamp) {
@@ -78,14 +88,35 @@ impl WriteBatch {
 
     /// The last write of each key, in key order.
     pub(super) fn sorted(&self) -> impl Iterator<Item = Entry<'_>> {
-        let mut order: Vec<(u64, usize)> = self.writes.iter().map(|write| write.position).zip(0..).collect();
-        order.sort_unstable_by_key(|(position, _)| *position);
-
-        let suffix = |index| self.entry(index).key.suffix;
-        for same_position in order.chunk_by_mut(|a, b| a.0 == b.0) {
-            same_position.sort_unstable_by_key(|(_, index)| (suffix(*index), Reverse(*index)));
-        }
-        order.dedup_by(|a, b| a.0 == b.0 && suffix(a.1) == suffix(b.1));
-        order.into_iter().map(|(_, index)| self.entry(index))
+        sorted_entries(vec![self])
     }
+}
+
+/// The last write of each key among `batches`, in key order.
+pub(super) fn sorted_entries(batches: Vec<&WriteBatch>) -> impl Iterator<Item = Entry<'_>> {
+    let mut order = Vec::with_capacity(batches.iter().map(|batch| batch.len()).sum());
+    for (number, batch) in (0u32..).zip(&batches) {
+        order.extend((0u32..).zip(&batch.writes).map(|(index, write)| (write.position, (number, index))));
+    }
+    order.sort_unstable_by_key(|(position, _)| *position);
+
+    let entry = move |(number, index): (u32, u32)| batches[number as usize].entry(index as usize);
+    let mut suffixes = Vec::new();
+    for same_position in order.chunk_by_mut(|a, b| a.0 == b.0).filter(|writes| writes.len() > 1) {
+        suffixes.extend(same_position.iter().map(|(_, write)| (entry(*write).key.suffix, Reverse(*write))));
+        suffixes.sort_unstable();
+        for ((_, write), (_, Reverse(sorted))) in same_position.iter_mut().zip(suffixes.drain(..)) {
+            *write = sorted;
+        }
+    }
+    order.dedup_by(|a, b| a.0 == b.0 && entry(a.1).key.suffix == entry(b.1).key.suffix);
+
+    (0..order.len()).step_by(PREFETCHED_ENTRIES).flat_map(move |start| {
+        let writes = order[start..].iter().take(PREFETCHED_ENTRIES);
+        let entries: Vec<Entry<'_>> = writes.map(|(_, write)| entry(*write)).collect();
+        for entry in &entries {
+            black_box((entry.key.suffix.first().copied(), entry.value.last().copied()));
+        }
+        entries
+    })
 }

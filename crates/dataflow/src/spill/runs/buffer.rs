@@ -1,11 +1,12 @@
 //! Writes that are not part of a run yet.
 //!
-//! Invariant: each batch is sorted once, and each buffer flushed once, by the first thread that needs the
-//! result. So neither a read nor a checkpoint depends on a background thread being free.
+//! Invariant: each batch is encoded once, and each buffer flushed once, by the first thread that needs the
+//! result. So neither a read nor a checkpoint depends on a background thread being free. Every thread visits
+//! the batches from the oldest, so they are encoded in that order.
 
 use std::sync::{Arc, Mutex, OnceLock};
 
-use super::batch::WriteBatch;
+use super::batch::{WriteBatch, sorted_entries};
 use super::key::KeyRange;
 use super::merge::MergeInput;
 use super::resources::{MemoryCharge, Resources};
@@ -17,9 +18,15 @@ use crate::base::time::Timestamp;
 
 pub(super) type EncodeBatch = Box<dyn FnOnce() -> OperatorResult<WriteBatch> + Send>;
 
-/// A batch that becomes a run in memory when it is first needed.
+enum Stage {
+    Deferred(EncodeBatch),
+    Encoded(OperatorResult<Arc<WriteBatch>>),
+    Sorted,
+}
+
+/// A batch that is encoded when it is first needed, and becomes a run in memory when it is first read.
 pub(super) struct LazyBatch {
-    encode: Mutex<Option<EncodeBatch>>,
+    stage: Mutex<Stage>,
     sorted: OnceLock<OperatorResult<Run>>,
     charge: MemoryCharge,
     /// The number of writes, if it is known before the batch is encoded.
@@ -28,7 +35,7 @@ pub(super) struct LazyBatch {
 
 impl LazyBatch {
     pub(super) fn new(encode: EncodeBatch, charge: MemoryCharge, write_count: u64) -> Self {
-        Self { encode: Mutex::new(Some(encode)), sorted: OnceLock::new(), charge, write_count }
+        Self { stage: Mutex::new(Stage::Deferred(encode)), sorted: OnceLock::new(), charge, write_count }
     }
 
     pub(super) fn entry_count(&self) -> u64 {
@@ -38,14 +45,31 @@ impl LazyBatch {
         }
     }
 
+    /// The unsorted writes, or `None` if a run has replaced them.
+    fn encoded(&self) -> OperatorResult<Option<Arc<WriteBatch>>> {
+        let mut stage = lock(&self.stage);
+        let after_panic = Stage::Encoded(Err(OperatorError::recoverable("encoding the state panicked")));
+        *stage = match std::mem::replace(&mut *stage, after_panic) {
+            Stage::Deferred(encode) => Stage::Encoded(encode().map(Arc::new)),
+            other => other,
+        };
+
+        match &*stage {
+            Stage::Encoded(batch) => batch.clone().map(Some),
+            Stage::Deferred(_) | Stage::Sorted => Ok(None),
+        }
+    }
+
     pub(super) fn sorted(&self, resources: &Arc<Resources>) -> OperatorResult<Run> {
         let sort = || {
-            let encode = lock(&self.encode).take();
-            let batch = encode.ok_or_else(|| OperatorError::recoverable("encoding the state panicked"))?()?;
+            let batch = self.encoded()?.expect("a batch is sorted once");
             let mut writer = FileWriter::new(resources, Destination::Memory);
             batch.sorted().try_for_each(|entry| writer.push(&entry))?;
+            let run = Run::from_iter(writer.finish(&KeyRange::all())?);
+
+            *lock(&self.stage) = Stage::Sorted;
             self.charge.set(0);
-            Ok(Run::from_iter(writer.finish(&KeyRange::all())?))
+            Ok(run)
         };
         self.sorted.get_or_init(sort).clone()
     }
@@ -77,10 +101,45 @@ impl SealedBuffer {
     }
 
     pub(super) fn flush(&self, resources: &Arc<Resources>) -> OperatorResult<Run> {
-        let flushed = self.flushed.get_or_init(|| write_run(resources, &self.runs(resources)?));
+        let flushed = self.flushed.get_or_init(|| self.write(resources));
         lock(&self.batches).clear();
         flushed.clone()
     }
+
+    fn write(&self, resources: &Arc<Resources>) -> OperatorResult<Run> {
+        // A read often follows the flush of a small buffer at once, and then shares its sorted batches.
+        if self.bytes as u64 > resources.min_file_bytes {
+            let batches = lock(&self.batches).clone();
+            let encoded: OperatorResult<Option<Vec<_>>> =
+                batches.iter().map(|batch| batch.encoded()).collect();
+            if let Some(encoded) = encoded? {
+                return write_unsorted(resources, &encoded);
+            }
+        }
+        write_run(resources, &self.runs(resources)?)
+    }
+}
+
+/// Sorts batches directly into files, which saves copying each to a run in memory first.
+fn write_unsorted(resources: &Arc<Resources>, batches: &[Arc<WriteBatch>]) -> OperatorResult<Run> {
+    let mut entries = sorted_entries(batches.iter().map(Arc::as_ref).collect()).peekable();
+    let file_bytes = resources.file_bytes();
+    let mut slices = Vec::new();
+    let mut start = KeyRange::all().start;
+    while entries.peek().is_some() {
+        let mut writer = FileWriter::new(resources, Destination::DiskOrMemory);
+        while writer.bytes() < file_bytes
+            && let Some(entry) = entries.next()
+        {
+            writer.push(&entry)?;
+        }
+
+        let end = entries.peek().map_or(KeyRange::all().end, |next| next.key.into());
+        let range = KeyRange { start, end };
+        slices.extend(writer.finish(&range)?);
+        start = range.end;
+    }
+    Ok(Run::from_iter(slices))
 }
 
 fn write_run(resources: &Arc<Resources>, batches: &[Run]) -> OperatorResult<Run> {

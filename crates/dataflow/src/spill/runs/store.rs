@@ -100,7 +100,8 @@ impl RunStore {
         }
     }
 
-    /// Applies a batch that is encoded only when a flush, a snapshot or a read needs it.
+    /// Applies a batch that is encoded only when a flush, a snapshot or a read needs it. Batches are encoded one
+    /// at a time, in the order of their writes.
     pub fn write_deferred(
         &mut self,
         estimated_bytes: usize,
@@ -119,6 +120,14 @@ impl RunStore {
     pub fn flush(&mut self) {
         self.seal();
         self.shared.schedule(Activity::Flush);
+    }
+
+    /// Like [`RunStore::flush`], but only once the buffer is half full, however many batches it has. Larger runs need
+    /// fewer merges, which suits a store that is not being read.
+    pub fn flush_if_large(&mut self) {
+        if self.open_bytes >= self.shared.resources.buffer_bytes() / 2 {
+            self.flush();
+        }
     }
 
     fn seal(&mut self) {
