@@ -14,11 +14,21 @@ impl From<Corrupt> for OperatorError {
 
 #[inline]
 pub(super) fn write_unsigned(mut value: u64, out: &mut Vec<u8>) {
-    while value >= 0x80 {
+    while value >= 1 << 56 {
         out.push(value as u8 | 0x80);
         value >>= 7;
     }
-    out.push(value as u8);
+
+    // Spread the groups of seven bits without a loop, whose end the CPU could not predict.
+    let halves = (value & 0x0fff_ffff) | (value >> 28) << 32;
+    let quarters = (halves & 0x0000_3fff_0000_3fff) | (halves & 0x0fff_c000_0fff_c000) << 2;
+    let groups = (quarters & 0x007f_007f_007f_007f) | (quarters & 0x3f80_3f80_3f80_3f80) << 1;
+    let last_byte = (groups | 1).ilog2() / 8;
+    let continuation_bits = 0x8080_8080_8080_8080 & ((1 << (8 * last_byte)) - 1);
+
+    let end = out.len() + last_byte as usize + 1;
+    out.extend_from_slice(&(groups | continuation_bits).to_le_bytes());
+    out.truncate(end);
 }
 
 #[inline]
@@ -84,5 +94,21 @@ impl ByteStrings {
     pub(super) fn get(&self, index: usize) -> &[u8] {
         let start = if index == 0 { 0 } else { self.ends[index - 1] };
         &self.bytes[start..self.ends[index]]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn integers_of_every_length_round_trip_in_their_shortest_form() {
+        let patterns = [u64::MAX, 1 << 63, 0x9e37_79b9_7f4a_7c15, 0];
+        for value in (0..64).flat_map(|shift| patterns.map(|pattern| pattern >> shift)) {
+            let mut bytes = Vec::new();
+            write_unsigned(value, &mut bytes);
+            assert_eq!(bytes.len() as u32, (value | 1).ilog2() / 7 + 1, "{value}");
+            assert_eq!(read_unsigned(&mut &bytes[..]).unwrap(), value);
+        }
     }
 }
