@@ -22,7 +22,7 @@ use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds
 use super::join::keyed_rows::KeyedRows;
 use super::join::placeholder_key_table;
 use super::keyed::containers::{Container, Containers, delegate_storage};
-use super::keyed::{KeyedLogic, KeyedOperator, LastAccess};
+use super::keyed::{Journals, KeyedLogic, KeyedOperator, LastAccess};
 use super::keys::GroupTable;
 use crate::spec::{Multiplicity, RowIdentity};
 
@@ -71,6 +71,10 @@ impl KeyedLogic for RetractableRows {
 
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         self.may_have_skipped_rows = bad_rows.is_tolerant();
+    }
+
+    fn journals(&mut self, _ids: &[u32]) -> Option<&mut dyn Journals> {
+        Some(&mut self.stored)
     }
 
     fn is_passive(&self) -> bool {

@@ -5,7 +5,7 @@
 //! stored.
 //!
 //! - [`partitions`]: the algorithm; [`ranked`]: the sorted rows of a partition; [`position`]: sort keys
-//! - [`rest`]: the rows beyond the last rank
+//! - [`rest`]: the rows beyond the last rank; [`journals`]: the changes to large partitions
 //! - [`mini_batch`]: net changes per batch; [`deduplicate`]: a Top-1 as a filter of its input
 //! - [`stored`]: the rows and their checkpoint format; [`output`]: the changelog; [`expiry`]: state TTL
 
@@ -29,13 +29,14 @@ use super::calc::{changelog_schema, missing_row_kind};
 use super::change_buffer::is_retraction;
 use super::join::{key_types, placeholder_key_table};
 use super::keyed::containers::key_table;
-use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keyed::{Journals, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
 use super::write_times::WriteTimes;
 use crate::spec::SortKey;
 
 mod deduplicate;
 mod expiry;
+mod journals;
 mod mini_batch;
 #[cfg(test)]
 mod model_tests;
@@ -215,13 +216,19 @@ impl KeyedLogic for RankState {
         Some(self.stored.packed.snapshot(&listed.slots, extra_columns, &descriptor, max_parallelism))
     }
 
+    fn journals(&mut self, _ids: &[u32]) -> Option<&mut dyn Journals> {
+        if self.spec.input_changelog { Some(self) } else { None }
+    }
+
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
         let loaded = self.stored.load(rows, self.spec.input.len())?;
         let keys = self.intern_keys(&loaded.rows)?;
+        keys.iter().for_each(|key| self.stored.journals.end(*key));
         self.partitions.restore(&loaded, &keys, &self.stored.contents)
     }
 
     fn forget(&mut self, ids: &[u32]) {
+        ids.iter().for_each(|key| self.stored.journals.end(*key));
         self.stored.packed.remove_all(&self.partitions.clear_keys(ids));
         self.stored.packed.compact_if_sparse();
         self.keys.remove_all(ids);
@@ -276,6 +283,7 @@ impl KeyedLogic for RankState {
     ) -> OperatorResult<()> {
         let mut output = RankOutput::new(&self.spec, &self.schema, out);
         for key in ids {
+            self.stored.journals.end(*key);
             self.partitions.expire(*key, cutoff, &self.stored, &mut output);
             output.flush_if_full(&mut self.stored.packed)?;
         }

@@ -119,14 +119,15 @@ impl WriteTimes {
     }
 
     /// Makes a retraction remove the oldest write time among equal rows, regardless of which row the operator
-    /// removes. Otherwise a duplicate would expire even though every row is updated regularly.
-    pub(super) fn retract(&mut self, slot: u32) {
-        let Some(content) = self.unindex(slot) else { return };
+    /// removes. Otherwise a duplicate would expire even though every row is updated regularly. Returns the slot of
+    /// the row whose time has changed.
+    pub(super) fn retract(&mut self, slot: u32) -> Option<u32> {
+        let content = self.unindex(slot)?;
         let time = self.get(slot);
         let mut older = self.by_content.range((content, Timestamp::MIN, 0)..(content, time, 0));
-        if let Some(&(_, _, oldest)) = older.next() {
-            self.set(oldest, time);
-        }
+        let &(_, _, oldest) = older.next()?;
+        self.set(oldest, time);
+        Some(oldest)
     }
 
     pub(super) fn renumber(&mut self, slots: &Renumbering) {

@@ -12,6 +12,7 @@ use arrow::datatypes::Int64Type;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::journals::{AppliedRows, ValueJournals};
 use super::rows::flatten_lists;
 use super::value_counts::{ValueCountAccumulator, ValueCountResult};
 use super::{Aggregates, Call, distinct};
@@ -93,11 +94,14 @@ impl Aggregates {
                     Box::new(ValueCountAccumulator::with_write_times(&argument, result, clock)?);
             }
         }
+        self.journals.clock = Some(Arc::clone(clock));
+        self.has_journals = self.supports_journals();
         Ok(())
     }
 
     /// Drops the values of a group that were last written before `cutoff`.
     pub(crate) fn expire(&mut self, group: u32, cutoff: Timestamp) -> OperatorResult<()> {
+        self.journals.end(group);
         self.calls.iter_mut().try_for_each(|call| call.accumulator.expire(group, cutoff))?;
         self.distinct.iter_mut().try_for_each(|distinct| distinct.values.expire(group, cutoff))
     }
@@ -112,11 +116,16 @@ impl Call {
         call_in_set: usize,
         groups: &[u32],
         state: &[ArrayRef],
+        journals: &mut ValueJournals,
     ) -> OperatorResult<()> {
         let (state, expiry_state) = state.split_at(self.state_columns);
         let (value_groups, args, counts) = distinct::decode_state(groups, state)?;
         values.intern_values(&value_groups, &args)?;
         let steps = values.update_counts(call_in_set, &value_groups, None, |row| counts.value(row));
+        if journals.is_active() {
+            let rows = AppliedRows { groups: &value_groups, args: &args, counts: None, steps: Some(&steps) };
+            journals.record(self, &rows)?;
+        }
 
         if let Some((times, accumulator)) = expiry_state.split_first()
             && let Some(times) = read_write_times(times, groups, value_groups.len())?

@@ -7,7 +7,7 @@
 //!   accumulators; [`user_defined`]: aggregate UDFs
 //! - [`regression`], [`bits`], [`ordered_set`]: the accumulators that only the PostgreSQL dialect uses
 //! - [`distinct`]: deduplicates the input of DISTINCT calls; [`group_lists`]: lists the values of each group;
-//!   [`wide`]: spills the values of large groups
+//!   [`wide`]: spills the values of large groups; [`journals`]: records their changes
 //! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows
 //!   that pass a call's FILTER
 //! - [`sliding_min_max`]: MIN and MAX over OVER frames; [`sliding`]: the aggregates of a HOP window
@@ -34,6 +34,7 @@ mod expiry;
 mod factory;
 mod group_lists;
 pub(crate) mod growth;
+mod journals;
 mod lag;
 mod layout;
 mod min_max;
@@ -74,6 +75,7 @@ use self::distinct::DistinctValues;
 pub use self::exact_float::{EXACT_ORIGIN_PREFIX, sums_floats};
 #[doc(hidden)]
 pub use self::expiry::{has_expiring_values, retains_all_values};
+use self::journals::ValueJournals;
 pub(crate) use self::layout::{Batches, Layout};
 use self::result_size::{GrowthGuard, ResultSize};
 use self::selection::Selection;
@@ -178,6 +180,12 @@ pub(crate) trait Accumulator: Send {
         false
     }
 
+    /// Whether the state is lists of values, of their counts and optionally of their write times, in which a
+    /// value may repeat.
+    fn counts_values(&self) -> bool {
+        false
+    }
+
     /// Types of the columns of [`Accumulator::state`].
     fn state_types(&self) -> Vec<ArrowType>;
 
@@ -238,9 +246,14 @@ pub(crate) struct Aggregates {
     distinct: Vec<SharedDistinct>,
     /// The lowest memory usage since free memory was last checked.
     checked_bytes: usize,
+    journals: ValueJournals,
+    /// Whether large groups can have journals.
+    pub(crate) has_journals: bool,
 }
 
 struct Call {
+    /// The position in [`Aggregates::calls`].
+    index: usize,
     accumulator: Box<dyn Accumulator>,
     args: Vec<usize>,
     /// An index into [`Aggregates::filters`].
@@ -306,6 +319,7 @@ impl Aggregates {
             let can_grow = call.distinct || accumulator.state_types().iter().any(is_variable);
             let args = call.args.clone();
             aggregates.calls.push(Call {
+                index: aggregates.calls.len(),
                 accumulator,
                 args,
                 filter,
@@ -316,6 +330,8 @@ impl Aggregates {
                 can_grow,
             });
         }
+        aggregates.journals.has_retractions = retract;
+        aggregates.has_journals = aggregates.supports_journals();
         Ok(aggregates)
     }
 
@@ -406,7 +422,8 @@ impl Aggregates {
 
         self.grow(capacity);
         let _reservation = self.reserve_rows(batch)?;
-        let selections = self.select(groups, batch, None);
+        let retractions = (retract && self.journals.is_active()).then(|| vec![true; groups.len()]);
+        let selections = self.select(groups, batch, retractions.as_deref());
         self.intern_values(&selections, batch)?;
 
         for call in &mut self.calls {
@@ -416,8 +433,13 @@ impl Aggregates {
                 let times = |_| if retract { -1 } else { 1 };
                 let steps =
                     self.distinct[values].count_selected_rows(call_in_set, call.filter, selection, times);
+                self.journals.record_batch(call, selection, batch, Some(&steps))?;
                 call.apply_steps(&selection.groups, &args, &steps)?;
-            } else if retract {
+                continue;
+            }
+
+            self.journals.record_batch(call, selection, batch, None)?;
+            if retract {
                 call.accumulator.retract(&selection.groups, &args)?;
             } else {
                 call.accumulator.update(&selection.groups, &args)?;
@@ -521,11 +543,15 @@ impl Aggregates {
             let args = call.arguments(selection, batch)?;
             let steps = selection.steps.as_deref();
             results.push(match call.distinct {
-                None => call.accumulator.running_results(&selection.groups, &args, steps)?,
+                None => {
+                    self.journals.record_batch(call, selection, batch, None)?;
+                    call.accumulator.running_results(&selection.groups, &args, steps)?
+                }
                 Some((values, call_in_set)) => {
                     let times = |row: usize| steps.map_or(1, |steps| i64::from(steps[row]));
                     let steps =
                         self.distinct[values].count_selected_rows(call_in_set, call.filter, selection, times);
+                    self.journals.record_batch(call, selection, batch, Some(&steps))?;
                     call.accumulator.running_results(&selection.groups, &args, Some(&steps))?
                 }
             });
@@ -546,17 +572,20 @@ impl Aggregates {
         let accumulator_bytes =
             self.calls.iter().map(|call| call.accumulator.memory_bytes(groups)).sum::<usize>();
         accumulator_bytes
+            + self.journals.memory_bytes()
             + self.distinct.iter().map(|distinct| distinct.values.memory_bytes(groups)).sum::<usize>()
     }
 
     /// Empties a group.
     pub(crate) fn reset(&mut self, group: u32) {
+        self.journals.end(group);
         self.calls.iter_mut().for_each(|call| call.accumulator.reset(group));
         self.distinct.iter_mut().for_each(|distinct| distinct.values.reset(group));
     }
 
     /// Moves the surviving groups to their new ids, and drops the others.
     pub(crate) fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
+        self.journals.renumber(groups);
         self.calls.iter_mut().try_for_each(|call| call.accumulator.renumber(groups))?;
         self.distinct.iter_mut().try_for_each(|distinct| distinct.values.renumber(groups))
     }
@@ -617,10 +646,14 @@ impl Aggregates {
             let columns = columns
                 .ok_or_else(|| OperatorError::fatal("corrupt aggregate state: a row has too few columns"))?;
             at += columns.len();
+            if self.journals.is_active() && call.counts_values() && self.journals.records_repeats(call) {
+                groups.iter().for_each(|group| self.journals.end(*group));
+            }
             match call.distinct {
                 None => call.accumulator.merge(groups, columns)?,
                 Some((values, call_in_set)) => {
-                    call.merge_distinct(&mut self.distinct[values].values, call_in_set, groups, columns)?;
+                    let values = &mut self.distinct[values].values;
+                    call.merge_distinct(values, call_in_set, groups, columns, &mut self.journals)?;
                 }
             }
         }

@@ -499,6 +499,10 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
         }
     }
 
+    fn counts_values(&self) -> bool {
+        true
+    }
+
     fn state_types(&self) -> Vec<ArrowType> {
         let mut types = vec![list_type(&self.codec.data_type), list_type(&ArrowType::Int64)];
         if self.clock.is_some() {

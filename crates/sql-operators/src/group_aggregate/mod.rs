@@ -35,7 +35,8 @@ use super::group_rows::{GroupChange, GroupRows, GroupSlots};
 use super::join::{key_types, placeholder_key_table};
 use super::keyed::containers::key_table;
 use super::keyed::{
-    DeferredColumns, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, RestoredChunks, WideSource,
+    DeferredColumns, JournalSize, Journals, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess,
+    Patches, RestoredChunks, StoredEntries, WideSource,
 };
 use super::keys::{GroupTable, key_columns};
 use crate::batch_size;
@@ -418,6 +419,24 @@ impl GroupAggregateState {
     }
 }
 
+impl Journals for GroupAggregateState {
+    fn start(&mut self, id: u32, stored: &StoredEntries) {
+        self.aggregates.start_journal(id, stored);
+    }
+
+    fn end(&mut self, id: u32) {
+        self.aggregates.end_journal(id);
+    }
+
+    fn size(&self, _state: usize, id: u32) -> Option<JournalSize> {
+        self.aggregates.journal_size(id)
+    }
+
+    fn take(&mut self, _state: usize, ids: &[u32]) -> OperatorResult<Patches> {
+        self.aggregates.take_patches(ids, self.key_and_count_columns(ids)?)
+    }
+}
+
 impl KeyedLogic for GroupAggregateState {
     key_table!(table);
 
@@ -460,6 +479,10 @@ impl KeyedLogic for GroupAggregateState {
         let Some(state) = self.aggregates.deferred_state(ids)? else { return Ok(None) };
         let columns = self.key_and_count_columns(ids)?;
         Ok(Some(Box::new(move || Ok([columns, state()?].concat()))))
+    }
+
+    fn journals(&mut self, _ids: &[u32]) -> Option<&mut dyn Journals> {
+        if self.aggregates.has_journals { Some(self) } else { None }
     }
 
     fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {

@@ -4,6 +4,8 @@
 //!
 //! Invariant: the rows of a key form a list in arrival order.
 
+mod journals;
+
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, new_empty_array};
@@ -23,8 +25,8 @@ use super::segmented::SegmentedVec;
 use super::state::fingerprint;
 use crate::change_buffer::is_retraction;
 use crate::expr::equality::{holds_maps, in_order};
-use crate::keyed::KeyedStateDescriptor;
-use crate::keyed::containers::{Container, list_by_key};
+use crate::keyed::containers::Container;
+use crate::keyed::{KeyedStateDescriptor, RowJournals};
 use crate::keys::hash_columns;
 use crate::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
 
@@ -59,6 +61,7 @@ pub(crate) struct KeyedRows {
     index: Option<ContentIndex>,
     /// The key whose list is [detached](KeyedRows::detach).
     detached_key: Option<u32>,
+    journals: RowJournals,
 }
 
 /// The slots of a key's list, from the last to the first. An unknown `key` yields no slots.
@@ -118,6 +121,7 @@ impl KeyedRows {
             hasher: ContentHasher::new(),
             index: None,
             detached_key: None,
+            journals: RowJournals::default(),
         }
     }
 
@@ -209,6 +213,7 @@ impl KeyedRows {
             index.index_key(key, reversed_list(&self.heads_and_tails, &self.links, key));
         }
         self.detached_key = Some(key);
+        self.journals.end(key);
         std::mem::replace(&mut self.heads_and_tails[key as usize], (NO_ROW, NO_ROW))
     }
 
@@ -258,7 +263,7 @@ impl KeyedRows {
         let key_bytes = vector_bytes(&self.heads_and_tails, self.heads_and_tails.len());
         let link_bytes =
             self.links.memory_bytes() + vector_bytes(&self.associations, self.associations.len());
-        self.rows.memory_bytes() + key_bytes + link_bytes + index
+        self.rows.memory_bytes() + key_bytes + link_bytes + index + self.journals.memory_bytes()
     }
 
     /// The content hash of each row of `batch`. The result is empty if there is no content index.
@@ -422,6 +427,7 @@ impl KeyedRows {
             self.links[*last as usize].1 = slot;
         }
         *last = slot;
+        self.journals.record_addition(key, slot);
 
         if self.counts_associations {
             self.associations[slot as usize] = associations;
@@ -430,6 +436,7 @@ impl KeyedRows {
 
     /// Like [`KeyedRows::link`], for a list that is sorted by sequence number.
     pub(crate) fn link_in_order(&mut self, slot: u32, key: u32, content: u128, number: i32) {
+        self.journals.end(key);
         self.associations[slot as usize] = number;
         if let Some(index) = &mut self.index {
             if index.find(key, content, reversed_list(&self.heads_and_tails, &self.links, key)).is_some() {
@@ -465,6 +472,7 @@ impl KeyedRows {
         }
 
         let slots: Vec<u32> = self.slots_of_key(key).collect();
+        self.journals.end(key);
         (0i32..).zip(&slots).for_each(|(number, slot)| self.associations[*slot as usize] = number);
         slots.len() as i32
     }
@@ -498,8 +506,10 @@ impl KeyedRows {
             content,
             reversed_list(&self.heads_and_tails, &self.links, key),
         )?;
-        if let Some(times) = &mut self.rows.write_times {
-            times.retract(slot);
+        if let Some(times) = &mut self.rows.write_times
+            && let Some(renewed) = times.retract(slot)
+        {
+            self.record_update(key, renewed);
         }
         self.unlink(key, slot);
         Some(slot)
@@ -525,6 +535,7 @@ impl KeyedRows {
 
     /// Removes a row that is no longer indexed from its key's list.
     fn unlink(&mut self, key: u32, slot: u32) {
+        self.journals.record_removal(key, slot);
         let (previous, next) = self.links[slot as usize];
         match previous {
             NO_ROW => self.heads_and_tails[key as usize].0 = next,
@@ -553,8 +564,9 @@ impl KeyedRows {
         self.associations[slot as usize]
     }
 
-    /// Adds `change` to the match count of the row in `slot`.
-    pub(crate) fn add_association(&mut self, slot: u32, change: i32) {
+    /// Adds `change` to the match count of a key's row.
+    pub(crate) fn add_association(&mut self, key: u32, slot: u32, change: i32) {
+        self.record_update(key, slot);
         self.associations[slot as usize] += change;
     }
 }
@@ -597,7 +609,16 @@ impl Container for KeyedRows {
     }
 
     fn export(&self, keys: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        self.stored_rows(&list_by_key(keys, owners, |key| self.slots_of_key(key)))
+        let first_owner = owners.len();
+        let mut slots = Vec::with_capacity(keys.len());
+        for (owner, key) in keys.iter().enumerate() {
+            if let Some(upcoming) = from_here(keys, owner) {
+                self.read_ahead_lists(upcoming);
+            }
+            slots.extend(self.slots_of_key(*key));
+            owners.resize(first_owner + slots.len(), owner as u32);
+        }
+        self.stored_rows(&slots)
     }
 
     fn capture(&self) -> Vec<CapturedChunk> {
@@ -612,10 +633,12 @@ impl Container for KeyedRows {
     fn clear(&mut self) -> OperatorResult<()> {
         self.rows.clear(&to_arrow_schema(&self.columns));
         (self.heads_and_tails, self.links, self.associations) = Default::default();
+        self.journals = RowJournals::default();
         self.open()
     }
 
     fn clear_key(&mut self, key: u32) {
+        self.journals.end(key);
         let slots: Vec<u32> = self.slots_of_key(key).collect();
         for slot in slots {
             // Pop one equal row per listed row. That removes exactly the listed rows: equal rows share a key,
@@ -645,6 +668,7 @@ impl Container for KeyedRows {
         self.links.renumber(&slots);
         self.links.iter_mut().for_each(renumber);
         slots.apply(&mut self.associations);
+        self.journals.renumber(keys, &slots);
         if let Some(index) = &mut self.index {
             index.renumber(keys, &slots);
         }

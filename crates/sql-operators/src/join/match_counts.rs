@@ -34,9 +34,9 @@ impl MatchCounts {
     }
 
     /// Registers a new left row, which was stored with its true count.
-    pub(super) fn add_left(&mut self, left: &mut KeyedRows, slot: u32) {
+    pub(super) fn add_left(&mut self, left: &mut KeyedRows, key: u32, slot: u32) {
         self.min_count = self.min_count.min(left.associations(slot));
-        left.add_association(slot, -self.deferred_delta);
+        left.add_association(key, slot, -self.deferred_delta);
     }
 
     /// Writes the true counts to the left rows. No further change is deferred until the left rows have been
@@ -44,7 +44,7 @@ impl MatchCounts {
     pub(super) fn flush(&mut self, left: &mut KeyedRows, key: u32) {
         if self.deferred_delta != 0 {
             let slots: Vec<u32> = left.slots_of_key(key).collect();
-            slots.into_iter().for_each(|slot| left.add_association(slot, self.deferred_delta));
+            slots.into_iter().for_each(|slot| left.add_association(key, slot, self.deferred_delta));
         }
         (self.deferred_delta, self.min_count) = (0, 0);
     }

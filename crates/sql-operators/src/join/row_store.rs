@@ -158,6 +158,10 @@ impl RowStore {
         self.live_rows
     }
 
+    pub(crate) fn average_row_bytes(&self) -> usize {
+        self.bytes.checked_div(self.rows).map_or(self.max_row_bytes, |bytes| bytes.min(self.max_row_bytes))
+    }
+
     /// An upper bound of [`RowStore::row_bytes`].
     pub(crate) fn widest_row(&self) -> usize {
         self.max_row_bytes
@@ -444,7 +448,7 @@ impl RowStore {
     /// Merges small batches, and rewrites some sparse ones: enough to outpace the `new_rows` that are added.
     fn compact_if_needed(&mut self, new_rows: usize) -> OperatorResult<()> {
         if self.rows > 2 * self.live_rows + MAX_REWRITTEN_BATCH_ROWS {
-            let min_rows = REWRITE_STEP_ROWS + 4 * new_rows;
+            let min_rows = new_rows.saturating_mul(4).saturating_add(REWRITE_STEP_ROWS);
             let min_bytes = if self.has_short_pauses { 0 } else { MAX_COMPACTED_BYTES };
             let mut rows = 0;
             let mut bytes = 0;

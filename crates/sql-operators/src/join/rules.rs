@@ -238,14 +238,14 @@ impl JoinChangelogRules {
                 if other.associations(*slot) == 1 {
                     pending.push(INSERT, NO_ROW, *slot);
                 }
-                other.add_association(*slot, -1);
+                other.add_association(change.key, *slot, -1);
             }
         } else {
             for slot in matches {
                 if other.associations(*slot) == 0 {
                     pending.push(DELETE, NO_ROW, *slot);
                 }
-                other.add_association(*slot, 1);
+                other.add_association(change.key, *slot, 1);
                 pending.push(INSERT, change.row, *slot);
             }
         }
@@ -283,7 +283,7 @@ impl JoinChangelogRules {
             }
             // The retraction of an expired row must not make a count negative.
             if !retracts || left.associations(*slot) > 0 {
-                left.add_association(*slot, delta);
+                left.add_association(change.key, *slot, delta);
             }
         }
     }

@@ -15,6 +15,8 @@ const WRITTEN_EARLY: u8 = 2;
 const WRITTEN: u8 = UNCHANGED | WRITTEN_EARLY;
 /// The runs have a record of the key, so its removal needs a tombstone.
 const STORED: u8 = 4;
+/// The record has pages.
+const PAGED: u8 = 8;
 
 #[derive(Default)]
 pub(super) struct KeyChanges {
@@ -27,6 +29,8 @@ pub(super) struct KeyChanges {
     unchanged_count: usize,
     /// The id at which the search for changed keys continues.
     cursor: u32,
+    /// An estimate of the input rows whose changes are not written yet.
+    pub(super) unwritten_rows: usize,
 }
 
 impl KeyChanges {
@@ -54,6 +58,14 @@ impl KeyChanges {
 
     pub(super) fn is_stored(&self, id: u32) -> bool {
         self.flags_of(id) & STORED != 0
+    }
+
+    pub(super) fn is_paged(&self, id: u32) -> bool {
+        self.flags_of(id) & PAGED != 0
+    }
+
+    pub(super) fn is_written_early(&self, id: u32) -> bool {
+        self.flags_of(id) & WRITTEN_EARLY != 0
     }
 
     /// Whether a key is unchanged, or was already written ahead of the next checkpoint.
@@ -96,8 +108,8 @@ impl KeyChanges {
     }
 
     /// Records that the runs have a key's current state, with this timer.
-    pub(super) fn mark_stored(&mut self, id: u32, timer: Timestamp) {
-        self.set(id, UNCHANGED | STORED, timer);
+    pub(super) fn mark_stored(&mut self, id: u32, timer: Timestamp, has_pages: bool) {
+        self.set(id, UNCHANGED | STORED | if has_pages { PAGED } else { 0 }, timer);
     }
 
     /// Records that a key has neither rows nor a record.
@@ -126,6 +138,7 @@ impl KeyChanges {
         self.flags.iter_mut().for_each(|flags| *flags &= !WRITTEN_EARLY);
         self.written_count = self.unchanged_count;
         self.cursor = 0;
+        self.unwritten_rows = 0;
         self.next_changed(table, usize::MAX)
     }
 

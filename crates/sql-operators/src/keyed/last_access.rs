@@ -7,6 +7,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 
 use super::KeyedLogic;
+use super::busy_keys::BusyKeys;
 use super::changes::KeyChanges;
 use super::heat::Heat;
 use super::ttl::Ttls;
@@ -16,6 +17,7 @@ use super::ttl::Ttls;
 pub struct LastAccess {
     pub(super) ttls: Ttls,
     pub(super) changes: KeyChanges,
+    pub(super) busy_keys: BusyKeys,
     /// The heat is only updated under memory pressure.
     pub(super) heat: Heat,
     pub(super) is_under_pressure: bool,
@@ -32,6 +34,7 @@ impl LastAccess {
         Self {
             ttls: Ttls::new(ttl),
             changes: KeyChanges::default(),
+            busy_keys: BusyKeys::default(),
             heat: Heat::default(),
             is_under_pressure: false,
         }
@@ -54,6 +57,8 @@ impl LastAccess {
             self.heat.touch(ids);
         }
         self.changes.mark_changed(ids);
+        self.changes.unwritten_rows += ids.len();
+        self.busy_keys.record(ids);
     }
 
     /// The memory of the metadata, in bytes.

@@ -18,7 +18,7 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::added_columns::AddedColumns;
-use super::{LastAccess, RestoredChunks, WideSource};
+use super::{Journals, LastAccess, RestoredChunks, WideSource};
 use crate::aggregate::{Batches, Layout};
 use crate::join::fingerprint;
 use crate::join::row_store::{CapturedChunk, RowStore};
@@ -177,6 +177,13 @@ pub trait KeyedLogic {
     fn deferred_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Option<DeferredColumns>> {
         let _ = (state, ids);
         Ok(None)
+    }
+
+    /// The journals of large keys, with all changes to the keys `ids`. Returns `None` if the operator has none.
+    #[doc(hidden)]
+    fn journals(&mut self, ids: &[u32]) -> Option<&mut dyn Journals> {
+        let _ = ids;
+        None
     }
 
     /// Imports rows into a state, after the existing rows of their keys.

@@ -8,7 +8,8 @@
 //! - [`containers`]: the shared containers that store, export and import an operator's rows
 //! - [`tiered`]: the memory and disk tiers; [`cold`]: the disk tier; [`runs`]: its stored format
 //! - [`wide_source`]: the spilled entries of keys that stay in memory
-//! - [`last_access`]: the accesses to each key, with its [`heat`] and its [`changes`]
+//! - [`last_access`]: the accesses to each key, with its [`heat`] and its [`changes`]; [`busy_keys`]
+//! - [`journal`], [`row_journals`]: the changes within large keys
 //! - [`capture`]: checkpoints; [`appended`]: checkpoints of operators that only buffer rows
 //! - [`backlog`]: writing the changed keys in steps before a barrier
 //! - [`lazy_restore`]: lazy restore of full snapshots; [`edits`]: reads the deltas within large keys of 0.2.0
@@ -21,6 +22,7 @@ mod access_times;
 mod added_columns;
 mod appended;
 mod backlog;
+mod busy_keys;
 mod capture;
 mod changes;
 mod cold;
@@ -28,6 +30,7 @@ pub(crate) mod containers;
 mod edits;
 mod footprint;
 mod heat;
+mod journal;
 mod last_access;
 mod lazy_restore;
 mod logic;
@@ -36,6 +39,7 @@ mod panes;
 mod pending;
 mod pieces;
 mod restore;
+mod row_journals;
 mod runs;
 mod slices;
 pub(crate) mod state_names;
@@ -50,6 +54,9 @@ pub(crate) use self::appended::{BufferedState, Placement};
 pub(crate) use self::cold::warn_about_spilling;
 #[doc(hidden)]
 pub use self::edits::{EDITS_STATE, EditedKeys};
+pub(crate) use self::journal::PatchKind;
+#[doc(hidden)]
+pub use self::journal::{JournalSize, Journals, Patches, StoredEntries};
 pub use self::last_access::LastAccess;
 pub(crate) use self::logic::DeferredColumns;
 use self::logic::rows_of;
@@ -57,6 +64,7 @@ pub use self::logic::{KeyedLogic, KeyedStateDescriptor};
 pub use self::operator::KeyedOperator;
 pub(crate) use self::panes::{PaneId, Panes};
 pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
+pub(crate) use self::row_journals::{ChangedRows, RowJournals};
 #[doc(hidden)]
 pub use self::runs::StoredRuns;
 pub(crate) use self::runs::{EncodedKeys, RowDecoder, RowEncoder};

@@ -321,3 +321,32 @@ fn record_format_is_stable_because_checkpoints_store_it() {
     let columns = r#"[["$key0",true,"i64"],["$rows",true,"i64"],["$state0",true,"text"]]"#;
     assert_eq!(records.fingerprint, format!("SQL records 1 [[[{state},{columns}]],[[0,1000]]]"));
 }
+
+#[test]
+fn patch_format_is_stable_because_checkpoints_store_it() {
+    let mut operator = Harness::open(text_aggregation(AggregateFunction::Count)).unwrap();
+    operator.push(0, text_rows(vec![7; 200], (0..200).map(|value| value.to_string()).collect())).unwrap();
+    let page_count = stored_entries(&operator.checkpoint(true).unwrap()[0]).1.len() as u8 - 1;
+    operator.push(0, text_rows(vec![7; 2], vec!["1".into(), "ab".into()])).unwrap();
+
+    let (_, entries) = stored_entries(&operator.checkpoint(true).unwrap()[0]);
+    assert_eq!(entries[0].1[..4], [0x0a, page_count, 1, 32]);
+    assert_eq!(entries.last().unwrap().1, b"\x80\x02\0\x01\0\x02\x01\0\x02ab\x01\0\x02");
+}
+
+#[test]
+fn barrier_finds_few_unwritten_values_of_a_key_that_grows_fast() {
+    const VALUE_BYTES: usize = 8;
+    let mut context = OperatorContext::detached("operator", 0, 1).with_expected_checkpoints(true);
+    context.memory = Arc::new(StateMemory::new(usize::MAX, std::env::temp_dir()));
+    let mut operator = text_aggregation(AggregateFunction::Count).with_mini_batch(true);
+    operator.open(&context).unwrap();
+    for first in (0..250_000).step_by(5_000) {
+        let texts = (first..first + 5_000).map(|value| format!("{value:100}")).collect();
+        operator.on_batch(0, text_rows(vec![7; 5_000], texts), &mut Vec::new()).unwrap();
+    }
+
+    let size = operator.tiers.state.journals(&[0]).unwrap().size(0, 0).unwrap();
+    assert_eq!(size.live_bytes / VALUE_BYTES, 250_000);
+    assert!(size.added_bytes / VALUE_BYTES <= 70_000);
+}

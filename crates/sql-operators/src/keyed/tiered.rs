@@ -26,6 +26,7 @@ pub(crate) struct TieredState<S> {
     pub(super) max_parallelism: u16,
     /// Whether restored wide keys may remain to be loaded. Only a passive operator runs with such keys.
     pub(super) has_unloaded_pinned_keys: bool,
+    pub(super) has_journals: bool,
 }
 
 impl<S: KeyedLogic> TieredState<S> {
@@ -37,6 +38,7 @@ impl<S: KeyedLogic> TieredState<S> {
             cold: None,
             max_parallelism: 1,
             has_unloaded_pinned_keys: false,
+            has_journals: false,
         }
     }
 
@@ -46,6 +48,7 @@ impl<S: KeyedLogic> TieredState<S> {
         self.access.ttls.track_write_times(&mut self.state, &context.clock);
         self.state.clear()?;
         self.states = self.state.states()?;
+        self.has_journals = self.state.journals(&[]).is_some();
         self.max_parallelism = context.max_parallelism;
         self.access.ttls.open(&context.clock);
         let layout = RunLayout::new(&self.states, self.access.ttls.enabled_ttls().collect());

@@ -90,6 +90,10 @@ impl PackedRows {
         self.slab.memory_bytes() + slots + self.write_times.as_ref().map_or(0, WriteTimes::memory_bytes)
     }
 
+    pub(crate) fn average_row_bytes(&self) -> usize {
+        self.slab.memory_bytes().saturating_sub(self.slab.hole_bytes()) / self.len().max(1)
+    }
+
     /// Allocates slots for the given `rows` of a batch, without copying them. [`PackedRows::commit`] must
     /// follow.
     pub(crate) fn stage(&mut self, columns: &[ArrayRef], rows: &[u32]) -> OperatorResult<Vec<u32>> {

@@ -21,7 +21,7 @@ use super::stored::{LoadedRows, StoredRows};
 use crate::change_buffer::is_retraction;
 use crate::integer_columns::widen;
 
-/// First sequence number for newly arriving rows. Restored rows are numbered from 0.
+/// First sequence number for newly arriving rows. The numbers of restored rows fit into an `i32`.
 const FIRST_ARRIVAL: i64 = 1 << 32;
 
 /// An input batch, with the key id of each row.
@@ -377,13 +377,17 @@ impl<P: Position> Partitions<P> {
             if let Some((_, slot)) = next_addition.filter(|(added_row, _)| *added_row as usize == row) {
                 next_addition = additions.next();
                 stored.register_write(slot);
+                stored.journals.record_addition(*key, slot);
                 let position = P::new(sort_keys, row, self.sequence_number(row));
                 self.insert(*key, RankEntry { position, slot }, &stored.contents, output);
             } else if let Some(slot) =
                 self.remove(*key, &P::new(sort_keys, row, MIN_NUMBER), content, &stored.contents, output)
             {
-                if let Some(times) = &mut stored.packed.write_times {
-                    times.retract(slot);
+                stored.journals.record_removal(*key, slot);
+                if let Some(times) = &mut stored.packed.write_times
+                    && times.retract(slot).is_some()
+                {
+                    stored.journals.end(*key);
                 }
                 output.slots_to_free.push(slot);
             } else {
@@ -479,7 +483,7 @@ impl<P: Position> Ranking for Partitions<P> {
             let start = listed.slots.len();
             let mut are_restored = true;
             self.rows_of(*key).for_each(|(position, slot)| {
-                are_restored &= (0..=i64::from(i32::MAX)).contains(&position.number());
+                are_restored &= i32::try_from(position.number()).is_ok();
                 listed.slots.push(slot);
                 listed.sequence_numbers.push(position.number() as i32);
             });
@@ -526,6 +530,7 @@ impl<P: Position> Ranking for Partitions<P> {
         keys.apply(&mut self.rest_rows);
         keys.apply(&mut self.limits);
         let top_slots = self.top_rows.iter_mut().flat_map(RankedRows::slots_mut);
-        stored.retain(top_slots.chain(self.rest_rows.iter_mut().flat_map(RestRows::slots_mut)).collect());
+        stored
+            .retain(keys, top_slots.chain(self.rest_rows.iter_mut().flat_map(RestRows::slots_mut)).collect());
     }
 }

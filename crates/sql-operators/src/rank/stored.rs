@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int32Array, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 use super::RankSpec;
@@ -14,7 +15,7 @@ use super::ranked::ContentHash;
 use crate::expr::equality::in_order;
 use crate::join::content::ContentHasher;
 use crate::join::row_store::split_extra;
-use crate::keyed::KeyedStateDescriptor;
+use crate::keyed::{KeyedStateDescriptor, RowJournals};
 use crate::packed_rows::PackedRows;
 use crate::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
 
@@ -29,6 +30,7 @@ pub(super) struct StoredRows {
     hasher: Option<ContentHasher>,
     /// The number of unmatched retractions that the operator has not reported yet.
     pub(super) unmatched_retractions: u64,
+    pub(super) journals: RowJournals,
 }
 
 /// Rows from a checkpoint or a spill file that were added to [`StoredRows`].
@@ -45,6 +47,7 @@ impl StoredRows {
             contents: Vec::new(),
             hasher: spec.input_changelog.then(ContentHasher::new),
             unmatched_retractions: 0,
+            journals: RowJournals::default(),
         }
     }
 
@@ -54,10 +57,11 @@ impl StoredRows {
         self.packed = PackedRows::new(&spec.input);
         self.packed.write_times = write_times;
         self.contents = Vec::new();
+        self.journals = RowJournals::default();
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.packed.memory_bytes() + vector_bytes(&self.contents, 0)
+        self.packed.memory_bytes() + vector_bytes(&self.contents, 0) + self.journals.memory_bytes()
     }
 
     pub(super) fn descriptor(&self, spec: &RankSpec) -> KeyedStateDescriptor {
@@ -129,7 +133,9 @@ impl StoredRows {
     }
 
     /// Retains only the rows in `slots`, and updates those slots in place.
-    pub(super) fn retain(&mut self, slots: Vec<&mut u32>) {
-        self.packed.retain(slots).apply(&mut self.contents);
+    pub(super) fn retain(&mut self, keys: &Renumbering, slots: Vec<&mut u32>) {
+        let slots = self.packed.retain(slots);
+        slots.apply(&mut self.contents);
+        self.journals.renumber(keys, &slots);
     }
 }

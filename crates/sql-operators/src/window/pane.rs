@@ -16,7 +16,10 @@ use crate::aggregate::{Aggregates, Layout, SliceState, SlidingAggregates};
 use crate::integer_columns::narrow;
 use crate::join::placeholder_key_table;
 use crate::keyed::containers::key_table;
-use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess, PaneId, RestoredChunks, WideSource};
+use crate::keyed::{
+    JournalSize, Journals, KeyedLogic, KeyedStateDescriptor, LastAccess, PaneId, Patches, RestoredChunks,
+    StoredEntries, WideSource,
+};
 use crate::keys::{GroupTable, key_columns};
 use crate::spec::{AggregateCall, WindowAggregateSpec, WindowProperty};
 
@@ -246,6 +249,24 @@ impl Pane {
     }
 }
 
+impl Journals for Pane {
+    fn start(&mut self, id: u32, stored: &StoredEntries) {
+        self.aggregates.start_journal(id, stored);
+    }
+
+    fn end(&mut self, id: u32) {
+        self.aggregates.end_journal(id);
+    }
+
+    fn size(&self, _state: usize, id: u32) -> Option<JournalSize> {
+        self.aggregates.journal_size(id)
+    }
+
+    fn take(&mut self, _state: usize, ids: &[u32]) -> OperatorResult<Patches> {
+        self.aggregates.take_patches(ids, self.prefix_columns(ids)?)
+    }
+}
+
 impl KeyedLogic for Pane {
     key_table!(table);
 
@@ -278,6 +299,10 @@ impl KeyedLogic for Pane {
         let mut columns = self.prefix_columns(ids)?;
         columns.extend(self.aggregates.state(ids)?);
         Ok(columns)
+    }
+
+    fn journals(&mut self, _ids: &[u32]) -> Option<&mut dyn Journals> {
+        if self.aggregates.has_journals { Some(self) } else { None }
     }
 
     fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {

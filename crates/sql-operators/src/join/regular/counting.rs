@@ -33,7 +33,7 @@ impl RegularJoinState {
             let match_count = *counts.right_rows.get_or_insert_with(count);
             self.rules.finish_change(&change, left, match_count as usize, &mut pending);
             if *slot != NO_ROW {
-                counts.add_left(left, *slot);
+                counts.add_left(left, change.key, *slot);
             }
         }
         self.rules.emit(changes, right, &mut pending, out)

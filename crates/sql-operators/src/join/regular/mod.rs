@@ -50,7 +50,7 @@ use super::wide::WideRows;
 use crate::calc::{changelog_schema, missing_row_kind};
 use crate::change_buffer::{is_retraction, split_kinds};
 use crate::keyed::containers::{Container, Containers, delegate_storage};
-use crate::keyed::{KeyedLogic, KeyedOperator, LastAccess, RestoredChunks, WideSource};
+use crate::keyed::{Journals, KeyedLogic, KeyedOperator, LastAccess, RestoredChunks, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{JoinKind, RegularJoinSpec};
 
@@ -494,6 +494,17 @@ impl KeyedLogic for RegularJoinState {
         }
         let rows = (0..self.counts.len() as u32).flat_map(|key| self.left_match_counts(key));
         Some(self.sides[0].rows.capture_numbered(rows))
+    }
+
+    fn journals(&mut self, ids: &[u32]) -> Option<&mut dyn Journals> {
+        for key in ids {
+            if let Some(counts) = self.counts.get_mut(*key as usize)
+                && counts.deferred_delta != 0
+            {
+                counts.flush(&mut self.sides[0], *key);
+            }
+        }
+        Some(&mut self.sides)
     }
 
     fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {

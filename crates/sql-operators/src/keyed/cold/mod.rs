@@ -17,10 +17,14 @@
 //! Each module imports only from those that are listed before it:
 //!
 //! - [`transfer`]: moving rows out of and into an operator; [`residency`]: whether all keys are in memory
-//! - [`state`]: [`ColdState`], to which the remaining modules add methods
-//! - [`write`](mod@write): writing changed keys; [`policy`]: when to evict, and which keys
+//! - [`exported`]: encoding copied keys; [`state`]: [`ColdState`], to which the remaining modules add methods
+//! - [`write`](mod@write): writing whole keys; [`patch`]: writing journals; [`early`]: writing before a barrier
+//! - [`policy`]: when to evict, and which keys
 //! - [`wide`], [`reload`]: loading keys; [`snapshot`]: checkpoints and scans
 
+mod early;
+mod exported;
+mod patch;
 mod policy;
 mod reload;
 mod residency;

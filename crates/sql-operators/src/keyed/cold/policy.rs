@@ -261,11 +261,15 @@ impl ColdState {
             access.changes.is_changed(*id) || access.changes.stored_timer(*id) != timer_of(state, *id)
         };
         let outdated: Vec<u32> = ids.iter().copied().filter(is_outdated).collect();
-        let row_bytes = self.write_keys(state, states, access, &outdated)?;
-        if !outdated.is_empty() {
+        self.write_deletions(state, access)?;
+        let whole = self.write_patches(state, states, access, &outdated)?;
+        let row_bytes = self.write_whole_keys(state, states, access, &whole)?;
+        if !whole.is_empty() {
             let fraction =
-                (row_bytes / outdated.len() * state.table().len()) as f64 / state.bytes(0).max(1) as f64;
+                (row_bytes / whole.len() * state.table().len()) as f64 / state.bytes(0).max(1) as f64;
             self.row_data_fraction = fraction.clamp(MIN_COPY_FRACTION, 1.0);
+        }
+        if !outdated.is_empty() {
             self.records.flush();
         }
 

@@ -1,6 +1,6 @@
 //! Loads stored keys into memory: when a row arrives for them, when their timer is due, and after a restore.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use arrow::array::{ArrayRef, UInt32Array};
 use arrow::buffer::BooleanBuffer;
@@ -9,9 +9,11 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::residency::Residency;
-use super::state::{ColdState, KeyParts};
+use super::state::{ColdState, KeyParts, PagedKey};
 use crate::keyed::last_access::LastAccess;
-use crate::keyed::runs::{DecodedKeys, EncodedKeys, PINNED, PORTION_BYTES, Records, StoredRuns};
+use crate::keyed::runs::{
+    DecodedKeys, DecodedPages, EncodedKeys, PINNED, PORTION_BYTES, Records, StoredRuns,
+};
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor};
 use crate::keys::NO_GROUP;
 
@@ -177,13 +179,27 @@ impl ColdState {
             state.table().lookup(&key_columns, keys.len(), &mut ids)?;
             access.ttls.set_access_times(&ids, &access_times);
             access.heat.set_reloaded(&ids);
-            for (index, id) in ids.into_iter().enumerate().filter(|(_, id)| *id != NO_GROUP) {
-                access.changes.mark_stored(id, headers[index].timer);
+            for (index, id) in ids.iter().copied().enumerate().filter(|(_, id)| *id != NO_GROUP) {
+                access.changes.mark_stored(id, headers[index].timer, headers[index].has_pages);
                 self.residency.on_loaded(keys.get(index));
             }
-            for (index, pages) in pages {
-                let chunks = chunks.remove(&index).unwrap_or_default();
-                self.large_keys.insert(keys.get(index), KeyParts { pages, chunks });
+            for DecodedPages { key_index, pages, bytes, entries } in pages {
+                let id = ids[key_index];
+                if id != NO_GROUP
+                    && !headers[key_index].has_chunks
+                    && let Some(journals) = state.journals(&[id])
+                {
+                    journals.start(id, &entries);
+                }
+
+                let paged = PagedKey {
+                    expires_at: pages.expires_at,
+                    pages: Arc::new(Mutex::new(pages)),
+                    body_bytes: bytes,
+                    garbage_bytes: entries.garbage_bytes,
+                };
+                let chunks = chunks.remove(&key_index).unwrap_or_default();
+                self.large_keys.insert(keys.get(key_index), KeyParts { pages: Some(paged), chunks });
             }
             for (index, chunks) in chunks {
                 self.large_keys.insert(keys.get(index), KeyParts { chunks, ..KeyParts::default() });

@@ -25,8 +25,10 @@ impl ColdState {
     ) -> OperatorResult<Vec<CapturedState>> {
         let ids = access.changes.begin_checkpoint(state.table());
         tracing::debug!("a barrier copies {} of {} keys", ids.len(), state.table().len());
-        self.check_room_to_export(state, ids.len())?;
-        self.write_keys(state, states, access, &ids)?;
+        self.write_deletions(state, access)?;
+        let whole = self.write_patches(state, states, access, &ids)?;
+        self.check_room_to_export(state, whole.len())?;
+        self.write_whole_keys(state, states, access, &whole)?;
         self.unflushed_bytes = 0;
         Ok(vec![
             captured_runs(records_name(owner), &self.layout, &mut self.records),

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::runs::{Key, RunStore};
 use streamkeeper_dataflow::time::Timestamp;
 
+use super::exported::SharedPages;
 use super::residency::Residency;
 use crate::keyed::heat::EvictionRates;
 use crate::keyed::runs::{RunLayout, StoredChunks, StoredPages, StoredTimers};
@@ -76,13 +77,25 @@ pub(super) struct Eviction {
 /// The entries that the runs have of a key, apart from its record.
 #[derive(Default)]
 pub(super) struct KeyParts {
-    pub(super) pages: StoredPages,
+    pub(super) pages: Option<PagedKey>,
     pub(super) chunks: StoredChunks,
+}
+
+/// The pages of a key, as they will be once its writes are encoded.
+#[derive(Default)]
+pub(super) struct PagedKey {
+    pub(super) pages: SharedPages,
+    pub(super) expires_at: Timestamp,
+    /// The estimated size of the body.
+    pub(super) body_bytes: usize,
+    /// The estimated size of the entries that patches have superseded.
+    pub(super) garbage_bytes: usize,
 }
 
 impl KeyParts {
     fn memory_bytes(&self) -> usize {
-        2 * size_of::<Self>() + self.pages.memory_bytes() + self.chunks.memory_bytes()
+        let page_bytes = self.pages.as_ref().map_or(0, |paged| StoredPages::memory_bytes(paged.body_bytes));
+        2 * size_of::<Self>() + page_bytes + self.chunks.memory_bytes()
     }
 }
 
@@ -94,8 +107,16 @@ pub(super) struct LargeKeys {
 }
 
 impl LargeKeys {
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    pub(super) fn pages_mut(&mut self, key: Key<'_>) -> Option<&mut PagedKey> {
+        self.by_key_group.get_mut(&key_group_of(key.position))?.get_mut(key.suffix)?.pages.as_mut()
+    }
+
     pub(super) fn take(&mut self, key: Key<'_>) -> Option<KeyParts> {
-        if self.bytes == 0 {
+        if self.is_empty() {
             return None;
         }
         let parts = self.by_key_group.get_mut(&key_group_of(key.position))?.remove(key.suffix)?;
@@ -104,7 +125,7 @@ impl LargeKeys {
     }
 
     pub(super) fn insert(&mut self, key: Key<'_>, parts: KeyParts) {
-        if !parts.pages.is_empty() || !parts.chunks.is_empty() {
+        if parts.pages.is_some() || !parts.chunks.is_empty() {
             self.bytes += parts.memory_bytes();
             self.by_key_group.entry(key_group_of(key.position)).or_default().insert(key.suffix.into(), parts);
         }

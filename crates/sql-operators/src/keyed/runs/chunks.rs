@@ -2,7 +2,7 @@
 //!
 //! An operator keeps such entries in scratch files. Their store reports the *chunks* that are new or have
 //! shrunk, and only those are copied into the runs. A chunk has one or more parts, each with the
-//! length of the chunk's hash prefix in its first byte, followed by the [body of a record](super::record).
+//! length of the chunk's hash prefix in its first byte, followed by the [body of a record](super::body).
 //!
 //! Invariants: a key with chunks is [pinned](super::timers::PINNED). Adding the rows of its chunks in stored
 //! order, followed by those of its record, recreates its state.
@@ -16,10 +16,10 @@ use streamkeeper_dataflow::spill::wide::{ChunkBatch, ChunkId, ChunkPiece, Series
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 
+use super::body::{BodyDecoder, BodyEncoder, KeyRows};
 use super::bytes::{Corrupt, read_array};
 use super::keys::{CHUNK_TAG, PART_MARKER};
 use super::layout::RunLayout;
-use super::record::{BodyDecoder, BodyEncoder, KeyRows};
 use crate::keyed::wide_source::{EntryRun, WideSource};
 
 /// Chunks are read in pages of at least this size, because a page can cost a request.

@@ -3,10 +3,12 @@
 //! Invariant: the description suffices to decode the records. Runs are reused only under an equal
 //! description, so all records of a store have the same layout.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use arrow::datatypes::{DataType as ArrowType, Schema, SchemaRef};
 use serde_json::{Value, json};
+use streamkeeper_dataflow::time::Timestamp;
 
 use super::schema_text::{describe_fields, parse_fields};
 use crate::expr::equality::holds_maps;
@@ -103,6 +105,13 @@ impl RunLayout {
 
     pub(in crate::keyed) fn has_keys(&self) -> bool {
         !self.states[0].keys.is_empty()
+    }
+
+    /// The valid expiry times of the pages of a record that expires at `expires_at`. New pages get the latest
+    /// one, so that unchanged pages are rewritten at most once per TTL.
+    pub(in crate::keyed) fn page_expiries(&self, expires_at: Timestamp) -> RangeInclusive<Timestamp> {
+        let ttl_ms = self.ttls.iter().map(|(_, ttl_ms)| *ttl_ms).max().unwrap_or(0);
+        expires_at..=expires_at.saturating_add(ttl_ms)
     }
 
     pub(super) fn key_types(&self) -> impl Iterator<Item = &ArrowType> {

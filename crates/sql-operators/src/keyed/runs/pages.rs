@@ -4,13 +4,15 @@
 //! removal changes only the pages around it. Each page is an entry of its own. The key's record has the *page
 //! list*: the expiry time of the pages, and their numbers as pairs of a first number and a count.
 //!
-//! Operators do not report which rows changed. The writer compares the pages with the hashes of the stored
-//! ones, so no change can be missed. The price is that a changed key is encoded and hashed as a whole.
+//! A key that is written whole compares its pages with the hashes of the stored ones. A [patch](super::patches)
+//! only appends pages. The list of a key with patches starts with the pair for their pages, and with the
+//! estimated size of what they supersede.
 //!
 //! Invariants: pages do not expire before their record. Pages with the same 128-bit hash are equal; the seeds
 //! are random and never stored, so input cannot be crafted to collide.
 
 use std::hash::BuildHasher;
+use std::ops::Range;
 use std::sync::LazyLock;
 
 use foldhash::HashMap;
@@ -26,6 +28,7 @@ use super::keys::{PAGE_TAG, PART_MARKER};
 
 const MIN_PAGE_BYTES: usize = 128;
 const MAX_PAGE_BYTES: usize = 2048;
+const PATCH_PAGE_BYTES: usize = 16 << 10;
 /// Beyond the minimum size, one in this many bytes ends a page.
 const CUT_INTERVAL_BYTES: u64 = 384;
 
@@ -65,43 +68,65 @@ fn page_key<'a>(key: Key<'_>, number: u64, suffix: &'a mut Vec<u8>) -> Key<'a> {
     Key { position: key.position, suffix }
 }
 
+fn write_range(numbers: &Range<u64>, out: &mut Vec<u8>) {
+    write_unsigned(numbers.start, out);
+    write_unsigned(numbers.end - numbers.start, out);
+}
+
+fn read_range(input: &mut &[u8]) -> Result<Range<u64>, Corrupt> {
+    let first = read_unsigned(input)?;
+    Ok(first..first.saturating_add(read_unsigned(input)?))
+}
+
 /// The pages that the runs have of one key.
 #[derive(Default)]
 pub(in crate::keyed) struct StoredPages {
+    /// The numbers of the body's pages, by content.
     numbers: HashMap<PageHash, u64>,
-    expires_at: Timestamp,
+    /// The same numbers in order, as the page list has them.
+    body_list: Vec<u8>,
+    /// The numbers of the patches' pages. No page has a higher number.
+    patch_numbers: Range<u64>,
+    pub(super) garbage_bytes: usize,
+    pub(in crate::keyed) expires_at: Timestamp,
 }
 
 impl StoredPages {
-    /// The rows of a key are paged if they have at least this size.
+    /// The rows of a key are paged if they have about this size or more.
     pub(in crate::keyed) const MIN_KEY_BYTES: usize = MAX_PAGE_BYTES;
 
-    pub(in crate::keyed) fn is_empty(&self) -> bool {
-        self.numbers.is_empty()
+    /// The approximate memory for a body of this size.
+    pub(in crate::keyed) fn memory_bytes(body_bytes: usize) -> usize {
+        size_of::<Self>() + body_bytes / CUT_INTERVAL_BYTES as usize * size_of::<(PageHash, u64)>()
     }
 
-    pub(in crate::keyed) fn memory_bytes(&self) -> usize {
-        self.numbers.capacity() * size_of::<(PageHash, u64)>()
+    pub(in crate::keyed) fn has_patches(&self) -> bool {
+        !self.patch_numbers.is_empty()
     }
 
-    /// Replaces the pages by those of `body`, and returns the page list for a record with this expiry time.
-    /// Pages get another `ttl_ms`, so that unchanged ones are rewritten at most once per TTL.
-    pub(in crate::keyed) fn write(
+    fn put(&self, page_key: Key<'_>, page: &[u8], batch: &mut WriteBatch) {
+        batch.put_with(page_key, self.expires_at, |value| {
+            value.push(PART_MARKER);
+            value.extend_from_slice(page);
+        });
+    }
+
+    /// Replaces the body and the patches by `body`.
+    pub(in crate::keyed) fn replace(
         &mut self,
         key: Key<'_>,
         mut body: &[u8],
         expires_at: Timestamp,
-        ttl_ms: i64,
         batch: &mut WriteBatch,
-    ) -> Vec<u8> {
-        let latest_expiry = expires_at.saturating_add(ttl_ms);
-        if !(expires_at..=latest_expiry).contains(&self.expires_at) {
+    ) {
+        if self.expires_at != expires_at {
             self.delete(key, batch);
-            self.expires_at = latest_expiry;
+            self.expires_at = expires_at;
         }
 
-        let mut last_number = self.numbers.values().copied().max().unwrap_or(0);
+        let mut next_number = self.patch_numbers.end;
         let mut current = HashMap::default();
+        current.reserve(body.len() / (MIN_PAGE_BYTES + CUT_INTERVAL_BYTES as usize));
         let mut order = Vec::new();
         let mut suffix = Vec::new();
         while !body.is_empty() {
@@ -110,70 +135,119 @@ impl StoredPages {
 
             let hash = hash_page(page);
             let stored = self.numbers.remove(&hash).or_else(|| current.get(&hash).copied());
-            let number = stored.unwrap_or_else(|| {
-                last_number += 1;
-                batch.put_with(page_key(key, last_number, &mut suffix), self.expires_at, |value| {
-                    value.push(PART_MARKER);
-                    value.extend_from_slice(page);
-                });
-                last_number
-            });
+            let number = stored.unwrap_or(next_number);
+            if stored.is_none() {
+                self.put(page_key(key, number, &mut suffix), page, batch);
+                next_number += 1;
+            }
             current.insert(hash, number);
             order.push(number);
         }
         self.delete(key, batch);
         self.numbers = current;
+        self.patch_numbers = next_number..next_number;
 
-        let mut list = Vec::new();
-        write_signed(self.expires_at, &mut list);
+        self.body_list.clear();
         for consecutive in order.chunk_by(|number, next| number + 1 == *next) {
-            write_unsigned(consecutive[0], &mut list);
-            write_unsigned(consecutive.len() as u64, &mut list);
+            write_range(&(consecutive[0]..consecutive[0] + consecutive.len() as u64), &mut self.body_list);
         }
-        list
+    }
+
+    /// Appends a patch. `garbage_bytes` includes what the earlier patches supersede.
+    pub(in crate::keyed) fn append_patch(
+        &mut self,
+        key: Key<'_>,
+        patch: &[u8],
+        garbage_bytes: usize,
+        batch: &mut WriteBatch,
+    ) {
+        assert!(!self.numbers.is_empty(), "a patch is encoded after its body");
+        let mut suffix = Vec::new();
+        for page in patch.chunks(PATCH_PAGE_BYTES) {
+            self.put(page_key(key, self.patch_numbers.end, &mut suffix), page, batch);
+            self.patch_numbers.end += 1;
+        }
+        self.garbage_bytes = garbage_bytes;
+    }
+
+    pub(in crate::keyed) fn write_list(&self, out: &mut Vec<u8>) {
+        if self.has_patches() {
+            write_range(&self.patch_numbers, out);
+            write_unsigned(self.garbage_bytes as u64, out);
+        }
+        write_signed(self.expires_at, out);
+        out.extend_from_slice(&self.body_list);
     }
 
     pub(in crate::keyed) fn delete(&mut self, key: Key<'_>, batch: &mut WriteBatch) {
+        let body_numbers = std::mem::take(&mut self.numbers).into_values();
         let mut suffix = Vec::new();
-        for number in std::mem::take(&mut self.numbers).into_values() {
+        for number in body_numbers.chain(std::mem::take(&mut self.patch_numbers)) {
             batch.delete(page_key(key, number, &mut suffix));
         }
     }
 
-    /// Reads the pages of a page list, and appends them to `body`. Returns `None` if they have expired: a merge
-    /// can drop them before their expired record, which a restore sees until its first sweep.
+    /// Reads the pages of a page list, and appends the body and the patches to `out`. Returns `None` if they have
+    /// expired: a merge can drop them before their expired record, which a restore sees until its first sweep.
     pub(super) fn read(
         runs: &RunReader,
         key: Key<'_>,
         mut list: &[u8],
-        body: &mut Vec<u8>,
+        has_patches: bool,
+        out: &mut Vec<u8>,
     ) -> OperatorResult<Option<Self>> {
+        let mut stored = Self::default();
+        if has_patches {
+            stored.patch_numbers = read_range(&mut list)?;
+            stored.garbage_bytes = read_unsigned(&mut list)? as usize;
+        }
+        stored.expires_at = read_signed(&mut list)?;
+        stored.body_list = list.to_vec();
+
+        let mut ranges = Vec::new();
+        while !list.is_empty() {
+            ranges.push(read_range(&mut list)?);
+        }
+        if !has_patches {
+            let next_number = ranges.iter().map(|range| range.end).max().ok_or(Corrupt)?;
+            stored.patch_numbers = next_number..next_number;
+        }
+
+        let pages = ScannedPages::of_key(runs, key)?;
+        for number in ranges.into_iter().flatten().chain(stored.patch_numbers.clone()) {
+            let page = match pages.index_by_number.get(&number) {
+                Some(index) => pages.contents.get(*index),
+                None if stored.expires_at < Timestamp::MAX => return Ok(None),
+                None => return Err(Corrupt.into()),
+            };
+            if !stored.patch_numbers.contains(&number) {
+                stored.numbers.insert(hash_page(page), number);
+            }
+            out.extend_from_slice(page);
+        }
+        Ok(Some(stored))
+    }
+}
+
+#[derive(Default)]
+struct ScannedPages {
+    contents: ByteStrings,
+    index_by_number: HashMap<u64, usize>,
+}
+
+impl ScannedPages {
+    fn of_key(runs: &RunReader, key: Key<'_>) -> OperatorResult<Self> {
         let prefix = [key.suffix, &[PAGE_TAG]].concat();
-        let mut pages = ByteStrings::default();
-        let mut index_by_number = HashMap::default();
+        let mut pages = Self::default();
         let mut range = KeyRange::prefix(key.position, &prefix);
         while !range.is_empty() {
             runs.scan(&mut range, PORTION_BYTES, |entry| {
                 let number = read_unsigned(&mut &entry.key.suffix[prefix.len()..])?;
-                index_by_number.insert(number, index_by_number.len());
-                pages.push(entry.value.get(1..).ok_or(Corrupt)?);
+                pages.index_by_number.insert(number, pages.index_by_number.len());
+                pages.contents.push(entry.value.get(1..).ok_or(Corrupt)?);
                 Ok(())
             })?;
         }
-
-        let mut stored = Self { numbers: HashMap::default(), expires_at: read_signed(&mut list)? };
-        while !list.is_empty() {
-            let first = read_unsigned(&mut list)?;
-            for number in first..first.saturating_add(read_unsigned(&mut list)?) {
-                let page = match index_by_number.get(&number) {
-                    Some(index) => pages.get(*index),
-                    None if stored.expires_at < Timestamp::MAX => return Ok(None),
-                    None => return Err(Corrupt.into()),
-                };
-                stored.numbers.insert(hash_page(page), number);
-                body.extend_from_slice(page);
-            }
-        }
-        Ok(Some(stored))
+        Ok(pages)
     }
 }

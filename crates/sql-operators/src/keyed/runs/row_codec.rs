@@ -137,6 +137,13 @@ impl<'a> RowEncoder<'a> {
     /// Appends the number of `rows`, and each of them.
     pub(super) fn write_list(&self, rows: std::ops::Range<usize>, out: &mut Vec<u8>) {
         write_unsigned(rows.len() as u64, out);
+        if let [(None, Source::Integers(values))] = &self.columns[..] {
+            for value in &values[rows] {
+                out.push(0);
+                write_signed(*value, out);
+            }
+            return;
+        }
         for row in rows {
             self.write(row, out);
         }
@@ -305,6 +312,15 @@ impl RowDecoder {
             self.read(input)?;
         }
         Ok(count)
+    }
+
+    /// The number of decoded rows, and of the elements of their lists.
+    pub(super) fn entry_count(&self) -> usize {
+        let element_count = |column: &ColumnBuilder| match &column.values {
+            Values::Lists { elements, .. } => elements.row_count,
+            _ => 0,
+        };
+        self.row_count + self.columns.iter().map(element_count).sum::<usize>()
     }
 
     pub(crate) fn finish(self) -> OperatorResult<Vec<ArrayRef>> {

@@ -121,6 +121,45 @@ pub(super) fn cases() -> Vec<Case> {
     [aggregations(), windows(), joins(), ordered_cases()].into_iter().flatten().collect()
 }
 
+/// The operators that write the changes to a large key as patches.
+pub(super) fn patching_cases() -> Vec<Case> {
+    let names = [
+        "COUNT(DISTINCT)",
+        "COUNT(DISTINCT) without keys",
+        "MAX with retractions",
+        "COLLECT",
+        "TUMBLE",
+        "CUMULATE that fires",
+        "inner join",
+        "join without keys",
+        "left join",
+        "semi join",
+        "full join with few matches",
+        "Top-N with retractions",
+        "last rows with retractions",
+        "exact retractions",
+    ];
+    let mut cases = cases();
+    cases.retain(|case| names.contains(&case.name.as_str()));
+    assert_eq!(cases.len(), names.len());
+
+    for is_changelog in [false, true] {
+        let filtered = |filter| AggregateCall { filter: Some(filter), ..call(F::Count, &[VALUE], true) };
+        let mut calls = FIRST_ALWAYS_NEVER.map(filtered).to_vec();
+        calls.extend(count_distinct());
+        calls.extend([call(F::Min, &[VALUE], false), call(F::Max, &[TEXT], false)]);
+        calls.extend([call(F::Count, &[TEXT], true), call(F::Sum, &[ID], !is_changelog)]);
+
+        let spec = aggregation_spec(&[KEY], calls, is_changelog);
+        let make = move |retention: Retention| GroupAggregate::new(spec.clone()).with_ttl(retention.ttl);
+        cases.push(Case {
+            is_changelog,
+            ..Case::new(format!("many aggregates, changelog {is_changelog}"), make)
+        });
+    }
+    cases
+}
+
 fn call(function: F, args: &[usize], distinct: bool) -> AggregateCall {
     crate::window::call(&fields(), function, args, distinct)
 }
@@ -143,8 +182,12 @@ fn ascending(column: usize) -> SortKey {
     SortKey { column, descending: false, nulls_first: true }
 }
 
-fn aggregation(name: &str, keys: &[usize], aggregates: Vec<AggregateCall>, is_changelog: bool) -> Case {
-    let spec = GroupAggregateSpec {
+fn aggregation_spec(
+    keys: &[usize],
+    aggregates: Vec<AggregateCall>,
+    is_changelog: bool,
+) -> GroupAggregateSpec {
+    GroupAggregateSpec {
         input: fields(),
         keys: keys.to_vec(),
         input_changelog: is_changelog,
@@ -152,7 +195,11 @@ fn aggregation(name: &str, keys: &[usize], aggregates: Vec<AggregateCall>, is_ch
         output_changelog: true,
         output: output_fields(keys, &aggregates),
         aggregates,
-    };
+    }
+}
+
+fn aggregation(name: &str, keys: &[usize], aggregates: Vec<AggregateCall>, is_changelog: bool) -> Case {
+    let spec = aggregation_spec(keys, aggregates, is_changelog);
     let make = move |retention: Retention| {
         GroupAggregate::new(spec.clone()).with_mini_batch(true).with_ttl(retention.ttl)
     };

@@ -109,6 +109,24 @@ impl Generator {
         })
     }
 
+    /// Inserts copies of some live rows of the first input.
+    pub(super) fn duplicates(&mut self, count: usize) -> RecordBatch {
+        let live = &mut self.retractable_rows[0];
+        let copies: Vec<Row> =
+            (0..count).map(|_| live[self.random.below(live.len() as u64) as usize]).collect();
+        live.extend(&copies);
+        self.to_batch(&Vec::from_iter(copies.into_iter().map(|row| (INSERT, row))))
+    }
+
+    /// Retracts all live rows of the first input, or repeats them if it is insert-only. They are ordered by
+    /// value, so that each passes through a minimum or a top rank.
+    pub(super) fn drain(&mut self) -> RecordBatch {
+        let mut rows = std::mem::take(&mut self.retractable_rows[0]);
+        rows.sort_by_key(|row| row.value);
+        let kind = if self.is_changelog { DELETE } else { INSERT };
+        self.to_batch(&Vec::from_iter(rows.into_iter().map(|row| (kind, row))))
+    }
+
     fn next_change(&mut self, input: usize, retracted_percent: u64) -> (i8, Row) {
         let live = &mut self.retractable_rows[input];
         if self.is_changelog && !live.is_empty() && self.random.below(100) < retracted_percent {

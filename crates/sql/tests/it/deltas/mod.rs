@@ -3,6 +3,7 @@
 
 mod cases;
 mod input;
+mod patches;
 mod released;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

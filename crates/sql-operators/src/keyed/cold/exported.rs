@@ -1,0 +1,105 @@
+//! A copy of changed keys, and its encoding as entries of the runs.
+//!
+//! The store encodes it when it needs the entries, usually on another thread than the task's.
+//!
+//! Invariant: the store encodes its writes in order, so each finds a key's pages as the previous one left them.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::runs::WriteBatch;
+use streamkeeper_dataflow::time::Timestamp;
+
+use crate::keyed::runs::{BodyEncoder, EncodedKeys, Header, KeyRows, Removals, StoredPages};
+
+/// The pages of a key. Only the encoding of its writes accesses them.
+pub(super) type SharedPages = Arc<Mutex<StoredPages>>;
+
+/// A panic while encoding fails the store, so no later write that sees the poisoned pages is stored.
+pub(super) fn lock(pages: &SharedPages) -> MutexGuard<'_, StoredPages> {
+    pages.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The approximate memory of an exported key, apart from its rows.
+const EXPORTED_KEY_BYTES: usize = 64;
+
+/// The state of some keys, or the content of their journals.
+pub(super) struct ExportedKeys {
+    pub(super) keys: EncodedKeys,
+    pub(super) rows: Vec<KeyRows>,
+    /// For each state, the rows that the journals remove. Empty for whole keys.
+    pub(super) removals: Vec<Removals>,
+    /// For each key, the access time of each TTL.
+    pub(super) access_times: Vec<Timestamp>,
+    /// The columnar size of the rows.
+    pub(super) row_bytes: usize,
+}
+
+/// A record that is to be written for one of the [`ExportedKeys`].
+pub(super) struct PlannedRecord {
+    pub(super) index: u32,
+    pub(super) timer: Timestamp,
+    pub(super) expires_at: Timestamp,
+    pub(super) has_chunks: bool,
+    /// `None` if the record holds the rows itself.
+    pub(super) pages: Option<Box<PageWrite>>,
+}
+
+pub(super) enum PageWrite {
+    Whole { pages: SharedPages, expires_at: Timestamp },
+    Patch { pages: SharedPages, garbage_bytes: usize },
+}
+
+impl ExportedKeys {
+    /// The number of rows and list elements of each key.
+    pub(super) fn entry_counts(&self) -> Vec<usize> {
+        let mut counts = vec![0; self.keys.len()];
+        self.rows.iter().for_each(|rows| rows.count_entries(&mut counts));
+        counts
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.row_bytes + self.keys.len() * EXPORTED_KEY_BYTES
+    }
+
+    pub(super) fn encode(&self, records: &[PlannedRecord], batch: &mut WriteBatch) -> OperatorResult<()> {
+        let bodies = BodyEncoder::new(&self.rows)?;
+        let ttl_count = self.access_times.len() / self.keys.len();
+        batch.reserve(records.len(), self.row_bytes);
+
+        let mut body = Vec::new();
+        for record in records {
+            let index = record.index as usize;
+            let key = self.keys.get(index);
+            body.clear();
+            let pages = match record.pages.as_deref() {
+                None => None,
+                Some(PageWrite::Whole { pages, expires_at }) => {
+                    bodies.write(index, &mut body);
+                    lock(pages).replace(key, &body, *expires_at, batch);
+                    Some(lock(pages))
+                }
+                Some(PageWrite::Patch { pages, garbage_bytes }) => {
+                    bodies.write_patch(index, &self.removals, &mut body);
+                    lock(pages).append_patch(key, &body, *garbage_bytes, batch);
+                    Some(lock(pages))
+                }
+            };
+
+            let header = Header {
+                timer: record.timer,
+                has_pages: pages.is_some(),
+                has_patches: pages.as_ref().is_some_and(|pages| pages.has_patches()),
+                has_chunks: record.has_chunks,
+            };
+            batch.put_with(key, record.expires_at, |value| {
+                header.write(&self.access_times[index * ttl_count..][..ttl_count], value);
+                match pages {
+                    Some(pages) => pages.write_list(value),
+                    None => bodies.write(index, value),
+                }
+            });
+        }
+        Ok(())
+    }
+}
