@@ -95,7 +95,9 @@ impl ValueJournals {
         };
         let mut columns = rows.args.to_vec();
         columns.push(Arc::new(counts));
-        if let Some(clock) = self.clock.as_ref().filter(|_| call.expiry_columns > 0) {
+        if call.expiry_columns > 0
+            && let Some(clock) = &self.clock
+        {
             columns.push(Arc::new(Int64Array::from_value(clock.now_ms(), rows.groups.len())));
         }
 

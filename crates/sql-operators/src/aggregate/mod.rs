@@ -1,6 +1,7 @@
 //! Vectorized aggregate functions. Each call has one accumulator, which holds the state of all groups and
 //! processes whole batches.
 //!
+//! - [`accumulator`]: the trait that each function implements
 //! - [`factory`]: creates the accumulator of a function; names and result types are in
 //!   [`crate::expr::aggregate`]
 //! - [`sum`], [`min_max`], [`ordered`], [`value_counts`], [`variance`], [`percentile`], [`bitmap`]: the
@@ -23,6 +24,7 @@
 //! empty accumulator reproduces the group. Checkpoints, two-phase aggregation and the merging of window
 //! slices all depend on this.
 
+mod accumulator;
 mod bitmap;
 mod bits;
 mod counted_values;
@@ -63,13 +65,13 @@ use std::fmt::Write as _;
 use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, UInt32Array, make_comparator};
 use arrow::compute::kernels::cmp::not_distinct;
 use arrow::compute::{SortOptions, concat, take, take_record_batch};
-use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
+use arrow::datatypes::Field as ArrowField;
 use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
-use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
+pub(crate) use self::accumulator::Accumulator;
+use self::accumulator::running_row_by_row;
 use self::distinct::DistinctValues;
 #[doc(hidden)]
 pub use self::exact_float::{EXACT_ORIGIN_PREFIX, sums_floats};
@@ -81,11 +83,10 @@ use self::result_size::{GrowthGuard, ResultSize};
 use self::selection::Selection;
 pub(crate) use self::selection::{ResultIndices, distinct_groups};
 pub(crate) use self::sliding::{SliceState, SlidingAggregates};
-use crate::batch_size::{array_bytes, is_variable};
+use crate::batch_size::is_variable;
 #[doc(hidden)]
 pub use crate::expr::failed_results::{ResultFailure, TOLERANT_ORIGIN_PREFIX};
 use crate::gather::retain_branchless;
-use crate::keyed::RestoredChunks;
 use crate::spec::{AggregateCall, AggregateFunction};
 
 /// Approximate heap overhead of a boxed value.
@@ -95,146 +96,6 @@ const TREE_ENTRY_BYTES: usize = 48;
 
 /// Names the results in the out-of-memory error.
 const RESULTS_LABEL: &str = "the result of an aggregate function";
-
-/// The state of one aggregate call for all groups of a [`super::keys::GroupTable`].
-pub(crate) trait Accumulator: Send {
-    /// Makes room for the groups `0..groups`; new ones are empty.
-    fn grow(&mut self, groups: usize);
-
-    /// Accumulates row `i` of `args` into `groups[i]`.
-    fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()>;
-
-    /// Retracts row `i` of `args` from `groups[i]`.
-    fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()>;
-
-    /// Empties a group.
-    fn reset(&mut self, group: u32);
-
-    /// Drops the values of a group that have a write time before `cutoff`, without changing its result.
-    fn expire(&mut self, group: u32, cutoff: Timestamp) -> OperatorResult<()> {
-        let _ = (group, cutoff);
-        Ok(())
-    }
-
-    /// Moves the surviving groups to their new ids, and drops the others.
-    fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()>;
-
-    /// The memory usage with `groups` groups, including heap-allocated values.
-    fn memory_bytes(&self, groups: usize) -> usize;
-
-    /// Spills the values of wide groups (those with very many values) if they are a significant share of the
-    /// state. Returns whether anything was spilled.
-    fn spill_wide_groups(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
-        let _ = budget;
-        Ok(false)
-    }
-
-    /// The values that [`Accumulator::spill_wide_groups`] has spilled. [`Accumulator::state`] omits them.
-    fn spilled_values(&self) -> Option<(&WideKeyStore, wide::SpilledValueFormat)> {
-        None
-    }
-
-    /// Adds restored values to [`Accumulator::spilled_values`]. `state` has this call's columns of `chunks`.
-    fn add_spilled_values(
-        &mut self,
-        groups: &[u32],
-        state: &[ArrayRef],
-        chunks: &RestoredChunks<'_>,
-    ) -> OperatorResult<()> {
-        let _ = (groups, state, chunks);
-        Ok(())
-    }
-
-    /// Returns one result per group.
-    fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef>;
-
-    /// Makes a group without a valid result evaluate to a [failed result](ResultFailure), instead of an error.
-    fn return_failed_results(&mut self) {}
-
-    /// Makes a group without a valid result evaluate to a provisional result. The caller must then check
-    /// [`Accumulator::error`]. Returns whether this accumulator can have such groups.
-    fn defer_errors(&mut self) -> bool {
-        false
-    }
-
-    /// The error of a group that has no valid result.
-    fn error(&self, group: u32) -> Option<OperatorError> {
-        let _ = group;
-        None
-    }
-
-    /// How the size of a result depends on the rows of its group.
-    fn result_size(&self) -> ResultSize {
-        ResultSize::Fixed
-    }
-
-    /// Adds the approximate result size of `groups[i]` to `bytes[i]`. Does nothing if results have a fixed
-    /// size.
-    fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
-        let _ = (groups, bytes);
-    }
-
-    /// Whether accumulating any of these values is certain to change the result.
-    fn each_value_changes_result(&self, values: &ArrayRef) -> bool {
-        let _ = values;
-        false
-    }
-
-    /// Whether the state is lists of values, of their counts and optionally of their write times, in which a
-    /// value may repeat.
-    fn counts_values(&self) -> bool {
-        false
-    }
-
-    /// Types of the columns of [`Accumulator::state`].
-    fn state_types(&self) -> Vec<ArrowType>;
-
-    /// Returns one state row per group.
-    fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>>;
-
-    /// Merges row `i` of another accumulator's `state` into `groups[i]`.
-    fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()>;
-
-    /// Applies the rows in order, and returns the result of `groups[i]` after each row `i`. A step of 1
-    /// accumulates the row, 0 skips it, and -1 retracts it. Without `steps`, all rows are accumulated.
-    fn running_results(
-        &mut self,
-        groups: &[u32],
-        args: &[ArrayRef],
-        steps: Option<&[i8]>,
-    ) -> OperatorResult<ArrayRef> {
-        running_row_by_row(self, groups, args, steps)
-    }
-}
-
-/// The slow, generic implementation of [`Accumulator::running_results`].
-fn running_row_by_row<A: Accumulator + ?Sized>(
-    accumulator: &mut A,
-    groups: &[u32],
-    args: &[ArrayRef],
-    steps: Option<&[i8]>,
-) -> OperatorResult<ArrayRef> {
-    let mut results = Vec::with_capacity(groups.len());
-    let mut growth = GrowthGuard::default();
-    for row in 0..groups.len() {
-        interrupt::check()?;
-        let group = &groups[row..=row];
-        let row_args = || args.iter().map(|arg| arg.slice(row, 1)).collect::<Vec<_>>();
-        match steps.map_or(1, |steps| steps[row]) {
-            0 => {}
-            1 => accumulator.update(group, &row_args())?,
-            _ => accumulator.retract(group, &row_args())?,
-        }
-        let result = accumulator.evaluate(group)?;
-        growth.add(array_bytes(&result))?;
-        results.push(result);
-    }
-
-    if results.is_empty() {
-        return accumulator.evaluate(&[]);
-    }
-    Ok(concat(&results.iter().map(|r| r.as_ref()).collect::<Vec<_>>())?)
-}
 
 /// The aggregate calls of an operator.
 #[derive(Default)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arrow::array::{AsArray, Float64Array, Int32Array, Int64Array};
+use arrow::datatypes::DataType as ArrowType;
 use proptest::prelude::*;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
