@@ -1,7 +1,7 @@
 //! Simulates sorted runs together with checkpoint storage, and compares every read and restore with a model.
 //!
-//! A seed draws writes, deletes, expiry, single steps of flushes, merges and downloads, checkpoints that are
-//! written late or abort, deletions of old checkpoints, kills, rescales and store outages.
+//! A seed draws puts, appends, deletes, expiry, single steps of flushes, merges and downloads, checkpoints that
+//! are written late or abort, deletions of old checkpoints, kills, rescales and store outages.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -23,27 +23,28 @@ use crate::spill::{key_group_of, place};
 
 const KEY_GROUPS: u16 = 7;
 
-/// A value that repeats its tag.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 struct Value {
-    tag: [u8; 4],
-    length: usize,
+    bytes: Arc<[u8]>,
     expires_at: Timestamp,
 }
 
-impl Value {
-    fn bytes(&self) -> Vec<u8> {
-        self.tag.repeat(self.length / 4)
+impl std::fmt::Debug for Value {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{} bytes, CRC {}, until {}",
+            self.bytes.len(),
+            crc32fast::hash(&self.bytes),
+            self.expires_at
+        )
     }
 }
 
 type Entries = Vec<(OwnedKey, Value)>;
 
 fn push_entry(entry: Entry<'_>, entries: &mut Entries) -> crate::base::error::OperatorResult<()> {
-    let tag = entry.value.first_chunk().copied().unwrap_or_default();
-    let value = Value { tag, length: entry.value.len(), expires_at: entry.expires_at };
-    assert!(value.bytes() == entry.value);
-    entries.push((entry.key.into(), value));
+    entries.push((entry.key.into(), Value { bytes: entry.value.into(), expires_at: entry.expires_at }));
     Ok(())
 }
 
@@ -79,7 +80,7 @@ impl Worker {
     fn expected(&self, model: &Model, is_selected: impl Fn(&OwnedKey) -> bool) -> Entries {
         let KeyRange { start, end } = KeyRange::key_groups(&self.key_groups);
         let selected = model.entries.range(start..end).filter(|(key, _)| is_selected(key));
-        selected.map(|(key, value)| (key.clone(), *value)).collect()
+        selected.map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
     fn assert_scan(&self, model: &Model, mut range: KeyRange, page_bytes: usize) {
@@ -191,12 +192,13 @@ impl Simulation {
     fn value(&mut self) -> Value {
         let lengths = if self.random.one_in(150) { [40_000, 300_000, 300_000] } else { [0, 20, 400] };
         let length = self.random.pick(&lengths);
-        let tag = if length == 0 { 0 } else { self.random.bits() as u32 };
+        let bytes = (self.random.bits() as u32).to_le_bytes().repeat(length / 4);
         let soon = self.model.now + self.random.within(1..8);
-        Value { tag: tag.to_le_bytes(), length, expires_at: self.random.pick(&[soon, Timestamp::MAX]) }
+        Value { bytes: bytes.into(), expires_at: self.random.pick(&[soon, Timestamp::MAX]) }
     }
 
     fn write(&mut self, worker: usize) {
+        let append_percent = self.random.pick(&[0, 50, 100]);
         let delete_percent = self.random.pick(&[0, 10, 90]);
         let mut batch = WriteBatch::default();
         for _ in 0..self.random.pick(&[3, 30, 100]) {
@@ -207,9 +209,18 @@ impl Simulation {
             if self.random.chance(delete_percent) {
                 batch.delete(key.as_key());
                 self.model.entries.remove(&key);
+                continue;
+            }
+
+            let value = self.value();
+            if let Some(stored) = self.model.entries.get_mut(&key)
+                && stored.expires_at == Timestamp::MAX
+                && self.random.chance(append_percent)
+            {
+                batch.append_with(key.as_key(), |bytes| bytes.extend_from_slice(&value.bytes));
+                stored.bytes = [&*stored.bytes, &*value.bytes].concat().into();
             } else {
-                let value = self.value();
-                batch.put(key.as_key(), &value.bytes(), value.expires_at);
+                batch.put(key.as_key(), &value.bytes, value.expires_at);
                 self.model.entries.insert(key, value);
             }
         }

@@ -1,15 +1,15 @@
 //! A batch of unsorted writes.
 
-use std::cmp::Reverse;
 use std::hint::black_box;
 
 use super::key::{Entry, Key};
+use crate::base::error::OperatorResult;
 use crate::base::time::Timestamp;
 
 /// Sorted entries are fetched this many at a time, so that their cache misses overlap.
 const PREFETCHED_ENTRIES: usize = 64;
 
-/// Puts and deletes in any order. The last write of a key wins.
+/// Puts, appends and deletes in any key order. The writes of one key apply in turn.
 #[derive(Debug, Default)]
 pub struct WriteBatch {
     writes: Vec<Write>,
@@ -21,8 +21,9 @@ pub struct WriteBatch {
 struct Write {
     position: u64,
     expires_at: Timestamp,
-    suffix_end: usize,
     value_end: usize,
+    suffix_len: u32,
+    is_append: bool,
 }
 
 impl WriteBatch {
@@ -41,6 +42,23 @@ impl WriteBatch {
     /// Like [`WriteBatch::put`], for the value that `append_value` appends to a buffer.
     #[inline]
     pub fn put_with(&mut self, key: Key<'_>, expires_at: Timestamp, append_value: impl FnOnce(&mut Vec<u8>)) {
+        self.add(key, expires_at, false, append_value);
+    }
+
+    /// Extends the value of a key without reading it. The key must have a value that never expires.
+    #[inline]
+    pub fn append_with(&mut self, key: Key<'_>, append_value: impl FnOnce(&mut Vec<u8>)) {
+        self.add(key, Timestamp::MAX, true, append_value);
+    }
+
+    #[inline]
+    fn add(
+        &mut self,
+        key: Key<'_>,
+        expires_at: Timestamp,
+        is_append: bool,
+        append_value: impl FnOnce(&mut Vec<u8>),
+    ) {
         self.bytes.extend_from_slice(key.suffix);
         let suffix_end = self.bytes.len();
         append_value(&mut self.bytes);
@@ -48,8 +66,10 @@ impl WriteBatch {
         self.writes.push(Write {
             position: key.position,
             expires_at,
-            suffix_end,
             value_end: self.bytes.len(),
+            // A block rejects an entry of 4 GiB or more.
+            suffix_len: u32::try_from(key.suffix.len()).unwrap_or(u32::MAX),
+            is_append,
         });
     }
 
@@ -61,7 +81,7 @@ impl WriteBatch {
 
     #[inline]
     pub(super) fn push(&mut self, entry: Entry<'_>) {
-        self.put(entry.key, entry.value, entry.expires_at);
+        self.add(entry.key, entry.expires_at, entry.is_append, |bytes| bytes.extend_from_slice(entry.value));
     }
 
     /// The number of writes.
@@ -79,44 +99,51 @@ impl WriteBatch {
         self.bytes.len() + self.writes.len() * size_of::<Write>()
     }
 
+    #[inline]
     fn entry(&self, index: usize) -> Entry<'_> {
         let start = if index == 0 { 0 } else { self.writes[index - 1].value_end };
-        let Write { position, expires_at, suffix_end, value_end } = self.writes[index];
-        let key = Key { position, suffix: &self.bytes[start..suffix_end] };
-        Entry { key, value: &self.bytes[suffix_end..value_end], expires_at }
-    }
-
-    /// The last write of each key, in key order.
-    pub(super) fn sorted(&self) -> impl Iterator<Item = Entry<'_>> {
-        sorted_entries(vec![self])
+        let Write { position, expires_at, value_end, suffix_len, is_append } = self.writes[index];
+        let (suffix, value) = self.bytes[start..value_end].split_at(suffix_len as usize);
+        Entry { key: Key { position, suffix }, value, expires_at, is_append }
     }
 }
 
-/// The last write of each key among `batches`, in key order.
-pub(super) fn sorted_entries(batches: Vec<&WriteBatch>) -> impl Iterator<Item = Entry<'_>> {
+/// Passes one entry for each key among `batches` to `each`, in key order.
+pub(super) fn for_each_sorted(
+    batches: &[&WriteBatch],
+    mut each: impl FnMut(Entry<'_>) -> OperatorResult<()>,
+) -> OperatorResult<()> {
     let mut order = Vec::with_capacity(batches.iter().map(|batch| batch.len()).sum());
-    for (number, batch) in (0u32..).zip(&batches) {
-        order.extend((0u32..).zip(&batch.writes).map(|(index, write)| (write.position, (number, index))));
+    for (number, batch) in (0u32..).zip(batches) {
+        order.extend((0u32..).zip(&batch.writes).map(|(index, write)| (write.position, number, index)));
     }
-    order.sort_unstable_by_key(|(position, _)| *position);
+    order.sort_unstable_by_key(|(position, ..)| *position);
+    for same_position in order.chunk_by_mut(|a, b| a.0 == b.0) {
+        same_position.sort_unstable_by(|a, b| b.cmp(a));
+    }
 
-    let entry = move |(number, index): (u32, u32)| batches[number as usize].entry(index as usize);
-    let mut suffixes = Vec::new();
-    for same_position in order.chunk_by_mut(|a, b| a.0 == b.0).filter(|writes| writes.len() > 1) {
-        suffixes.extend(same_position.iter().map(|(_, write)| (entry(*write).key.suffix, Reverse(*write))));
-        suffixes.sort_unstable();
-        for ((_, write), (_, Reverse(sorted))) in same_position.iter_mut().zip(suffixes.drain(..)) {
-            *write = sorted;
+    let mut versions = Vec::new();
+    let mut remaining = &order[..];
+    while !remaining.is_empty() {
+        let mut count = remaining.len().min(PREFETCHED_ENTRIES);
+        while count < remaining.len() && remaining[count].0 == remaining[count - 1].0 {
+            count += 1;
         }
-    }
-    order.dedup_by(|a, b| a.0 == b.0 && entry(a.1).key.suffix == entry(b.1).key.suffix);
 
-    (0..order.len()).step_by(PREFETCHED_ENTRIES).flat_map(move |start| {
-        let writes = order[start..].iter().take(PREFETCHED_ENTRIES);
-        let entries: Vec<Entry<'_>> = writes.map(|(_, write)| entry(*write)).collect();
-        for entry in &entries {
+        versions.clear();
+        for (_, number, index) in &remaining[..count] {
+            versions.push(batches[*number as usize].entry(*index as usize));
+        }
+        for entry in &versions {
             black_box((entry.key.suffix.first().copied(), entry.value.last().copied()));
         }
-        entries
-    })
+
+        // The sort is stable, so the newest version of each key stays first.
+        for same_position in versions.chunk_by_mut(|a, b| a.key.position == b.key.position) {
+            same_position.sort_by_key(|entry| entry.key.suffix);
+        }
+        Entry::for_each_combined(&versions, &mut each)?;
+        remaining = &remaining[count..];
+    }
+    Ok(())
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! block   CRC-32 of the rest: u32 | count: u32 | positions: [u64] | record ends: [u32] | records
 //! record  suffix length << 2 | kind: LEB128 | suffix | expiry time: i64, for kind 2 | value
-//! kind    0: tombstone, 1: value, 2: value that expires
+//! kind    0: tombstone, 1: value, 2: value that expires, 3: append
 //! ```
 //!
 //! Invariant: no input makes the parser panic, even with a valid checksum.
@@ -15,6 +15,7 @@ use crate::base::time::Timestamp;
 const TOMBSTONE: u64 = 0;
 const VALUE: u64 = 1;
 const EXPIRING_VALUE: u64 = 2;
+const APPEND: u64 = 3;
 const KIND_BITS: u32 = 2;
 
 /// The size of a block's checksum and count.
@@ -67,10 +68,16 @@ impl<'a> Block<'a> {
         let key = Key { position: u64::from_le_bytes(self.positions[index]), suffix };
         match header & ((1 << KIND_BITS) - 1) {
             TOMBSTONE => Some(Entry::tombstone(key)),
-            VALUE => Some(Entry { key, value: rest, expires_at: Timestamp::MAX }),
+            VALUE => Some(Entry { key, value: rest, expires_at: Timestamp::MAX, is_append: false }),
+            APPEND => Some(Entry { key, value: rest, expires_at: Timestamp::MAX, is_append: true }),
             EXPIRING_VALUE => {
                 let (expires_at, value) = rest.split_first_chunk()?;
-                Some(Entry { key, value, expires_at: Timestamp::from_le_bytes(*expires_at) })
+                Some(Entry {
+                    key,
+                    value,
+                    expires_at: Timestamp::from_le_bytes(*expires_at),
+                    is_append: false,
+                })
             }
             _ => None,
         }
@@ -117,6 +124,7 @@ impl BlockBuilder {
     pub(super) fn push(&mut self, entry: &Entry<'_>) -> OperatorResult<()> {
         let kind = match entry.expires_at {
             Timestamp::MIN => TOMBSTONE,
+            Timestamp::MAX if entry.is_append => APPEND,
             Timestamp::MAX => VALUE,
             _ => EXPIRING_VALUE,
         };

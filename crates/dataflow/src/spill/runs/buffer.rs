@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, Mutex, OnceLock};
 
-use super::batch::{WriteBatch, sorted_entries};
+use super::batch::{WriteBatch, for_each_sorted};
 use super::key::KeyRange;
 use super::merge::MergeInput;
 use super::resources::{MemoryCharge, Resources};
@@ -64,7 +64,7 @@ impl LazyBatch {
         let sort = || {
             let batch = self.encoded()?.expect("a batch is sorted once");
             let mut writer = FileWriter::new(resources, Destination::Memory);
-            batch.sorted().try_for_each(|entry| writer.push(&entry))?;
+            for_each_sorted(&[&batch], |entry| writer.push(&entry))?;
             let run = Run::from_iter(writer.finish(&KeyRange::all())?);
 
             *lock(&self.stage) = Stage::Sorted;
@@ -122,23 +122,21 @@ impl SealedBuffer {
 
 /// Sorts batches directly into files, which saves copying each to a run in memory first.
 fn write_unsorted(resources: &Arc<Resources>, batches: &[Arc<WriteBatch>]) -> OperatorResult<Run> {
-    let mut entries = sorted_entries(batches.iter().map(Arc::as_ref).collect()).peekable();
     let file_bytes = resources.file_bytes();
+    let new_writer = || FileWriter::new(resources, Destination::DiskOrMemory);
+    let mut writer = new_writer();
     let mut slices = Vec::new();
-    let mut start = KeyRange::all().start;
-    while entries.peek().is_some() {
-        let mut writer = FileWriter::new(resources, Destination::DiskOrMemory);
-        while writer.bytes() < file_bytes
-            && let Some(entry) = entries.next()
-        {
-            writer.push(&entry)?;
+    let mut remaining = KeyRange::all();
+    for_each_sorted(&Vec::from_iter(batches.iter().map(Arc::as_ref)), |entry| {
+        if writer.bytes() >= file_bytes {
+            let start = std::mem::replace(&mut remaining.start, entry.key.into());
+            let full = std::mem::replace(&mut writer, new_writer());
+            slices.extend(full.finish(&KeyRange { start, end: entry.key.into() })?);
         }
+        writer.push(&entry)
+    })?;
 
-        let end = entries.peek().map_or(KeyRange::all().end, |next| next.key.into());
-        let range = KeyRange { start, end };
-        slices.extend(writer.finish(&range)?);
-        start = range.end;
-    }
+    slices.extend(writer.finish(&remaining)?);
     Ok(Run::from_iter(slices))
 }
 

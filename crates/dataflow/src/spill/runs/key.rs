@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use crate::base::error::OperatorResult;
 use crate::base::time::Timestamp;
 use crate::spill::{key_group_of, places};
 
@@ -115,12 +116,42 @@ pub struct Entry<'a> {
     pub value: &'a [u8],
     /// The time at which the entry expires. [`Timestamp::MAX`] means never.
     pub expires_at: Timestamp,
+    /// Whether the value continues the key's older value, instead of replacing it.
+    pub(super) is_append: bool,
 }
 
 impl<'a> Entry<'a> {
     /// A tombstone is an entry that has always been expired.
     pub(super) fn tombstone(key: Key<'a>) -> Self {
-        Self { key, value: &[], expires_at: Timestamp::MIN }
+        Self { key, value: &[], expires_at: Timestamp::MIN, is_append: false }
+    }
+
+    /// The entry that has the effect of some versions of one key, given from the newest.
+    #[inline]
+    pub(super) fn combined(versions: &[Self], buffer: &'a mut Vec<u8>) -> Self {
+        let oldest = versions.iter().position(|version| !version.is_append).unwrap_or(versions.len() - 1);
+        if oldest == 0 {
+            return versions[0];
+        }
+
+        buffer.clear();
+        for version in versions[..=oldest].iter().rev() {
+            buffer.extend_from_slice(version.value);
+        }
+        Self { value: buffer, is_append: versions[oldest].is_append, ..versions[0] }
+    }
+
+    /// Passes one entry per key to `each`. The `versions` are sorted by key, and then from the newest.
+    #[inline]
+    pub(super) fn for_each_combined(
+        versions: &[Self],
+        mut each: impl FnMut(Entry<'_>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let mut buffer = Vec::new();
+        for versions in versions.chunk_by(|a, b| a.key == b.key) {
+            each(Entry::combined(versions, &mut buffer))?;
+        }
+        Ok(())
     }
 
     pub(super) fn is_live_at(&self, now: Timestamp) -> bool {

@@ -1,5 +1,7 @@
 //! Looks up many keys in one pass over each run. Nearby blocks share a read, and remote reads are concurrent.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::batch::WriteBatch;
@@ -53,7 +55,8 @@ struct Read<'a> {
     probes: Range<usize>,
 }
 
-/// Passes the newest entry of each key to `each`, with the key's index. This includes tombstones.
+/// Passes the combined entry of each key to `each`, with the key's index. This includes tombstones, but not
+/// appends to a value that is older than `runs`.
 pub(super) fn get(
     runs: &[Run],
     keys: &[Key<'_>],
@@ -69,6 +72,8 @@ pub(super) fn get(
     let mut suffixes: Vec<&[u8]> = indexes.iter().map(|index| keys[*index].suffix).collect();
     prefetch_indexes(runs, &positions)?;
 
+    // The bytes that the newer runs append to each key, by its index.
+    let mut appends: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
     let mut found = Vec::new();
     for run in runs.iter().rev() {
         search(run, &Targets { positions: &positions, suffixes: Some(&suffixes) }, &mut |target, entry| {
@@ -76,8 +81,18 @@ pub(super) fn get(
             if found.last().is_some_and(|last| *last >= target) {
                 return Ok(());
             }
+
+            let index = indexes[target];
+            let value = match appends.remove(&index) {
+                Some(appended) => Cow::Owned([entry.value, &appended].concat()),
+                None => Cow::Borrowed(entry.value),
+            };
+            if entry.is_append {
+                appends.insert(index, value.into_owned());
+                return Ok(());
+            }
             found.push(target);
-            each(indexes[target], entry)
+            each(index, Entry { value: &value, ..entry })
         })?;
         remove_all(&mut indexes, &found);
         remove_all(&mut positions, &found);

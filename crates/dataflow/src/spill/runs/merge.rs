@@ -49,13 +49,11 @@ impl MergeInput<'_> {
         let mut unread = remaining.clone();
         let mut read_bytes = 0;
         while !unread.is_empty() && writer.bytes() < file_bytes && read_bytes < MAX_READ_FACTOR * file_bytes {
-            read_bytes += read_page(self.runs, &mut unread, page_bytes, &mut |entries| {
-                for entry in entries {
-                    if entry.is_live_at(self.expired_until) {
-                        writer.push(entry)?;
-                    } else if self.has_older_runs {
-                        writer.push(&Entry::tombstone(entry.key))?;
-                    }
+            read_bytes += read_page(self.runs, &mut unread, page_bytes, &mut |entry| {
+                if entry.is_live_at(self.expired_until) {
+                    writer.push(&entry)?;
+                } else if self.has_older_runs {
+                    writer.push(&Entry::tombstone(entry.key))?;
                 }
                 Ok(())
             })? as u64;

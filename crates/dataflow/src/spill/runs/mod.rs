@@ -1,8 +1,9 @@
 //! A log-structured store of keyed state, whose immutable files are both spill files and checkpoint files.
 //!
 //! A [`RunStore`] maps ordered [`Key`]s to byte strings. Writes are buffered, and flushed as a *run*: files
-//! with disjoint key ranges. The newest run that has a key decides its value, and a tombstone hides the older
-//! ones. A checkpoint flushes the buffer and lists the files. A restore adopts that list without reading it.
+//! with disjoint key ranges. A value or a tombstone hides the key's entries in older runs, and an *append*
+//! continues them. A checkpoint flushes the buffer and lists the files. A restore adopts that list without
+//! reading it.
 //!
 //! ```text
 //! step                     oldest run   newer run   a checkpoint uploads

@@ -14,10 +14,10 @@ use crate::base::time::Timestamp;
 use crate::data::key_group::hash_i64;
 
 /// The number of similar runs that are worth merging.
-const MERGE_FAN_IN: usize = 5;
+pub(super) const MERGE_FAN_IN: usize = 5;
 
 /// With more runs, the cheapest ones are merged even if their sizes differ.
-const MAX_IDLE_RUNS: usize = 16;
+pub(super) const MAX_IDLE_RUNS: usize = 16;
 
 /// All runs are merged once this fraction (1/n) of their bytes is garbage.
 const GARBAGE_DIVISOR: usize = 3;

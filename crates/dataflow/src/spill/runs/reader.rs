@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::batch::for_each_sorted;
 use super::buffer::{LazyBatch, SealedBuffer};
 use super::key::{Entry, Key, KeyRange};
 use super::maintenance::SharedStore;
@@ -40,6 +41,12 @@ impl RunReader {
         self.runs.is_empty() && self.sealed.is_empty() && self.open.is_empty()
     }
 
+    fn on_read(&self) {
+        let mut state = self.store.lock();
+        state.head_start.on_lookup_start();
+        state.tree.is_write_only = false;
+    }
+
     /// The runs and the buffered batches, from the oldest.
     fn all_runs(&self) -> OperatorResult<Vec<Run>> {
         let mut runs = self.runs.clone();
@@ -64,7 +71,7 @@ impl RunReader {
         if keys.is_empty() {
             return Ok(());
         }
-        self.store.lock().head_start.on_lookup_start();
+        self.on_read();
         lookup::get(&self.all_runs()?, keys, &mut |index, entry| {
             if entry.is_live_at(self.expired_until) { each(index, entry) } else { Ok(()) }
         })?;
@@ -80,15 +87,18 @@ impl RunReader {
     pub fn get_positions(
         &self,
         positions: &[u64],
-        each: impl FnMut(Entry<'_>) -> OperatorResult<()>,
+        mut each: impl FnMut(Entry<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         if positions.is_empty() {
             return Ok(());
         }
-        self.store.lock().head_start.on_lookup_start();
+        self.on_read();
         let versions = lookup::collect_positions(&self.all_runs()?, positions)?;
         self.store.lock().head_start.on_lookup_end();
-        versions.sorted().filter(|entry| entry.is_live_at(self.expired_until)).try_for_each(each)
+        for_each_sorted(
+            &[&versions],
+            |entry| if entry.is_live_at(self.expired_until) { each(entry) } else { Ok(()) },
+        )
     }
 
     /// Passes the entries in about the first `page_bytes` of `range` to `each`, in key order, and advances
@@ -102,13 +112,9 @@ impl RunReader {
         page_bytes: usize,
         mut each: impl FnMut(Entry<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.store.lock().head_start.on_lookup_start();
-        scan::read_page(&self.all_runs()?, range, page_bytes, &mut |entries| {
-            entries
-                .iter()
-                .copied()
-                .filter(|entry| entry.is_live_at(self.expired_until))
-                .try_for_each(&mut each)
+        self.on_read();
+        scan::read_page(&self.all_runs()?, range, page_bytes, &mut |entry| {
+            if entry.is_live_at(self.expired_until) { each(entry) } else { Ok(()) }
         })?;
         self.store.lock().head_start.on_lookup_end();
         Ok(())

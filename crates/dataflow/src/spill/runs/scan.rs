@@ -48,13 +48,13 @@ impl PagePart<'_> {
     }
 }
 
-/// Passes the first page of `range` to `take`, and advances the range. A page has the newest entry of each of
+/// Passes the first page of `range` to `each`, and advances the range. A page has one entry for each of
 /// its keys, including tombstones. Returns the number of bytes read, which is roughly `page_bytes`.
 pub(super) fn read_page(
     runs: &[Run],
     range: &mut KeyRange,
     page_bytes: usize,
-    take: &mut dyn FnMut(&[Entry<'_>]) -> OperatorResult<()>,
+    each: &mut dyn FnMut(Entry<'_>) -> OperatorResult<()>,
 ) -> OperatorResult<usize> {
     if range.is_empty() {
         return Ok(0);
@@ -87,9 +87,8 @@ pub(super) fn read_page(
     if parts.len() > 1 {
         // The stable sort merges the sorted parts, and leaves the newest version of each key first.
         entries.sort_by(|a, b| a.key.cmp(&b.key));
-        entries.dedup_by(|a, b| a.key == b.key);
     }
-    take(&entries)?;
+    Entry::for_each_combined(&entries, each)?;
     range.start = page.end;
     Ok(buffers.iter().map(Vec::len).sum())
 }

@@ -122,10 +122,11 @@ impl RunStore {
         self.shared.schedule(Activity::Flush);
     }
 
-    /// Like [`RunStore::flush`], but only once the buffer is half full, however many batches it has. Larger runs need
-    /// fewer merges, which suits a store that is not being read.
+    /// Like [`RunStore::flush`], but only once the buffer is half full, however many batches it has. The store
+    /// then also tolerates more runs, until its next read. Both save merges.
     pub fn flush_if_large(&mut self) {
         if self.open_bytes >= self.shared.resources.buffer_bytes() / 2 {
+            self.shared.lock().tree.is_write_only = true;
             self.flush();
         }
     }

@@ -506,3 +506,25 @@ fn snapshots_and_reads_are_exact_while_background_threads_flush_and_merge() {
     drop(store);
     checks.into_iter().for_each(|check| check.join().unwrap());
 }
+
+#[test]
+fn appends_are_not_garbage_and_are_merged_sooner_once_the_store_is_read() {
+    let mut store = RunStore::stepped(memory(8 << 20), Uploader::default(), 16 << 10);
+    put(&mut store, 0..1_500, VALUE, NEVER);
+    let mut written_ids = ids(&checkpoint(&mut store));
+    for _ in 1..8 {
+        let mut batch = WriteBatch::default();
+        (0..1_500).for_each(|number| batch.append_with(key(number), |value| value.extend(VALUE)));
+        store.write(batch);
+        store.flush_if_large();
+        written_ids.extend(ids(&checkpoint(&mut store)));
+        settle(&mut store);
+    }
+    let listed_ids = ids(&checkpoint(&mut store));
+    assert!(written_ids.iter().all(|id| listed_ids.contains(id)));
+
+    assert_eq!(count_found(&store, 0..2_000, &VALUE.repeat(8)), Ok(1_500));
+    settle(&mut store);
+    assert_eq!(store.entry_count(), 1_500);
+    assert_eq!(count_found(&store, 0..2_000, &VALUE.repeat(8)), Ok(1_500));
+}

@@ -9,13 +9,17 @@ use std::sync::Arc;
 use super::buffer::SealedBuffer;
 use super::key::KeyRange;
 use super::merge::MergeOutput;
-use super::policy::select_similar_runs;
+use super::policy::{MAX_IDLE_RUNS, MERGE_FAN_IN, select_similar_runs};
 use super::resources::SMALL_FILE_BYTES;
 use super::run::{Run, total_bytes};
 use crate::base::time::Timestamp;
 
 /// With more runs, writes wait for merges.
 const MAX_RUNS: usize = 48;
+
+/// A store that is not being read merges similar runs only beyond this number. After a restore, it thus has room
+/// for enough small runs to merge those first.
+const MAX_UNREAD_RUNS: usize = MAX_IDLE_RUNS - MERGE_FAN_IN;
 
 /// During a merge of garbage, new runs may grow by this fraction (1/n) of its input at once, and by as much
 /// again as it advances. In total that is the third which it frees.
@@ -65,6 +69,8 @@ pub(super) struct Tree {
     pub(super) merge_epoch: u64,
     /// Whether the garbage should be estimated again.
     pub(super) may_have_new_garbage: bool,
+    /// Whether the owner has all entries in memory, so that fewer runs would speed up only a restore.
+    pub(super) is_write_only: bool,
     /// The fraction of the store that flushes have changed without setting `may_have_new_garbage`.
     unsampled_change: f64,
     /// The size of the flushes since the latest restore or rescale.
@@ -81,6 +87,7 @@ impl Tree {
             content_version: 0,
             merge_epoch: 0,
             may_have_new_garbage: false,
+            is_write_only: false,
             unsampled_change: 0.0,
             flushed_bytes: 0,
         }
@@ -139,6 +146,10 @@ impl Tree {
 
     /// The similar runs to merge next, among those from `first_level` on that are newer than all merges.
     pub(super) fn due_merge(&self, first_level: usize) -> Option<Range<usize>> {
+        if self.is_write_only && self.runs.len() <= MAX_UNREAD_RUNS {
+            return None;
+        }
+
         let first = self.merges.iter().map(|merge| merge.levels.end).fold(first_level, usize::max);
         let sizes: Vec<u64> = self.runs[first..].iter().map(|run| run.bytes).collect();
         let allowance = MERGED_BYTES_PER_FLUSHED_BYTE * self.flushed_bytes + SMALL_FILE_BYTES as u64;
