@@ -1,21 +1,19 @@
 //! Implements [`Batch`] for Arrow's `RecordBatch`.
 
-use std::hint::black_box;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArray, UInt32Array};
-use arrow::buffer::OffsetBuffer;
-use arrow::compute::{concat_batches, interleave, take_record_batch};
-use arrow::datatypes::{DataType, Int8Type, Schema, SchemaRef};
-use arrow::error::ArrowError;
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, RecordBatchOptions, UInt32Array};
+use arrow::compute::{concat_batches, take_record_batch};
+use arrow::datatypes::{Int8Type, Schema, SchemaRef};
 use arrow::ipc::CompressionType;
 use arrow::ipc::reader::StreamReader;
 use arrow::ipc::writer::{IpcWriteOptions, StreamWriter};
 
 use super::arrow_codec;
 use super::batch::{Batch, Rows, split_by_slicing};
+#[doc(hidden)]
+pub use super::interleave::interleave_scattered;
 use crate::base::error::OperatorError;
-use crate::base::read_ahead;
 
 /// The name of a changelog's last column, the row kind. Odd values (UPDATE_BEFORE, DELETE) are retractions.
 const ROW_KIND_COLUMN: &str = "$row_kind";
@@ -95,16 +93,11 @@ impl Batch for RecordBatch {
         let first = batches
             .first()
             .ok_or_else(|| OperatorError::fatal("cannot gather rows from an empty list of batches"))?;
-        let column = |(index, column): (usize, &ArrayRef)| {
+        let column = |index: usize| {
             let arrays: Vec<&dyn Array> = batches.iter().map(|batch| batch.column(index).as_ref()).collect();
-            match column.data_type() {
-                DataType::Utf8 if arrays.iter().all(|texts| texts.null_count() == 0) => {
-                    interleave_strings(&arrays, rows)
-                }
-                _ => Ok(interleave(&arrays, rows)?),
-            }
+            interleave_scattered(&arrays, rows)
         };
-        let columns = first.columns().iter().enumerate().map(column).collect::<Result<_, _>>()?;
+        let columns = (0..first.num_columns()).map(column).collect::<Result<_, _>>()?;
         let options = RecordBatchOptions::new().with_row_count(Some(rows.len()));
         Ok(Self::try_new_with_options(first.schema(), columns, &options)?)
     }
@@ -149,30 +142,17 @@ fn next_update_boundary(kinds: &[i8], rows: usize) -> usize {
 }
 
 /// The size of a sliced array in bytes. Equals Arrow's `get_slice_memory_size`, but does not allocate for
-/// primitive types.
+/// primitive types and strings.
 fn slice_bytes(array: &ArrayRef) -> usize {
     let nulls = array.nulls().map_or(0, |nulls| nulls.len().div_ceil(8));
+    if let Some(strings) = array.as_string_opt::<i32>() {
+        let offsets = strings.value_offsets();
+        return nulls + size_of_val(offsets) + (offsets[strings.len()] - offsets[0]) as usize;
+    }
     match array.data_type().primitive_width() {
         Some(width) => nulls + width * array.len(),
         None => array.to_data().get_slice_memory_size().unwrap_or(0),
     }
-}
-
-/// Like `interleave` for non-null strings, but prefetches the strings so that their cache misses overlap.
-fn interleave_strings(arrays: &[&dyn Array], rows: &[(usize, usize)]) -> Result<ArrayRef, OperatorError> {
-    let arrays: Vec<&StringArray> = arrays.iter().map(|texts| texts.as_string()).collect();
-    let texts: Vec<&[u8]> = rows.iter().map(|(array, row)| arrays[*array].value(*row).as_bytes()).collect();
-    let length: usize = texts.iter().map(|text| text.len()).sum();
-    i32::try_from(length).map_err(|_| ArrowError::OffsetOverflowError(length))?;
-    let mut bytes = Vec::with_capacity(length);
-    for texts in texts.chunks(read_ahead::PREFETCH_ROWS) {
-        for text in texts {
-            black_box((text.first().copied(), text.last().copied()));
-        }
-        texts.iter().for_each(|text| bytes.extend_from_slice(text));
-    }
-    let ends = OffsetBuffer::from_lengths(texts.iter().map(|text| text.len()));
-    Ok(Arc::new(StringArray::try_new(ends, bytes.into(), None)?))
 }
 
 /// The row indexes of each partition.

@@ -13,6 +13,7 @@ use arrow::array::{
 };
 use arrow::compute::{interleave, interleave_record_batch, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int32Type, Schema, SchemaRef};
+use streamkeeper_dataflow::arrow_batch::interleave_scattered;
 use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::read_ahead::{PREFETCH_ROWS, is_large, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
@@ -45,6 +46,8 @@ const REWRITE_STEP_ROWS: usize = 1 << 12;
 const MERGE_STEP_BATCHES: usize = 16;
 /// A selection of less than 1/N of a batch is copied before it is written to a checkpoint.
 const SPARSE_SELECTION_DIVISOR: usize = 8;
+/// Rows from this many batches are unlikely to be in the CPU caches.
+const MIN_SCATTERED_SOURCES: usize = 16;
 /// Name of the extra integer column that a checkpoint stores with each row.
 pub(crate) const EXTRA_COLUMN: &str = "$associations";
 
@@ -358,6 +361,9 @@ impl RowStore {
         };
         let mut arrays: Vec<&dyn Array> = vec![padding.as_ref()];
         arrays.extend(rows.sources.iter().map(|batch| batch.column(column).as_ref()));
+        if rows.sources.len() >= MIN_SCATTERED_SOURCES {
+            return Ok(interleave_scattered(&arrays, &rows.positions)?);
+        }
         Ok(interleave(&arrays, &rows.positions)?)
     }
 
