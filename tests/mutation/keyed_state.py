@@ -13,6 +13,8 @@ MUTATIONS = [
     ("replaced pages leak", "runs/pages.rs", "self.delete(key, batch);\n        self.numbers = current;", "self.numbers = current;"),
     ("a patch lacks a changed match count", "../join/keyed_rows.rs", "self.record_update(key, slot);", "self.journals.is_stored(key, slot);"),
     ("a reload resets the garbage of patches", "cold/reload.rs", "garbage_bytes: entries.garbage_bytes,", "garbage_bytes: 0,"),
+    ("a tombstone deletes the appends of a new key", "last_access.rs", "table.tombstones().is_empty() && is_empty(id)", "table.contains(id) && is_empty(id)"),
+    ("a reload forgets the size of appends", "cold/reload.rs", "appended_bytes[index]", "appended_bytes[index].min(1)"),
     ("the log lacks buffered rows", "appended.rs", "self.write();\n        let base", "let base"),
     ("a restore renews the TTL", "ttl.rs", "let time = time.unwrap_or(now);", "let time = time.map_or(now, |_| now);"),
     ("the entries of a busy key never expire", "ttl.rs", "self.is_scanned.clear();", "self.is_scanned.shrink_to_fit();"),

@@ -3,10 +3,12 @@
 //! Invariant: an id without an entry belongs to a key that is changed and has no record. State that was never
 //! written therefore needs no tracking.
 
+use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::time::Timestamp;
 
-use crate::keys::GroupTable;
+use super::write_through::AppendedRow;
+use crate::keys::{GroupTable, NO_GROUP};
 
 /// The runs have the key's current state.
 const UNCHANGED: u8 = 1;
@@ -18,12 +20,17 @@ const STORED: u8 = 4;
 /// The record has pages.
 const PAGED: u8 = 8;
 
+/// The unit in which appends are counted. A record thus grows by at most 256 KiB before its key gets pages.
+const APPEND_UNIT_BYTES: usize = 4;
+
 #[derive(Default)]
 pub(super) struct KeyChanges {
     /// The flags of each key id.
     flags: Vec<u8>,
     /// The timer in each key's record. The vector stays empty for an operator without timers.
     stored_timers: Vec<Timestamp>,
+    /// The size of the [appends](super::write_through) in each key's record, in units of [`APPEND_UNIT_BYTES`].
+    appended_units: Vec<u16>,
     /// The number of ids that are [written](Self::is_written).
     written_count: usize,
     unchanged_count: usize,
@@ -107,9 +114,55 @@ impl KeyChanges {
         self.written_count -= newly_unwritten;
     }
 
+    /// Like [`Self::mark_changed`], for rows of about `row_bytes` that only add to their keys. Returns the rows
+    /// that the caller must append instead, whose keys are unchanged afterwards unless they outgrow their records.
+    pub(super) fn mark_appended(
+        &mut self,
+        ids: &[u32],
+        row_bytes: usize,
+        is_new: impl Fn(u32) -> bool,
+    ) -> Vec<AppendedRow> {
+        let row_units = append_units(row_bytes);
+        let id_end = ids.iter().filter(|id| **id != NO_GROUP).max().map_or(0, |id| *id as usize + 1);
+        self.flags.resize(self.flags.len().max(id_end), 0);
+        self.appended_units.resize(self.appended_units.len().max(id_end), 0);
+
+        let mut appended = Vec::with_capacity(ids.len());
+        for (row, &id) in ids.iter().enumerate() {
+            if let Some(upcoming) = from_here(ids, row) {
+                read_ahead(&self.flags, places(upcoming));
+                read_ahead(&self.appended_units, places(upcoming));
+            }
+            if id == NO_GROUP {
+                continue;
+            }
+
+            let starts_record = self.flags[id as usize] == 0 && is_new(id);
+            if starts_record {
+                self.mark_stored(id, Timestamp::MAX, false);
+            }
+            if self.flags[id as usize] & !WRITTEN_EARLY == UNCHANGED | STORED
+                && self.stored_timer(id) == Timestamp::MAX
+                && let Some(units) = self.appended_units[id as usize].checked_add(row_units)
+            {
+                self.appended_units[id as usize] = units;
+                appended.push(AppendedRow { id, row: row as u32, starts_record });
+            } else {
+                self.mark_changed(&[id]);
+            }
+        }
+        appended
+    }
+
+    /// Records the size of the appends in a loaded record.
+    pub(super) fn set_appended_bytes(&mut self, id: u32, bytes: usize) {
+        set_sparse(&mut self.appended_units, id, append_units(bytes), 0);
+    }
+
     /// Records that the runs have a key's current state, with this timer.
     pub(super) fn mark_stored(&mut self, id: u32, timer: Timestamp, has_pages: bool) {
         self.set(id, UNCHANGED | STORED | if has_pages { PAGED } else { 0 }, timer);
+        self.set_appended_bytes(id, 0);
     }
 
     /// Records that a key has neither rows nor a record.
@@ -131,6 +184,8 @@ impl KeyChanges {
     /// Copies the entry of a key from before its table was rebuilt.
     pub(super) fn copy_from(&mut self, old: &Self, old_id: u32, id: u32) {
         self.set(id, old.flags_of(old_id), old.stored_timer(old_id));
+        let units = old.appended_units.get(old_id as usize).copied().unwrap_or(0);
+        set_sparse(&mut self.appended_units, id, units, 0);
     }
 
     /// Returns the changed keys, and allows each key to be written early again.
@@ -166,13 +221,20 @@ impl KeyChanges {
     pub(super) fn renumber(&mut self, keys: &Renumbering) {
         keys.apply(&mut self.flags);
         keys.apply(&mut self.stored_timers);
+        keys.apply(&mut self.appended_units);
         self.written_count = self.flags.iter().filter(|flags| **flags & WRITTEN != 0).count();
         self.unchanged_count = self.flags.iter().filter(|flags| **flags & UNCHANGED != 0).count();
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.flags.capacity() + self.stored_timers.capacity() * size_of::<Timestamp>()
+        self.flags.capacity()
+            + self.stored_timers.capacity() * size_of::<Timestamp>()
+            + self.appended_units.capacity() * size_of::<u16>()
     }
+}
+
+fn append_units(bytes: usize) -> u16 {
+    u16::try_from(bytes.div_ceil(APPEND_UNIT_BYTES)).unwrap_or(u16::MAX)
 }
 
 /// Sets an element of a vector whose missing elements stand for `default`.

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
+use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::batch::Rows as _;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 
 use super::KeyedLogic;
@@ -11,6 +13,8 @@ use super::busy_keys::BusyKeys;
 use super::changes::KeyChanges;
 use super::heat::Heat;
 use super::ttl::Ttls;
+use super::write_through::{AppendedRow, PendingAppends};
+use crate::keys::GroupTable;
 
 /// Tracks the accesses to each key, for state TTL, spilling and incremental checkpoints. The operator must
 /// report the keys of each batch.
@@ -21,6 +25,9 @@ pub struct LastAccess {
     /// The heat is only updated under memory pressure.
     pub(super) heat: Heat,
     pub(super) is_under_pressure: bool,
+    /// Whether the next batch may be [written through](super::write_through).
+    pub(super) allows_appends: bool,
+    pub(super) appends: PendingAppends,
 }
 
 impl Default for LastAccess {
@@ -37,6 +44,8 @@ impl LastAccess {
             busy_keys: BusyKeys::default(),
             heat: Heat::default(),
             is_under_pressure: false,
+            allows_appends: false,
+            appends: PendingAppends::default(),
         }
     }
 
@@ -59,6 +68,44 @@ impl LastAccess {
         self.changes.mark_changed(ids);
         self.changes.unwritten_rows += ids.len();
         self.busy_keys.record(ids);
+    }
+
+    /// Like [`Self::touch`], for `rows` that are added to one state of keys without timers, and change nothing else.
+    /// `is_empty` tells whether a key has no rows yet. The result must be passed to [`Self::append`].
+    pub(crate) fn touch_for_append(
+        &mut self,
+        input: usize,
+        table: &GroupTable,
+        ids: &[u32],
+        rows: &RecordBatch,
+        is_empty: impl Fn(u32) -> bool,
+    ) -> Vec<AppendedRow> {
+        if !self.allows_appends || ids.is_empty() {
+            self.touch(input, ids);
+            return Vec::new();
+        }
+        if self.is_under_pressure {
+            self.heat.touch(ids);
+        }
+        self.busy_keys.record(ids);
+
+        // An unwritten tombstone of the same key would delete the new record.
+        let is_new = |id| table.tombstones().is_empty() && is_empty(id);
+        let appended = self.changes.mark_appended(ids, rows.num_bytes().div_ceil(ids.len()), is_new);
+        self.changes.unwritten_rows += ids.len() - appended.len();
+        appended
+    }
+
+    /// Writes the `appended` ones of `rows`, which have the state's schema, through to the runs.
+    pub(crate) fn append(
+        &mut self,
+        table: &mut GroupTable,
+        state_index: usize,
+        rows: RecordBatch,
+        appended: Vec<AppendedRow>,
+    ) {
+        table.track_tombstones(true);
+        self.appends.push(state_index, rows, appended);
     }
 
     /// The memory of the metadata, in bytes.

@@ -9,7 +9,7 @@
 //! - [`tiered`]: the memory and disk tiers; [`cold`]: the disk tier; [`runs`]: its stored format
 //! - [`wide_source`]: the spilled entries of keys that stay in memory
 //! - [`last_access`]: the accesses to each key, with its [`heat`] and its [`changes`]; [`busy_keys`]
-//! - [`journal`], [`row_journals`]: the changes within large keys
+//! - [`journal`], [`row_journals`]: the changes within large keys; [`write_through`]: appends to other keys
 //! - [`capture`]: checkpoints; [`appended`]: checkpoints of operators that only buffer rows
 //! - [`backlog`]: writing the changed keys in steps before a barrier
 //! - [`lazy_restore`]: lazy restore of full snapshots; [`edits`]: reads the deltas within large keys of 0.2.0
@@ -47,6 +47,7 @@ mod tiered;
 mod tombstones;
 mod ttl;
 mod wide_source;
+mod write_through;
 
 #[doc(hidden)]
 pub use self::appended::AppendedRows;
@@ -72,6 +73,7 @@ pub(crate) use self::tiered::TieredState;
 pub(crate) use self::wide_source::EntryRun;
 #[doc(hidden)]
 pub use self::wide_source::{RestoredChunks, WideSource};
+pub(crate) use self::write_through::AppendedRow;
 
 /// Number of rows that are processed in one chunk.
 const CHUNK_ROWS: usize = 1 << 16;

@@ -39,7 +39,7 @@ impl<S: KeyedLogic> TieredState<S> {
     pub(crate) fn adopt_runs(&mut self, runs: &StoredRuns<'_>) -> OperatorResult<()> {
         debug_assert!(self.can_adopt(runs));
         let Some(cold) = &mut self.cold else { return Ok(()) };
-        cold.write_deletions(&mut self.state, &mut self.access)?;
+        cold.write_pending(&mut self.state, &mut self.access)?;
         cold.adopt(runs)?;
         self.access.ttls.request_sweep();
 

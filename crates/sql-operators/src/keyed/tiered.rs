@@ -193,6 +193,7 @@ impl<S: KeyedLogic> TieredState<S> {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.prepare_for_batch(input, &batch)?;
+        self.access.allows_appends &= self.cold.as_ref().is_some_and(ColdState::can_append);
         let changed = self.access.ttls.expire_keys_of(&mut self.state, input, &batch, out)?;
         self.access.changes.mark_changed(&changed);
         self.state.on_batch(input, batch, &mut self.access, out)
@@ -246,7 +247,7 @@ impl<S: KeyedLogic> TieredState<S> {
     /// Drops the keys outside the `kept` key groups.
     pub(crate) fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
         if let Some(cold) = &mut self.cold {
-            cold.write_deletions(&mut self.state, &mut self.access)?;
+            cold.write_pending(&mut self.state, &mut self.access)?;
             cold.retain(kept)?;
         }
         self.access.retain(&mut self.state, kept)

@@ -19,6 +19,7 @@
 mod candidates;
 mod counting;
 mod insertions;
+mod write_through;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -206,8 +207,8 @@ impl RegularJoinState {
     }
 
     /// Replaces the retractions of a changelog batch by the [rows that they retract](super::matching). A
-    /// batch that only adds new rows is returned unchanged. The row identities are returned too, if they had
-    /// to be computed.
+    /// batch that only adds new rows is returned unchanged. The row identities are returned too, if they are
+    /// known.
     fn match_retractions(
         &mut self,
         input: usize,
@@ -246,6 +247,12 @@ impl RegularJoinState {
         let matched = matching.apply(side, &rows, kinds, &keys, &identities)?;
         side.unmatched_retractions += matched.dropped_retractions as u64;
         let batch = matched.changes.into_batch(changelog_schema(&side.columns, true), &rows, &side.rows)?;
+
+        // A matched row has the identity of its retraction.
+        let has_same_rows = matched.dropped_retractions == 0 && batch.num_rows() == keys.len();
+        if has_same_rows && !keys.contains(&NO_GROUP) {
+            return Ok((batch, Some(RowIdentities { keys, content: identities })));
+        }
         Ok((batch, None))
     }
 
@@ -255,7 +262,6 @@ impl RegularJoinState {
         input: usize,
         batch: RecordBatch,
         identities: Option<RowIdentities>,
-        access: &mut LastAccess,
     ) -> OperatorResult<InputChanges> {
         let (rows, kinds) = if self.sides[input].changelog {
             let kind_column = batch.num_columns().saturating_sub(1);
@@ -274,7 +280,6 @@ impl RegularJoinState {
                 content: self.sides[input].content_hashes(&rows)?,
             },
         };
-        access.touch(input, &keys);
         let side = &mut self.sides[input];
         if let Some(kinds) = &kinds
             && !self.wide[input].spilled.is_empty()
@@ -616,17 +621,24 @@ impl KeyedLogic for RegularJoinState {
         let mut identities = None;
         if self.sides[input].changelog {
             (batch, identities) = self.match_retractions(input, batch)?;
-            if let (Some(netting), None) = (self.change_handling.netting, &identities) {
-                batch = netting.apply(batch, &self.sides[input].keys)?;
+            if let Some(netting) = self.change_handling.netting {
+                let netted = netting.apply(batch.clone(), &self.sides[input].keys)?;
+                // Netting copies the columns if it drops or moves a row.
+                if !Arc::ptr_eq(netted.column(0), batch.column(0)) {
+                    identities = None;
+                }
+                batch = netted;
             }
         }
 
-        let changes = self.prepare_changes(input, batch, identities, access)?;
+        let changes = self.prepare_changes(input, batch, identities)?;
+        let appended = self.touch_keys(&changes, access);
         match (self.rules.only_counts_matches(), input) {
             (true, 0) => self.count_left(&changes, out)?,
             (true, _) => self.count_right(&changes, out)?,
             (false, _) => self.join_changes(&changes, out)?,
         }
+        self.write_through(&changes, appended, access)?;
         self.wide[1 - input].end_batch();
         self.remove_empty_keys(&changes);
         Ok(())

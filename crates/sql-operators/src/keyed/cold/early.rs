@@ -18,6 +18,10 @@ const MAX_UNWRITTEN_CHUNKS: usize = 16;
 /// barrier has little to encode.
 const MAX_UNWRITTEN_CHUNKS_UNDER_PRESSURE: usize = 2;
 
+/// Pending appends are limited to this size, and to a fraction (1/n) of the memory budget.
+const MAX_PENDING_APPEND_BYTES: usize = 4 << 20;
+const PENDING_APPENDS_MEMORY_DIVISOR: usize = 64;
+
 /// In a smaller state, no key is large enough for a long pause.
 const MIN_STATE_BYTES_FOR_BUSY_KEYS: usize = 8 << 20;
 
@@ -94,12 +98,27 @@ impl ColdState {
         let wide = wide_keys(state);
         ids.retain(|id| wide.binary_search(id).is_err());
 
-        self.write_deletions(state, access)?;
+        self.write_pending(state, access)?;
         let mut whole = self.write_patches(state, states, access, &ids)?;
         whole.retain(|id| !access.changes.is_paged(*id) || !access.changes.is_written_early(*id));
         self.write_whole_keys(state, states, access, &whole)?;
 
         access.changes.mark_written_early(&ids);
+        self.flush_early_writes(access)
+    }
+
+    /// Passes the pending appends to the runs, once they are large.
+    pub(in crate::keyed) fn limit_pending_appends(&mut self, access: &mut LastAccess) -> OperatorResult<()> {
+        if access.appends.bytes
+            <= MAX_PENDING_APPEND_BYTES.min(self.memory() / PENDING_APPENDS_MEMORY_DIVISOR)
+        {
+            return Ok(());
+        }
+        self.write_appends(access);
+        self.flush_early_writes(access)
+    }
+
+    fn flush_early_writes(&mut self, access: &LastAccess) -> OperatorResult<()> {
         if self.is_in_memory() && !access.is_under_pressure {
             self.records.flush_if_large();
         } else {

@@ -17,11 +17,13 @@
 //! Each module imports only from those that are listed before it:
 //!
 //! - [`transfer`]: moving rows out of and into an operator; [`residency`]: whether all keys are in memory
-//! - [`exported`]: encoding copied keys; [`state`]: [`ColdState`], to which the remaining modules add methods
+//! - [`exported`]: encoding copied keys; [`appends`]: encoding new rows
+//! - [`state`]: [`ColdState`], to which the remaining modules add methods
 //! - [`write`](mod@write): writing whole keys; [`patch`]: writing journals; [`early`]: writing before a barrier
 //! - [`policy`]: when to evict, and which keys
 //! - [`wide`], [`reload`]: loading keys; [`snapshot`]: checkpoints and scans
 
+mod appends;
 mod early;
 mod exported;
 mod patch;

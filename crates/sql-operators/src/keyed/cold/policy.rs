@@ -73,7 +73,7 @@ impl ColdState {
         access: &mut LastAccess,
     ) -> OperatorResult<()> {
         if state.table().tombstones().len() >= MAX_TOMBSTONES {
-            self.write_deletions(state, access)?;
+            self.write_pending(state, access)?;
         }
         if access.changes.is_tracking() {
             self.wait_for_room()?;
@@ -261,7 +261,7 @@ impl ColdState {
             access.changes.is_changed(*id) || access.changes.stored_timer(*id) != timer_of(state, *id)
         };
         let outdated: Vec<u32> = ids.iter().copied().filter(is_outdated).collect();
-        self.write_deletions(state, access)?;
+        self.write_pending(state, access)?;
         let whole = self.write_patches(state, states, access, &outdated)?;
         let row_bytes = self.write_whole_keys(state, states, access, &whole)?;
         if !whole.is_empty() {
@@ -340,7 +340,7 @@ impl ColdState {
             return Ok(has_room);
         }
 
-        self.write_deletions(state, access)?;
+        self.write_pending(state, access)?;
         if state.wide_keys().is_empty() {
             rebuild(state, states, access)?;
         } else {

@@ -47,7 +47,7 @@ impl ColdState {
             return Ok(());
         }
 
-        self.write_deletions(state, access)?;
+        self.write_pending(state, access)?;
         let keys = keys.iter().map(|key| take(key, &missing, None)).collect::<Result<Vec<_>, _>>()?;
         let keys = EncodedKeys::new(&keys, missing.len(), self.max_parallelism)?;
         let records = Records::get(&self.records.reader(), &keys)?;
@@ -76,7 +76,7 @@ impl ColdState {
             return Ok(false);
         }
 
-        self.write_deletions(state, access)?;
+        self.write_pending(state, access)?;
         let due = self.timers.take_due(now.max(PINNED + 1), self.keys_per_load())?;
         if due.is_empty() {
             // Find out whether any key is left, for an operator that waits until its state has drained.
@@ -146,7 +146,7 @@ impl ColdState {
         access: &mut LastAccess,
     ) -> OperatorResult<()> {
         let Some(mut range) = self.residency.unscanned.clone() else { return Ok(()) };
-        self.write_deletions(state, access)?;
+        self.write_pending(state, access)?;
 
         let step_bytes = (self.memory() / 64).clamp(WARM_UP_STEP_BYTES.0, WARM_UP_STEP_BYTES.1);
         let records = Records::scan(&self.records.reader(), &mut range, step_bytes)?;
@@ -170,7 +170,8 @@ impl ColdState {
         state.table_mut().track_tombstones(true);
         records.decode(&Arc::clone(&self.layout), indices, |decoded| {
             let mut chunks = self.load_chunks(state, &decoded)?;
-            let DecodedKeys { keys, key_columns, rows, headers, access_times, pages } = decoded;
+            let DecodedKeys { keys, key_columns, rows, headers, access_times, pages, appended_bytes } =
+                decoded;
             for (state_index, rows) in rows.into_iter().enumerate().filter(|(_, rows)| rows.num_rows() > 0) {
                 state.add(state_index, rows)?;
             }
@@ -181,6 +182,7 @@ impl ColdState {
             access.heat.set_reloaded(&ids);
             for (index, id) in ids.iter().copied().enumerate().filter(|(_, id)| *id != NO_GROUP) {
                 access.changes.mark_stored(id, headers[index].timer, headers[index].has_pages);
+                access.changes.set_appended_bytes(id, appended_bytes[index]);
                 self.residency.on_loaded(keys.get(index));
             }
             for DecodedPages { key_index, pages, bytes, entries } in pages {

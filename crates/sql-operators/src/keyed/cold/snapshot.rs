@@ -25,7 +25,7 @@ impl ColdState {
     ) -> OperatorResult<Vec<CapturedState>> {
         let ids = access.changes.begin_checkpoint(state.table());
         tracing::debug!("a barrier copies {} of {} keys", ids.len(), state.table().len());
-        self.write_deletions(state, access)?;
+        self.write_pending(state, access)?;
         let whole = self.write_patches(state, states, access, &ids)?;
         self.check_room_to_export(state, whole.len())?;
         self.write_whole_keys(state, states, access, &whole)?;

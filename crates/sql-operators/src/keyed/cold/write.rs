@@ -66,12 +66,35 @@ impl ColdState {
         EncodedKeys::new(&state.table().key_columns(ids)?, ids.len(), self.max_parallelism)
     }
 
-    /// Deletes the records of the keys that the operator has removed, and frees their ids.
-    pub(in crate::keyed) fn write_deletions(
+    /// Whether rows can be [written through](crate::keyed::write_through). Spilled state is read often, and
+    /// appends would spread each key over several runs.
+    pub(in crate::keyed) fn can_append(&self) -> bool {
+        self.layout.has_keys() && self.layout.ttls.is_empty() && self.residency.is_complete()
+    }
+
+    pub(super) fn write_appends(&mut self, access: &mut LastAccess) {
+        if access.appends.is_empty() {
+            return;
+        }
+        self.update_memory_shares();
+        let appends = std::mem::take(&mut access.appends);
+        self.unflushed_bytes += appends.bytes;
+        self.key_sizes.add(appends.bytes as u64, appends.new_key_count);
+
+        let layout = Arc::clone(&self.layout);
+        let max_parallelism = self.max_parallelism;
+        self.records.write_deferred(appends.bytes, move || appends.encode(&layout, max_parallelism));
+    }
+
+    /// Writes what must precede any other access to the runs: the pending appends, and the deletions of the keys
+    /// that the operator has removed. That frees their ids.
+    pub(in crate::keyed) fn write_pending(
         &mut self,
         state: &mut impl KeyedLogic,
         access: &mut LastAccess,
     ) -> OperatorResult<()> {
+        self.write_appends(access);
+
         let mut ids = state.table().tombstones().to_vec();
         // A table without key columns has no tombstones. Its only key always has the id 0.
         if ids.is_empty() && state.table().is_empty() {
@@ -148,6 +171,7 @@ impl ColdState {
         ids: &[u32],
     ) -> OperatorResult<usize> {
         debug_assert!(state.table().tombstones().is_empty(), "deletions are written first");
+        debug_assert!(access.appends.is_empty(), "appends are written first");
         if ids.is_empty() {
             return Ok(0);
         }

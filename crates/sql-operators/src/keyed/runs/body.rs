@@ -10,7 +10,7 @@ use arrow::datatypes::Int32Type;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::runs::Key;
 
-use super::bytes::Corrupt;
+use super::bytes::{Corrupt, write_unsigned};
 use super::keys::EncodedKeys;
 use super::layout::{RunLayout, StateLayout};
 use super::numbers::{read_numbers, write_numbers};
@@ -103,6 +103,52 @@ impl<'a> BodyEncoder<'a> {
     }
 }
 
+/// Encodes selected rows of one state as bodies, whose other states are empty.
+pub(in crate::keyed) struct AppendEncoder<'a> {
+    state_index: usize,
+    state_count: usize,
+    rows: RowEncoder<'a>,
+    selection: &'a [u32],
+    /// The number of each selected row.
+    numbers: Option<Int32Array>,
+}
+
+impl<'a> AppendEncoder<'a> {
+    pub(in crate::keyed) fn new(
+        layout: &RunLayout,
+        state_index: usize,
+        rows: &'a RecordBatch,
+        selection: &'a UInt32Array,
+    ) -> OperatorResult<Self> {
+        let state = &layout.states[state_index];
+        let numbers = match state.number_column() {
+            Some(column) => Some(take(rows.column(column), selection, None)?.as_primitive().clone()),
+            None => None,
+        };
+        Ok(Self {
+            state_index,
+            state_count: layout.states.len(),
+            rows: RowEncoder::of_columns(state.value_columns().map(|column| rows.column(column)))?,
+            selection: selection.values(),
+            numbers,
+        })
+    }
+
+    /// Encodes a range of the selection.
+    #[inline]
+    pub(in crate::keyed) fn write(&self, range: Range<usize>, out: &mut Vec<u8>) {
+        (0..self.state_index).for_each(|_| out.push(0));
+        write_unsigned(range.len() as u64, out);
+        for row in &self.selection[range.clone()] {
+            self.rows.write(*row as usize, out);
+        }
+        if let Some(numbers) = &self.numbers {
+            write_numbers(numbers, range, out);
+        }
+        (self.state_index + 1..self.state_count).for_each(|_| out.push(0));
+    }
+}
+
 /// Decodes bodies to the rows of each state.
 pub(super) struct BodyDecoder<'a> {
     layout: &'a RunLayout,
@@ -189,6 +235,20 @@ impl<'a> BodyDecoder<'a> {
         }
         self.keys.push(key);
         Ok(())
+    }
+
+    /// Decodes a body, and the bodies that were appended to it. Returns the size of those.
+    pub(super) fn read_with_appends(&mut self, key: Key<'_>, mut input: &[u8]) -> Result<usize, Corrupt> {
+        let owner = self.keys.len();
+        self.read_body(key, &mut input)?;
+
+        let appended_bytes = input.len();
+        while !input.is_empty() {
+            for state in &mut self.states {
+                self.decoded_bytes += state.read_rows(&mut input, owner)? * key.suffix.len();
+            }
+        }
+        Ok(appended_bytes)
     }
 
     /// Decodes a body, and the patches that follow it.

@@ -107,6 +107,10 @@ impl RunLayout {
         !self.states[0].keys.is_empty()
     }
 
+    pub(in crate::keyed) fn key_columns(&self, state_index: usize) -> &[usize] {
+        &self.states[state_index].keys
+    }
+
     /// The valid expiry times of the pages of a record that expires at `expires_at`. New pages get the latest
     /// one, so that unchanged pages are rewritten at most once per TTL.
     pub(in crate::keyed) fn page_expiries(&self, expires_at: Timestamp) -> RangeInclusive<Timestamp> {

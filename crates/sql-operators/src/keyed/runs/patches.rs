@@ -126,8 +126,9 @@ impl SupersededRows {
 
     /// Reduces a column of decoded values to the [live rows](Self::live_rows).
     pub(super) fn drop_from(&self, column: &ArrayRef, live: &UInt32Array) -> OperatorResult<ArrayRef> {
-        let Some(lists) = column.as_list_opt::<i32>().filter(|_| self.continues_lists) else {
-            return Ok(take(column, live, None)?);
+        let lists = match column.as_list_opt::<i32>() {
+            Some(lists) if self.continues_lists => lists,
+            _ => return Ok(take(column, live, None)?),
         };
 
         // The elements of consecutive rows are adjacent, so omitting an offset concatenates two lists.

@@ -1,5 +1,5 @@
-//! A *record* is the stored state of one key: a header, followed by a [body](super::body) or by a
-//! [page list](super::pages).
+//! A *record* is the stored state of one key: a header, followed by one or more [bodies](super::body) or by
+//! a [page list](super::pages).
 //!
 //! The header is a byte of flags, the time of the key's [timer](super::timers) if it has one, and an access
 //! time for each TTL.
@@ -76,6 +76,8 @@ pub(in crate::keyed) struct DecodedKeys {
     /// For each key, the access time of each TTL.
     pub(in crate::keyed) access_times: Vec<Timestamp>,
     pub(in crate::keyed) pages: Vec<DecodedPages>,
+    /// For each key, the size of its bodies after the first.
+    pub(in crate::keyed) appended_bytes: Vec<usize>,
 }
 
 /// The stored form of a decoded key that has pages.
@@ -151,6 +153,7 @@ impl Records {
         let mut headers = Vec::new();
         let mut access_times = Vec::new();
         let mut pages = Vec::new();
+        let mut appended_bytes = Vec::new();
         while bodies.decoded_bytes < PORTION_BYTES
             && let Some(index) = indices.next()
         {
@@ -172,13 +175,14 @@ impl Records {
                     bytes: body.len(),
                     entries,
                 });
+                appended_bytes.push(0);
             } else {
-                bodies.read(key, value)?;
+                appended_bytes.push(bodies.read_with_appends(key, value)?);
             }
             headers.push(header);
         }
 
         let DecodedBodies { keys, key_columns, rows } = bodies.finish()?;
-        Ok(DecodedKeys { keys, key_columns, rows, headers, access_times, pages })
+        Ok(DecodedKeys { keys, key_columns, rows, headers, access_times, pages, appended_bytes })
     }
 }

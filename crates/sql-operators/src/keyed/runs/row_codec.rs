@@ -114,7 +114,11 @@ impl<'a> Source<'a> {
 
 impl<'a> RowEncoder<'a> {
     pub(crate) fn new(columns: &'a [ArrayRef]) -> OperatorResult<Self> {
-        let columns = columns.iter().map(|column| Ok((column.logical_nulls(), Source::new(column)?)));
+        Self::of_columns(columns.iter())
+    }
+
+    pub(super) fn of_columns(columns: impl Iterator<Item = &'a ArrayRef>) -> OperatorResult<Self> {
+        let columns = columns.map(|column| Ok((column.logical_nulls(), Source::new(column)?)));
         Ok(Self { columns: columns.collect::<OperatorResult<_>>()? })
     }
 

@@ -343,6 +343,18 @@ fn regular_join(name: &str, join: JoinSpec, is_changelog: bool) -> Case {
     Case { is_changelog, inputs: Inputs::Two, ..Case::new(name, make).keyed_by(&keys) }
 }
 
+/// A regular join whose first input is insert-only. [`Case::is_changelog`] describes the second one.
+pub(super) fn appending_join(kind: JoinKind, is_changelog: bool) -> Case {
+    let spec = RegularJoinSpec {
+        join: join(kind, &[KEY]),
+        left_changelog: false,
+        right_changelog: is_changelog,
+        output_changelog: true,
+    };
+    let case = Case::new(format!("{kind:?} join"), move |_| RegularJoin::new(spec.clone()));
+    Case { is_changelog, inputs: Inputs::Two, ..case }
+}
+
 fn hash_join(name: &str, join: JoinSpec, inputs: Inputs) -> Case {
     let spec = HashJoinSpec {
         output_columns: (0..join.output.len()).map(Some).collect(),

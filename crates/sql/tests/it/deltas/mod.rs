@@ -5,6 +5,7 @@ mod cases;
 mod input;
 mod patches;
 mod released;
+mod write_through;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

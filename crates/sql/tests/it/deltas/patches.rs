@@ -13,9 +13,9 @@ use super::input::Generator;
 use crate::join_support::{Random, sorted};
 use crate::run_support::live_entries;
 
-const RETAIN_ALL: Retention = Retention { span_ms: 100_000, ttl: Duration::ZERO };
+pub(super) const RETAIN_ALL: Retention = Retention { span_ms: 100_000, ttl: Duration::ZERO };
 
-fn stored_values(state: &[StateSegment]) -> impl Iterator<Item = Vec<u8>> {
+pub(super) fn stored_values(state: &[StateSegment]) -> impl Iterator<Item = Vec<u8>> {
     let records: Vec<_> =
         state.iter().filter(|segment| segment.name.ends_with("#records")).cloned().collect();
     live_entries(&records, 0).into_values().flatten()
@@ -28,7 +28,7 @@ fn has_patches(state: &[StateSegment]) -> bool {
 }
 
 /// The rows of a join with their match counts, most of which no output reveals.
-fn join_rows(job: &mut Job<'_>) -> Vec<String> {
+pub(super) fn join_rows(job: &mut Job<'_>) -> Vec<String> {
     let state: Vec<_> = job.tasks.iter_mut().flat_map(|task| task.snapshot().unwrap()).collect();
     let sides = state.iter().filter(|segment| ["left", "right"].contains(&segment.name.as_str()));
     let rows = sides.flat_map(|side| &side.frames).map(|(_, frame)| RecordBatch::decode(frame).unwrap());
