@@ -75,7 +75,8 @@ const WIDE_GATE_CHANNELS: usize = 8;
 
 /// A gate that coalesces batches does so until they reach this row count, or `COALESCE_BYTES`.
 const COALESCE_ROWS: usize = 4096;
-const COALESCE_BYTES: usize = 1 << 20;
+/// Copying a larger batch costs more than an operator's fixed cost per batch.
+const COALESCE_BYTES: usize = 256 << 10;
 
 struct InputChannel<B> {
     receiver: Box<dyn Receiver<B>>,

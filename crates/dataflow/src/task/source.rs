@@ -45,6 +45,10 @@ const TICK_MS: u64 = 200;
 /// The low bits of a tick number the further boundaries within one interval.
 const SUBTICK_BITS: u32 = 16;
 
+/// How often a busy source emits a watermark on which no result depends. Each one flushes the partial batches of
+/// all downstream tasks.
+const UNUSED_WATERMARK_INTERVAL: Duration = Duration::from_millis(200);
+
 struct SourceTask<S, B> {
     shared: TaskCore<S, B>,
     uid: String,
@@ -57,6 +61,8 @@ struct SourceTask<S, B> {
     backlog: BacklogGauges,
     /// The watermarks within the current batch. The buffer is reused across batches.
     cuts: Vec<WatermarkCut>,
+    /// The earliest time for a watermark between two batches. `None` if every advance is emitted.
+    next_watermark_at: Option<Instant>,
     /// When to check next whether a quiet split holds back the watermark. `None` disables the check.
     quiet_check_at: Option<Instant>,
     /// When a quiet split that holds back the watermark is next reported.
@@ -124,6 +130,8 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         uid: source.uid.clone(),
         name: source.name.clone(),
         reader,
+        next_watermark_at: (watermarks.is_some() && !is_waited_for && alignment.is_none())
+            .then(monotonic::now),
         watermark_alignment: alignment.map(|alignment| SourceAlignment::new(&alignment, monotonic::now())),
         watermarks,
         generators: Vec::new(),
@@ -416,7 +424,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         if let Some(batch_watermark) = batch_watermark {
             self.splits.update_watermark(split, batch_watermark);
         }
-        self.advance_watermark()
+        self.advance_watermark_if_due()
     }
 
     fn emit(&mut self, mut batch: S) -> OperatorResult<()> {
@@ -433,6 +441,19 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             Some(watermark) => self.shared.on_watermark(watermark),
             None => Ok(()),
         }
+    }
+
+    /// Like [`Self::advance_watermark`], while more rows follow.
+    fn advance_watermark_if_due(&mut self) -> OperatorResult<()> {
+        let Some(due) = &mut self.next_watermark_at else { return self.advance_watermark() };
+        let now = monotonic::now();
+        if now < *due {
+            return Ok(());
+        }
+
+        let Some(watermark) = self.splits.advance() else { return Ok(()) };
+        *due = now + UNUSED_WATERMARK_INTERVAL;
+        self.shared.on_watermark(watermark)
     }
 
     fn check_idle(&mut self, now: Instant) -> OperatorResult<()> {
@@ -471,6 +492,10 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             }
             None => {}
         }
+    }
+
+    fn has_unread(&self) -> bool {
+        self.splits.ids().any(|split| self.reader.has_unread(split))
     }
 
     fn progress(&self) -> Progress {
@@ -518,7 +543,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         // Do not advance the watermark while the reader waits for a split (`until` is `None`): the new split
         // may lag in event time.
         if until.is_some() {
-            self.advance_watermark()?;
+            if self.next_watermark_at.is_some() && self.has_unread() {
+                self.advance_watermark_if_due()?;
+            } else {
+                self.advance_watermark()?;
+            }
             if !self.has_begun {
                 return self.begin().map(|()| Step::Continue);
             }
@@ -611,20 +640,23 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 self.shared.note_change();
                 // Emit a restored watermark just before the first record after it, and no sooner: until then,
                 // the reader may still be waiting for a split with a lower watermark.
-                self.advance_watermark()?;
+                self.advance_watermark_if_due()?;
                 self.on_batch(&split, batch)?;
                 if !self.has_begun {
                     self.begin()?;
                 }
             }
             Poll::SplitEnd(split) => {
+                if self.next_watermark_at.is_some() && self.has_read {
+                    self.advance_watermark()?;
+                }
                 self.end_split(&split);
                 // Flush, so that the split's last rows neither wait for the next split nor are overtaken by
                 // the end of input of other tables.
                 self.shared.flush()?;
             }
             Poll::WaitUntil(due) => {
-                let has_unread = self.splits.ids().any(|split| self.reader.has_unread(split));
+                let has_unread = self.has_unread();
                 self.shared.metered.set_fetching(has_unread);
                 if let Some(tracker) = &mut self.catch_up
                     && !has_unread

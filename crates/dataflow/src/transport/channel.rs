@@ -20,39 +20,50 @@ use crate::data::element::Element;
 /// Wakes a waiting task when input, output capacity or a mailbox message becomes available.
 #[derive(Debug, Default)]
 pub struct Signal {
-    notified: Mutex<bool>,
+    state: Mutex<SignalState>,
     condvar: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct SignalState {
+    is_notified: bool,
+    waiter_count: usize,
 }
 
 impl Signal {
     /// Wakes the task, now or when it next waits.
     pub fn notify(&self) {
-        let mut notified = lock(&self.notified);
-        if !*notified {
-            *notified = true;
+        let mut state = lock(&self.state);
+        let must_wake = !state.is_notified && state.waiter_count > 0;
+        state.is_notified = true;
+
+        // The woken thread often preempts this one, and would then block on the mutex.
+        drop(state);
+        if must_wake {
             self.condvar.notify_one();
         }
     }
 
     /// Consumes a pending notification without waiting.
     pub(crate) fn take(&self) -> bool {
-        std::mem::take(&mut lock(&self.notified))
+        std::mem::take(&mut lock(&self.state).is_notified)
     }
 
     /// Waits for a notification, or until `deadline`.
     pub fn wait(&self, deadline: Option<Instant>) {
-        let mut notified = lock(&self.notified);
-        while !*notified {
+        let mut state = lock(&self.state);
+        state.waiter_count += 1;
+        while !state.is_notified {
             match deadline {
-                None => notified = self.condvar.wait(notified).unwrap_or_else(PoisonError::into_inner),
+                None => state = self.condvar.wait(state).unwrap_or_else(PoisonError::into_inner),
                 Some(deadline) => {
                     let Some(left) = deadline.checked_duration_since(Instant::now()) else { break };
-                    notified =
-                        self.condvar.wait_timeout(notified, left).unwrap_or_else(PoisonError::into_inner).0;
+                    state = self.condvar.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
                 }
             }
         }
-        *notified = false;
+        state.waiter_count -= 1;
+        state.is_notified = false;
     }
 }
 
