@@ -226,8 +226,7 @@ impl Connection {
     pub(crate) fn receive(&mut self) -> Result<Response, Error> {
         while self.pause_if_throttled()? && !self.has_response() {}
 
-        let mut head = [0; 8];
-        self.read(&mut head)?;
+        let head = self.read(8)?;
         let mut head = Reader(&head);
         let length = usize::try_from(head.i32()?).ok().and_then(|length| length.checked_sub(4));
         let correlation_id = head.i32()?;
@@ -236,9 +235,7 @@ impl Connection {
             (Some(length), Some((expected, api, version)))
                 if length <= MAX_RESPONSE_BYTES && correlation_id == expected =>
             {
-                let mut body = vec![0; length];
-                self.read(&mut body)?;
-                let response = Response { version, body };
+                let response = Response { version, body: self.read(length)? };
                 let throttle_time = api.throttle_time(&response)?;
                 if !throttle_time.is_zero() {
                     tracing::debug!("Kafka at {} throttles this client for {throttle_time:?}", self.address);
@@ -256,8 +253,8 @@ impl Connection {
         }
     }
 
-    fn read(&mut self, into: &mut [u8]) -> Result<(), Error> {
-        self.stream.read_exact(into).map_err(|e| {
+    fn read(&mut self, length: usize) -> Result<Vec<u8>, Error> {
+        read_vec(&mut self.stream, length).map_err(|e| {
             let reason = match e.kind() {
                 io::ErrorKind::WouldBlock => {
                     io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for a response")
@@ -275,6 +272,19 @@ impl Connection {
         self.send(request)?;
         self.receive()
     }
+}
+
+/// Like `read_exact`, but a plaintext socket fills the buffer without zeroing it first.
+fn read_vec(stream: &mut Stream, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(length);
+    let count = match stream {
+        Stream::Plain(socket) => socket.take(length as u64).read_to_end(&mut bytes)?,
+        Stream::Tls(session) => session.take(length as u64).read_to_end(&mut bytes)?,
+    };
+    if count < length {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(bytes)
 }
 
 fn socket_error(address: &str, error: io::Error) -> Error {

@@ -43,6 +43,8 @@ pub struct Settings {
     pub fetch_max_bytes: i32,
     /// `max.partition.fetch.bytes`.
     pub partition_max_bytes: i32,
+    /// Whether `max.partition.fetch.bytes` is set. Otherwise a consumer may raise it.
+    pub(crate) has_partition_fetch_limit: bool,
     /// `acks`: -1 to wait for all in-sync replicas, or 1 for the leader only.
     pub acks: i16,
     /// `compression.type`.
@@ -227,6 +229,7 @@ impl Settings {
             fetch_min_bytes: p.number("fetch.min.bytes", 1)?,
             fetch_max_wait: p.millis("fetch.max.wait.ms", 500)?,
             fetch_max_bytes: p.number("fetch.max.bytes", 50 << 20)?,
+            has_partition_fetch_limit: configured.contains_key("max.partition.fetch.bytes"),
             partition_max_bytes: p.number("max.partition.fetch.bytes", 1 << 20)?,
             acks,
             compression,

@@ -125,6 +125,7 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, value: i64) {
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
+    #[inline]
     pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], Error> {
         let (taken, rest) = self.0.split_at_checked(count).ok_or_else(truncated_error)?;
         self.0 = rest;
@@ -136,10 +137,12 @@ impl<'a> Reader<'a> {
         self.take(if condition { bytes } else { 0 }).map(drop)
     }
 
+    #[inline]
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
         self.take(N)?.try_into().map_err(|_| truncated_error())
     }
 
+    #[inline]
     pub(crate) fn i8(&mut self) -> Result<i8, Error> {
         Ok(i8::from_be_bytes(self.array()?))
     }
@@ -245,6 +248,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    #[inline(always)]
     pub(crate) fn varint(&mut self) -> Result<i64, Error> {
         let mut value = 0u64;
         let mut shift = 0;
@@ -257,12 +261,13 @@ impl<'a> Reader<'a> {
             }
             shift += 7;
             if shift > 63 {
-                return Err(Error::Malformed("a varint in a Kafka record is too long".into()));
+                return Err(long_varint_error());
             }
         }
     }
 
     /// Reads bytes with a varint length prefix. A negative length means `None`.
+    #[inline]
     pub(crate) fn var_bytes(&mut self) -> Result<Option<&'a [u8]>, Error> {
         match usize::try_from(self.varint()?) {
             Ok(length) => self.take(length).map(Some),
@@ -271,10 +276,16 @@ impl<'a> Reader<'a> {
     }
 }
 
+#[cold]
+fn long_varint_error() -> Error {
+    Error::Malformed("a varint in a Kafka record is too long".into())
+}
+
 fn invalid_utf8_error() -> Error {
     Error::Malformed("a Kafka response contains a string that is not valid UTF-8".into())
 }
 
+#[cold]
 fn truncated_error() -> Error {
     Error::Malformed("a Kafka response is truncated".into())
 }

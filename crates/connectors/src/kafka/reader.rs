@@ -27,6 +27,9 @@ use super::rows::{KafkaBatchBuilder, KafkaProjection};
 use super::splits::{Enumerator, OffsetSpec, Payload, Position, Topics, owning_reader, partition_of_split};
 use super::to_operator_error;
 
+/// Bounds the delay of a batch's first rows, if most records are invisible.
+const MAX_FETCHES_PER_BATCH: usize = 8;
+
 /// A source that reads topics as a table.
 #[derive(Clone)]
 pub(super) struct KafkaSource {
@@ -77,6 +80,7 @@ impl Source<RecordBatch> for KafkaSource {
             discovered_splits: VecDeque::new(),
             finished_splits: VecDeque::new(),
             current_fetch: None,
+            next_event: None,
             last_recreated_topic: None,
             snapshot_offsets: Vec::new(),
             checkpoints: BTreeMap::new(),
@@ -200,6 +204,8 @@ struct Reader {
     /// Ids of splits that were read to their end.
     finished_splits: VecDeque<String>,
     current_fetch: Option<CurrentFetch>,
+    /// An event that was taken from the consumer, but did not continue the previous batch.
+    next_event: Option<Event>,
     /// The last recreated topic that a warning has reported.
     last_recreated_topic: Option<TopicId>,
     /// The offsets in the latest state snapshot.
@@ -217,6 +223,12 @@ struct PartitionReadState {
     stop: Option<i64>,
     /// The leader epoch of the record before `next`.
     epoch: Option<i32>,
+}
+
+impl PartitionReadState {
+    fn has_ended(&self) -> bool {
+        self.stop.is_some_and(|stop| self.next >= stop)
+    }
 }
 
 /// Fetched records that have not all been returned yet.
@@ -367,20 +379,54 @@ impl Reader {
         Ok(())
     }
 
-    /// Decodes the next batches of the current fetch. Returns `None` if they contain no visible rows.
+    fn take_event(&mut self) -> Option<Event> {
+        self.next_event.take().or_else(|| self.consumer.as_ref()?.event())
+    }
+
+    /// Decodes a batch from the current fetch, and from further fetches of its partition that are already queued.
+    /// Returns `None` if they contain no visible rows.
     fn decode(&mut self) -> OperatorResult<Option<Poll<RecordBatch>>> {
-        let Some(current) = &mut self.current_fetch else { return Ok(None) };
-        let topic_partition = &current.fetched.partition;
-        let Some(partition) = self.partitions.get_mut(topic_partition) else {
+        let Some(current) = &self.current_fetch else { return Ok(None) };
+        let topic_partition = current.fetched.partition.clone();
+        let Some(id) = self.partitions.get(&topic_partition).map(|partition| partition.id.clone()) else {
             self.current_fetch = None;
             return Ok(None);
         };
-        self.rows.set_partition(topic_partition);
+        self.rows.set_partition(&topic_partition);
 
-        let mut is_at_end = false;
-        while self.rows.rows() < BATCH_ROWS && self.rows.num_bytes() < MAX_BATCH_BYTES && !is_at_end {
+        self.decode_current_fetch()?;
+        for _ in 1..MAX_FETCHES_PER_BATCH {
+            if self.current_fetch.is_some() || self.partitions[&topic_partition].has_ended() {
+                break;
+            }
+            self.next_event = self.take_event();
+            let continues = |event: &mut Event| matches!(event, Event::Fetched(next) if next.partition == topic_partition);
+            let Some(event) = self.next_event.take_if(continues) else { break };
+            self.on_event(event)?;
+            self.decode_current_fetch()?;
+        }
+        self.rows.flush_errors(&self.context.metrics)?;
+
+        let batch = (self.rows.rows() > 0).then(|| self.rows.finish(&topic_partition)).transpose()?;
+        if self.partitions[&topic_partition].has_ended() {
+            if let Some(consumer) = &self.consumer {
+                consumer.remove(&topic_partition);
+            }
+            self.partitions.remove(&topic_partition);
+            self.finished_splits.push_back(id.clone());
+            self.current_fetch = None;
+        }
+        Ok(batch.map(|batch| Poll::Batch { split: id, batch }))
+    }
+
+    /// Buffers the rows of the current fetch until it ends, or they fill a batch.
+    fn decode_current_fetch(&mut self) -> OperatorResult<()> {
+        let Some(current) = &mut self.current_fetch else { return Ok(()) };
+        let topic_partition = &current.fetched.partition;
+        let Some(partition) = self.partitions.get_mut(topic_partition) else { return Ok(()) };
+        while self.rows.rows() < BATCH_ROWS && self.rows.num_bytes() < MAX_BATCH_BYTES {
             let Some(batch) = batches(&current.fetched.records[current.byte_offset..]).next() else {
-                is_at_end = true;
+                self.current_fetch = None;
                 break;
             };
 
@@ -407,22 +453,7 @@ impl Reader {
                 partition.epoch = (batch.leader_epoch >= 0).then_some(batch.leader_epoch);
             }
         }
-        self.rows.flush_errors(&self.context.metrics)?;
-
-        let id = partition.id.clone();
-        let has_ended = partition.stop.is_some_and(|stop| partition.next >= stop);
-        let batch = (self.rows.rows() > 0).then(|| self.rows.finish(topic_partition)).transpose()?;
-        if has_ended {
-            if let Some(consumer) = &self.consumer {
-                consumer.remove(topic_partition);
-            }
-            self.partitions.remove(topic_partition);
-            self.finished_splits.push_back(id.clone());
-        }
-        if is_at_end || has_ended {
-            self.current_fetch = None;
-        }
-        Ok(batch.map(|batch| Poll::Batch { split: id, batch }))
+        Ok(())
     }
 }
 
@@ -483,7 +514,7 @@ impl SourceReader<RecordBatch> for Reader {
                 continue;
             }
             let awaits_topics = self.consumer.is_some() && self.source.discovers_topics();
-            match self.consumer.as_ref().and_then(Consumer::event) {
+            match self.take_event() {
                 Some(event) => self.on_event(event)?,
                 None if self.partitions.is_empty() && !awaits_topics => return Ok(Poll::NeedSplit),
                 None => return Ok(Poll::WaitUntil(Timestamp::MAX)),

@@ -10,6 +10,7 @@ use std::time::Instant;
 use arrow::array::{Array, AsArray, BooleanArray, Int8Array, RecordBatch};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Int8Type, TimestampMillisecondType};
+use streamkeeper_dataflow::batch::Rows as _;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
@@ -33,6 +34,8 @@ use crate::api::bad_rows::{RowScreen, encode_rows};
 
 /// Buffered records are sent immediately when they reach this size.
 const SEND_THRESHOLD_BYTES: usize = 512 << 10;
+/// Rows of this size are encoded at a time, so that they are still in the CPU cache when they are copied.
+const ENCODED_SLICE_BYTES: usize = 96 << 10;
 /// How often to try to send records that wait for a busy broker.
 const SEND_RETRY_INTERVAL_MS: i64 = 5;
 /// How often to poll for the brokers' acknowledgements.
@@ -573,7 +576,14 @@ impl Writer {
 
 impl SinkWriter<RecordBatch> for Writer {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
-        self.sink.screen.clone().write(&batch, &mut |rows| self.produce(rows))?;
+        let row_count = batch.num_rows();
+        let slice_rows = (ENCODED_SLICE_BYTES * row_count / batch.num_bytes().max(1)).max(1);
+        let screen = self.sink.screen.clone();
+        for start in (0..row_count).step_by(slice_rows) {
+            let slice = batch.slice(start, slice_rows.min(row_count - start));
+            screen.write(&slice, &mut |rows| self.produce(rows))?;
+        }
+
         self.release_if_full()?;
         self.report_rejected_rows()
     }

@@ -4,6 +4,7 @@
 //! per-partition limit only if it comes first. So the partitions that have waited longest are requested
 //! first, which keeps reading fair.
 
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::{Event, FetchedBatches, Position, Shared, State};
@@ -12,6 +13,10 @@ use crate::connection::Connection;
 use crate::messages::{self, FetchLimits, FetchPartition, FetchedPartition};
 use crate::records::{last_leader_epoch, next_offset};
 use crate::{Code, Error};
+
+/// While the caller keeps up, its partitions may return this much in all per round trip. A slower caller would only
+/// buffer the larger responses.
+const FAST_READER_FETCH_BYTES: usize = 4 << 20;
 
 pub(super) fn run_fetcher(shared: &Shared, broker: i32) {
     let address = shared.state().addresses.get(&broker).cloned().unwrap_or_default();
@@ -28,6 +33,12 @@ pub(super) fn run_fetcher(shared: &Shared, broker: i32) {
 }
 
 impl Shared {
+    fn min_fetch_bytes(&self) -> usize {
+        // The latest response has only just been queued.
+        let is_reader_behind = self.queued_fetch_count.load(Ordering::Relaxed) > 1;
+        if is_reader_behind || self.settings.has_partition_fetch_limit { 0 } else { FAST_READER_FETCH_BYTES }
+    }
+
     /// Marks a broker's partitions for a new leader lookup.
     fn invalidate_leader(&self, broker: i32, error: Error) {
         let mut state = self.state();
@@ -41,8 +52,10 @@ impl Shared {
 }
 
 impl State {
-    /// The partitions to fetch from a broker, least recently served first.
-    fn partitions_to_fetch(&self, broker: i32) -> Vec<FetchPartition> {
+    /// The partitions to fetch from a broker, least recently served first. The limits of all partitions are raised
+    /// to `min_total_bytes` together.
+    fn partitions_to_fetch(&self, broker: i32, min_total_bytes: usize) -> Vec<FetchPartition> {
+        let min_bytes = (min_total_bytes / self.partitions.len().max(1)) as i32;
         let assigned = self.partitions.iter().filter(|(_, position)| position.leader == Some(broker));
         let mut assigned: Vec<_> = assigned.collect();
         assigned.sort_by_key(|(_, position)| position.last_fetch);
@@ -51,7 +64,7 @@ impl State {
             topic_id: position.topic_id,
             current_epoch: position.current_epoch,
             offset: position.next,
-            max_bytes: position.max_bytes,
+            max_bytes: position.max_bytes.max(min_bytes),
         });
         requested.collect()
     }
@@ -70,7 +83,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
     loop {
         let requested = {
             let mut state = shared.state();
-            let requested = state.partitions_to_fetch(broker);
+            let requested = state.partitions_to_fetch(broker, shared.min_fetch_bytes());
             if state.closed || requested.is_empty() {
                 state.active_fetchers.remove(&broker);
                 return Ok(());
@@ -150,7 +163,9 @@ impl State {
         // A batch above the limit is returned only when it comes first. Raise the limit, so that such batches
         // can share a response.
         let fetched_bytes = i32::try_from(fetched.records.len()).unwrap_or(i32::MAX);
-        position.max_bytes = position.max_bytes.max(fetched_bytes);
+        if fetched_bytes > requested.max_bytes {
+            position.max_bytes = fetched_bytes;
+        }
         true
     }
 }
@@ -197,7 +212,7 @@ mod tests {
 
     /// Fetches once, and returns the partitions that had records.
     fn fetch(state: &mut State, batch: impl Fn(&FetchPartition) -> i32) -> Vec<i32> {
-        let requested = state.partitions_to_fetch(1);
+        let requested = state.partitions_to_fetch(1, 0);
         let mut served = Vec::new();
         let response = crate::api::Response { version: 10, body: fetch_response(&requested, batch) };
         for (at, fetched) in decode_fetch(response, &requested, &LIMITS).unwrap() {
@@ -216,6 +231,18 @@ mod tests {
             assert_eq!(fetch(&mut state, |_| 10).len(), 10, "ten partitions fill a response");
         }
         assert!(state.partitions.values().all(|position| position.next == 4));
+    }
+
+    #[test]
+    fn fast_reader_gets_larger_responses_only_while_it_keeps_up() {
+        let mut state = state_with_partitions(2);
+        let requested = state.partitions_to_fetch(1, 80);
+        let response = crate::api::Response { version: 10, body: fetch_response(&requested, |_| 40) };
+        for (at, fetched) in decode_fetch(response, &requested, &LIMITS).unwrap() {
+            assert_eq!(fetched.records.len(), 40);
+            state.apply_response(&requested[at], Some(1), &fetched);
+        }
+        assert!(state.partitions_to_fetch(1, 0).iter().all(|requested| requested.max_bytes == 10));
     }
 
     #[test]

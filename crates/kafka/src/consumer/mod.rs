@@ -16,6 +16,7 @@ mod tests;
 mod truncation;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -99,6 +100,7 @@ struct Shared {
     /// Wakes the control thread.
     changed: Condvar,
     events: SyncSender<Event>,
+    queued_fetch_count: AtomicUsize,
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -229,6 +231,7 @@ impl Consumer {
             state: Mutex::default(),
             changed: Condvar::new(),
             events,
+            queued_fetch_count: AtomicUsize::new(0),
             wake: Box::new(wake),
         });
         let thread_state = shared.clone();
@@ -340,7 +343,12 @@ impl Consumer {
     /// The next event, if there is one.
     pub fn event(&self) -> Option<Event> {
         match self.events.try_recv() {
-            Ok(event) => Some(event),
+            Ok(event) => {
+                if matches!(event, Event::Fetched(_)) {
+                    self.shared.queued_fetch_count.fetch_sub(1, Ordering::Relaxed);
+                }
+                Some(event)
+            }
             Err(TryRecvError::Empty) => None,
             Err(TryRecvError::Disconnected) => {
                 Some(Event::Failed(Error::Malformed("the Kafka consumer threads have exited".into())))
@@ -358,6 +366,9 @@ impl Shared {
     fn send_event(&self, event: Event) -> bool {
         // Wake the reader first, because `send` blocks until the reader drains a full queue.
         (self.wake)();
+        if matches!(event, Event::Fetched(_)) {
+            self.queued_fetch_count.fetch_add(1, Ordering::Relaxed);
+        }
         let is_sent = self.events.send(event).is_ok();
         (self.wake)();
         is_sent
