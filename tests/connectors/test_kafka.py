@@ -265,6 +265,35 @@ def test_updates_of_a_key_reach_one_partition_without_tombstones(runner):
     assert len({message.partition() for message in messages}) == 1
 
 
+RANKED = "(SELECT *, ROW_NUMBER() OVER (PARTITION BY {} ORDER BY id DESC) r FROM t) WHERE r <= {}"
+
+
+@pytest.mark.parametrize(("name", "query", "is_chained"), [
+    ("groups", "SELECT b, a, COUNT(*) FROM t GROUP BY a, b HAVING MOD(COUNT(*), 3) > 0", True),
+    ("ranks", f"SELECT r, a, id FROM {RANKED.format('a', 3)}", True),
+    ("latest", f"SELECT a, b, id FROM {RANKED.format('b, a', 1)}", True),
+    ("coarser", "SELECT a, a, MAX(a) FROM t GROUP BY a, b", False),
+    ("computed", "SELECT MOD(a, 2), b, MAX(b) FROM t GROUP BY a, b", False),
+])
+def test_upsert_sink_is_chained_only_if_each_key_comes_from_one_subtask(runner, name, query, is_chained):
+    topic = f"chained_{name}"
+    runner.broker.create(topic, partitions=3)
+    script = runner.table(topic, "x BIGINT, y BIGINT, n BIGINT, PRIMARY KEY (x, y) NOT ENFORCED", "upsert-kafka", key__format="json", value__format="json",
+                          **{"sink.delivery-guarantee": "exactly-once", "sink.transactional-id-prefix": topic})
+    script += """SET 'parallelism.default' = '4';
+        CREATE TABLE t (id BIGINT, a AS CAST(MOD(id, 13) AS BIGINT), b AS CAST(MOD(id * id, 17) AS BIGINT))
+        WITH ('connector' = 'datagen', 'fields.id.kind' = 'sequence', 'fields.id.start' = '1', 'fields.id.end' = '3000');"""
+    insert = f"INSERT INTO {topic} {query};"
+    shuffled = "SET 'table.optimizer.disabled-rules' = 'chained-writers';"
+    plans = [runner.run(f"{script} {rules} EXPLAIN JSON_EXECUTION_PLAN {insert}").stdout for rules in ("", shuffled)]
+    assert (plans[0].count("HASH") < plans[1].count("HASH")) == is_chained, plans
+
+    runner.succeeds(script + insert)
+    latest = {message.key(): message.value() for message in runner.broker.read(topic)}
+    rows = [",".join(map(str, json.loads(value).values())) for value in latest.values() if value]
+    runner.rows(f"{script} SET 'execution.runtime-mode' = 'batch'; SELECT DISTINCT * FROM ({query}) q (x, y, n);", rows)
+
+
 class Schemas(http.server.BaseHTTPRequestHandler):
     """As much of a schema registry as is asked for here."""
     texts: typing.ClassVar = []

@@ -107,6 +107,7 @@ features! {
     AutomaticMiniBatch since 3 as "mini-batch": "mini-batch where intermediate changes cannot be seen",
     FinalAggregation since 3 as "final-aggregation": "aggregations that emit only the final rows of bounded input",
     FinalTopN since 4 as "final-top-n": "Top-Ns that emit only the final rows of bounded input",
+    ChainedWriters since 4 as "chained-writers": "no shuffle before an upsert sink whose keys are already partitioned",
     WindowSlices since 3 as "window-slices": "slices for windows with ROLLUP, CUBE and GROUPING SETS",
 }
 

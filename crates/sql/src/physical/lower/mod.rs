@@ -8,6 +8,7 @@ mod aggregate;
 mod backfill;
 mod bad_rows;
 mod calc;
+mod chained_writers;
 mod clock_series;
 mod deferred_errors;
 mod failed_results;

@@ -80,6 +80,7 @@ impl Lowering<'_> {
         self.plan.has_early_writes |= !is_reverted;
 
         stream = self.hide_torn_rows(sink, delivery, stream, &mut writer_keys);
+        writer_keys.take_if(|keys| self.can_chain_writer(sink, delivery, &stream, &writer, keys));
         match writer_keys {
             Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], writer),
             None => self.chain(stream, writer),
