@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, AsArray, Int32Array, ListBuilder, StringBuilder};
+use arrow::array::{Array, ArrayRef, AsArray, Int32Array, ListBuilder, StringArray, StringBuilder};
 use arrow::datatypes::DataType as ArrowType;
 use arrow::datatypes::Int32Type;
 
@@ -111,15 +111,17 @@ pub(super) fn split(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 /// The part at the zero-based `index`, after splitting by a single-byte separator.
+#[inline]
 fn nth_part(text: &str, separator: u8, index: usize) -> Option<&str> {
     const LOW_BITS: u64 = u64::from_le_bytes([0x7f; 8]);
     // Scan eight bytes at a time. Parts are short, so this is cheaper than a `memchr` call per separator.
     let (words, rest) = text.as_bytes().as_chunks::<8>();
-    let last =
-        rest.iter().rfold(u64::from_le_bytes([!separator; 8]), |word, byte| word << 8 | u64::from(*byte));
+    let last = std::iter::once_with(|| {
+        rest.iter().rfold(u64::from_le_bytes([!separator; 8]), |word, byte| word << 8 | u64::from(*byte))
+    });
     let mut start = 0;
     let mut skipped = 0;
-    for (base, word) in (0..).step_by(8).zip(words.iter().copied().map(u64::from_le_bytes).chain([last])) {
+    for (base, word) in (0..).step_by(8).zip(words.iter().copied().map(u64::from_le_bytes).chain(last)) {
         let differences = word ^ u64::from_le_bytes([separator; 8]);
         let mut separators = !(((differences & LOW_BITS) + LOW_BITS) | differences | LOW_BITS);
         while separators != 0 {
@@ -134,6 +136,18 @@ fn nth_part(text: &str, separator: u8, index: usize) -> Option<&str> {
     if skipped == index { text.get(start..) } else { None }
 }
 
+/// [`nth_part`] of each string. The result is no larger than `texts`, so it needs no memory budget.
+fn nth_parts(texts: &StringArray, separator: u8, index: usize) -> ArrayRef {
+    let mut parts = StringBuilder::with_capacity(texts.len(), texts.len() * 8);
+    for text in texts {
+        match text {
+            None | Some("") => parts.append_null(),
+            Some(text) => parts.append_option(nth_part(text, separator, index)),
+        }
+    }
+    Arc::new(parts.finish())
+}
+
 /// `SPLIT_INDEX`. The separator may be a character code from 1 to 255. An empty separator matches any run of
 /// whitespace. An empty string has no parts.
 pub(super) fn split_index(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
@@ -144,6 +158,16 @@ pub(super) fn split_index(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         _ => Some(arrow::compute::cast(args.values[1].array(), &ArrowType::Int32)?),
     };
     let separators = codes.is_none().then(|| args.str(1));
+    if let Some(separators) = &separators
+        && separators.is_constant()
+        && index.is_constant()
+        && !text.is_constant()
+        && let Some(&[separator]) = separators.get(0).map(str::as_bytes)
+        && let Some(Ok(index)) = index.get(0).map(usize::try_from)
+    {
+        return Ok(nth_parts(text.array, separator, index));
+    }
+
     let separator_arg = args.any(1);
     string_column(args, |i, out| {
         let text = text.get(i)?;
