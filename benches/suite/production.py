@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import json
+import math
 import re
 import shutil
 import tempfile
@@ -86,7 +87,13 @@ def variants(engine: Engine, query: Query) -> dict[str, dict[str, str]]:
     backends = {"heap": FLINK_CLUSTER | {BACKEND: "hashmap"}, "RocksDB": FLINK_CLUSTER | {BACKEND: "rocksdb"}}
     if "DISTINCT" not in query.statements:
         return backends
-    return backends | {f"{name} without split distinct": keys | {nexmark.SPLIT_DISTINCT: "false"} for name, keys in backends.items()}
+    # The likely winner comes first, because it limits the time of the others.
+    return {f"{name} without split distinct": keys | {nexmark.SPLIT_DISTINCT: "false"} for name, keys in backends.items()} | backends
+
+
+def trial_limit_s(earlier: list[Usage]) -> int:
+    """The time after which a variant has lost. A job keeps at least one core busy."""
+    return min([DEFAULT_LIMIT_S, *(math.ceil(usage.cpu_s) + nexmark.STARTUP_ALLOWANCE_S for usage in earlier if not usage.error and not usage.timed_out)])
 
 
 class Jobs:
@@ -112,13 +119,13 @@ class Jobs:
         statements = query.into(f"{self.topics.upsert_options(topic)}, {delivery}")
         return re.sub(r"\)\s+WITH \(", f", PRIMARY KEY ({KEYS[query.name]}) NOT ENFORCED) WITH (", statements, count=1)
 
-    def run(self, engine: Engine, query: Query, bids: int, keys: dict[str, str], output: str) -> Usage:
+    def run(self, engine: Engine, query: Query, bids: int, keys: dict[str, str], output: str, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
         directory = self.settings.directory / output
         checkpoints = {"execution.checkpointing.interval": "10s", "execution.checkpointing.dir": (directory / "checkpoints").as_uri()}
         script = set_statements(keys | checkpoints | {"parallelism.default": str(PARALLELISM)})
         script += create_tables({table: self.topics.source(table, bids) for table in query.tables})
         insert = self.insert(query, output).replace("${output}", csv_options(directory / "files"))
-        return engine.run(script + insert.replace("${side_input}", nexmark.side_input(self.settings, engine)))
+        return engine.run(script + insert.replace("${side_input}", nexmark.side_input(self.settings, engine)), limit_s=limit_s)
 
     def final_rows(self, engine: Engine, query: Query) -> changelog.Rows | None:
         """None if the engine cannot run the query."""
@@ -137,14 +144,27 @@ class Jobs:
         return Counter(str([row[name] for name in DEFINED_COLUMNS.get(query.name, row)]) for row in rows)
 
     def usage(self, engine: Engine, query: Query, bids: int) -> Usage:
-        def usage_with(name: str, keys: dict[str, str]) -> Usage:
-            def run(size: int) -> Usage:
-                with self.new_output() as output:
-                    return self.run(engine, query, size, keys, output)
+        """The median usage of the variant whose first run was the fastest, without planning and startup."""
+        configurations = variants(engine, query)
 
-            return dataclasses.replace(nexmark.steady_usage(engine, run, bids, self.settings.runs), tuning=name)
+        def run(name: str, size: int, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
+            with self.new_output() as output:
+                return dataclasses.replace(self.run(engine, query, size, configurations[name], output, limit_s), tuning=name)
 
-        return nexmark.fastest([usage_with(name, keys) for name, keys in variants(engine, query).items()])
+        trials: list[Usage] = []
+        for name in configurations:
+            if isinstance(engine, Flink):
+                run(name, bids // nexmark.WARM_UP_DIVISOR)
+            trials.append(run(name, bids, trial_limit_s(trials)))
+
+        best = nexmark.fastest(trials)
+        if best.error or best.timed_out:
+            return best
+        empty = run(best.tuning, 0)
+        usages = [best, *(run(best.tuning, bids) for _ in range(self.settings.runs - 1))]
+        if failed := [usage for usage in usages if usage.error or usage.timed_out]:
+            return failed[0]
+        return sorted(usages, key=lambda usage: usage.cpu_s)[len(usages) // 2].minus(empty)
 
 
 def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
@@ -170,9 +190,10 @@ def describe(part: Part) -> list[str]:
         markdown.bullets(
             f"""The configuration, warm-up and CPU times are as in Nexmark on files, but the events have Nexmark's own sizes. Each topic has
             {PARALLELISM} partitions, without compression. Updating results go to `upsert-kafka`, and q10 writes files.""",
-            f"""Flink ran with its state on the heap and in RocksDB, and the faster counts: {", ".join([*exceptions, "otherwise the heap"])}.
+            f"""Flink ran with its state on the heap and in RocksDB, and the faster was repeated: {", ".join([*exceptions, "otherwise the heap"])}.
             Its TaskManagers share one JVM, and exchange rows over TCP.""",
             "Streamkeeper's CPU time and memory are sums over all its processes, with the keeper. The broker is not counted.",
+            "Both engines checkpoint at the end of the input. In a run of less than 10 s, that is the only checkpoint.",
             "The results are those that a `read_committed` consumer sees. Tied rows of q18 and q19 count as equal.",
             *markdown.failures(part),
         ),
