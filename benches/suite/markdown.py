@@ -62,7 +62,7 @@ def failures(part: Part) -> list[str]:
     return [
         f"{engine} cannot run {row.query}: `{usage.error.replace('`', '')}`"
         for row in part.comparisons
-        for engine, usage in [("Streamkeeper", row.ours), (part.other_engine.split()[0], row.theirs)]
+        for engine, usage in [("Streamkeeper", row.ours), (part.other_engine.partition(" ")[0], row.theirs)]
         if usage and usage.error
     ]
 
