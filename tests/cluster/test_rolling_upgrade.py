@@ -205,7 +205,9 @@ class MixedCluster(Cluster):
     def wait_for_format(self, has_shared_files: bool) -> None:
         def is_used_by_all() -> bool:
             with contextlib.suppress(FileNotFoundError):
-                manifests = [json.loads(path.read_text().splitlines()[0]) for path in Path(self.directory).glob("checkpoints/*/*/_metadata")]
+                # A replaced JobManager can leave the manifest of a query's incomplete checkpoint.
+                completed = Path(self.directory).glob("checkpoints/*/*/_completed")
+                manifests = [json.loads(path.with_name("_metadata").read_text().splitlines()[0]) for path in completed]
                 return {manifest["v"] >= 4 for manifest in manifests} == {has_shared_files}
             return False
 
