@@ -9,6 +9,7 @@ import collections
 import random
 import shutil
 import socket
+import subprocess
 import tempfile
 import threading
 import time
@@ -298,6 +299,61 @@ def test_server_shutdown_with_a_blocked_sink(runner, directory):
     finally:
         job.kill()
     database.ask_anyway("SELECT pg_drop_replication_slot('sold_log')")
+
+
+@pytest.mark.parametrize(("name", "start", "change"), [
+    ("moved", "initial", "UPDATE moved SET id = 2 WHERE id = 1"),
+    ("replaced", "initial", "DELETE FROM replaced WHERE id = 0; UPDATE replaced SET id = 0"),
+    ("unread", "latest-offset", "UPDATE unread SET id = 2 WHERE id = 1; UPDATE unread SET version = -1"),
+])
+def test_large_values_of_a_commit_that_waits_for_a_standby(runner, directory, cleanup, name, start, change):
+    """Such a commit is in the WAL, while queries still see the old rows."""
+    database = runner.database
+    ask = database.ask
+    ask(f"CREATE TABLE {name} (id int PRIMARY KEY, version int, note text); ALTER TABLE {name} ALTER note SET STORAGE EXTERNAL")
+    ask(f"CREATE TABLE {name}_copy (LIKE {name} INCLUDING INDEXES); INSERT INTO {name} VALUES (0, 0, 'small'), (1, 0, repeat('large', 2000))")
+    columns = "id INT, version INT, note STRING, PRIMARY KEY (id) NOT ENFORCED"
+    script = KEYS.format(directory=directory) + log_table(database, f"{name}_log", columns, name, changelog_mode="upsert", scan__startup__mode=start)
+    script += runner.table(f"{name}_copy", columns, sink__buffer_flush__interval="50 ms") + f"INSERT INTO {name}_copy SELECT * FROM {name}_log;"
+    slot = f"pg_replication_slots WHERE slot_name = '{name}_log'"
+
+    def configure(setting):
+        ask(f"ALTER SYSTEM {setting}")
+        ask("SELECT pg_reload_conf()")
+
+    def drop_slot():
+        wait_for(lambda: not ask(f"SELECT 1 FROM {slot} AND active"), "the slot is still in use")
+        ask(f"SELECT pg_drop_replication_slot(slot_name) FROM {slot}")
+
+    def rows(table, columns):
+        return ask(f"SELECT {columns} FROM {table} ORDER BY id")
+
+    # Only the test's own transaction waits for the standby.
+    for setting, value in [("synchronous_commit", "local"), ("synchronous_standby_names", "absent")]:
+        configure(f"SET {setting} = '{value}'")
+        cleanup.callback(configure, f"RESET {setting}")
+    job = Job(runner.binary, script, directory)
+    cleanup.callback(drop_slot)
+    cleanup.callback(job.kill)
+    job.start()
+
+    # A table's first change makes the reader check the catalog, which would hide the fault.
+    wait_for(job.has_checkpoint, "there is no checkpoint", job)
+    wait_for(lambda: ask(f"SELECT 1 FROM {slot} AND active AND confirmed_flush_lsn IS NOT NULL"), "the WAL is not read", job)
+    for version in (1, 2):
+        ask(f"UPDATE {name} SET version = {version} WHERE id = 0")
+        wait_for(lambda: rows(f"{name}_copy", "id, version")[:1] == rows(name, "id, version")[:1], "the update is not copied", job)
+
+    writer = subprocess.Popen(database.psql("SET synchronous_commit = on", change))
+    waiting = "pg_stat_activity WHERE wait_event = 'SyncRep'"
+    wait_for(lambda: ask(f"SELECT 1 FROM {waiting}"), "the commit does not wait", job)
+    time.sleep(1)
+    ask(f"SELECT pg_cancel_backend(pid) FROM {waiting}")
+    assert writer.wait(60) == 0
+
+    ask(f"INSERT INTO {name} VALUES (9, 0, 'last')")
+    wait_for(lambda: rows(f"{name}_copy", "id, version") == rows(name, "id, version"), "the changes are not copied", job)
+    assert rows(f"{name}_copy", "id, length(note)") == rows(name, "id, length(note)")
 
 
 def test_copies_are_exact_under_faults(runner, parameters, directory):

@@ -5,20 +5,18 @@
 
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::OperatorResult;
-
 use super::attempt::{Attempt, AttemptResult, Interruption};
-use super::catalog::Catalog;
 use super::catalog_watch::CatalogWatch;
 use super::changes::Changes;
 use super::identity::Server;
 use super::membership::PendingTables;
 use super::pgoutput::{self, Message};
 use super::progress::Table;
+use super::row_fetcher::RowFetcher;
 use super::shared_progress::SharedProgress;
 use super::stream::{ReplicationEvent, Stream};
 use super::visibility::VisibleTransactions;
-use super::{PostgresStartupMode, Settings, range_scan};
+use super::{PostgresStartupMode, range_scan};
 use crate::db::postgres::client::Connection;
 
 /// How long whole transactions are buffered while further ones arrive.
@@ -136,8 +134,7 @@ impl Attempt<'_> {
     ) -> AttemptResult<StreamEnd> {
         let mut changes = Changes::new(self.specs(), emitted.clone());
         let mut sent_at = Instant::now();
-        // The connection that fetches values which the WAL omits.
-        let mut fetch_connection = None;
+        let mut fetcher = RowFetcher::new(&self.sender.signals);
         loop {
             self.check_open()?;
             let mut end = None;
@@ -149,10 +146,7 @@ impl Attempt<'_> {
                     })?;
                     end = end_before(&message, &changes, watch, pending)?;
                     if end.is_none() {
-                        changes.process_message(message, &mut |member, table, key| {
-                            let catalog = &emitted.member(member).catalog;
-                            self.members[member].fetch_row(&mut fetch_connection, table, catalog, key)
-                        })?;
+                        self.process_message(message, &mut changes, emitted, &mut fetcher, stream)?;
                     }
                 }
                 Some(ReplicationEvent::Reached(lsn)) => changes.advance_to(lsn),
@@ -161,7 +155,7 @@ impl Attempt<'_> {
                 None if pending.due.is_some() || !changes.progress.is_consistent() => {
                     stream.send_status(true)?
                 }
-                None => fetch_connection = None,
+                None => fetcher.disconnect(),
             }
 
             // A transaction is sent in parts only if it does not fit the buffers.
@@ -195,7 +189,7 @@ impl Attempt<'_> {
             let batches = changes.finish()?;
             let is_sent = self.sender.send_while(batches, &changes.progress, &mut || {
                 // Close the connection while blocked, so that it cannot delay a server shutdown.
-                fetch_connection = None;
+                fetcher.disconnect();
                 stream.keep_alive_while_blocked()
             })?;
             if !is_sent {
@@ -208,6 +202,30 @@ impl Attempt<'_> {
                 return Ok(end);
             }
         }
+    }
+
+    /// Passes a message to `changes`, and fetches the rows that it asks for.
+    fn process_message(
+        &self,
+        message: Message<'_>,
+        changes: &mut Changes,
+        emitted: &SharedProgress,
+        fetcher: &mut RowFetcher<'_>,
+        stream: &mut Stream<'_>,
+    ) -> AttemptResult<()> {
+        let transaction = changes.transaction_id();
+        changes.process_message(message, &mut |member, table, key| {
+            let settings = &self.members[member];
+            let Some(transaction) = transaction else {
+                return Err(settings.fatal_error("cannot re-read a row outside of a transaction"));
+            };
+            if table.is_gone {
+                return Ok(None);
+            }
+
+            let query = range_scan::row_query(table, &emitted.member(member).catalog, &settings.spec, key);
+            fetcher.fetch(settings, &query, transaction, stream)
+        })
     }
 }
 
@@ -235,30 +253,4 @@ fn end_before(
         _ => {}
     }
     Ok(None)
-}
-
-impl Settings {
-    /// Fetches the current projected values of a row.
-    fn fetch_row(
-        &self,
-        fetch_connection: &mut Option<Connection>,
-        table: &Table,
-        catalog: &Catalog,
-        key: &[&[u8]],
-    ) -> OperatorResult<Option<Vec<Option<String>>>> {
-        if table.is_gone {
-            return Ok(None);
-        }
-
-        let query = range_scan::row_query(table, catalog, &self.spec, key);
-        let query = format!("{}; {query}", self.output_settings("LOCAL"));
-        // The cached connection may have been closed while idle, so retry on a new one and report that error.
-        if let Some(Ok(rows)) = fetch_connection.as_mut().map(|cached| cached.query(&query)) {
-            return Ok(rows.into_iter().next());
-        }
-
-        let connection = fetch_connection.insert(self.open()?);
-        let rows = connection.query(&query).map_err(self.operation_error("cannot re-read a row"))?;
-        Ok(rows.into_iter().next())
-    }
 }

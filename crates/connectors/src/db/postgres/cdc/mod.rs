@@ -12,7 +12,7 @@
 //!   `drift`, `added_columns`, `rewrites`: check changes to them; `membership`: adds and removes partitions
 //! - `snapshot`: reads tables in parallel as of the start LSN; `range_scan`: reads a key range; `rewind`:
 //!   undoes later changes of the transactions that are visible according to `visibility`
-//! - `withheld_keys`: the keys whose latest row is a bad row
+//! - `withheld_keys`: the keys whose latest row is a bad row; `row_fetcher`: reads values that the WAL omits
 //! - `stream`: the replication stream; `pgoutput`: its messages; `router`, `relations`: map them to members;
 //!   `changes`: converts them to rows; `deferred`: reorders those of deferrable keys; `rows`: builds
 //!   batches
@@ -48,6 +48,7 @@ mod resnapshot;
 mod rewind;
 mod rewrites;
 mod router;
+mod row_fetcher;
 mod rows;
 mod setup;
 mod shared_progress;
