@@ -210,17 +210,19 @@ impl SplitWatermarks {
             return None;
         }
 
-        let is_stalling = |split: &&SplitWatermark| match split.watermark {
-            MIN_WATERMARK => split.active_at + EMPTY_SPLIT_TIMEOUT <= now,
-            watermark => watermark < self.highest && split.active_at + QUIET_SPLIT_TIMEOUT <= now,
-        };
-        let ids = self.splits.iter().filter(is_stalling).map(|split| split.id.as_str());
-        let mut ids: Vec<&str> = ids.filter(|id| !has_unread(id)).collect();
-        if ids.is_empty() {
+        let lagging = self.splits.iter().filter_map(|split| match split.watermark {
+            MIN_WATERMARK => Some((split, EMPTY_SPLIT_TIMEOUT)),
+            watermark => (watermark < self.highest).then_some((split, QUIET_SPLIT_TIMEOUT)),
+        });
+        // Splits become quiet at slightly different times, and the one warning must name them all.
+        let quiet = lagging.filter(|(split, timeout)| split.active_at + *timeout / 2 <= now);
+        let quiet: Vec<_> = quiet.filter(|(split, _)| !has_unread(&split.id)).collect();
+        if quiet.iter().all(|(split, timeout)| now < split.active_at + *timeout) {
             return None;
         }
 
         self.highest_at_stall = Some(self.highest);
+        let mut ids: Vec<&str> = quiet.iter().map(|(split, _)| split.id.as_str()).collect();
         ids.sort_unstable_by_key(|id| (id.len(), *id));
         let (named, others) = ids.split_at(ids.len().min(MAX_NAMED_SPLITS));
         Some(match others.len() {
@@ -375,6 +377,26 @@ mod tests {
 
         splits.update_watermark("a", 200);
         assert_eq!(splits.take_stalling_splits(at(90), |_| false), None, "the user has been warned");
+    }
+
+    #[test]
+    fn splits_that_become_quiet_together_are_reported_together_at_any_check_time() {
+        let start = Instant::now();
+        let at = |millis: u64| start + Duration::from_millis(millis);
+
+        for watermark in [MIN_WATERMARK, 50] {
+            for first_check in (0..5000).step_by(50) {
+                let mut splits = SplitWatermarks::new(None, start);
+                splits.add("ahead", 100, start);
+                for (id, added_at) in [("a", 0), ("b", 1), ("c", 2000)] {
+                    splits.add(id, watermark, at(added_at));
+                }
+
+                let checks = (first_check..60_000).step_by(5000);
+                let reports = checks.filter_map(|millis| splits.take_stalling_splits(at(millis), |_| false));
+                assert_eq!(Vec::from_iter(reports), ["a, b, c"], "{watermark}, {first_check}");
+            }
+        }
     }
 
     #[test]
