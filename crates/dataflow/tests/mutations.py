@@ -11,7 +11,7 @@ from mutate import main  # noqa: E402
 
 # name, file, text, text in its place
 MUTATIONS = [
-    ("sources read on behind the barrier", "task/source.rs", "self.is_paused_for_rescale = barrier.kind == BarrierKind::Rescale;", ""),
+    ("sources read on behind the barrier", "task/source/barriers.rs", "self.is_paused_for_rescale = barrier.kind == BarrierKind::Rescale;", ""),
     ("tasks go on behind the barrier", "task/operator.rs", "        if self.is_paused_for_rescale && !self.shared.holds_barrier() {\n", "        if self.is_paused_for_rescale && self.draining {\n"),
     ("checkpoints are taken of tasks that stand still", "checkpoint/coordinator.rs", "self.suspended |= pending.barrier.kind == BarrierKind::Rescale;", ""),
     ("nobody goes on when the checkpoint is given up", "executor/mod.rs", ".is_some_and(|pause| pause.checkpoint > self.completed_checkpoint)", ".is_some_and(|_| false)"),

@@ -49,7 +49,7 @@ MUTATIONS = [
     ("positions of splits are not restored", "dataflow/src/job/master/deploy.rs", "enumerator.add_splits_back(splits);", "let reset = |s: crate::source::Split| crate::source::Split { payload: vec![0; s.payload.len()], ..s }; enumerator.add_splits_back(splits.into_iter().map(reset).collect());"),
     ("splits that readers had are lost", "dataflow/src/job/master/deploy.rs", "enumerator.add_splits_back(splits);", "restored_split_count = 0; drop(splits);"),
     ("a restart goes on from the checkpoint before the latest", "dataflow/src/job/master/checkpoints.rs", "self.latest = Some(checkpoint);", "if checkpoint % 2 == 0 || self.latest.is_none() { self.latest = Some(checkpoint); }"),
-    ("a source's rows overtake the barrier", "dataflow/src/task/source.rs", "        if let BarrierKind::Stop { drain } = barrier.kind {\n", "        if let Poll::Batch { split, batch } = self.reader.poll(self.shared.clock.now_ms())? { self.on_batch(&split, batch)?; }\n        if let BarrierKind::Stop { drain } = barrier.kind {\n"),
+    ("a source's rows overtake the barrier", "dataflow/src/task/source/barriers.rs", "        if let BarrierKind::Stop { drain } = barrier.kind {\n", "        if let super::Poll::Batch { split, batch } = self.reader.poll(self.shared.clock.now_ms())? { self.on_batch(&split, batch)?; }\n        if let BarrierKind::Stop { drain } = barrier.kind {\n"),
 ]
 
 main("crates", MUTATIONS, ["-p", "streamkeeper-datastream", "--lib", "--test", "it"], ["--", "recovery", "restored_splits", "harness::tests", "changed_state", "feeds"], 1200, RECOVERY_SEEDS="0..4", RECOVERY_TIMEOUT_S="10")

@@ -1,7 +1,9 @@
 //! A task that reads from a source.
 
+mod barriers;
+mod event_time;
+
 use std::any::Any;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,32 +13,25 @@ use crate::api::operator::{Operator, OperatorContext, Output};
 use crate::api::shared_source::FREQUENT_CUT_ROWS;
 use crate::api::side_output::SideOutputs;
 use crate::api::source::{
-    Assignment, CHECKPOINT_DEFERRED, Poll, SourceReader, Split, WatermarkCut, WatermarkGenerator,
-    WatermarkStrategy,
+    Assignment, Poll, SourceReader, Split, WatermarkCut, WatermarkGenerator, WatermarkStrategy,
 };
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::base::ids::CheckpointId;
 use crate::base::monotonic;
-use crate::base::notice;
-use crate::base::time::{MAX_WATERMARK, Timestamp};
+use crate::base::time::Timestamp;
 use crate::data::batch::Batch;
-use crate::data::element::{Barrier, BarrierKind};
+use crate::data::element::Barrier;
 use crate::data::transaction_marker::TransactionMarker;
 use crate::monitoring::calls::CallPurpose;
 use crate::monitoring::user_metrics::Level;
 use crate::processing::chain::ChainLink;
 use crate::processing::pacing::replay::InputDecoder;
-use crate::snapshot::state::SnapshotFn;
-use crate::task::aligned::{Progress, SourceAlignment};
+use crate::task::aligned::SourceAlignment;
 use crate::task::backlog::BacklogGauges;
 use crate::task::catch_up::CatchUpTracker;
 use crate::task::idle_position::CheckpointedPosition;
-use crate::task::shared::{ArrivedBarrier, TaskCore, WaitFor};
+use crate::task::shared::{TaskCore, WaitFor};
 use crate::task::splits::{EMPTY_SPLIT_TIMEOUT, QUIET_SPLIT_TIMEOUT, SplitWatermarks};
-use crate::task::{BACKLOG, SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
-
-/// How often a task that defers a barrier restarts the checkpoint's timeout.
-const DEFERRAL_REPORT_INTERVAL: Duration = Duration::from_millis(250);
+use crate::task::{Step, TaskBody, TaskEvent, TaskSetup};
 
 /// The interval between transaction boundaries. An idle source emits them too, because they release the rows of
 /// timers and of other sources.
@@ -44,10 +39,6 @@ const TICK_MS: u64 = 200;
 
 /// The low bits of a tick number the further boundaries within one interval.
 const SUBTICK_BITS: u32 = 16;
-
-/// How often a busy source emits a watermark on which no result depends. Each one flushes the partial batches of
-/// all downstream tasks.
-const UNUSED_WATERMARK_INTERVAL: Duration = Duration::from_millis(200);
 
 struct SourceTask<S, B> {
     shared: TaskCore<S, B>,
@@ -78,7 +69,7 @@ struct SourceTask<S, B> {
     deferred_barriers: Vec<Barrier>,
     /// When to report next that the barriers are still deferred.
     report_deferral_at: Option<Instant>,
-    /// The metric [`CHECKPOINT_DEFERRED`], while it is 1.
+    /// The metric [`CHECKPOINT_DEFERRED`](crate::api::source::CHECKPOINT_DEFERRED), while it is 1.
     deferral_gauge: Option<Arc<Level>>,
     /// When the next transaction boundary is due, if the task emits any.
     boundary_at: Option<Instant>,
@@ -255,116 +246,6 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.check_deferred()
     }
 
-    /// Forwards the pending barriers, unless the reader defers them.
-    fn check_deferred(&mut self) -> OperatorResult<()> {
-        // A paused task reads on for a barrier only to finish a transaction that it has begun.
-        let would_tear = self.has_read && self.reader.is_in_transaction();
-        if self.deferred_barriers.is_empty()
-            || (self.paused && !would_tear)
-            || self.shared.is_barrier_urgent()
-            || !self.reader.defers_checkpoint()
-        {
-            return self.pass_deferred();
-        }
-        let now = monotonic::now();
-        if *self.report_deferral_at.get_or_insert(now + DEFERRAL_REPORT_INTERVAL) <= now {
-            self.report_deferral_at = Some(now + DEFERRAL_REPORT_INTERVAL);
-            // Report restore progress to reset the checkpoint's timeout: the checkpoint is delayed, not
-            // stuck.
-            self.shared.report(TaskEvent::Restoring);
-            self.deferral_gauge
-                .get_or_insert_with(|| self.shared.metrics.own.level(CHECKPOINT_DEFERRED))
-                .set(1.0);
-        }
-        Ok(())
-    }
-
-    fn pass_deferred(&mut self) -> OperatorResult<()> {
-        self.report_deferral_at = None;
-        if let Some(gauge) = self.deferral_gauge.take() {
-            gauge.set(0.0);
-        }
-        std::mem::take(&mut self.deferred_barriers)
-            .into_iter()
-            .try_for_each(|barrier| self.on_trigger(barrier))
-    }
-
-    /// Drops the pending barriers of aborted checkpoints. After an aborted stop, reading resumes unless the
-    /// job was drained.
-    fn on_aborted(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
-        self.early_barriers.retain(|barrier| barrier.checkpoint > checkpoint);
-        self.deferred_barriers.retain(|barrier| barrier.checkpoint > checkpoint);
-        if self.shared.abort_barriers(checkpoint) {
-            self.is_paused_for_rescale = false;
-        }
-        match self.stop_barrier.take_if(|barrier| barrier.checkpoint <= checkpoint) {
-            Some(Barrier { kind: BarrierKind::Stop { drain: true }, .. }) if !self.shared.finished => {
-                Err(OperatorError::recoverable(
-                    "the savepoint was aborted while the job was being drained: event time cannot go \
-                     back from the maximum watermark",
-                ))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn on_trigger(&mut self, barrier: Barrier) -> OperatorResult<()> {
-        let mut splits = self.reader.snapshot()?;
-        self.reader.on_checkpoint(barrier.checkpoint);
-        let tables = self.reader.snapshot_tables()?;
-        if self.catch_up.is_some() {
-            self.checkpointed_position = Some(CheckpointedPosition::new(&splits, &tables, monotonic::now()));
-        }
-
-        for split in &mut splits {
-            split.watermark = self.splits.watermark_of(&split.id).unwrap_or(split.watermark);
-        }
-        let is_torn = self.reader.is_in_transaction();
-        let was_busy = self.catch_up.as_mut().is_none_or(|tracker| tracker.on_barrier(monotonic::now()));
-        let has_backlog = was_busy || is_torn;
-        let writes_backlog = self.records_backlog && has_backlog && !self.shared.finished;
-        let write: SnapshotFn = Box::new(move |writer| {
-            if writes_backlog {
-                writer.list(BACKLOG.0, BACKLOG.1, Vec::new());
-            }
-            for split in &splits {
-                writer.list(SPLITS.0, SPLITS.1, encode_split(split)?);
-            }
-            Ok(())
-        });
-
-        let mut state = vec![(self.uid.clone(), write)];
-        state.extend(self.reader.snapshot_state());
-        for (uid, split) in tables {
-            let write: SnapshotFn = Box::new(move |writer| {
-                writer.list(SPLITS.0, SPLITS.1, encode_split(&split)?);
-                Ok(())
-            });
-            state.push((uid, write));
-        }
-
-        if let BarrierKind::Stop { drain } = barrier.kind {
-            self.stop_barrier = Some(barrier.clone());
-            if drain && let Some(last) = self.splits.finish() {
-                self.shared.on_watermark(last)?;
-            }
-        }
-        self.is_paused_for_rescale = barrier.kind == BarrierKind::Rescale;
-
-        // This boundary replaces one that the barrier may skip.
-        self.request_frequent_cut();
-
-        self.shared.has_backlog = has_backlog && !self.paused && !self.shared.finished;
-        self.shared.on_barrier(ArrivedBarrier {
-            barrier,
-            alignment_duration: Duration::ZERO,
-            is_torn,
-            state,
-            // A rescale reuses nothing here, because source readers are recreated from their splits.
-            reusable_uids: BTreeSet::new(),
-        })
-    }
-
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         self.shared.note_change();
         let initial_watermark = self.splits.add(&split.id, split.watermark, monotonic::now());
@@ -380,53 +261,6 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.generators.retain(|(id, _)| id != split);
     }
 
-    fn on_batch(&mut self, split: &str, mut batch: S) -> OperatorResult<()> {
-        if self.splits.has_timeout() {
-            let now = monotonic::now();
-            self.splits.mark_active(split, now);
-            self.check_idle(now)?;
-        } else if self.quiet_check_at.is_some() {
-            let now = monotonic::now();
-            self.splits.mark_active(split, now);
-            self.check_quiet_splits(now);
-        }
-
-        let generator = self.generators.iter_mut().find(|(id, _)| id == split);
-        let mut cuts = std::mem::take(&mut self.cuts);
-        let batch_watermark = match generator {
-            Some((_, generator)) => {
-                generator.set_reader_bounds(self.splits.bounds(split));
-                generator.on_records(&mut batch, &mut cuts)?
-            }
-            None => None,
-        };
-
-        let mut begin = 0;
-        let rows = batch.num_rows();
-        for WatermarkCut { row, watermark } in cuts.drain(..) {
-            self.splits.update_watermark(split, watermark);
-            // The batch is cut only where the reader's watermark advances, which another split may prevent.
-            let Some(watermark) = self.splits.advance() else { continue };
-            if row > begin {
-                self.emit(batch.slice(begin, row - begin))?;
-                begin = row;
-            }
-            self.shared.on_watermark(watermark)?;
-        }
-        self.cuts = cuts;
-
-        if begin > 0 {
-            batch = batch.slice(begin, rows - begin);
-        }
-        if begin < rows {
-            self.emit(batch)?;
-        }
-        if let Some(batch_watermark) = batch_watermark {
-            self.splits.update_watermark(split, batch_watermark);
-        }
-        self.advance_watermark_if_due()
-    }
-
     fn emit(&mut self, mut batch: S) -> OperatorResult<()> {
         while self.cuts_frequently
             && let Some(front) = batch.split_front(FREQUENT_CUT_ROWS)
@@ -436,88 +270,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.shared.on_batch(0, batch)
     }
 
-    fn advance_watermark(&mut self) -> OperatorResult<()> {
-        match self.splits.advance() {
-            Some(watermark) => self.shared.on_watermark(watermark),
-            None => Ok(()),
-        }
-    }
-
-    /// Like [`Self::advance_watermark`], while more rows follow.
-    fn advance_watermark_if_due(&mut self) -> OperatorResult<()> {
-        let Some(due) = &mut self.next_watermark_at else { return self.advance_watermark() };
-        let now = monotonic::now();
-        if now < *due {
-            return Ok(());
-        }
-
-        let Some(watermark) = self.splits.advance() else { return Ok(()) };
-        *due = now + UNUSED_WATERMARK_INTERVAL;
-        self.shared.on_watermark(watermark)
-    }
-
-    fn check_idle(&mut self, now: Instant) -> OperatorResult<()> {
-        let Some(idle) = self.splits.check_idle(now, |split| self.reader.has_unread(split)) else {
-            return Ok(());
-        };
-
-        if idle {
-            self.advance_watermark()?;
-        }
-        self.shared.on_idle(idle)
-    }
-
-    /// Reports a quiet split that holds back the watermark. If other splits of this reader are active, the
-    /// user is warned directly. Otherwise the master decides, since it knows the other readers.
-    fn check_quiet_splits(&mut self, now: Instant) {
-        if self.quiet_check_at.is_none_or(|due| now < due) {
-            return;
-        }
-
-        self.quiet_check_at = Some(now + EMPTY_SPLIT_TIMEOUT);
-        if let Some(splits) = self.splits.take_stalling_splits(now, |split| self.reader.has_unread(split)) {
-            notice::warn_of_idle_splits(&self.name, &splits);
-        }
-        if now < self.quiet_report_at {
-            return;
-        }
-
-        self.quiet_report_at = now + QUIET_SPLIT_TIMEOUT;
-        match self.splits.quiet_blocking_split(now, |split| self.reader.has_unread(split)) {
-            Some((split, true)) => notice::warn_watermark_held_back(&self.name, split),
-            Some((split, false)) => {
-                let quiet = TaskEvent::Quiet { task: self.shared.id, split: split.to_owned() };
-                self.shared.report(TaskEvent::Progress { task: self.shared.id, watermark: self.progress() });
-                self.shared.report(quiet);
-            }
-            None => {}
-        }
-    }
-
     fn has_unread(&self) -> bool {
         self.splits.ids().any(|split| self.reader.has_unread(split))
-    }
-
-    fn progress(&self) -> Progress {
-        match self.reader.downstream_watermark() {
-            Some(MAX_WATERMARK) => None,
-            Some(watermark) => Some(watermark),
-            None => (!self.splits.is_idle()).then(|| self.splits.watermark()),
-        }
-    }
-
-    /// Reports progress for watermark alignment. Returns whether this reader is too far ahead.
-    fn report_and_check_alignment(&mut self) -> bool {
-        let progress = self.progress();
-        let Some(aligned) = &mut self.watermark_alignment else { return false };
-        if let Some(watermark) = aligned.take_due_report(progress, monotonic::now()) {
-            self.shared.report(TaskEvent::Progress { task: self.shared.id, watermark });
-        }
-        if self.reader.downstream_watermark().is_none() {
-            return aligned.is_ahead(self.splits.watermark());
-        }
-        // Sinks and other readers wait for the end of the transaction.
-        !self.reader.is_in_transaction() && progress.is_some_and(|watermark| aligned.is_ahead(watermark))
     }
 
     /// When the next progress or deferral report is due.
@@ -762,7 +516,7 @@ pub(crate) fn encode_split(split: &Split) -> OperatorResult<Vec<u8>> {
         .map_err(|e| OperatorError::fatal(format!("cannot encode split {}: {e}", split.id)))
 }
 
-/// Decodes a split from the list state [`SPLITS`].
+/// Decodes a split from the list state [`SPLITS`](super::SPLITS).
 pub(crate) fn decode_split(bytes: &[u8]) -> OperatorResult<Split> {
     postcard::from_bytes(bytes)
         .map_err(|e| OperatorError::fatal(format!("a split in the checkpoint is corrupt: {e}")))
