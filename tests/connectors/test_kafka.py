@@ -11,6 +11,7 @@ import io
 import itertools
 import json
 import os
+import random
 import signal
 import ssl
 import subprocess
@@ -238,6 +239,38 @@ def test_isolation_levels(runner):
         producer.commit_transaction() if number % 2 else producer.abort_transaction()
     runner.rows(runner.table("aborted") + "SELECT id FROM aborted;", ["0", "1", "2", "3"])
     runner.rows(runner.table("aborted", properties__isolation__level="read_committed") + "SELECT id FROM aborted;", ["1", "3"])
+
+
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_small_fetches_are_combined_exactly(runner, parameters, partitions):
+    """Each fetch has one record batch, and the query is slow, so fetches queue up. They cross aborted transactions and the stop offsets."""
+    rng = random.Random(parameters().seed)
+    topic = f"combined{partitions}"
+    runner.broker.create(topic, partitions=partitions)
+    producer = runner.broker.producer(**{"transactional.id": topic, "batch.num.messages": 3})
+    producer.init_transactions()
+    ids = itertools.count()
+    for number in range(12):
+        producer.begin_transaction()
+        for _ in range(rng.randrange(20, 80)):
+            producer.produce(topic, json.dumps({"id": next(ids), "name": "x"}), partition=rng.randrange(partitions))
+        producer.flush()
+        if number % 3 == 1:
+            producer.abort_transaction()
+        else:
+            producer.commit_transaction()
+
+    committed = [(message.partition(), message.offset(), json.loads(message.value())["id"]) for message in runner.broker.read(topic)]
+    ends = {partition: offset for partition, offset, _ in committed}
+    stops = {partition: rng.randint(end // 2, end) for partition, end in ends.items()}
+    table = runner.table(
+        topic, f"{COLUMNS}, `partition` INT METADATA VIRTUAL, `offset` BIGINT METADATA VIRTUAL",
+        properties__isolation__level="read_committed", properties__max__partition__fetch__bytes="1", scan__bounded__mode="specific-offsets",
+        scan__bounded__specific_offsets=";".join(f"partition:{partition},offset:{stop}" for partition, stop in stops.items()),
+    )
+    query = f"SELECT `partition`, `offset`, id FROM {topic} WHERE MD5(REPEAT(name, 100000 + CAST(id AS INT))) <> '';"
+    expected = [f"{partition},{offset},{row}" for partition, offset, row in committed if offset < stops[partition]]
+    runner.rows(table + query, expected, "-p", "1")
 
 
 def test_upsert_kafka(runner):

@@ -13,4 +13,5 @@ mod rescale;
 mod restored_splits;
 mod savepoints;
 mod slow_restore;
+mod watermark_interval;
 mod workers;

@@ -16,12 +16,12 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::exactly_once::{config, wait};
 
-type Times = Records<u64>;
+pub(crate) type Times = Records<u64>;
 
 /// A source whose splits have been read up to these event times. Each split has one more record.
 struct RestoredSource(&'static [Timestamp]);
 
-struct Splits(Vec<Split>);
+pub(crate) struct Splits(pub(crate) Vec<Split>);
 
 impl SplitEnumerator for Splits {
     fn next_split(&mut self, _: usize) -> Assignment {
@@ -102,14 +102,14 @@ impl Operator<Times, Times> for WatermarkRecorder {
     }
 }
 
-fn recorder(seen: &Arc<Mutex<Vec<(Timestamp, Timestamp)>>>) -> OperatorNode<Times, Times> {
+pub(crate) fn recorder(seen: &Arc<Mutex<Vec<(Timestamp, Timestamp)>>>) -> OperatorNode<Times, Times> {
     let seen = seen.clone();
     let recorder =
         move || Box::new(WatermarkRecorder(Timestamp::MIN, seen.clone())) as Box<dyn Operator<Times, Times>>;
     OperatorNode::new("note", "note", Arc::new(recorder))
 }
 
-fn run(graph: JobGraph) {
+pub(crate) fn run(graph: JobGraph) {
     let lineage = new_lineage();
     let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
     let config = config(&lineage, RestartStrategy::None);
