@@ -417,7 +417,10 @@ impl RemainingCheckpoints {
                 failed(&error);
             }
         }
-        if !to_delete.is_empty() {
+        // A job that has completed no checkpoint may still have files of a killed process. In the lineage of
+        // an unplaced job, they may be the checkpoint that it was to start from.
+        let is_unused = latest.is_none() && kept.is_empty() && owner.is_some() && !self.is_unplaced;
+        if !to_delete.is_empty() || (is_unused && !is_retained) {
             match context.services.storage(&location) {
                 Ok(storage) => storage.delete_after_end(&to_delete, &kept, self.restored.is_none()),
                 Err(error) => return failed(&error),

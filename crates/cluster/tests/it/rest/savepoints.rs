@@ -180,6 +180,32 @@ fn restoring_from_a_running_jobs_checkpoint_does_not_affect_that_job() {
 }
 
 #[test]
+fn incomplete_checkpoint_is_deleted_with_a_job_that_has_completed_none() {
+    let cluster = TestCluster::start();
+    let served = ServedJobManager::start(&cluster, "jm");
+    let at = served.address();
+    served.wait_for_leadership();
+    let _worker = cluster.task_manager("a", 1);
+
+    let configuration = json!({
+        "execution.checkpointing.interval": "1h",
+        "execution.checkpointing.externalized-checkpoint-retention": "NO_EXTERNALIZED_CHECKPOINTS",
+    });
+    let spec =
+        json!({ "name": "numbers", "kind": "program", "parallelism": 1, "configuration": configuration });
+    let submitted = post(at, "/v1/streamkeeper/jobs", &json!({ "spec": spec }));
+    let job = submitted.json()["jobid"].as_str().unwrap().to_owned();
+    wait_for("the job to run", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "RUNNING");
+
+    let checkpoints = cluster.directory.path().join("checkpoints").join(&job);
+    std::fs::create_dir_all(checkpoints.join("chk-7")).unwrap();
+    std::fs::write(checkpoints.join("chk-7/state-master"), "written by a killed leader").unwrap();
+
+    assert_eq!(send(at, "PATCH", &format!("/jobs/{job}?mode=cancel"), b"").status, 202);
+    wait_for("the files to be deleted", || !checkpoints.exists());
+}
+
+#[test]
 fn checkpoints_are_deleted_with_their_job_unless_retained() {
     let cluster = TestCluster::start();
     let served = ServedJobManager::start(&cluster, "jm");
