@@ -1,4 +1,4 @@
-"""Draws the Nexmark results as SVG: the CPU ratio and the memory of each query."""
+"""Draws the results of the production benchmark as SVG: the CPU ratio and the memory of each query."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def draw(part: Part) -> str:
         text(RATIO_X, 32, "Rows per CPU-second, as a multiple of Flink's", "title"),
         text(RATIO_X, 54, "without startup, warm-up and planning", "dim"),
         text(MEMORY_X, 32, "Memory in MiB", "title"),
-        text(MEMORY_X, 54, "Streamkeeper's peak resident set", "dim"),
-        text(RATIO_X, height - 14, f"Nexmark at parallelism 1; {part.other_engine}, with mini-batch and heap state.", "dim"),
+        text(MEMORY_X, 54, "the peak resident sets of all Streamkeeper processes", "dim"),
+        text(RATIO_X, height - 14, f"Nexmark from Kafka to Kafka, exactly-once, on two TaskManagers; {part.other_engine}.", "dim"),
     ]
     for index, row in enumerate(rows):
         y = TOP + ROW_HEIGHT * index

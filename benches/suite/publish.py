@@ -47,7 +47,7 @@ WORKLOADS = [
     ("Nexmark, Kafka to Kafka on two TaskManagers", "production", ""),
     ("Nexmark on files", "nexmark", ""),
     ("Nexmark on files, parallelism 4", "nexmark-parallel", ""),
-    ("Nexmark on Kafka, exactly-once", "kafka", ""),
+    ("Nexmark on Kafka, one partition", "kafka", ""),
     ("TPC-H over changelogs", "tpch-changelog", ""),
     ("TPC-H on Parquet, batch mode", "tpch", "/batch"),
     ("TPC-H on Parquet, streaming mode", "tpch", "/streaming"),
@@ -72,12 +72,13 @@ def environments(parts: dict[str, Part]) -> str:
     return markdown.paragraph(" ".join(sentences))
 
 
-def summary(part: Part, setting: str = "") -> str:
+def summary(part: Part) -> str:
     ratios, rows = markdown.ratios(part), part.comparisons
     both = [row.theirs for row in rows if row.ratio and row.theirs]
     queries = f"all {len(rows)} Nexmark queries" if len(both) == len(rows) else f"the {len(both)} of {len(rows)} Nexmark queries that both engines run"
-    return f"""On {queries}{setting}, Streamkeeper processes **{min(ratios):.1f} to {max(ratios):.1f} times as many rows per CPU-second** as
-        {part.other_engine}, with a geometric mean of **{statistics.geometric_mean(ratios):.1f}**. Its largest peak memory in any query is
+    return f"""On {queries}, exactly-once from Kafka to Kafka, Streamkeeper processes
+        **{min(ratios):.1f} to {max(ratios):.1f} times as many rows per CPU-second** as
+        {part.other_engine}, with a geometric mean of **{statistics.geometric_mean(ratios):.1f}**. Its whole cluster's peak memory is at most
         {max(row.ours.peak_mib for row in rows):,.0f} MiB."""
 
 
@@ -103,22 +104,19 @@ def workload_table(parts: dict[str, Part]) -> str:
 
 
 def headline(parts: dict[str, Part]) -> str:
-    """Leads with the production benchmark if that has results."""
-    part = parts["nexmark"]
+    """The production benchmark, with the means on files beside it."""
+    part = parts["production"]
     lead = summary(part)
-    if deployed := parts.get("production"):
-        lead = summary(deployed, ", from Kafka to Kafka, exactly-once and on two TaskManagers")
-        lead += f" On files, as in the chart, the mean is {statistics.geometric_mean(markdown.ratios(part)):.1f}."
-
-    settings = {"nexmark-parallel": "at parallelism 4", "kafka": "with Kafka"}
+    settings = {"nexmark": "at parallelism 1", "nexmark-parallel": "at parallelism 4"}
     means = [f"{statistics.geometric_mean(markdown.ratios(parts[name])):.1f} {setting}" for name, setting in settings.items() if name in parts]
     if means:
-        lead += f" The mean ratio is {', and '.join(means)}."
+        lead += f" On files, the mean is {', and '.join(means)}."
     return "\n\n".join([
         markdown.paragraph(lead),
         "![Streamkeeper's CPU efficiency beside Flink, and its peak memory, for each Nexmark query](docs/images/nexmark.svg)",
-        markdown.paragraph(f"""Flink ran in a warm JVM, with the mini-batch settings that Nexmark recommends and its state on the heap. Startup and planning
-            are excluded. Both engines read the same CSV files at parallelism 1, on {part.environment.machine}."""),
+        markdown.paragraph(f"""The jobs ran at parallelism {production.PARALLELISM} on {production.TASK_MANAGERS} TaskManagers, on
+            {part.environment.machine}. Flink had a warm JVM, Nexmark's mini-batch settings, and the faster of heap and RocksDB. Figures are
+            medians of {part.environment.runs} runs, without startup and planning."""),
     ])
 
 
@@ -136,6 +134,6 @@ def pages(parts: dict[str, Part]) -> dict[Path, str]:
     """The contents of the files that depend on the results."""
     blocks = {name: section(name, part) for name, part in parts.items()} | ({"environment": environments(parts)} if parts else {})
     files = {PAGE: replace_blocks(PAGE, blocks), MANUAL_PAGE: replace_blocks(MANUAL_PAGE, {"summary": workload_table(parts)})}
-    if part := parts.get("nexmark"):
+    if part := parts.get("production"):
         files |= {README: replace_blocks(README, {"headline": headline(parts)}), CHART: chart.draw(part)}
     return files

@@ -37,7 +37,7 @@ def test_headline_covers_all_queries_that_both_engines_run(tmp_path):
         Comparison("q6", 10**6, Usage(1, 5000), Usage(error="unsupported")),
         Comparison("q9", 10**6, Usage(2, 1200), Usage(50, 4000, 1900), results.SAME),
     ]
-    parts = {"nexmark": Part(ENVIRONMENT, "Flink 2.3.0", comparisons)}
+    parts = {"production": Part(ENVIRONMENT, "Flink 2.3.0", comparisons)}
     results.save(tmp_path / "results.json", parts)
     assert results.load(tmp_path / "results.json") == parts
     pages = publish.pages(parts)
