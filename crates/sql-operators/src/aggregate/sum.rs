@@ -206,11 +206,20 @@ where
         }
 
         let old = unscaled(sum);
-        let new = unscaled(new_sum);
-        let is_increase = (unscaled(value) > 0) != retract;
-        let carry = i64::from(is_increase && new < old) - i64::from(!is_increase && new > old);
-        match total.checked_add(count).and_then(|total| total.checked_add(carry * CARRY)) {
-            Some(total) => self.counts[group] = total,
+        let change = unscaled(value);
+        let exact_sum = if retract { old.checked_sub(change) } else { old.checked_add(change) };
+        match total.checked_add(count) {
+            Some(total) if exact_sum.is_some() => self.counts[group] = total,
+            total => self.carry(group, total, (change > 0) != retract),
+        }
+    }
+
+    /// Sets the count of a group whose sum has wrapped around. `count` is `None` if it has overflowed itself.
+    #[cold]
+    fn carry(&mut self, group: usize, count: Option<i64>, is_increase: bool) {
+        let carry = if is_increase { CARRY } else { -CARRY };
+        match count.and_then(|count| count.checked_add(carry)) {
+            Some(count) => self.counts[group] = count,
             None => self.has_lost_carry = true,
         }
     }
