@@ -2,7 +2,7 @@
 //!
 //! Integer keys from a narrow range need no hashing: a bitmap rejects absent keys, and a key's rank in the
 //! bitmap is its id. Bitmap and ranks take under two bits per possible key, so they stay in the CPU caches
-//! where a hash table would not.
+//! where a hash table would not. For a composite key, such a bitmap of one column rejects rows before hashing.
 //!
 //! Invariant: a key that contains NULL has no span. Its build rows follow all others.
 
@@ -10,12 +10,16 @@ use arrow::array::{Array, ArrayRef};
 use arrow::buffer::NullBuffer;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 
+use crate::gather::take_rows;
 use crate::integer_columns::widen;
 use crate::join::output::OUTPUT_ROWS;
 use crate::keys::{GroupTable, NO_GROUP};
 
-/// A bitmap is used if it has at most this many bits per row, or [`SMALL_BITMAP_BITS`] in all.
-const MAX_BITS_PER_ROW: u64 = 128;
+/// A bitmap is used if it has at most this many bits per row, or [`SMALL_BITMAP_BITS`] in all. It is then about
+/// as large as the hash table that it replaces.
+const MAX_BITS_PER_ROW: u64 = 256;
+/// The limit of a bitmap that comes on top of a hash table.
+const MAX_PREFILTER_BITS_PER_ROW: u64 = 32;
 const SMALL_BITMAP_BITS: u64 = 1 << 20;
 
 /// The candidates of one probe row: a range of positions in [`KeyIndex::rows`].
@@ -45,11 +49,11 @@ struct RankedBitmap {
 
 impl RankedBitmap {
     /// Returns `None` if the keys are too sparse.
-    fn new(keys: impl Iterator<Item = i64> + Clone, row_count: usize) -> Option<Self> {
+    fn new(keys: impl Iterator<Item = i64> + Clone, max_bits: u64) -> Option<Self> {
         let (min, max) =
             keys.clone().fold((i64::MAX, i64::MIN), |(min, max), key| (min.min(key), max.max(key)));
         let end = if min > max { 0 } else { max.abs_diff(min).checked_add(1)? };
-        if end > SMALL_BITMAP_BITS.max(MAX_BITS_PER_ROW * row_count as u64) {
+        if end > SMALL_BITMAP_BITS.max(max_bits) {
             return None;
         }
 
@@ -66,6 +70,15 @@ impl RankedBitmap {
             len += word.count_ones();
         }
         Some(Self { min, end, words, ranks, len: len as usize })
+    }
+
+    fn memory_bytes(&self) -> usize {
+        size_of_val(&self.words[..]) + size_of_val(&self.ranks[..])
+    }
+
+    /// The size of the range per member.
+    fn sparsity(&self) -> u64 {
+        self.end / self.len.max(1) as u64
     }
 
     #[inline]
@@ -87,10 +100,35 @@ impl RankedBitmap {
     }
 }
 
+/// The values that the build rows have in one integer column of a composite key.
+struct Prefilter {
+    column: usize,
+    values: RankedBitmap,
+}
+
+impl Prefilter {
+    /// Chooses the sparsest column, if it lacks at least half of its range.
+    fn new(keys: &[ArrayRef]) -> Option<Self> {
+        let candidates = keys.iter().enumerate().filter_map(|(column, key)| {
+            let max_bits = MAX_PREFILTER_BITS_PER_ROW * key.len() as u64;
+            Some(Self { column, values: RankedBitmap::new(widen(key)?.iter().copied(), max_bits)? })
+        });
+        let sparsest = candidates.max_by_key(|candidate| candidate.values.sparsity())?;
+        (sparsest.values.sparsity() >= 2).then_some(sparsest)
+    }
+
+    /// The rows that may match. Returns `None` if they are too many to be worth copying.
+    fn candidates(&self, keys: &[ArrayRef]) -> Option<Vec<u32>> {
+        let values = widen(&keys[self.column])?;
+        let rows = rows_where(&values, |value| self.values.contains(value));
+        (2 * rows.len() <= values.len()).then_some(rows)
+    }
+}
+
 /// Maps each distinct key to a dense id.
 enum KeyIds {
     Ranked(RankedBitmap),
-    Hashed(Box<GroupTable>),
+    Hashed(Box<GroupTable>, Option<Prefilter>),
 }
 
 impl KeyIds {
@@ -104,7 +142,8 @@ impl KeyIds {
             && let Some(values) = widen(key)
         {
             let valid_rows = (0..row_count).filter(|row| nulls.is_none_or(|nulls| nulls.is_valid(*row)));
-            if let Some(bitmap) = RankedBitmap::new(valid_rows.map(|row| values[row]), row_count) {
+            let max_bits = MAX_BITS_PER_ROW * row_count as u64;
+            if let Some(bitmap) = RankedBitmap::new(valid_rows.map(|row| values[row]), max_bits) {
                 let ids = values.iter().map(|key| bitmap.rank(*key)).collect();
                 return Ok((Self::Ranked(bitmap), ids));
             }
@@ -121,13 +160,15 @@ impl KeyIds {
             table.intern(&chunk, length, &mut chunk_ids)?;
             ids.extend_from_slice(&chunk_ids);
         }
-        Ok((Self::Hashed(Box::new(table)), ids))
+
+        let prefilter = if keys.len() > 1 { Prefilter::new(keys) } else { None };
+        Ok((Self::Hashed(Box::new(table), prefilter), ids))
     }
 
     fn len(&self) -> usize {
         match self {
             Self::Ranked(bitmap) => bitmap.len,
-            Self::Hashed(table) => table.capacity(),
+            Self::Hashed(table, _) => table.capacity(),
         }
     }
 
@@ -141,8 +182,14 @@ impl KeyIds {
                 let found = rows_where(&values, |key| bitmap.contains(key));
                 Ok(found.into_iter().map(|row| span(row, bitmap.rank(values[row as usize]))).collect())
             }
-            Self::Hashed(table) => {
+            Self::Hashed(table, prefilter) => {
                 let mut ids = Vec::new();
+                if let Some(rows) = prefilter.as_ref().and_then(|prefilter| prefilter.candidates(keys)) {
+                    table.lookup(&take_rows(keys, &rows)?, rows.len(), &mut ids)?;
+                    let found = rows.into_iter().zip(ids).filter(|(_, id)| *id != NO_GROUP);
+                    return Ok(found.map(|(row, id)| span(row, id)).collect());
+                }
+
                 table.lookup(keys, row_count, &mut ids)?;
                 let found = rows_where(&ids, |id| id != NO_GROUP);
                 Ok(found.into_iter().map(|row| span(row, ids[row as usize])).collect())
@@ -220,8 +267,9 @@ impl KeyIndex {
 
     pub(super) fn memory_bytes(&self) -> usize {
         let ids = match &self.ids {
-            KeyIds::Ranked(bitmap) => size_of_val(&bitmap.words[..]) + size_of_val(&bitmap.ranks[..]),
-            KeyIds::Hashed(table) => table.bytes(0),
+            KeyIds::Ranked(bitmap) => bitmap.memory_bytes(),
+            KeyIds::Hashed(table, None) => table.bytes(0),
+            KeyIds::Hashed(table, Some(prefilter)) => table.bytes(0) + prefilter.values.memory_bytes(),
         };
         ids + size_of_val(&self.starts[..]) + size_of_val(&self.rows[..])
     }
@@ -266,5 +314,57 @@ impl KeyIndex {
         };
         spans.extend((0..row_count).map(null_span).filter(|span| !span.is_empty()));
         Ok(spans)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{Int64Array, StringArray};
+    use streamkeeper_test_rounds::{Random, seeds};
+
+    use super::*;
+
+    type Key = [Option<i64>; 2];
+
+    fn random_keys(random: &mut Random, count: usize, ranges: [usize; 2]) -> Vec<Key> {
+        let mut value = |range| (random.below(10) > 0).then(|| random.below(range) as i64 - 20);
+        (0..count).map(|_| ranges.map(&mut value)).collect()
+    }
+
+    fn columns(keys: &[Key], has_text: bool) -> [ArrayRef; 2] {
+        let numbers = |column: usize| keys.iter().map(move |key| key[column]);
+        let second = Arc::new(Int64Array::from_iter(numbers(1)));
+        if has_text {
+            let texts = numbers(0).map(|number| number.map(|number| number.to_string()));
+            return [Arc::new(StringArray::from_iter(texts)), second];
+        }
+        [Arc::new(Int64Array::from_iter(numbers(0))), second]
+    }
+
+    #[test]
+    fn composite_keys_of_any_density_find_the_pairs_of_a_nested_loop() {
+        for seed in seeds(100, 10_000) {
+            let mut random = Random(seed);
+            let ranges = random.pick(&[[2, 3], [3, 200], [200, 3], [2, 5000], [40, 40]]);
+            let [build_count, probe_count] = random.pick(&[[0, 9], [30, 1], [30, 600], [200, 300]]);
+            let build = random_keys(&mut random, build_count, ranges);
+            let probe = random_keys(&mut random, probe_count, ranges);
+            let has_text = seed % 2 == 0;
+
+            let index = KeyIndex::new(&columns(&build, has_text), build_count).unwrap();
+            let mut found = Vec::new();
+            for span in index.lookup(&columns(&probe, has_text), probe_count).unwrap() {
+                found.extend((span.start..span.end).map(|at| (span.probe_row, index.rows[at as usize])));
+            }
+
+            let mut expected = Vec::new();
+            for (probe_row, key) in (0u32..).zip(&probe).filter(|(_, key)| !key.contains(&None)) {
+                let matches = (0u32..).zip(&build).filter(|(_, other)| *other == key);
+                expected.extend(matches.map(|(build_row, _)| (probe_row, build_row)));
+            }
+            assert_eq!(found, expected, "seed {seed}");
+        }
     }
 }
