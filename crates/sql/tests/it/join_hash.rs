@@ -95,6 +95,41 @@ fn runtime_filters_through_joins_and_aggregations_do_not_change_the_rows() {
     }
 }
 
+/// The shared scan is slow, so the keys of the join with `c` reach the filter before the aggregation in time.
+#[test]
+fn runtime_filters_with_the_keys_of_an_earlier_join_do_not_change_the_rows() {
+    for seed in streamkeeper_test_rounds::seeds(10, 300) {
+        let mut random = Random(!seed);
+        let mut scripts = Scripts::new(BATCH);
+        scripts.table("c", "k INT, n BIGINT", "json", "{\"k\":1,\"n\":3}\n{\"k\":5,\"n\":17}\n{\"n\":4}\n");
+        scripts.changes(
+            "CREATE TABLE s (id INT) WITH ('connector' = 'datagen', 'rows-per-second' = '4000', \
+             'fields.id.kind' = 'sequence', 'fields.id.start' = '1', 'fields.id.end' = '600'); \
+             CREATE VIEW f AS SELECT id, NULLIF(id % 11, 2) k, CAST(id % 19 AS BIGINT) n FROM s",
+        );
+
+        let mut pick = |choices: &[&'static str]| choices[random.below(choices.len() as u64) as usize];
+        let first_kind = pick(&["INNER", "INNER", "INNER", "LEFT", "RIGHT", "FULL"]);
+        let on = pick(&[
+            "f.k = c.k",
+            "f.n = c.n AND f.k = c.k",
+            "f.n = c.n + 1 AND f.k = c.k",
+            "f.k = c.n",
+            "f.k IS NOT DISTINCT FROM c.k",
+        ]);
+        let key = pick(&["f.k", "f.k", "c.k", "f.k + 1"]);
+        let second_kind = pick(&["LEFT", "LEFT", "INNER", "FULL"]);
+        let query = format!(
+            "SELECT /*+ SHUFFLE_HASH(j) */ * FROM (SELECT id, {key} AS k FROM f {first_kind} JOIN c ON {on}) j \
+             {second_kind} JOIN (SELECT k, SUM(id) total FROM f GROUP BY k) t ON j.k = t.k"
+        );
+
+        let rows = scripts.rows(&format!("SET 'parallelism.default' = '{}'; {query}", 1 + seed % 3));
+        let expected = scripts.rows(&format!("SET 'table.optimizer.disabled-rules' = 'all'; {query}"));
+        assert_eq!(rows, expected, "seed {seed}: {query}");
+    }
+}
+
 #[test]
 fn joins_over_shared_scans_do_not_deadlock() {
     let mut scripts = Scripts::new(BATCH);

@@ -102,6 +102,7 @@ struct JoinState {
     share: MemoryShare,
     owner: StateOwner,
     attempt: Attempt,
+    last_barrier: CheckpointId,
     /// The published build keys. Runtime filters can use the keys until the join drops them.
     published_keys: Vec<Arc<BuildKeys>>,
     build: BuildRows,
@@ -159,7 +160,12 @@ impl JoinState {
         let part_count = if joiner.spec.is_broadcast { 1 } else { self.owner.parallelism };
         for FilteredKey { key, channel } in &joiner.spec.filtered_keys {
             let values = Arc::clone(table.column(joiner.build.keys[*key]));
-            let keys = BuildKeys { attempt: self.attempt.clone(), values, part_count };
+            let keys = BuildKeys {
+                attempt: self.attempt.clone(),
+                last_barrier: self.last_barrier,
+                values,
+                part_count,
+            };
             self.published_keys.push(channel.publish(self.owner.subtask, keys));
         }
     }
@@ -181,6 +187,7 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         let state = self.state.insert(JoinState {
             owner: StateOwner::new(context),
             attempt: Attempt::from_context(context),
+            last_barrier: 0,
             published_keys: Vec::new(),
             build: BuildRows::Buffered(RowBuffer::new(&share)),
             probe: RowBuffer::new(&share),
@@ -238,8 +245,10 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         }
     }
 
-    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        Ok(Some(checkpoint::snapshot(&self.joiner, require_open_state(&mut self.state)?)?))
+    fn snapshot(&mut self, barrier: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        let state = require_open_state(&mut self.state)?;
+        state.last_barrier = barrier;
+        Ok(Some(checkpoint::snapshot(&self.joiner, state)?))
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {

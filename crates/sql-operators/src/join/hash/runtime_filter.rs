@@ -4,8 +4,8 @@
 //! The keys are passed in memory, so a filter takes effect only in a process that has all of them: the build input
 //! is broadcast, or all subtasks of the join run there. Until then, the filter passes every row.
 //!
-//! Invariant: a dropped row cannot match, also after a restore. If a row is dropped before a barrier, the join has
-//! seen the end of its build input before that barrier, so the checkpoint holds the same keys.
+//! Invariant: a dropped row cannot match, also after a restore. A filter uses keys only once it has passed all
+//! barriers that preceded them in their join, so each checkpoint that lacks a dropped row holds the same keys.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -14,7 +14,9 @@ use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::filter_record_batch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::state::SnapshotFn;
 
 use crate::account::{Footprint, SqlOperator};
 use crate::integer_columns::widen;
@@ -51,6 +53,8 @@ impl Attempt {
 /// All values that one subtask's build rows have in a key column.
 pub(super) struct BuildKeys {
     pub(super) attempt: Attempt,
+    /// The last barrier of this attempt before the keys were complete, or 0.
+    pub(super) last_barrier: CheckpointId,
     pub(super) values: ArrayRef,
     /// The number of subtasks whose keys make up the whole build input.
     pub(super) part_count: usize,
@@ -75,10 +79,10 @@ impl KeyChannel {
         keys
     }
 
-    /// The keys of the whole build input, if they are available.
-    fn complete_keys(&self, attempt: &Attempt) -> Option<Vec<ArrayRef>> {
-        let parts: Vec<_> =
-            self.parts().values().filter_map(Weak::upgrade).filter(|part| part.attempt == *attempt).collect();
+    /// The keys of the whole build input, if a filter that has passed `last_barrier` can use them.
+    fn complete_keys(&self, attempt: &Attempt, last_barrier: CheckpointId) -> Option<Vec<ArrayRef>> {
+        let is_usable = |part: &Arc<BuildKeys>| part.attempt == *attempt && part.last_barrier <= last_barrier;
+        let parts: Vec<_> = self.parts().values().filter_map(Weak::upgrade).filter(is_usable).collect();
         let parts = parts.get(..parts.first()?.part_count)?;
         Some(parts.iter().map(|part| Arc::clone(&part.values)).collect())
     }
@@ -172,9 +176,11 @@ fn bloom_bits(hash: u64, word_count: usize) -> (usize, u64) {
 
 /// The operator that drops rows whose value in one column is not among a join's build keys.
 pub struct RuntimeFilter {
-    channel: Arc<KeyChannel>,
+    /// The channels that can still improve on `keys`. The keys of each include those of the previous one.
+    channels: Vec<Arc<KeyChannel>>,
     column: usize,
     attempt: Attempt,
+    last_barrier: CheckpointId,
     keys: Option<KeySet>,
     /// The number of batches that still bypass the filter.
     skips_left: usize,
@@ -185,7 +191,35 @@ pub struct RuntimeFilter {
 impl RuntimeFilter {
     /// Creates a filter of `column` by the keys that a join publishes to `channel`.
     pub fn new(channel: Arc<KeyChannel>, column: usize) -> Self {
-        Self { channel, column, attempt: Attempt::default(), keys: None, skips_left: 0, next_skip_count: 1 }
+        Self {
+            channels: vec![channel],
+            column,
+            attempt: Attempt::default(),
+            last_barrier: 0,
+            keys: None,
+            skips_left: 0,
+            next_skip_count: 1,
+        }
+    }
+
+    /// Adds a channel with a superset of the keys, which the filter uses until it has the exact ones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_superset(mut self, channel: Option<Arc<KeyChannel>>) -> Self {
+        self.channels.extend(channel);
+        self
+    }
+
+    /// Switches to the most selective keys that are available.
+    fn receive_keys(&mut self) -> OperatorResult<()> {
+        for (index, channel) in self.channels.iter().enumerate() {
+            if let Some(parts) = channel.complete_keys(&self.attempt, self.last_barrier) {
+                self.keys = Some(KeySet::new(&parts)?);
+                self.channels.truncate(index);
+                break;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -212,10 +246,7 @@ impl Operator<RecordBatch, RecordBatch> for RuntimeFilter {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if self.keys.is_none() {
-            self.keys =
-                self.channel.complete_keys(&self.attempt).map(|parts| KeySet::new(&parts)).transpose()?;
-        }
+        self.receive_keys()?;
         if self.skips_left > 0 {
             self.skips_left -= 1;
             return out.emit(batch);
@@ -231,6 +262,11 @@ impl Operator<RecordBatch, RecordBatch> for RuntimeFilter {
 
         self.next_skip_count = 1;
         out.emit(filter_record_batch(&batch, &BooleanArray::new(passes, None))?)
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        self.last_barrier = checkpoint;
+        Ok(None)
     }
 }
 
@@ -274,7 +310,7 @@ mod tests {
         let publish = |subtask: usize, number| {
             let attempt = Attempt { number, ..Attempt::from_context(&OperatorContext::detached("", 0, 1)) };
             let values = int64_column(std::iter::once(subtask as i64));
-            channel.publish(subtask, BuildKeys { attempt, values, part_count: 2 })
+            channel.publish(subtask, BuildKeys { attempt, last_barrier: 0, values, part_count: 2 })
         };
 
         let _first = publish(0, 0);
@@ -283,5 +319,30 @@ mod tests {
         assert_eq!(passed(), 10);
         let _second = publish(1, 0);
         assert_eq!(passed(), 2);
+    }
+
+    #[test]
+    fn superset_is_used_after_the_barriers_of_its_join_and_until_the_exact_keys_arrive() {
+        let exact = Arc::new(KeyChannel::default());
+        let superset = Arc::new(KeyChannel::default());
+        let filter = RuntimeFilter::new(exact.clone(), 0).with_superset(Some(superset.clone()));
+        let mut filter = Harness::open(filter).unwrap();
+        let passed = |filter: &mut Harness| {
+            filter.push(0, RecordBatch::try_from_iter([("k", int64_column(0..10))]).unwrap()).unwrap();
+            filter.take().len()
+        };
+        let keys = |count| BuildKeys {
+            attempt: Attempt::from_context(&OperatorContext::detached("", 0, 1)),
+            last_barrier: 1,
+            values: int64_column(0..count),
+            part_count: 1,
+        };
+
+        let _superset = superset.publish(0, keys(4));
+        assert_eq!(passed(&mut filter), 10, "a restore of checkpoint 1 may read other keys");
+        filter.snapshot().unwrap();
+        assert_eq!(passed(&mut filter), 4);
+        let _exact = exact.publish(0, keys(2));
+        assert_eq!([passed(&mut filter), passed(&mut filter)], [2, 2]);
     }
 }

@@ -56,6 +56,7 @@ impl Lowering<'_> {
             ranges: self.range_conditions(&strategy.ranges)?,
         };
         spec.filtered_keys = self.plan_runtime_filters(&spec, [left, right]);
+        self.serve_key_requests(plan, left, &mut spec);
         spec.join.output = crate::plan::fields(&plan.schema);
         if let Some([build, probe]) = &strategy.not_in {
             spec.not_in = Some(NotInOperands { build: self.compile(build)?, probe: self.compile(probe)? });

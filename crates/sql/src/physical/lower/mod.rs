@@ -55,7 +55,7 @@ pub(crate) use self::bad_rows::dead_letter_table_error;
 use self::materialized::TableReads;
 use self::readers::PlannedReader;
 use self::related_tables::RelatedTables;
-use self::runtime_filters::PlannedFilter;
+use self::runtime_filters::{KeyRequest, PlannedFilter};
 use self::stream::Stream;
 use self::subscriptions::PlannedCopies;
 use super::added_columns::narrower_joins;
@@ -233,6 +233,8 @@ struct Lowering<'a> {
     current_sink_name: String,
     /// The filters for the outputs of nodes that have not been lowered yet, by digest.
     runtime_filters: HashMap<String, Vec<PlannedFilter>>,
+    /// The requests of those filters to joins that have not been lowered yet, by digest.
+    key_requests: HashMap<String, Vec<KeyRequest>>,
     table_reads: TableReads,
     copies: PlannedCopies,
     related_tables: RelatedTables,
@@ -277,6 +279,7 @@ impl<'a> Lowering<'a> {
                 .collect(),
             current_sink_name: String::new(),
             runtime_filters: HashMap::new(),
+            key_requests: HashMap::new(),
             table_reads: TableReads::default(),
             copies: PlannedCopies::default(),
             related_tables: RelatedTables::default(),

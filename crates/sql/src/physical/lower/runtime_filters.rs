@@ -15,6 +15,7 @@ use crate::physical::node::PhysicalNode;
 use crate::plan::changelog::is_changelog;
 use crate::plan::digest::digest;
 use crate::plan::features::Feature;
+use crate::plan::join::classify;
 use crate::plan::spec::{JoinKind, JoinSide};
 use crate::plan::{JoinAlgorithm, Node, Plan};
 
@@ -23,6 +24,22 @@ use crate::plan::{JoinAlgorithm, Node, Plan};
 pub(super) struct PlannedFilter {
     column: usize,
     channel: Arc<KeyChannel>,
+    superset: Option<Arc<KeyChannel>>,
+}
+
+/// Asks an inner hash join that has not been built yet for the build keys that its output `column` equals.
+#[derive(Debug)]
+pub(super) struct KeyRequest {
+    column: usize,
+    channel: Arc<KeyChannel>,
+}
+
+/// The position of a join's output column among its left or right keys.
+fn key_position(column: usize, left: &Plan, keys: [&[usize]; 2]) -> Option<usize> {
+    match column.checked_sub(left.schema.len()) {
+        None => keys[0].iter().position(|key| *key == column),
+        Some(column) => keys[1].iter().position(|key| *key == column),
+    }
 }
 
 /// The input and input column that `column` copies, if a filter on `column` can be pushed through the node
@@ -69,6 +86,10 @@ impl Lowering<'_> {
             return Vec::new();
         }
 
+        let (build, build_keys) = match spec.build {
+            JoinSide::Left => (inputs[0], &join.left_keys),
+            JoinSide::Right => (inputs[1], &join.right_keys),
+        };
         let mut filtered_keys = Vec::new();
         // Skip computed keys, which are not columns of the probe input.
         for (key, &column) in
@@ -86,9 +107,38 @@ impl Lowering<'_> {
             if upstream.is_some() || self.config.parallelism > 1 {
                 filtered_keys.push(FilteredKey { key, channel: Arc::clone(&channel) });
             }
-            self.runtime_filters.entry(digest(target)).or_default().push(PlannedFilter { column, channel });
+            let superset = self.request_superset(build, build_keys[key]);
+            let filter = PlannedFilter { column, channel, superset };
+            self.runtime_filters.entry(digest(target)).or_default().push(filter);
         }
         filtered_keys
+    }
+
+    /// Requests the build keys of the nearest inner join on `column`, which include all its values. They can be
+    /// known long before `plan` has ended, as when it shares a scan with the filter.
+    fn request_superset(&mut self, mut plan: &Plan, mut column: usize) -> Option<Arc<KeyChannel>> {
+        while column < plan.schema.len() && self.is_used_once(plan) {
+            if let Node::Join { left, kind: JoinKind::Inner, algorithm: JoinAlgorithm::Hash, .. } = &plan.node
+                && let Some(join) = classify(plan)
+                && key_position(column, left, [&join.left_keys, &join.right_keys]).is_some()
+            {
+                let channel = Arc::new(KeyChannel::default());
+                let request = KeyRequest { column, channel: Arc::clone(&channel) };
+                self.key_requests.entry(digest(plan)).or_default().push(request);
+                return Some(channel);
+            }
+            (plan, column) = source_column(plan, column)?;
+        }
+        None
+    }
+
+    /// Makes a join publish the keys that the filters of downstream joins have requested.
+    pub(super) fn serve_key_requests(&mut self, plan: &Plan, left: &Plan, spec: &mut HashJoinSpec) {
+        for KeyRequest { column, channel } in self.key_requests.remove(&digest(plan)).unwrap_or_default() {
+            if let Some(key) = key_position(column, left, [&spec.join.left_keys, &spec.join.right_keys]) {
+                spec.filtered_keys.push(FilteredKey { key, channel });
+            }
+        }
     }
 
     /// Finds the most upstream join or aggregation that `column` passes through. Returns that operator's
@@ -113,10 +163,12 @@ impl Lowering<'_> {
     /// Appends the filters that were planned for the plan with this digest.
     pub(super) fn apply_runtime_filters(&mut self, digest: &str, mut stream: Stream) -> Stream {
         let input_uid = stream.uid.clone();
-        for PlannedFilter { column, channel } in self.runtime_filters.remove(digest).unwrap_or_default() {
+        for PlannedFilter { column, channel, superset } in
+            self.runtime_filters.remove(digest).unwrap_or_default()
+        {
             let uid = self.uid(OperatorKind::RuntimeFilter, &column.to_string(), &[&input_uid]);
             let node = PhysicalNode::operator(OperatorKind::RuntimeFilter, uid, move |_| {
-                Box::new(RuntimeFilter::new(channel.clone(), column))
+                Box::new(RuntimeFilter::new(channel.clone(), column).with_superset(superset.clone()))
             });
             let attributes = format!("column=[{}]", self.plan.nodes[stream.last].columns[column]);
             stream = self.chain(stream, node.described(&attributes));
