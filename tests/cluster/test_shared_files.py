@@ -42,7 +42,11 @@ class HdfsFiles:
         return "\n".join(self.server.rows(f"/store/{name}"))
 
 
-@pytest.fixture(params=["disk", pytest.param("s3", marks=pytest.mark.nightly), pytest.param("hdfs", marks=pytest.mark.nightly)])
+@pytest.fixture(params=[
+    "disk",
+    pytest.param("s3", marks=pytest.mark.nightly),
+    pytest.param("hdfs", marks=[pytest.mark.nightly, pytest.mark.needs("hdfs")]),
+])
 def store(request, directory, cleanup, monkeypatch):
     if request.param == "disk":
         return Files(f"{directory}/store")

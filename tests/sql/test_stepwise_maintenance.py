@@ -71,6 +71,8 @@ def test_hot_keys_are_written_before_the_barrier_and_survive_a_kill(binary, tmp_
         play_round(job)
         while memory == "4g" and not has_prepared_barrier(job.log):
             play_round(job)
+            # An optimized build could play all rounds between two barriers.
+            job.await_checkpoint()
         job.await_checkpoint()
         assert ("state exceeds the memory limit" in job.log.read_text()) == (memory != "4g")
 
