@@ -20,9 +20,12 @@ QUERIES = {
 }
 
 
+@pytest.mark.parametrize("limit_mib", [16, 20, 32, 64])
 @pytest.mark.parametrize("operator", QUERIES)
-def test_wide_keys_spill_within_the_job_memory_limit(binary: str, operator: str) -> None:
-    [row] = sql_rows(binary, f"{SOURCE} SELECT COUNT(note), SUM(n) FROM ({QUERIES[operator]})", "-p", "1")
+def test_wide_keys_spill_within_the_job_memory_limit(binary: str, operator: str, limit_mib: int) -> None:
+    """The limits fall on different points between two doublings of a buffer."""
+    limit = f"SET 'state.job.memory-limit' = '{limit_mib} mb';"
+    [row] = sql_rows(binary, f"{SOURCE} {limit} SELECT COUNT(note), SUM(n) FROM ({QUERIES[operator]})", "-p", "1")
     assert row == f"{ROWS},{ROWS * (ROWS + 1) // 2}"
 
 

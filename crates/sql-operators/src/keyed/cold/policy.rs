@@ -63,7 +63,14 @@ impl ColdState {
     ) -> OperatorResult<()> {
         self.limit_tombstones(state, access)?;
         self.spill_if_needed(state, states, access, new_rows)?;
-        self.share.check_growth(state.bytes(new_rows).saturating_sub(state.bytes(0)))
+
+        let growth = state.bytes(new_rows).saturating_sub(state.bytes(0));
+        match self.share.check_growth(growth) {
+            // A buffer of keys can double before the end of a pass compacts it. Until then, the job's limit
+            // cannot tell whether the state spills, and only the memory of the process counts.
+            Err(_) if self.eviction.is_some() => self.share.check(growth),
+            checked => checked,
+        }
     }
 
     /// Writes the deleted keys if they are many, and applies the backpressure of the runs.
