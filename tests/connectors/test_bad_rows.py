@@ -118,14 +118,21 @@ def test_result_is_the_query_without_the_bad_rows(binary, directory, mode, query
     f"SELECT id, (SELECT MAX(b.id) FROM s a JOIN o b ON {CAST} = b.id WHERE a.id = o.id) FROM o",
     f"SELECT id, n FROM o, LATERAL (SELECT {CAST} AS n FROM s a WHERE a.id = o.id)",
 ], ids=itertools.count())
-def test_failed_subquery_skips_only_its_outer_row(binary, directory, mode, query):
+def test_subquery_skips_its_bad_rows_or_else_its_outer_row(binary, directory, mode, query):
     tables = files(directory, "s", "id INT, v STRING", "csv", ["1,1", "2,x", "2,y", "3,3", "4,unused"]) + files(directory, "o", "id INT", "csv", [1, 2, 3])
     tables += files(directory, "t", "a INT, b INT", "debezium-json")
     sql_rows(binary, policy(directory) + tables + f"SET 'execution.runtime-mode' = '{mode}'; INSERT INTO t {query}", "-p", "2")
-    assert (net_rows(directory), set(letter_ids(directory))) == ([(1, 1), (3, 3)], {2})
+
+    # Without its bad rows, a scalar subquery is NULL. Without a cast, its two rows make the outer row a bad one.
+    is_null = CAST in query and query.startswith("SELECT id, (")
+    assert net_rows(directory) == ([(1, 1), (2, None), (3, 3)] if is_null else [(1, 1), (3, 3)])
+    # A join condition is evaluated only for rows that have a partner.
+    casts_all_rows = CAST in query and f"{CAST} <= o.id" not in query
+    assert set(letter_ids(directory)) == ({2, 4} if casts_all_rows else {2})
     for row in (json.loads(letter["row_data"]) for letter in committed(directory)):
         assert not any(name.startswith("$") for name in row)
-        assert CAST not in query or row["v"] in "xy"
+        assert CAST not in query or {"x", "y", "unused"} & set(row.values())
+        assert "v" in row or not casts_all_rows
 
 
 def test_letter_of_a_subquery_is_its_bad_row(binary, directory):
