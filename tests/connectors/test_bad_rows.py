@@ -114,6 +114,9 @@ def test_result_is_the_query_without_the_bad_rows(binary, directory, mode, query
     f"SELECT id, id FROM o WHERE EXISTS (SELECT 1 FROM s a WHERE a.id = o.id AND {CAST} > 0)",
     f"SELECT id, id FROM o WHERE id IN (SELECT {CAST} FROM s a WHERE a.id = o.id)",
     f"SELECT id, (SELECT MAX(a.id) FROM s a WHERE a.id = o.id AND {CAST} <= o.id) FROM o",
+    f"SELECT id, id FROM o WHERE EXISTS (SELECT 1 FROM s a WHERE a.id = o.id AND {CAST} <= o.id)",
+    f"SELECT id, id FROM o WHERE EXISTS (SELECT 1 FROM s a WHERE a.id = o.id AND {CAST} = o.id)",
+    f"SELECT id, (SELECT MAX(a.id) FROM s a WHERE a.id = o.id AND {CAST} = o.id) FROM o",
     f"SELECT id, (SELECT a.id FROM s a WHERE a.id = o.id ORDER BY {CAST} LIMIT 1) FROM o",
     f"SELECT id, (SELECT MAX(b.id) FROM s a JOIN o b ON {CAST} = b.id WHERE a.id = o.id) FROM o",
     f"SELECT id, n FROM o, LATERAL (SELECT {CAST} AS n FROM s a WHERE a.id = o.id)",
@@ -127,12 +130,12 @@ def test_subquery_skips_its_bad_rows_or_else_its_outer_row(binary, directory, mo
     is_null = CAST in query and query.startswith("SELECT id, (")
     assert net_rows(directory) == ([(1, 1), (2, None), (3, 3)] if is_null else [(1, 1), (3, 3)])
     # A join condition is evaluated only for rows that have a partner.
-    casts_all_rows = CAST in query and f"{CAST} <= o.id" not in query
+    is_join_condition = f"{CAST} <= o.id" in query or ("EXISTS" in query and f"{CAST} = o.id" in query)
+    casts_all_rows = CAST in query and not is_join_condition
     assert set(letter_ids(directory)) == ({2, 4} if casts_all_rows else {2})
     for row in (json.loads(letter["row_data"]) for letter in committed(directory)):
         assert not any(name.startswith("$") for name in row)
-        assert CAST not in query or {"x", "y", "unused"} & set(row.values())
-        assert "v" in row or not casts_all_rows
+        assert CAST not in query or row["v"] in {"x", "y", "unused"}
 
 
 def test_letter_of_a_subquery_is_its_bad_row(binary, directory):

@@ -70,6 +70,23 @@ fn declared_name(field: &Field) -> Option<&str> {
     (!is_generated).then_some(&field.name)
 }
 
+/// Restores the user's names of the `fields` that `exprs` read. The planner's copy of a column has a generated
+/// name, but a reference to it retains the declared one.
+pub fn with_declared_names<'a>(
+    mut fields: Vec<Field>,
+    exprs: impl IntoIterator<Item = &'a ScalarExpr>,
+) -> Vec<Field> {
+    for (index, reference) in exprs.into_iter().flat_map(|expr| ReadColumns::of(expr).0) {
+        if let Some(field) = fields.get_mut(index)
+            && declared_name(field).is_none()
+            && declared_name(&reference).is_some()
+        {
+            field.name = reference.name;
+        }
+    }
+    fields
+}
+
 /// The message and the row in a column of one row, if that is an error value or a failed attempt.
 fn recorded_error(value: &ArrayRef) -> Option<(&str, &str)> {
     let error = match value.as_struct_opt() {

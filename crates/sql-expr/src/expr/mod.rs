@@ -215,6 +215,12 @@ pub trait Expr: fmt::Debug + Send + Sync {
     fn columns(&self) -> Option<&[usize]> {
         None
     }
+
+    /// The expression that this one was compiled from, if it is known.
+    #[doc(hidden)]
+    fn source(&self) -> Option<&ScalarExpr> {
+        None
+    }
 }
 
 /// Shared, compiled expression.

@@ -7,7 +7,7 @@ use arrow::datatypes::{Field, Schema};
 use arrow::error::ArrowError;
 use streamkeeper_types::schema::DataType;
 
-use super::{ColumnarValue, EvalError, Expr, ExprRef};
+use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr};
 use crate::gather::take;
 
 /// An expression with the input columns that it reads, so that only those are gathered. Used for CASE
@@ -43,6 +43,38 @@ impl Expr for ExprWithColumns {
 
     fn columns(&self) -> Option<&[usize]> {
         Some(&self.columns)
+    }
+}
+
+/// An expression of a join, which also retains its source, for the column names in a dead letter.
+#[derive(Debug)]
+pub struct JoinExpr {
+    compiled: ExprWithColumns,
+    source: ScalarExpr,
+}
+
+impl JoinExpr {
+    /// `expr` must be the compiled form of `source`.
+    pub fn new(expr: ExprRef, source: &ScalarExpr) -> Self {
+        Self { compiled: ExprWithColumns { expr, columns: source.columns() }, source: source.clone() }
+    }
+}
+
+impl Expr for JoinExpr {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        self.compiled.eval(batch)
+    }
+
+    fn data_type(&self) -> &DataType {
+        self.compiled.data_type()
+    }
+
+    fn columns(&self) -> Option<&[usize]> {
+        self.compiled.columns()
+    }
+
+    fn source(&self) -> Option<&ScalarExpr> {
+        Some(&self.source)
     }
 }
 

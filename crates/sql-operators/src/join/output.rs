@@ -21,6 +21,7 @@ use crate::batch_size::{self, row_bytes, widest_row};
 use crate::calc::{Selection, changelog_schema, select};
 use crate::expr::ExprRef;
 use crate::expr::budget::Slicer;
+use crate::expr::error_rows::with_declared_names;
 use crate::expr::subset::batch_of;
 pub(crate) use crate::gather::take_rows;
 use crate::keys::GroupTable;
@@ -90,7 +91,10 @@ impl JoinOutputBuilder {
             left_width,
             is_changelog: changelog,
             slicer: Slicer::default(),
-            pair_fields: [spec.left.as_slice(), &spec.right].concat(),
+            pair_fields: with_declared_names(
+                [spec.left.as_slice(), &spec.right].concat(),
+                spec.condition.as_ref().and_then(|condition| condition.source()),
+            ),
             bad_rows: BadRows::default(),
             matches_failed_pairs: spec.kind == JoinKind::Anti,
             monitor: PairMonitor::default(),

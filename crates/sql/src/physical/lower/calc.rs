@@ -13,7 +13,7 @@ use crate::analysis::source_rows::suspect_columns;
 use crate::analysis::{pushdown, watermark_column};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::ScalarExpr;
-use crate::expr::error_rows::ERROR_COLUMN_PREFIX;
+use crate::expr::error_rows::{ERROR_COLUMN_PREFIX, with_declared_names};
 use crate::expr::error_values::with_enabled_attempts;
 use crate::expr::live_config::documents;
 use crate::expr::projection::FilteredProjection;
@@ -116,6 +116,7 @@ impl Lowering<'_> {
         }
 
         let input_fields = readable_fields(input, &projection, &output);
+        let input_fields = with_declared_names(input_fields, projection.iter().chain(&filter));
         let matching = self.failed_row_match(input, filter.as_ref(), &projection, changes)?;
         // A join emits only the columns that its consumer reads.
         let received: BTreeSet<usize> = match input.node {

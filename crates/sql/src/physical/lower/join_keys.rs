@@ -13,6 +13,7 @@ use super::stream::Stream;
 use crate::analysis::rank_limit::integer_column;
 use crate::analysis::source_rows::suspect_columns;
 use crate::error::SqlError;
+use crate::expr::error_rows::with_declared_names;
 use crate::expr::{ScalarExpr, and_all};
 use crate::operators::calc::{Calc, FailedRowMatch};
 use crate::operators::join::StoredKeys;
@@ -146,7 +147,7 @@ impl Lowering<'_> {
         } else {
             Some(FailedRowMatch::Never)
         };
-        let input_fields = fields(&input.schema);
+        let input_fields = with_declared_names(fields(&input.schema), &join.computed[side]);
         let calc = move || Calc::new(spec.clone()).with_failed_row_match(matching.clone(), &input_fields);
         let mut node = PhysicalNode::operator(OperatorKind::JoinKeys, uid, move |_| Box::new(calc()))
             .described(&format!("select=[*, {}]", keys.join(", ")));

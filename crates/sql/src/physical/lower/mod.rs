@@ -76,7 +76,7 @@ use crate::analysis::source_rows::SourceRow;
 use crate::analysis::tables::descriptor;
 use crate::analysis::usage::JobUsage;
 use crate::error::{ErrorKind, SqlError};
-use crate::expr::subset::ExprWithColumns;
+use crate::expr::subset::JoinExpr;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use crate::operators::account::SqlOperator;
 use crate::optimizer::generations::OptimizedGenerations;
@@ -431,7 +431,7 @@ impl<'a> Lowering<'a> {
     /// Compiles a join condition together with the list of columns that it reads, so that the join gathers
     /// only those.
     fn compile_condition(&self, condition: &ScalarExpr) -> Result<ExprRef, SqlError> {
-        Ok(Arc::new(ExprWithColumns { expr: self.compile(condition)?, columns: condition.columns() }))
+        Ok(Arc::new(JoinExpr::new(self.compile(condition)?, condition)))
     }
 
     /// The uid of the operator `kind` of a plan node.
