@@ -5,6 +5,7 @@ under `ulimit -v`, with so many rows that a growing accumulator fails. Smaller g
 state fits, but its result or checkpoint does not.
 """
 
+import glob
 import os
 import re
 import subprocess
@@ -89,6 +90,16 @@ def command(binary, directory, script):
     return [binary, "sql", "--quiet", "--parallelism", "1", *keys, "-e", script]
 
 
+def fits_in(address_space, arguments, label):
+    """Whether the command succeeds. Otherwise, it must report a lack of memory."""
+    limited = ["prlimit", f"--as={address_space}", "--core=0", *arguments]
+    done = subprocess.run(limited, check=False, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT)
+    error = re.search(r"out of memory[^.]*|a batch of wide rows needs .*", done.stderr)
+    assert done.returncode == 0 or (done.returncode > 0 and error), f"{label}: exit code {done.returncode}\n{done.stderr[-1000:]}"
+    print(f"{label}: {error[0] if error else 'ok'}")
+    return done.returncode == 0
+
+
 @pytest.fixture(scope="module")
 def address_space(binary, module_directory):
     """The limit in bytes. It depends on the size of the binary, and on the number of cores."""
@@ -108,15 +119,38 @@ def test_large_group_fails_only_its_query(binary, directory, address_space, shap
 
     def fits(rows):
         script = SCRIPT.format(rate=10**9, rows=rows, settings=settings.format(directory=f"{directory}/{rows}"), query=query.format(call=call))
-        limited = ["prlimit", f"--as={address_space}", "--core=0", *command(binary, directory, script)]
-        done = subprocess.run(limited, check=False, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT)
-        error = re.search(r"out of memory[^.]*|a batch of wide rows needs .*", done.stderr)
-        assert done.returncode == 0 or (done.returncode > 0 and error), f"{rows} rows: exit code {done.returncode}\n{done.stderr[-1000:]}"
-        print(f"{rows} rows: {error[0] if error else 'ok'}")
-        return done.returncode == 0
+        return fits_in(address_space, command(binary, directory, script), f"{rows} rows")
 
     if not fits(MAX_ROWS):
         assert fits(1000), "the limit leaves no room for any query"
         for rows in ROW_COUNTS:
             if not fits(rows):
                 break
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("call", ["MIN(x)", "MAX(k)", "PERCENTILE(x, 0.5)"])
+@pytest.mark.parametrize("stored_mib", [10, 25, 60])
+def test_large_group_fails_only_its_query_after_a_restore_with_less_memory(binary, directory, address_space, call, stored_mib):
+    settings, query = SHAPES["frame"]
+    script = SCRIPT.format(rate=500_000, rows=10 * MAX_ROWS, settings=settings.format(directory=directory), query=query.format(call=call))
+    checkpoints = Path(directory, "checkpoints")
+
+    def size_mib():
+        # `du` skips the files that the job deletes meanwhile.
+        listed = subprocess.run(["du", "-sm", checkpoints], check=False, capture_output=True, text=True).stdout
+        return int(listed.split()[0]) if listed else 0
+
+    def completed():
+        return sorted(glob.glob(f"{checkpoints}/**/_metadata", recursive=True), key=lambda path: (len(path), path))
+
+    with subprocess.Popen(["prlimit", f"--as={8 << 30}", *command(binary, directory, script)], stdout=subprocess.DEVNULL) as process:
+        try:
+            until("the state is large", lambda: size_mib() >= stored_mib)
+            earlier = set(completed())
+            until("the next checkpoint", lambda: set(completed()) - earlier)
+        finally:
+            process.kill()
+
+    restore = f"SET 'execution.state-recovery.path' = '{Path(completed()[-1]).parent}';"
+    assert not fits_in(address_space, command(binary, directory, restore + script), f"{stored_mib} MiB")

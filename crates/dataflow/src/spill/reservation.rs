@@ -65,14 +65,27 @@ impl Drop for Reservation {
 /// memory since it was reserved.
 pub(crate) fn try_buffer(capacity: usize, purpose: &str) -> OperatorResult<Vec<u8>> {
     let mut buffer = Vec::new();
-    if buffer.try_reserve_exact(capacity).is_err() {
-        return Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
-            "out of memory: {purpose} cannot allocate {} MiB. Use fewer or shorter values, or give the \
-             process more memory",
-            capacity >> 20
-        ))));
-    }
+    buffer.try_reserve_exact(capacity).map_err(|_| allocation_failure(capacity, purpose))?;
     Ok(buffer)
+}
+
+/// Like [`Vec::reserve`], but returns an error instead of aborting.
+///
+/// # Errors
+/// When the allocation fails.
+#[inline]
+pub fn try_grow(buffer: &mut Vec<u8>, additional: usize, purpose: &str) -> OperatorResult<()> {
+    buffer.try_reserve(additional).map_err(|_| allocation_failure(buffer.len() + additional, purpose))
+}
+
+/// The error for a failed allocation of `bytes`.
+#[cold]
+pub fn allocation_failure(bytes: usize, purpose: &str) -> OperatorError {
+    OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
+        "out of memory: {purpose} cannot allocate {} MiB. Use fewer or shorter values, or give the process \
+         more memory",
+        bytes.div_ceil(1 << 20)
+    )))
 }
 
 /// The first limit that has no room for `bytes`. The allocator does not unmap freed memory, so the address

@@ -10,9 +10,8 @@ use std::collections::{TryReserveError, VecDeque};
 use std::hint::black_box;
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
-use streamkeeper_dataflow::spill::reservation::Reservation;
-use streamkeeper_dataflow::sql_state::SqlState;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::reservation::{Reservation, allocation_failure};
 
 use super::{Aggregates, BOX_OVERHEAD_BYTES, TREE_ENTRY_BYTES};
 use crate::batch_size::array_bytes;
@@ -54,24 +53,16 @@ pub(crate) fn reserve_copy(entries: usize, value_bytes: usize) -> OperatorResult
 pub(crate) fn reserve_doubling(bytes: usize) -> OperatorResult<Reservation> {
     if 2 * bytes >= CHECK_INTERVAL_BYTES {
         let mut probe = Vec::<u8>::new();
-        probe.try_reserve_exact(2 * bytes).map_err(|_| allocation_failure(2 * bytes))?;
+        probe.try_reserve_exact(2 * bytes).map_err(|_| allocation_failure(2 * bytes, STATE))?;
         black_box(&probe);
     }
     Reservation::new(bytes, STATE)
 }
 
-fn allocation_failure(bytes: usize) -> OperatorError {
-    OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
-        "out of memory: {STATE} cannot allocate {} MiB. Use fewer or shorter values, or give the process \
-         more memory",
-        bytes.div_ceil(1 << 20)
-    )))
-}
-
 #[cold]
 fn double_capacity(bytes: usize, grow: impl FnOnce() -> Result<(), TryReserveError>) -> OperatorResult<()> {
     let _reservation = reserve(bytes)?;
-    grow().map_err(|_| allocation_failure(2 * bytes))
+    grow().map_err(|_| allocation_failure(2 * bytes, STATE))
 }
 
 /// Appends one of a group's values.

@@ -262,6 +262,7 @@ impl OrderedAccumulator {
         interrupt::check()?;
         let list = &self.groups[group as usize];
         let bytes = self.joined_bytes(group);
+        let json_bytes = list.value_bytes() + list.len() + "[]".len();
         let out = &mut results.values;
         match self.result_kind {
             OrderedResult::ArrayAgg => {
@@ -269,11 +270,11 @@ impl OrderedAccumulator {
                 list.iter().try_for_each(|value| out.push(Some(value)))
             }
             OrderedResult::JsonArray => {
-                out.push_with(bytes, |out| join_texts(list.iter(), ["[", ",", "]"], out))
+                out.push_with(json_bytes, |out| join_texts(list.iter(), ["[", ",", "]"], out))
             }
             OrderedResult::JsonObject => match sort_json_entries(list, self.defers_errors) {
                 Ok(entries) => {
-                    out.push_with(bytes, |out| join_texts(entries.into_iter(), ["{", ",", "}"], out))
+                    out.push_with(json_bytes, |out| join_texts(entries.into_iter(), ["{", ",", "}"], out))
                 }
                 Err(error) if error.is_bad_row() && self.returns_failed_results => {
                     out.push(Some(format!("{JSON_ERROR_PREFIX}{error}").as_bytes()))

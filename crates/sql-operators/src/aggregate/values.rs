@@ -13,6 +13,7 @@ use arrow::datatypes::DataType as ArrowType;
 use arrow::row::Rows;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::spill::reservation::try_grow;
 
 use super::rows::RowCodec;
 use super::{GrowthGuard, RESULTS_LABEL, growth};
@@ -112,10 +113,11 @@ impl ResultBuffer {
         }
     }
 
-    /// Adds the result that `write` appends to the buffer. `bytes` is its approximate size.
+    /// Adds the result that `write` appends to the buffer. It has at most `bytes`.
     #[inline]
     pub(super) fn push_with(&mut self, bytes: usize, write: impl FnOnce(&mut Vec<u8>)) -> OperatorResult<()> {
         self.growth.add(bytes)?;
+        try_grow(&mut self.bytes, bytes, RESULTS_LABEL)?;
         let start = self.bytes.len();
         write(&mut self.bytes);
         growth::push_copy(&mut self.lengths, self.bytes.len() - start)?;

@@ -101,6 +101,7 @@ impl BufferedState {
         let frames = writer.into_segments().into_iter().flat_map(|segment| segment.frames);
         for (number, (key_group, frame)) in (0u32..).zip(frames) {
             let position = u64::from(key_group) << 48 | sequence;
+            batch.reserve(1, size_of_val(&number) + frame.len())?;
             batch.put(Key { position, suffix: &number.to_be_bytes() }, &frame, Timestamp::MAX);
         }
         Ok(batch)

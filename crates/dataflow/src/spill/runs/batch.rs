@@ -2,9 +2,10 @@
 
 use std::hint::black_box;
 
-use super::key::{Entry, Key};
+use super::key::{Entry, Key, WRITE_LABEL};
 use crate::base::error::OperatorResult;
 use crate::base::time::Timestamp;
+use crate::spill::reservation::try_grow;
 
 /// Sorted entries are fetched this many at a time, so that their cache misses overlap.
 const PREFETCHED_ENTRIES: usize = 64;
@@ -28,9 +29,13 @@ struct Write {
 
 impl WriteBatch {
     /// Makes room for `count` more writes, whose keys and values total `bytes`.
-    pub fn reserve(&mut self, count: usize, bytes: usize) {
+    ///
+    /// # Errors
+    /// When memory is short. A write without room would abort the process instead.
+    #[inline]
+    pub fn reserve(&mut self, count: usize, bytes: usize) -> OperatorResult<()> {
         self.writes.reserve(count);
-        self.bytes.reserve(bytes);
+        try_grow(&mut self.bytes, bytes, WRITE_LABEL)
     }
 
     /// Sets the value of a key until `expires_at`, or forever with [`Timestamp::MAX`].

@@ -8,9 +8,10 @@
 //!
 //! Invariant: no input makes the parser panic, even with a valid checksum.
 
-use super::key::{Entry, Key};
+use super::key::{Entry, Key, WRITE_LABEL};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::time::Timestamp;
+use crate::spill::reservation::try_grow;
 
 const TOMBSTONE: u64 = 0;
 const VALUE: u64 = 1;
@@ -133,6 +134,7 @@ impl BlockBuilder {
         if kind == EXPIRING_VALUE {
             self.records.extend_from_slice(&entry.expires_at.to_le_bytes());
         }
+        try_grow(&mut self.records, entry.value.len(), WRITE_LABEL)?;
         self.records.extend_from_slice(entry.value);
 
         let Ok(end) = u32::try_from(self.records.len()) else {
@@ -146,7 +148,9 @@ impl BlockBuilder {
     }
 
     /// Appends the block to `out`, and starts the next one.
-    pub(super) fn finish(&mut self, out: &mut Vec<u8>) {
+    pub(super) fn finish(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
+        // Leave room for a small trailer, which would otherwise double the buffer of a huge value.
+        try_grow(out, HEADER_BYTES + self.bytes() + self.bytes() / 8, WRITE_LABEL)?;
         append_with_checksum(out, |out| {
             out.extend_from_slice(&(self.positions.len() as u32).to_le_bytes());
             out.extend_from_slice(self.positions.as_flattened());
@@ -155,6 +159,7 @@ impl BlockBuilder {
         });
         self.positions.clear();
         self.ends.clear();
+        Ok(())
     }
 }
 

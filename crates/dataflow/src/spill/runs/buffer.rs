@@ -7,7 +7,7 @@
 use std::sync::{Arc, Mutex, OnceLock};
 
 use super::batch::{WriteBatch, for_each_sorted};
-use super::key::KeyRange;
+use super::key::{KeyRange, WRITE_LABEL};
 use super::merge::MergeInput;
 use super::resources::{MemoryCharge, Resources};
 use super::run::Run;
@@ -15,6 +15,7 @@ use super::writer::{Destination, FileWriter};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::sync::lock;
 use crate::base::time::Timestamp;
+use crate::spill::reservation::Reservation;
 
 pub(super) type EncodeBatch = Box<dyn FnOnce() -> OperatorResult<WriteBatch> + Send>;
 
@@ -63,6 +64,7 @@ impl LazyBatch {
     pub(super) fn sorted(&self, resources: &Arc<Resources>) -> OperatorResult<Run> {
         let sort = || {
             let batch = self.encoded()?.expect("a batch is sorted once");
+            let _reservation = Reservation::new(batch.bytes(), WRITE_LABEL)?;
             let mut writer = FileWriter::new(resources, Destination::Memory);
             for_each_sorted(&[&batch], |entry| writer.push(&entry))?;
             let run = Run::from_iter(writer.finish(&KeyRange::all())?);

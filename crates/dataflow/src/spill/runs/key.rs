@@ -6,6 +6,9 @@ use crate::base::error::OperatorResult;
 use crate::base::time::Timestamp;
 use crate::spill::{key_group_of, places};
 
+/// Names the copying of entries in an out-of-memory error.
+pub(super) const WRITE_LABEL: &str = "writing state";
+
 /// The key of an entry. Keys are ordered by position, and then by suffix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key<'a> {

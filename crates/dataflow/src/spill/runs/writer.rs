@@ -84,7 +84,7 @@ impl<'a> FileWriter<'a> {
 
     fn start_next_block(&mut self, first_key: Key<'_>) -> OperatorResult<()> {
         let was_large = self.block.bytes() > LARGE_VALUE_BYTES;
-        self.end_block();
+        self.end_block()?;
 
         // An empty block covers the gap after a large one, or each page of a scan through that gap would
         // read the large block again.
@@ -92,15 +92,16 @@ impl<'a> FileWriter<'a> {
         let gap_start = Key::first_after(self.last_key.position);
         if was_large && gap_start < separator {
             self.index.start_block(gap_start);
-            self.end_block();
+            self.end_block()?;
         }
         self.index.start_block(separator);
         self.write_to_disk(self.unwritten.len() / SLOT_BYTES * SLOT_BYTES)
     }
 
-    fn end_block(&mut self) {
-        self.block.finish(&mut self.unwritten);
+    fn end_block(&mut self) -> OperatorResult<()> {
+        self.block.finish(&mut self.unwritten)?;
         self.index.end_block(self.bytes());
+        Ok(())
     }
 
     /// Moves the first `bytes` unwritten bytes to the disk, if the destination allows that.
@@ -138,7 +139,7 @@ impl<'a> FileWriter<'a> {
     /// Finishes a file whose keys are all within `bounds`. Returns `None` if it has no entries.
     pub(super) fn finish(mut self, bounds: &KeyRange) -> OperatorResult<Option<Slice>> {
         let Some(&first_position) = self.positions.first() else { return Ok(None) };
-        self.end_block();
+        self.end_block()?;
         let bytes = self.bytes();
 
         // The smallest filter would be about as large as a single block.

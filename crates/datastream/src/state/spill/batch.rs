@@ -85,9 +85,10 @@ impl SerializedState {
     }
 
     /// Groups the entries by address, and deletes those of the `replaced` addresses that have none.
-    pub(super) fn into_writes(mut self, replaced: &[u64]) -> WriteBatch {
+    pub(super) fn into_writes(mut self, replaced: &[u64]) -> OperatorResult<WriteBatch> {
         self.entries.sort_unstable_by_key(|entry| entry.address);
         let mut writes = WriteBatch::default();
+        writes.reserve(0, self.memory_bytes())?;
         for entries in self.entries.chunk_by(|a, b| a.address == b.address) {
             let stamp = entries.iter().fold(Timestamp::MIN, |latest, entry| latest.max(entry.stamp));
             writes.put_with(key_at(entries[0].address), stamp, |value| {
@@ -107,7 +108,7 @@ impl SerializedState {
                 writes.delete(key_at(*address));
             }
         }
-        writes
+        Ok(writes)
     }
 }
 

@@ -312,7 +312,7 @@ impl SpillStore {
             let runs = self.runs_of(number);
             let replaced = if runs.is_empty() { Arc::default() } else { replaced.clone() };
             if !state.is_empty() || !replaced.is_empty() {
-                runs.write_deferred(state.memory_bytes(), move || Ok(state.into_writes(&replaced)));
+                runs.write_deferred(state.memory_bytes(), move || state.into_writes(&replaced));
             }
         }
     }

@@ -19,7 +19,7 @@ impl PendingAppends {
     pub(super) fn encode(self, layout: &RunLayout, max_parallelism: u16) -> OperatorResult<WriteBatch> {
         debug_assert!(layout.ttls.is_empty(), "appends never expire");
         let mut writes = WriteBatch::default();
-        writes.reserve(self.batches.iter().map(|batch| batch.appended.len()).sum(), self.bytes);
+        writes.reserve(self.batches.iter().map(|batch| batch.appended.len()).sum(), self.bytes)?;
         for batch in self.batches {
             batch.encode(layout, max_parallelism, &mut writes)?;
         }

@@ -7,10 +7,13 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::reservation::{Reservation, try_grow};
 use streamkeeper_dataflow::spill::runs::WriteBatch;
 use streamkeeper_dataflow::time::Timestamp;
 
-use crate::keyed::runs::{BodyEncoder, EncodedKeys, Header, KeyRows, Removals, StoredPages};
+use crate::keyed::runs::{
+    BodyEncoder, EncodedKeys, Header, KeyRows, LARGE_KEY_LABEL, PORTION_BYTES, Removals, StoredPages,
+};
 
 /// The pages of a key. Only the encoding of its writes accesses them.
 pub(super) type SharedPages = Arc<Mutex<StoredPages>>;
@@ -22,6 +25,10 @@ pub(super) fn lock(pages: &SharedPages) -> MutexGuard<'_, StoredPages> {
 
 /// The approximate memory of an exported key, apart from its rows.
 const EXPORTED_KEY_BYTES: usize = 64;
+
+/// Only a huge key makes an export this large. Its buffers are sized in advance, because their growth could
+/// abort the process.
+const MIN_PRESIZED_BYTES: usize = 4 * PORTION_BYTES;
 
 /// The state of some keys, or the content of their journals.
 pub(super) struct ExportedKeys {
@@ -63,25 +70,35 @@ impl ExportedKeys {
     }
 
     pub(super) fn encode(&self, records: &[PlannedRecord], batch: &mut WriteBatch) -> OperatorResult<()> {
+        // The rows of a paged key are copied to a body, and from there to the batch.
+        let _reservation = Reservation::new(2 * self.row_bytes, LARGE_KEY_LABEL)?;
         let bodies = BodyEncoder::new(&self.rows)?;
         let ttl_count = self.access_times.len() / self.keys.len();
-        batch.reserve(records.len(), self.row_bytes);
+        batch.reserve(records.len(), self.row_bytes)?;
 
         let mut body = Vec::new();
         for record in records {
             let index = record.index as usize;
             let key = self.keys.get(index);
             body.clear();
+            if self.row_bytes >= MIN_PRESIZED_BYTES {
+                let body_bytes = bodies.max_bytes(index);
+                match record.pages {
+                    Some(_) => try_grow(&mut body, body_bytes, LARGE_KEY_LABEL)?,
+                    None => batch.reserve(1, key.suffix.len() + EXPORTED_KEY_BYTES + body_bytes)?,
+                }
+            }
+
             let pages = match record.pages.as_deref() {
                 None => None,
                 Some(PageWrite::Whole { pages, expires_at }) => {
                     bodies.write(index, &mut body);
-                    lock(pages).replace(key, &body, *expires_at, batch);
+                    lock(pages).replace(key, &body, *expires_at, batch)?;
                     Some(lock(pages))
                 }
                 Some(PageWrite::Patch { pages, garbage_bytes }) => {
                     bodies.write_patch(index, &self.removals, &mut body);
-                    lock(pages).append_patch(key, &body, *garbage_bytes, batch);
+                    lock(pages).append_patch(key, &body, *garbage_bytes, batch)?;
                     Some(lock(pages))
                 }
             };

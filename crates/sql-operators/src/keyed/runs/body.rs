@@ -10,7 +10,7 @@ use arrow::datatypes::Int32Type;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::runs::Key;
 
-use super::bytes::{Corrupt, write_unsigned};
+use super::bytes::{Corrupt, MAX_INTEGER_BYTES, write_unsigned};
 use super::keys::EncodedKeys;
 use super::layout::{RunLayout, StateLayout};
 use super::numbers::{read_numbers, write_numbers};
@@ -86,6 +86,18 @@ impl<'a> BodyEncoder<'a> {
     pub(in crate::keyed) fn new(states: &'a [KeyRows]) -> OperatorResult<Self> {
         let encoders = states.iter().map(|rows| Ok((rows, RowEncoder::new(&rows.columns)?)));
         encoders.collect::<OperatorResult<_>>().map(Self)
+    }
+
+    /// A capacity that suffices for [`Self::write`].
+    pub(in crate::keyed) fn max_bytes(&self, key: usize) -> usize {
+        let mut bytes = MAX_INTEGER_BYTES;
+        for (rows, encoder) in &self.0 {
+            bytes += MAX_INTEGER_BYTES + encoder.max_bytes(rows.range_of(key));
+            if rows.numbers.is_some() {
+                bytes += rows.range_of(key).len() * MAX_INTEGER_BYTES;
+            }
+        }
+        bytes
     }
 
     pub(in crate::keyed) fn write(&self, key: usize, out: &mut Vec<u8>) {

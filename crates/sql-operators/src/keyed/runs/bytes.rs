@@ -12,6 +12,15 @@ impl From<Corrupt> for OperatorError {
     }
 }
 
+/// The largest size of an integer. Writing a smaller one needs up to this much capacity, too.
+pub(super) const MAX_INTEGER_BYTES: usize = 10;
+
+/// An upper bound on the size of each of some signed integers.
+pub(super) fn max_signed_bytes(values: impl Iterator<Item = i64>) -> usize {
+    let used_bits = values.fold(1, |bits, value| bits | value.unsigned_abs());
+    (used_bits.ilog2() as usize + 1) / 7 + 1
+}
+
 #[inline]
 pub(super) fn write_unsigned(mut value: u64, out: &mut Vec<u8>) {
     while value >= 1 << 56 {

@@ -19,12 +19,13 @@ use foldhash::HashMap;
 use foldhash::quality::RandomState;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::spill::reservation::{Reservation, try_grow};
 use streamkeeper_dataflow::spill::runs::{Key, KeyRange, RunReader, WriteBatch};
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::PORTION_BYTES;
-use super::bytes::{ByteStrings, Corrupt, read_signed, read_unsigned, write_signed, write_unsigned};
+use super::bytes::{Corrupt, read_signed, read_unsigned, write_signed, write_unsigned};
 use super::keys::{PAGE_TAG, PART_MARKER};
+use super::{LARGE_KEY_LABEL, PORTION_BYTES};
 
 const MIN_PAGE_BYTES: usize = 128;
 const MAX_PAGE_BYTES: usize = 2048;
@@ -104,11 +105,13 @@ impl StoredPages {
         !self.patch_numbers.is_empty()
     }
 
-    fn put(&self, page_key: Key<'_>, page: &[u8], batch: &mut WriteBatch) {
+    fn put(&self, page_key: Key<'_>, page: &[u8], batch: &mut WriteBatch) -> OperatorResult<()> {
+        batch.reserve(1, page_key.suffix.len() + size_of_val(&PART_MARKER) + page.len())?;
         batch.put_with(page_key, self.expires_at, |value| {
             value.push(PART_MARKER);
             value.extend_from_slice(page);
         });
+        Ok(())
     }
 
     /// Replaces the body and the patches by `body`.
@@ -118,7 +121,7 @@ impl StoredPages {
         mut body: &[u8],
         expires_at: Timestamp,
         batch: &mut WriteBatch,
-    ) {
+    ) -> OperatorResult<()> {
         if self.expires_at != expires_at {
             self.delete(key, batch);
             self.expires_at = expires_at;
@@ -137,7 +140,7 @@ impl StoredPages {
             let stored = self.numbers.remove(&hash).or_else(|| current.get(&hash).copied());
             let number = stored.unwrap_or(next_number);
             if stored.is_none() {
-                self.put(page_key(key, number, &mut suffix), page, batch);
+                self.put(page_key(key, number, &mut suffix), page, batch)?;
                 next_number += 1;
             }
             current.insert(hash, number);
@@ -151,6 +154,7 @@ impl StoredPages {
         for consecutive in order.chunk_by(|number, next| number + 1 == *next) {
             write_range(&(consecutive[0]..consecutive[0] + consecutive.len() as u64), &mut self.body_list);
         }
+        Ok(())
     }
 
     /// Appends a patch. `garbage_bytes` includes what the earlier patches supersede.
@@ -160,14 +164,15 @@ impl StoredPages {
         patch: &[u8],
         garbage_bytes: usize,
         batch: &mut WriteBatch,
-    ) {
+    ) -> OperatorResult<()> {
         assert!(!self.numbers.is_empty(), "a patch is encoded after its body");
         let mut suffix = Vec::new();
         for page in patch.chunks(PATCH_PAGE_BYTES) {
-            self.put(page_key(key, self.patch_numbers.end, &mut suffix), page, batch);
+            self.put(page_key(key, self.patch_numbers.end, &mut suffix), page, batch)?;
             self.patch_numbers.end += 1;
         }
         self.garbage_bytes = garbage_bytes;
+        Ok(())
     }
 
     pub(in crate::keyed) fn write_list(&self, out: &mut Vec<u8>) {
@@ -214,15 +219,19 @@ impl StoredPages {
         }
 
         let pages = ScannedPages::of_key(runs, key)?;
+        let _reservation = Reservation::new(pages.contents.len(), LARGE_KEY_LABEL)?;
+        try_grow(out, pages.contents.len(), LARGE_KEY_LABEL)?;
         for number in ranges.into_iter().flatten().chain(stored.patch_numbers.clone()) {
-            let page = match pages.index_by_number.get(&number) {
-                Some(index) => pages.contents.get(*index),
+            let page = match pages.range_by_number.get(&number) {
+                Some(range) => &pages.contents[range.clone()],
                 None if stored.expires_at < Timestamp::MAX => return Ok(None),
                 None => return Err(Corrupt.into()),
             };
             if !stored.patch_numbers.contains(&number) {
                 stored.numbers.insert(hash_page(page), number);
             }
+            // A body can repeat a page.
+            try_grow(out, page.len(), LARGE_KEY_LABEL)?;
             out.extend_from_slice(page);
         }
         Ok(Some(stored))
@@ -231,8 +240,8 @@ impl StoredPages {
 
 #[derive(Default)]
 struct ScannedPages {
-    contents: ByteStrings,
-    index_by_number: HashMap<u64, usize>,
+    contents: Vec<u8>,
+    range_by_number: HashMap<u64, Range<usize>>,
 }
 
 impl ScannedPages {
@@ -243,8 +252,11 @@ impl ScannedPages {
         while !range.is_empty() {
             runs.scan(&mut range, PORTION_BYTES, |entry| {
                 let number = read_unsigned(&mut &entry.key.suffix[prefix.len()..])?;
-                pages.index_by_number.insert(number, pages.index_by_number.len());
-                pages.contents.push(entry.value.get(1..).ok_or(Corrupt)?);
+                let page = entry.value.get(1..).ok_or(Corrupt)?;
+                let start = pages.contents.len();
+                try_grow(&mut pages.contents, page.len(), LARGE_KEY_LABEL)?;
+                pages.contents.extend_from_slice(page);
+                pages.range_by_number.insert(number, start..start + page.len());
                 Ok(())
             })?;
         }

@@ -8,21 +8,25 @@ use std::ops::Range;
 
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::reservation::Reservation;
 use streamkeeper_dataflow::spill::runs::{Entry, KeyRange, RunReader};
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::PORTION_BYTES;
 use super::body::{BodyDecoder, DecodedBodies};
 use super::bytes::{ByteStrings, Corrupt, read_array, read_signed, write_signed};
 use super::keys::{EncodedKeys, PART_MARKER};
 use super::layout::RunLayout;
 use super::pages::StoredPages;
+use super::{LARGE_KEY_LABEL, PORTION_BYTES};
 use crate::keyed::journal::StoredEntries;
 
 const HAS_TIMER: u8 = 1;
 const HAS_PAGES: u8 = 2;
 const HAS_CHUNKS: u8 = 4;
 const HAS_PATCHES: u8 = 8;
+
+/// The typical memory for decoding one stored byte. Integers widen to 64 bits, and buffers double.
+const DECODING_FACTOR: usize = 4;
 
 /// The header of a record, without its access times.
 #[derive(Clone, Copy)]
@@ -167,6 +171,7 @@ impl Records {
                     access_times.truncate(headers.len() * layout.ttls.len());
                     continue;
                 };
+                let _reservation = Reservation::new(DECODING_FACTOR * body.len(), LARGE_KEY_LABEL)?;
                 let mut entries = bodies.read_with_patches(key, &body)?;
                 entries.garbage_bytes = stored.garbage_bytes;
                 pages.push(DecodedPages {

@@ -14,6 +14,7 @@
 //! Invariants: equal rows have equal bytes, and no row is a prefix of another row of the same types.
 
 use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
@@ -24,7 +25,10 @@ use arrow::buffer::{Buffer, NullBuffer, OffsetBuffer};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::bytes::{Corrupt, read_bytes, read_signed, read_unsigned, write_signed, write_unsigned};
+use super::bytes::{
+    Corrupt, MAX_INTEGER_BYTES, max_signed_bytes, read_bytes, read_signed, read_unsigned, write_signed,
+    write_unsigned,
+};
 use crate::integer_columns::{is_integer_like, narrow, widen};
 
 const _: () = assert!(cfg!(target_endian = "little"), "fixed-width values are copied from Arrow's buffers");
@@ -88,6 +92,24 @@ impl<'a> Source<'a> {
         })
     }
 
+    fn max_bytes(&self, rows: Range<usize>) -> usize {
+        let children = |offsets: &[i32]| offsets[rows.start] as usize..offsets[rows.end] as usize;
+        let length_bytes = |offsets: &[i32]| {
+            rows.len() * max_signed_bytes(rows.clone().map(|row| i64::from(offsets[row + 1] - offsets[row])))
+        };
+        match self {
+            Self::Null => 0,
+            Self::Integers(values) => rows.len() * max_signed_bytes(values[rows].iter().copied()),
+            Self::Decimals(_) => rows.len() * 2 * MAX_INTEGER_BYTES,
+            Self::Fixed { width, .. } => rows.len() * width,
+            Self::Strings { offsets, .. } => length_bytes(offsets) + children(offsets).len(),
+            Self::Rows(fields) => fields.max_bytes(rows),
+            Self::Lists { offsets, elements } => {
+                length_bytes(offsets) + elements.max_bytes(children(offsets))
+            }
+        }
+    }
+
     #[inline]
     fn write(&self, row: usize, out: &mut Vec<u8>) {
         match self {
@@ -122,6 +144,12 @@ impl<'a> RowEncoder<'a> {
         Ok(Self { columns: columns.collect::<OperatorResult<_>>()? })
     }
 
+    /// An upper bound on the encoded size of `rows`.
+    pub(super) fn max_bytes(&self, rows: Range<usize>) -> usize {
+        let value_bytes: usize = self.columns.iter().map(|(_, values)| values.max_bytes(rows.clone())).sum();
+        rows.len() * bitmap_bytes(self.columns.len()) + value_bytes
+    }
+
     /// Appends one row to `out`.
     pub(crate) fn write(&self, row: usize, out: &mut Vec<u8>) {
         let bitmap = out.len();
@@ -139,7 +167,7 @@ impl<'a> RowEncoder<'a> {
     }
 
     /// Appends the number of `rows`, and each of them.
-    pub(super) fn write_list(&self, rows: std::ops::Range<usize>, out: &mut Vec<u8>) {
+    pub(super) fn write_list(&self, rows: Range<usize>, out: &mut Vec<u8>) {
         write_unsigned(rows.len() as u64, out);
         if let [(None, Source::Integers(values))] = &self.columns[..] {
             for value in &values[rows] {
@@ -403,6 +431,22 @@ pub(super) mod tests {
         for start in 0..=3 {
             let columns: Vec<_> = sample_columns().iter().map(|it| it.slice(start, 3 - start)).collect();
             assert_eq!(decode(&encode(&columns)).unwrap(), columns);
+        }
+    }
+
+    #[test]
+    fn no_row_exceeds_its_bound() {
+        let powers = (0..63).flat_map(|bit| [1 << bit, (1 << bit) - 1, -1 << bit]);
+        let mut columns = sample_columns();
+        columns.push(Arc::new(Int64Array::from_iter_values(powers)));
+
+        for column in columns.chunks(1) {
+            let encoder = RowEncoder::new(column).unwrap();
+            for row in 0..column[0].len() {
+                let mut bytes = Vec::new();
+                encoder.write(row, &mut bytes);
+                assert!(bytes.len() <= encoder.max_bytes(row..row + 1), "row {row} of {column:?}");
+            }
         }
     }
 
