@@ -474,7 +474,7 @@ def test_unchanged_insert_keeps_the_state_that_it_has_shared(shop):
 
 
 @pytest.mark.nightly
-def test_requested_backfill_removes_the_rows_from_after_a_restored_savepoint(shop):
+def test_savepoint_reverts_later_rows_with_another_checkpoint_directory(shop):
     inbox = Path(shop.directory, "in")
     inbox.mkdir()
     shop.declare("files", "v INT", {"connector": "filesystem", "path": inbox, "format": "debezium-json", "source.monitor-interval": "100 ms"})
@@ -486,8 +486,9 @@ def test_requested_backfill_removes_the_rows_from_after_a_restored_savepoint(sho
     shop.command("cancel", shop.job)
 
     (inbox / "2").unlink()
-    shop.tables += f"SET 'execution.checkpointing.dir' = '{shop.directory}/without-history';"
-    assert "--reread" in shop.resume("run", "-d", "-e", shop.script(a="SELECT * FROM files"), "--from-savepoint", savepoint).stderr
+    shop.tables += f"SET 'execution.checkpointing.dir' = '{shop.directory}/other';"
+    assert "--reread" not in shop.resume("run", "-d", "-e", shop.script(a="SELECT * FROM files"), "--from-savepoint", savepoint).stderr
+    shop.follows(a="VALUES (1, 1)")
     shop.upgrade("--reread", a="SELECT * FROM files")
     assert shop.holds("a", "VALUES (1, 1)")
 

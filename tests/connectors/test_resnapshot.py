@@ -110,7 +110,8 @@ def to_mysql(mysql):
 def to_opensearch(opensearch):
     opensearch.ask("PUT", "/t")
     ddl = f"CREATE TABLE t ({COLUMNS}) WITH ('connector' = 'opensearch', 'hosts' = '{opensearch.url}', 'index' = 't');"
-    return Target(ddl, "t", lambda: sorted("{id},{p},{v}".format(**row) for row in opensearch.documents("t").values()), is_atomic=False)
+    yield Target(ddl, "t", lambda: sorted("{id},{p},{v}".format(**row) for row in opensearch.documents("t").values()), is_atomic=False)
+    opensearch.ask("DELETE", "/t")
 
 
 def materialize(files):
