@@ -221,8 +221,21 @@ impl CatalogStore {
             return Err(Error::TooMany { what: "catalog changes in one transaction", limit: MAX_CHANGES });
         }
 
-        let multi = self.build_transaction(changes).await?;
-        match self.cluster.zookeeper().multi(multi).await {
+        let mut attempts = 0;
+        let outcome = loop {
+            let multi = self.build_transaction(changes).await?;
+            attempts += 1;
+            match self.cluster.zookeeper().multi(multi).await {
+                Err(error)
+                    if attempts < MAX_WRITE_ATTEMPTS && self.is_implicit_database_race(&error, changes) =>
+                {
+                    self.cluster.sync().await?;
+                }
+                outcome => break outcome,
+            }
+        };
+
+        match outcome {
             Ok(_) => Ok(()),
             Err(error) if error.is_outcome_unknown() => {
                 self.cluster.sync().await?;
@@ -237,6 +250,18 @@ impl CatalogStore {
             }),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Whether another writer has just created a database that `changes` create only implicitly, with its first
+    /// object. That is no conflict.
+    fn is_implicit_database_race(&self, error: &ZkError, changes: &[Change]) -> bool {
+        let ZkError::Multi { source, .. } = error else { return false };
+        let ZkError::NodeExists { path } = &**source else { return false };
+        let first_change = changes.iter().find(|change| {
+            let (Change::Database { database, .. } | Change::Object { database, .. }) = change;
+            self.cluster.layout().database(database) == *path
+        });
+        matches!(first_change, Some(Change::Object { .. }))
     }
 
     async fn build_transaction(&self, changes: &[Change]) -> Result<Multi> {

@@ -118,3 +118,26 @@ fn catalog_changes_are_atomic() {
         assert_eq!(now.objects().count(), 0);
     });
 }
+
+#[test]
+fn first_tables_of_a_database_can_be_created_concurrently() {
+    let keeper = server(None, None);
+    block_on(async {
+        let catalog = CatalogStore::new(cluster(keeper.client_address().unwrap()).await);
+        for round in 0..10 {
+            let database = format!("db{round}");
+            let [first, second] = ["a", "b"].map(|name| {
+                let content = Some(table(name));
+                [Change::Object { database: database.clone(), object: name.into(), content, version: None }]
+            });
+            tokio::try_join!(catalog.apply(&first), catalog.apply(&second)).unwrap();
+            for name in ["a", "b"] {
+                assert_eq!(catalog.get(&database, name).await.unwrap().unwrap().value, table(name));
+            }
+
+            let duplicate =
+                Change::Database { database, content: Some(DatabaseContent::default()), version: None };
+            assert!(matches!(catalog.apply(&[duplicate]).await, Err(Error::Changed { .. })));
+        }
+    });
+}
