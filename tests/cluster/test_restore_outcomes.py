@@ -73,6 +73,9 @@ class Runs:
         self.job.end()
         # A job completes its history after it has ended.
         for record in self.root.glob(f"*/.history/records/{self.job.id or 'none'}*"):
+            # The store stages a write as `NAME#N`.
+            if "#" in record.name:
+                continue
             until("the history is complete", lambda record=record: json.loads(record.read_text())["ended_at"] is not None)
 
     def end_with(self, kind: str) -> str:
