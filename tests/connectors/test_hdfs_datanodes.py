@@ -20,6 +20,8 @@ pytestmark = pytest.mark.nightly
 ROW_BYTES = 8192
 # A file sink sends its data in parts of 8 MiB.
 PART_ROWS = 1024
+# The rows that fill the file sink's buffer.
+BUFFER_ROWS = 32
 
 
 @pytest.fixture(scope="module")
@@ -124,11 +126,13 @@ def test_pipeline_is_recovered_in_the_middle_of_a_block(sql, hdfs, directory, cl
     path = f"/recovery/{layout}-{fault}-{position}"
     if layout == "striped":
         hdfs.request("policy", path, "xor", 2, 1)
-    rows = random_rows(PART_ROWS + later_rows)
+    # The part ends in a row that fills the sink's buffer, which would otherwise retain a short last batch.
+    first_part = [*random_rows(PART_ROWS - BUFFER_ROWS), f'"{"x" * (BUFFER_ROWS * ROW_BYTES - 3)}"']
+    rows = first_part + random_rows(later_rows)
     os.mkfifo(f"{directory}/in")
     job = BackgroundScript(sql, table("i", f"{directory}/in") + table("o", f"hdfs://{path}") + "INSERT INTO o SELECT * FROM i", directory, cleanup)
     pipe = cleanup.enter_context(Path(directory, "in").open("w"))  # noqa: SIM115
-    print(lines(rows[:PART_ROWS]), end="", file=pipe, flush=True)
+    print(lines(first_part), end="", file=pipe, flush=True)
 
     def has_first_part():
         sizes = [file.stat().st_size for block, nodes in data_blocks(hdfs, path) for node in nodes for file in node.replicas(block)]
@@ -137,7 +141,7 @@ def test_pipeline_is_recovered_in_the_middle_of_a_block(sql, hdfs, directory, cl
     job.until("the first part", has_first_part)
     [(_, nodes)] = data_blocks(hdfs, path)
     with outage(hdfs, nodes[position], fault):
-        pipe.write(lines(rows[PART_ROWS:]))
+        pipe.write(lines(rows[len(first_part):]))
         pipe.close()
         job.succeeds()
         log = job.log.read_text()
