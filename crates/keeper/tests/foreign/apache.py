@@ -32,6 +32,7 @@ DEFAULTS = {
     "4lw.commands.whitelist": "*",
     "maxClientCnxns": "0",
     "admin.enableServer": "false",
+    "admin.serverAddress": "127.0.0.1",
 }
 
 
@@ -81,7 +82,7 @@ def four_letter(port, word, timeout=5.0, host="127.0.0.1"):
 def write_cfg(data, port, cfg):
     os.makedirs(data, exist_ok=True)
     path = os.path.join(data, "zoo.cfg")
-    cfg = {"dataDir": data, "clientPort": port, **DEFAULTS,
+    cfg = {"dataDir": data, "clientPort": port, "clientPortAddress": "127.0.0.1", **DEFAULTS,
            "DigestAuthenticationProvider.superDigest": digest_id(SUPER), **cfg}
     with open(path, "w") as f:
         f.writelines(f"{k}={v}\n" for k, v in cfg.items())

@@ -256,7 +256,7 @@ class Seat:
         self.member = self.ensemble.members[self.id - 1]
         self.port, self.address = self.member.port, self.member.address
         # What only one of them can have on one machine.
-        single = {k: v for k, v in (cfg or {}).items() if k in ("secureClientPort", "admin.serverPort")}
+        single = {k: v for k, v in (cfg or {}).items() if k in ("secureClientPort", "secureClientPortAddress", "admin.serverPort")}
         for member in self.ensemble.others(self.member):
             member.configure(self.ensemble.members, {k: v for k, v in (cfg or {}).items() if k not in single})
 

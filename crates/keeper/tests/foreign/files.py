@@ -70,7 +70,7 @@ def serve(directory):
     port = free_port()
     config = os.path.join(directory, "zoo.cfg")
     with open(config, "w") as file:
-        file.write(f"dataDir={directory}\nclientPort={port}\ntickTime=2000\nadmin.enableServer=false\n")
+        file.write(f"dataDir={directory}\nclientPort={port}\nclientPortAddress=127.0.0.1\ntickTime=2000\nadmin.enableServer=false\n")
     command = java("org.apache.zookeeper.server.ZooKeeperServerMain", config)
     with open(os.path.join(directory, "server.log"), "w+") as log:
         server = subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)

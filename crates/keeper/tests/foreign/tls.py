@@ -28,6 +28,7 @@ def certificates(folder):
 def cfg(folder, port):
     return {
         "secureClientPort": port,
+        "secureClientPortAddress": "127.0.0.1",
         "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
         "authProvider.x509": "org.apache.zookeeper.server.auth.X509AuthenticationProvider",
         "ssl.keyStore.location": os.path.join(folder, "server.pem"),

@@ -23,8 +23,7 @@ class Cluster:
     def __init__(self, binary, zookeeper, directory, job_managers=2, task_managers=3, slots=2, session_ms=4000, keys=()):
         self.binary, self.directory = os.path.abspath(binary), directory
         os.makedirs(f"{directory}/logs", exist_ok=True)
-        cfg = {"tickTime": 500, "maxClientCnxns": 0, "clientPortAddress": "127.0.0.1"}
-        self.server = server.Server(zookeeper, cfg=cfg, data=f"{directory}/zookeeper")
+        self.server = server.Server(zookeeper, cfg={"tickTime": 500, "maxClientCnxns": 0}, data=f"{directory}/zookeeper")
         os.makedirs(self.server.data, exist_ok=True)
         self.rest = {f"jm{i}": server.free_port() for i in range(job_managers)}
         self.rpc = {f"jm{i}": server.free_port() for i in range(job_managers)}
