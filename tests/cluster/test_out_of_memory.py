@@ -3,7 +3,6 @@
 A TaskManager and its other job survive; that test needs `prlimit` from util-linux.
 """
 
-import os
 import re
 import subprocess
 from pathlib import Path
@@ -120,9 +119,7 @@ def test_checkpoints_in_memory_fail_the_job(binary, directory):
     """The state spills, but without a directory each checkpoint of it is stored in memory."""
     command = ["bash", "-c", f'ulimit -v {ADDRESS_SPACE_MIB << 10} && exec "$@"', "bash", binary, "sql", "--quiet", "--parallelism", "1"]
     command += ["--set", "taskmanager.memory.managed.size=32m", "--set", f"io.tmp.dirs={directory}", "-e", WITHOUT_CHECKPOINT_DIRECTORY]
-    # glibc would reserve 64 MiB of address space for each thread, until none is left.
-    environment = os.environ | {"MALLOC_ARENA_MAX": "1"}
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment, timeout=600, check=False)
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600, check=False)
     check(done.returncode == 1, f"exit status {done.returncode} instead of 1: {done.stderr}")
     # A warning may name the key too.
     error = done.stderr.partition("error: ")[2]

@@ -307,13 +307,11 @@ class Failure(Exception):
 @contextlib.contextmanager
 def limited_process(args, directory, arguments):
     """The binary with the memory budget and the `ulimit`s. It is killed on exit."""
-    # glibc would reserve 64 MiB of address space for each thread, until none is left.
-    environment = os.environ | {"MALLOC_ARENA_MAX": "1"}
     limits = f'ulimit -v {ADDRESS_SPACE_MIB << 10} && ulimit -n {args.open_files} && exec "$@"'
     command = ["bash", "-c", limits, "bash", args.binary, *arguments]
     command += ["--set", f"taskmanager.memory.managed.size={args.budget}m", "--set", f"io.tmp.dirs={directory}/spill"]
     with open(f"{directory}/log", "ab") as log:
-        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
+        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:
         yield child
     finally:

@@ -144,7 +144,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
         command,
         Command::Keeper(_) | Command::Standalone(_) | Command::Jobmanager(_) | Command::Taskmanager(_)
     );
-    if is_server && is_address_space_limited() {
+    if is_address_space_limited() {
         allocator::limit_glibc_arenas();
     }
     start_logging(is_server);
