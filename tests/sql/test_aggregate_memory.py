@@ -104,7 +104,9 @@ def fits_in(address_space, arguments, label):
 def address_space(binary, module_directory):
     """The limit in bytes. It depends on the size of the binary, and on the number of cores."""
     script = SCRIPT.format(rate=10, rows=MAX_ROWS, settings=CHECKPOINTS.format(directory=module_directory), query="SELECT x AS v FROM t")
-    with subprocess.Popen(command(binary, module_directory, script), stdout=subprocess.DEVNULL, env=ENVIRONMENT) as process:
+    # Under any limit, the process saves address space.
+    limited = ["prlimit", f"--as={8 << 30}", *command(binary, module_directory, script)]
+    with subprocess.Popen(limited, stdout=subprocess.DEVNULL, env=ENVIRONMENT) as process:
         try:
             until("a checkpoint", lambda: list(Path(module_directory).rglob("_metadata")))
             peak_kib = int(re.search(r"VmPeak:\s+(\d+)", Path(f"/proc/{process.pid}/status").read_text())[1])
@@ -153,4 +155,8 @@ def test_large_group_fails_only_its_query_after_a_restore_with_less_memory(binar
             process.kill()
 
     restore = f"SET 'execution.state-recovery.path' = '{Path(completed()[-1]).parent}';"
-    assert not fits_in(address_space, command(binary, directory, restore + script), f"{stored_mib} MiB")
+    # Each limit fails at another step: reading, decoding, merging, or the next checkpoint.
+    for extra_mib in range(-180, 200, 45):
+        settings_of_restore = settings.format(directory=f"{directory}/{extra_mib}")
+        restored = SCRIPT.format(rate=500_000, rows=10 * MAX_ROWS, settings=restore + settings_of_restore, query=query.format(call=call))
+        assert not fits_in(address_space + (extra_mib << 20), command(binary, directory, restored), f"{extra_mib:+} MiB")

@@ -51,12 +51,17 @@ pub(crate) fn reserve_copy(entries: usize, value_bytes: usize) -> OperatorResult
 /// Reserves memory for buffers of `bytes` that may double. Only the copied half of a new buffer becomes
 /// resident, but all of it needs address space.
 pub(crate) fn reserve_doubling(bytes: usize) -> OperatorResult<Reservation> {
+    reserve_doubling_for(bytes, STATE)
+}
+
+/// Like [`reserve_doubling`]. `purpose` is the subject of the error message.
+pub(crate) fn reserve_doubling_for(bytes: usize, purpose: &str) -> OperatorResult<Reservation> {
     if 2 * bytes >= CHECK_INTERVAL_BYTES {
         let mut probe = Vec::<u8>::new();
-        probe.try_reserve_exact(2 * bytes).map_err(|_| allocation_failure(2 * bytes, STATE))?;
+        probe.try_reserve_exact(2 * bytes).map_err(|_| allocation_failure(2 * bytes, purpose))?;
         black_box(&probe);
     }
-    Reservation::new(bytes, STATE)
+    Reservation::new(bytes, purpose)
 }
 
 #[cold]

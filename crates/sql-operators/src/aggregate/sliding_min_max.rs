@@ -205,7 +205,11 @@ impl Accumulator for SlidingMinMax {
         let frames: Vec<_> = groups.iter().map(|group| self.groups[*group as usize].counts()).collect();
         let lengths = || frames.iter().map(BTreeMap::len);
         let entries = frames.iter().flatten().map(|(value, count)| (Some(*value), *count));
-        let (values, counts): (Vec<_>, Vec<_>) = entries.unzip();
+        let entry_count = lengths().sum();
+        let mut columns = (Vec::with_capacity(entry_count), Vec::with_capacity(entry_count));
+        columns.extend(entries);
+
+        let (values, counts) = columns;
         Ok(vec![
             list_column(self.ranks_to_array(&values), lengths())?,
             list_column(Arc::new(Int64Array::from(counts)), lengths())?,

@@ -8,7 +8,6 @@ use std::ops::Range;
 
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::spill::reservation::Reservation;
 use streamkeeper_dataflow::spill::runs::{Entry, KeyRange, RunReader};
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -18,6 +17,7 @@ use super::keys::{EncodedKeys, PART_MARKER};
 use super::layout::RunLayout;
 use super::pages::StoredPages;
 use super::{LARGE_KEY_LABEL, PORTION_BYTES};
+use crate::aggregate::growth::reserve_doubling_for;
 use crate::keyed::journal::StoredEntries;
 
 const HAS_TIMER: u8 = 1;
@@ -25,7 +25,7 @@ const HAS_PAGES: u8 = 2;
 const HAS_CHUNKS: u8 = 4;
 const HAS_PATCHES: u8 = 8;
 
-/// The typical memory for decoding one stored byte. Integers widen to 64 bits, and buffers double.
+/// The typical memory for decoding one stored byte. Integers widen to 64 bits.
 const DECODING_FACTOR: usize = 4;
 
 /// The header of a record, without its access times.
@@ -171,7 +171,7 @@ impl Records {
                     access_times.truncate(headers.len() * layout.ttls.len());
                     continue;
                 };
-                let _reservation = Reservation::new(DECODING_FACTOR * body.len(), LARGE_KEY_LABEL)?;
+                let _reservation = reserve_doubling_for(DECODING_FACTOR * body.len(), LARGE_KEY_LABEL)?;
                 let mut entries = bodies.read_with_patches(key, &body)?;
                 entries.garbage_bytes = stored.garbage_bytes;
                 pages.push(DecodedPages {

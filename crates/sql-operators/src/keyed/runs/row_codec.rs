@@ -33,6 +33,9 @@ use crate::integer_columns::{is_integer_like, narrow, widen};
 
 const _: () = assert!(cfg!(target_endian = "little"), "fixed-width values are copied from Arrow's buffers");
 
+/// The buffers for a longer list are allocated at once. Doubling needs up to four times their address space.
+const MIN_PRESIZED_ROWS: usize = 4096;
+
 fn bitmap_bytes(column_count: usize) -> usize {
     column_count.div_ceil(8).max(1)
 }
@@ -340,10 +343,28 @@ impl RowDecoder {
     /// Decodes the output of [`RowEncoder::write_list`], and returns its number of rows.
     pub(super) fn read_list(&mut self, input: &mut &[u8]) -> Result<usize, Corrupt> {
         let count = read_unsigned(input)? as usize;
+        if count >= MIN_PRESIZED_ROWS {
+            // A stored row has at least one byte, which bounds a corrupt count.
+            self.reserve(count.min(input.len()));
+        }
         for _ in 0..count {
             self.read(input)?;
         }
         Ok(count)
+    }
+
+    #[cold]
+    fn reserve(&mut self, rows: usize) {
+        for column in &mut self.columns {
+            match &mut column.values {
+                Values::Null => {}
+                Values::Integers(values) => values.reserve(rows),
+                Values::Decimals(values) => values.reserve(rows),
+                Values::Fixed { width, bytes } => bytes.reserve(rows * *width),
+                Values::Strings { lengths, .. } | Values::Lists { lengths, .. } => lengths.reserve(rows),
+                Values::Rows(fields) => fields.reserve(rows),
+            }
+        }
     }
 
     /// The number of decoded rows, and of the elements of their lists.
