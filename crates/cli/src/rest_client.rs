@@ -5,11 +5,13 @@
 //! configuration names an environment variable or a file instead.
 
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION};
 use serde_json::Value;
 use streamkeeper_cluster::config::{ClusterConfig, LOGIN};
+use streamkeeper_cluster::rest::slow_requests;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_net::blocking::{Body, Client, Method, Request};
 use streamkeeper_net::client::{ClientSettings, RequestError, Tls, trusting};
@@ -38,6 +40,9 @@ const MAX_REDIRECTS: usize = 5;
 #[derive(Clone)]
 pub struct RestClient {
     client: Client,
+    /// For [`Self::ask_while_alive`].
+    slow_client: Client,
+    probe_client: Client,
     headers: HeaderMap,
     scheme: &'static str,
 }
@@ -73,7 +78,50 @@ impl RestClient {
             proxy: Proxy::of_environment(),
         };
         let scheme = if is_secure { "https" } else { "http" };
-        Ok(Self { client: Client::new(settings, max_bytes), headers, scheme })
+        let client_with = |idleness| Client::new(ClientSettings { idleness, ..settings.clone() }, max_bytes);
+        Ok(Self {
+            client: client_with(timeout),
+            slow_client: client_with(slow_requests::TIMEOUT),
+            probe_client: client_with(slow_requests::PROBE_TIMEOUT),
+            headers,
+            scheme,
+        })
+    }
+
+    /// Like [`Self::ask`], for one of the [`slow_requests`]. Also gives up if `is_interrupted` holds when a
+    /// probe is due.
+    pub(crate) fn ask_while_alive(
+        &self,
+        address: &str,
+        method: &Method,
+        path: &str,
+        body: &Value,
+        is_interrupted: impl Fn() -> bool,
+    ) -> Result<BufferedResponse, RequestError> {
+        let slow = Self { client: self.slow_client.clone(), ..self.clone() };
+        let request = (address.to_owned(), method.clone(), path.to_owned(), body.clone());
+        let (sender, responses) = mpsc::sync_channel(1);
+        let send = move || {
+            let (address, method, path, body) = request;
+            // Ignore a send error: the caller may have given up.
+            drop(sender.send(slow.ask(&address, &method, &path, Some(&body))));
+        };
+        let thread = std::thread::Builder::new().name("rest-request".into()).spawn(send);
+        thread.map_err(|error| RequestError::wrong(format!("cannot start a thread: {error}")))?;
+
+        let probe = Self { client: self.probe_client.clone(), ..self.clone() };
+        loop {
+            match responses.recv_timeout(slow_requests::PROBE_INTERVAL) {
+                Ok(response) => return response,
+                Err(RecvTimeoutError::Timeout) if !is_interrupted() => {}
+                Err(_) => return Err(RequestError::wrong("the request was aborted".into())),
+            }
+            if let Err(mut error) = probe.ask(address, &Method::GET, slow_requests::PROBE_PATH, None) {
+                // The request may have arrived even if the probe has not.
+                error.is_sent = true;
+                return responses.try_recv().unwrap_or(Err(error));
+            }
+        }
     }
 
     /// Sends a request to the JobManager at an address, following redirects.

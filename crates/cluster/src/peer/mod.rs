@@ -2,9 +2,11 @@
 //! whether the leader is alive.
 //!
 //! - [`forward_signature`]: authenticates forwarded requests with the cluster's key
+//! - [`slow_requests`]: the timeouts of requests that may plan a job
 //! - [`tls`]: the REST API's TLS configuration, as a server and as a client
 
 pub(crate) mod forward_signature;
+pub mod slow_requests;
 pub(crate) mod tls;
 
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use serde_json::Value;
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use self::forward_signature::{FORWARDED_BY, ForwardSigner};
 use self::tls::RestTls;
@@ -76,7 +78,34 @@ impl PeerClient {
     }
 
     /// Sends a request to another JobManager. Returns once the response's headers have arrived.
-    pub(crate) async fn send(&self, mut request: Request, address: &str) -> Result<Response, String> {
+    pub(crate) async fn send(&self, request: Request, address: &str) -> Result<Response, String> {
+        if request.method().is_safe() {
+            return self.send_within(RESPONSE_TIMEOUT, request, address).await;
+        }
+        tokio::select! {
+            response = self.send_within(slow_requests::TIMEOUT, request, address) => response,
+            reason = self.probe_until_failure(address) => Err(reason),
+        }
+    }
+
+    /// Returns the reason once the JobManager stops responding.
+    async fn probe_until_failure(&self, address: &str) -> String {
+        loop {
+            sleep(slow_requests::PROBE_INTERVAL).await;
+            let mut probe = Request::new(Body::empty());
+            *probe.uri_mut() = Uri::from_static(slow_requests::PROBE_PATH);
+            if let Err(reason) = self.send_within(slow_requests::PROBE_TIMEOUT, probe, address).await {
+                return reason;
+            }
+        }
+    }
+
+    async fn send_within(
+        &self,
+        idleness: Duration,
+        mut request: Request,
+        address: &str,
+    ) -> Result<Response, String> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         let url = format!("{scheme}://{address}{path}");
@@ -92,8 +121,7 @@ impl PeerClient {
         }
 
         let tls = self.tls.clone().map_or_else(|| trusting(None), |tls| Arc::new(move || Ok(tls.client())));
-        let settings =
-            ClientSettings { idleness: RESPONSE_TIMEOUT, ..ClientSettings::new(CONNECT_TIMEOUT, tls) };
+        let settings = ClientSettings { idleness, ..ClientSettings::new(CONNECT_TIMEOUT, tls) };
         let response = Client::new(settings).send(request).await.map_err(|e| e.reason.to_string())?;
         Ok(response.map(Body::new))
     }

@@ -82,6 +82,8 @@ use crate::error::{Error, Result};
 use crate::jobmanager::JobManagerHandle;
 use crate::lock::lock;
 use crate::peer;
+#[doc(hidden)]
+pub use crate::peer::slow_requests;
 pub use crate::peer::tls::{RestTls, names};
 use crate::process::ProcessMeter;
 use crate::time::ClockReading;

@@ -21,7 +21,7 @@ use super::discovery::LeaderDiscovery;
 use crate::rest_client::RestClient;
 use crate::{Failure, rest_client};
 
-/// Timeout of one request.
+/// Timeout of one request without a body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a request is retried. This exceeds the duration of a failover after the leader's host has gone
@@ -191,7 +191,7 @@ impl Client {
         let mut first_attempt_at: Option<Instant> = None;
         let mut notice_printed = false;
         loop {
-            let response = self.rest.ask(&self.address.borrow(), &method, path, body);
+            let response = self.send_once(&method, path, body);
             let outcome = AttemptOutcome::classify(&response);
             let response = response.map_err(|error| self.unreachable_error(&error));
 
@@ -214,6 +214,19 @@ impl Client {
             if let Ok(leader) = self.discovery.find() {
                 self.address.replace(leader.address);
             }
+        }
+    }
+
+    fn send_once(
+        &self,
+        method: &Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<BufferedResponse, RequestError> {
+        let address = self.address.borrow();
+        match body {
+            Some(body) => self.rest.ask_while_alive(&address, method, path, body, || self.is_interrupted()),
+            None => self.rest.ask(&address, method, path, None),
         }
     }
 
