@@ -187,6 +187,32 @@ def test_the_most_znodes_allowed_are_committed_at_parallelism_2(binary, director
     run.finish(143)
 
 
+@nightly
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_znode_that_is_deleted_during_an_outage_leaves_the_sink(binary, directory, cleanup, version):
+    """The TaskManager dies after it has copied the znode, and before the next checkpoint."""
+    keeper = cleanup.enter_context(Server(f"keeper:{binary}"))
+    client = KazooClient(keeper.address, timeout=40)
+    client.start(60)
+    cleanup.callback(client.stop)
+    client.create("/source/first", b"1", makepath=True)
+
+    tables = [f"""CREATE TABLE `{name}` (k STRING PRIMARY KEY NOT ENFORCED, v STRING)
+                  WITH ('connector' = 'zookeeper', 'path' = '/{name}', 'mode' = 'children', 'format' = 'raw')""" for name in ("source", "copy")]
+    jar = compile_jar(PROGRAMS / "flink_engine/Statements.java", directory, version)
+    run = Run(binary, directory, cleanup, f"-Dhigh-availability.zookeeper.quorum={keeper.address}", "-Dexecution.checkpointing.interval=10s",
+              "-c", "Statements", jar, *tables, "INSERT INTO `copy` SELECT * FROM `source`", version=version)
+    run.until("the first znode is copied", lambda: client.exists("/copy/first"))
+
+    os.kill(run.jvms()["TaskManager"], signal.SIGKILL)
+    client.delete("/source/first")
+    client.create("/source/second", b"2")
+    run.until("the second znode is copied", lambda: client.exists("/copy/second"))
+    until("the first copy is deleted", lambda: client.get_children("/copy") == ["second"], 30)
+    run.process.terminate()
+    run.finish(143)
+
+
 class Workload:
     """Changes the configuration and the znodes that Counter.java reads, and waits for all of its outputs."""
 

@@ -1,6 +1,7 @@
 package io.streamkeeper.flink;
 
 import java.io.IOException;
+import java.util.ArrayList;
 import java.util.Collection;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
@@ -84,6 +85,14 @@ final class ZnodeMirror {
             consumed.put(path, after);
         }
         return new ZnodeChange(before, after);
+    }
+
+    List<ZnodeChange> pollAll() {
+        List<ZnodeChange> changes = new ArrayList<>();
+        while (hasChanges()) {
+            changes.add(poll());
+        }
+        return changes;
     }
 
     List<Znode> consumed() {

@@ -26,14 +26,30 @@ public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSpl
     private final ZnodeSelection selection;
     private final ZnodeDecoder<T> decoder;
     private final Boundedness boundedness;
+    private final boolean isReplayable;
 
     /** A bounded source reads the znodes once. */
     public ZnodeSource(
             ZooKeeperSettings settings, ZnodeSelection selection, ZnodeDecoder<T> decoder, Boundedness boundedness) {
+        this(settings, selection, decoder, boundedness, false);
+    }
+
+    private ZnodeSource(ZooKeeperSettings settings, ZnodeSelection selection, ZnodeDecoder<T> decoder,
+            Boundedness boundedness, boolean isReplayable) {
         this.settings = settings;
         this.selection = selection;
         this.decoder = decoder;
         this.boundedness = boundedness;
+        this.isReplayable = isReplayable;
+    }
+
+    /**
+     * Returns a source that emits a change only once a completed checkpoint contains it, so that a restore repeats it.
+     * A sink without transactions needs this to end with the right rows. The job must have checkpointing enabled.
+     * A bounded source is not affected.
+     */
+    public ZnodeSource<T> replayable() {
+        return new ZnodeSource<>(settings, selection, decoder, boundedness, boundedness != Boundedness.BOUNDED);
     }
 
     /** Watches the znode at this path, which need not exist yet. */
@@ -97,6 +113,7 @@ public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSpl
         private final CompletableFuture<Void> assigned = new CompletableFuture<>();
         private final CompletableFuture<Void> never = new CompletableFuture<>();
         private ZnodeWatch watch;
+        private ReplayLog log = new ReplayLog(List.of());
         private boolean isIdle;
 
         @Override
@@ -106,6 +123,7 @@ public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSpl
         public void addSplits(List<ZnodeSplit> splits) {
             for (ZnodeSplit split : splits) {
                 watch = ZnodeWatch.start(settings, selection, split.emitted, boundedness);
+                log = new ReplayLog(split.logged);
                 assigned.complete(null);
             }
         }
@@ -124,7 +142,11 @@ public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSpl
                 watch.awaitLoaded();
             }
 
-            ZnodeChange change = watch.poll();
+            // Any source can have a log, from the savepoint of a replayable one.
+            ZnodeChange change = log.poll();
+            if (change == null && !isReplayable) {
+                change = watch.poll();
+            }
             if (change == null) {
                 return boundedness == Boundedness.BOUNDED ? InputStatus.END_OF_INPUT : InputStatus.NOTHING_AVAILABLE;
             }
@@ -152,12 +174,26 @@ public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSpl
             if (isIdle) {
                 return never;
             }
-            return watch == null || boundedness == Boundedness.BOUNDED ? assigned : watch.availability();
+            if (watch == null || boundedness == Boundedness.BOUNDED) {
+                return assigned;
+            }
+            return isReplayable || log.availability().isDone() ? log.availability() : watch.availability();
         }
 
         @Override
         public List<ZnodeSplit> snapshotState(long checkpoint) {
-            return watch == null ? List.of() : List.of(new ZnodeSplit(watch.consumed()));
+            if (watch == null) {
+                return List.of();
+            }
+            if (isReplayable) {
+                log.onCheckpoint(checkpoint, watch::pollAll);
+            }
+            return List.of(new ZnodeSplit(watch.consumed(), log.unemitted()));
+        }
+
+        @Override
+        public void notifyCheckpointComplete(long checkpoint) {
+            log.onCheckpointComplete(checkpoint);
         }
 
         @Override

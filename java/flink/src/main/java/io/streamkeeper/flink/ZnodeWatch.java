@@ -1,6 +1,7 @@
 package io.streamkeeper.flink;
 
 import java.io.IOException;
+import java.io.UncheckedIOException;
 import java.util.ArrayDeque;
 import java.util.Collection;
 import java.util.Deque;
@@ -81,6 +82,17 @@ public final class ZnodeWatch implements AutoCloseable {
             hasNews = mirror.hasChanges();
             return change;
         }
+    }
+
+    /** Takes all pending changes. Throws after a permanent error. */
+    synchronized List<ZnodeChange> pollAll() {
+        try {
+            throwIfFailed();
+        } catch (IOException e) {
+            throw new UncheckedIOException(e);
+        }
+        hasNews = false;
+        return mirror.pollAll();
     }
 
     /** Waits until all znodes have been read once. Fails after a session timeout without progress. */

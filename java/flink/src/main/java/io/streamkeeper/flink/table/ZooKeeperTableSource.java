@@ -26,15 +26,17 @@ final class ZooKeeperTableSource implements ScanTableSource, LookupTableSource, 
     private final DecodingFormat<DeserializationSchema<RowData>> format;
     private final boolean isStructured;
     private final Boundedness boundedness;
+    private final boolean isReplayable;
     private List<MetadataColumn> metadata = List.of();
     private DataType producedType;
 
     ZooKeeperTableSource(ZnodeTable table, DecodingFormat<DeserializationSchema<RowData>> format, boolean isStructured,
-            Boundedness boundedness) {
+            Boundedness boundedness, boolean isReplayable) {
         this.table = table;
         this.format = format;
         this.isStructured = isStructured;
         this.boundedness = boundedness;
+        this.isReplayable = isReplayable;
         producedType = table.physicalType;
     }
 
@@ -45,7 +47,8 @@ final class ZooKeeperTableSource implements ScanTableSource, LookupTableSource, 
 
     @Override
     public ScanRuntimeProvider getScanRuntimeProvider(ScanContext context) {
-        return SourceProvider.of(new ZnodeSource<>(table.settings, table.selection, decoder(context), boundedness));
+        ZnodeSource<RowData> source = new ZnodeSource<>(table.settings, table.selection, decoder(context), boundedness);
+        return SourceProvider.of(isReplayable ? source.replayable() : source);
     }
 
     @Override
@@ -80,7 +83,7 @@ final class ZooKeeperTableSource implements ScanTableSource, LookupTableSource, 
 
     @Override
     public DynamicTableSource copy() {
-        ZooKeeperTableSource copy = new ZooKeeperTableSource(table, format, isStructured, boundedness);
+        ZooKeeperTableSource copy = new ZooKeeperTableSource(table, format, isStructured, boundedness, isReplayable);
         copy.metadata = metadata;
         copy.producedType = producedType;
         return copy;
