@@ -31,8 +31,7 @@ def cluster(binary, directory):
     Path(directory, "laptop/shop.py").write_text("def twice(n: int) -> int:\n    return 2 * n\n")
     Path(directory, "laptop/job.sql").write_text(JOB.format(directory=directory))
 
-    # Without uploads: a new leader deletes those of an unfinished submission, and asks the user to repeat it.
-    keys = [f"python.executable={python}", "streamkeeper.job-files.max-size=0"]
+    keys = [f"python.executable={python}"]
     cluster = Cluster(binary, f"keeper:{binary}", directory, job_managers=2, task_managers=1, keys=keys)
     try:
         cluster.start_all()

@@ -12,6 +12,7 @@
 pub(crate) mod content;
 mod manifest;
 mod needs;
+mod recent_uses;
 mod store;
 
 pub use self::content::PackedFile;

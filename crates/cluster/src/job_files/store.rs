@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::json;
 use streamkeeper_coordination::Cluster;
@@ -20,6 +20,7 @@ use streamkeeper_zookeeper::block_on;
 use super::content::{MAX_CHUNK_BYTES, PackedFile, digest};
 use super::manifest::{STORE, files_of, is_digest, store_of};
 use super::needs::needed_chunks;
+use super::recent_uses::{RecentUses, UPLOAD_TIMEOUT};
 use super::too_large;
 use crate::error::{Error, Result};
 use crate::lock::lock;
@@ -27,18 +28,11 @@ use crate::spec_details::set_detail;
 
 const STORE_DIRECTORY_NAME: &str = "job-files";
 
-/// How long an uploaded chunk waits for the submission of its job.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
-
 /// The total size of pending uploads is limited to this multiple of one job's size limit.
 const MAX_PENDING_JOBS: u64 = 8;
 
 /// A pending chunk counts as at least this size, which bounds their number.
 const MIN_CHUNK_COST: u64 = 16 << 10;
-
-/// The minimum age of a chunk before it is deleted: a standby may have written it for a job that it is about
-/// to submit.
-const MIN_AGE_FOR_DELETION: Duration = Duration::from_secs(10);
 
 /// The store is listed at this interval even if the jobs' needs are unchanged.
 const FULL_SWEEP_INTERVAL: Duration = Duration::from_secs(600);
@@ -69,6 +63,7 @@ pub(crate) struct ChunkStore {
     /// Shared by uploads and submissions, exclusive for deletion.
     deletion_lock: RwLock<()>,
     pending: Mutex<BTreeMap<String, PendingChunk>>,
+    uses: Mutex<RecentUses>,
     /// The needed chunks and the time of the last sweep. `None` if that sweep left unneeded chunks, or a
     /// chunk has been written since.
     last_sweep: Mutex<Option<(BTreeSet<String>, Instant)>>,
@@ -78,8 +73,15 @@ impl ChunkStore {
     pub(crate) fn new(cluster: Cluster, checkpoint_directory: &Path, max_bytes: u64) -> Self {
         let checkpoint_directory =
             absolute(checkpoint_directory).unwrap_or_else(|_| checkpoint_directory.to_owned());
-        let (deletion_lock, pending, last_sweep) = Default::default();
-        Self { cluster, checkpoint_directory, max_bytes, deletion_lock, pending, last_sweep }
+        Self {
+            cluster,
+            checkpoint_directory,
+            max_bytes,
+            deletion_lock: RwLock::default(),
+            pending: Mutex::default(),
+            uses: Mutex::default(),
+            last_sweep: Mutex::default(),
+        }
     }
 
     /// The size limit of one job's files; 0: jobs carry no files.
@@ -168,10 +170,10 @@ impl ChunkStore {
 
         let directory = self.directory()?;
         let mut bytes = 0;
-        for file in files {
+        for file in &files {
             for name in &file.chunks {
                 bytes += match disk::about(&directory.join(name)) {
-                    Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(file.path)),
+                    Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(file.path.clone())),
                     about => about.map_err(|reason| storage_error(&directory, reason))?.length,
                 };
                 if bytes > self.max_bytes {
@@ -179,6 +181,8 @@ impl ChunkStore {
                 }
             }
         }
+
+        lock(&self.uses).record(files.iter().flat_map(|file| &file.chunks), SystemTime::now());
         set_detail(spec, STORE, json!(directory.to_string_lossy()));
         Ok(None)
     }
@@ -187,7 +191,10 @@ impl ChunkStore {
     pub(crate) fn claim_uploads(&self, spec: &JobSpec) {
         let files = files_of(spec).unwrap_or_default();
         let chunks: BTreeSet<String> = files.into_iter().flat_map(|file| file.chunks).collect();
-        lock(&self.pending).retain(|name, chunk| {
+
+        let mut pending = lock(&self.pending);
+        lock(&self.uses).record(chunks.iter().filter(|name| pending.contains_key(*name)), SystemTime::now());
+        pending.retain(|name, chunk| {
             chunk.uploads -= usize::from(chunks.contains(name));
             chunk.uploads > 0
         });
@@ -197,6 +204,8 @@ impl ChunkStore {
     /// an unnecessary sweep.
     pub(crate) fn sweep(&self, cached: &JobsView) -> Result<()> {
         let Some(needed) = chunks_needed_by(cached) else { return Ok(()) };
+        lock(&self.uses).record(&needed, SystemTime::now());
+
         // Record the sweep before deleting, so that a concurrent write resets `last_sweep` and forces another
         // sweep.
         {
@@ -251,8 +260,12 @@ impl ChunkStore {
     fn may_be_needed_soon(&self, directory: &Path, name: &str) -> bool {
         let is_pending =
             lock(&self.pending).get(name).is_some_and(|chunk| chunk.since.elapsed() < UPLOAD_TIMEOUT);
-        let age = || disk::about(&directory.join(name)).ok()?.modified?.elapsed().ok();
-        is_pending || age().is_none_or(|age| age < MIN_AGE_FOR_DELETION)
+        if is_pending {
+            return true;
+        }
+
+        let written = disk::about(&directory.join(name)).ok().and_then(|about| about.modified);
+        written.is_none_or(|written| !lock(&self.uses).may_delete(name, written, SystemTime::now()))
     }
 }
 
