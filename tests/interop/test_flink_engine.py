@@ -5,6 +5,7 @@ import json
 import os
 import random
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -211,6 +212,87 @@ def test_a_znode_that_is_deleted_during_an_outage_leaves_the_sink(binary, direct
     until("the first copy is deleted", lambda: client.get_children("/copy") == ["second"], 30)
     run.process.terminate()
     run.finish(143)
+
+
+class Copies:
+    """Runs Copies.java, which takes checkpoints only on request."""
+
+    def __init__(self, binary, directory, cleanup, version):
+        keeper = cleanup.enter_context(Server(f"keeper:{binary}"))
+        self.client = KazooClient(keeper.address, timeout=40)
+        self.client.start(60)
+        cleanup.callback(self.client.stop)
+        for path in ("/source", "/stream", "/table"):
+            self.client.create(path)
+
+        self.port = free_port()
+        self.checkpoints = Path(directory, "checkpoints")
+        settings = [f"-Dhigh-availability.zookeeper.quorum={keeper.address}", f"-Drest.port={self.port}", f"-Denv.log.dir={directory}/logs",
+                    f"-Dexecution.checkpointing.dir=file://{self.checkpoints}", "-Drestart-strategy.type=fixed-delay",
+                    "-Drestart-strategy.fixed-delay.attempts=1000", "-Drestart-strategy.fixed-delay.delay=3s"]
+        jar = compile_jar(PROGRAMS / "flink_engine/Copies.java", directory, version)
+        self.launch = lambda *options: Run(binary, directory, cleanup, *settings, *options, "-c", "Copies", jar, version=version)
+        self.run = self.launch("-p", 2)
+
+    def request(self, path, body=None):
+        url = f"http://127.0.0.1:{self.port}/jobs"
+        with urllib.request.urlopen(url, timeout=60) as response:
+            (job,) = json.load(response)["jobs"]
+        request = urllib.request.Request(f"{url}/{job['id']}/{path}", body, {"Content-Type": "application/json"})
+        with urllib.request.urlopen(request, timeout=60) as response:
+            return json.load(response)
+
+    def replace_with(self, name):
+        """Makes `name` the only znode of the source, and waits until it is the only one of each sink."""
+        for child in self.client.get_children("/source"):
+            self.client.delete(f"/source/{child}")
+        self.client.create(f"/source/{name}", b'{"n":1}')
+        for sink in ("/stream", "/table"):
+            self.run.until(f"{name} is in {sink}", lambda sink=sink: self.client.exists(f"{sink}/{name}"))
+            until(f"only {name} is in {sink}", lambda sink=sink: self.client.get_children(sink) == [name], 30)
+
+    def fail_twice(self, data, error):
+        self.client.create("/source/bad", data)
+        until(error, lambda: sum(error in entry["stacktrace"] for entry in self.request("exceptions")["exceptionHistory"]["entries"]) > 1, 120)
+
+
+@nightly
+@pytest.mark.parametrize("version", VERSIONS)
+def test_sinks_follow_znodes_through_kills_bad_values_and_a_new_job(binary, directory, cleanup, version):
+    copies = Copies(binary, directory, cleanup, version)
+    copies.replace_with("first")
+    os.kill(copies.run.jvms()["TaskManager"], signal.SIGKILL)
+    copies.replace_with("restarted-without-checkpoint")
+
+    copies.fail_twice(b"{", "malformed document")
+    copies.replace_with("decodable")
+    copies.fail_twice(b'{"n":0}', "by zero")
+    copies.replace_with("divisible")
+
+    # This value fails another task than the source's, so it is replayed. The warning has the remedy.
+    copies.fail_twice(b'{"n":1}'.ljust(200), "sink.max-document-size")
+    copies.client.delete("/source/bad")
+    logs = "".join(path.read_text() for path in Path(directory, "logs").glob("*.log"))
+    shutil.rmtree(re.findall(r"correct its znode, and delete file:/*(/\S+)", logs)[-1])
+    copies.client.create("/source/repaired", b'{"n":1}')
+    copies.run.until("the job is repaired", lambda: copies.client.exists("/stream/repaired"))
+    copies.replace_with("in-the-checkpoint")
+
+    assert any(copies.checkpoints.glob("*/taskowned/znodes-*/*"))
+    copies.request("checkpoints", b"{}")
+    until("a checkpoint empties the logs", lambda: not any(copies.checkpoints.glob("*/taskowned/znodes-*/*")))
+    copies.replace_with("after-the-checkpoint")
+    for role in ("TaskManager", "JobManager"):
+        os.kill(copies.run.jvms()[role], signal.SIGKILL)
+    copies.replace_with("restored")
+
+    copies.run.process.terminate()
+    copies.run.finish(143)
+    (checkpoint,) = copies.checkpoints.glob("*/chk-*")
+    copies.run = copies.launch("-p", 3, "-s", checkpoint)
+    copies.replace_with("new-job")
+    copies.run.process.terminate()
+    copies.run.finish(143)
 
 
 class Workload:

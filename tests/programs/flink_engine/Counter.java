@@ -76,7 +76,7 @@ public class Counter {
         startTableJob();
 
         ZooKeeperSettings zookeeper = ZooKeeperSettings.of(env.getConfiguration());
-        env.fromSource(ZnodeSource.tree(zookeeper, "/parts").replayable(), WatermarkStrategy.noWatermarks(), "parts")
+        env.fromSource(ZnodeSource.tree(zookeeper, "/parts"), WatermarkStrategy.noWatermarks(), "parts")
                 .sinkTo(new ZnodeSink<Znode>(zookeeper, znode -> new Znode("/copy" + znode.path, znode.data)));
 
         var numbers = new DataGeneratorSource<Long>(n -> n, Long.MAX_VALUE, RateLimiterStrategy.perSecond(20), Types.LONG);

@@ -1,64 +1,177 @@
 package io.streamkeeper.flink;
 
+import java.io.IOException;
 import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Collection;
 import java.util.Deque;
+import java.util.HashSet;
 import java.util.List;
-import java.util.concurrent.CompletableFuture;
-import java.util.function.Supplier;
+import java.util.Map;
+import java.util.NavigableMap;
+import java.util.Set;
+import java.util.TreeMap;
 
 /**
- * Holds a source's changes until a completed checkpoint contains them. It has no I/O, and is not thread-safe.
+ * A source's write-ahead log: the changes since the last completed checkpoint. It is not thread-safe.
  *
  * <p>ZooKeeper has no history. Without the log, a restored source never deletes a znode that came and went since the
- * checkpoint, although a sink may have written it.
+ * checkpoint, although a sink without transactions may have written it.
  *
- * <p>Invariants: a restore repeats each change that was emitted after its checkpoint. The log holds one batch, so it
- * does not grow while checkpoints fail.
+ * <p>The log is the union of its files. A file is immutable, and is deleted only after its replacement is complete.
+ * Each is over twice the size of the next, so there are few.
  */
 final class ReplayLog {
-    private final Deque<ZnodeChange> changes;
-    /** The first checkpoint that contains the batch. */
-    private long checkpoint;
-    /** Done while changes may be emitted. */
-    private CompletableFuture<Void> released = new CompletableFuture<>();
+    interface Storage {
+        /** The entries of each file, by its name. An incomplete file has none. */
+        Map<String, List<LogEntry>> readAll() throws IOException;
 
-    ReplayLog(List<ZnodeChange> restored) {
-        changes = new ArrayDeque<>(restored);
-        onCheckpointComplete(checkpoint);
+        /** Writes a new file, and returns its name. */
+        String write(Collection<LogEntry> entries) throws IOException;
+
+        void delete(String file) throws IOException;
     }
 
-    /** Takes the next batch, if the previous one has been emitted. */
-    void onCheckpoint(long id, Supplier<List<ZnodeChange>> nextBatch) {
-        if (changes.isEmpty()) {
-            changes.addAll(nextBatch.get());
-            checkpoint = id;
+    /** A file with the entries from {@code first} through {@code last}. */
+    private static final class Segment {
+        final String file;
+        final long first;
+        final long last;
+        final long bytes;
+
+        Segment(String file, NavigableMap<Long, LogEntry> entries) {
+            this.file = file;
+            first = entries.firstKey();
+            last = entries.lastKey();
+            bytes = sizeInBytes(entries.values());
         }
     }
 
-    void onCheckpointComplete(long id) {
-        if (id >= checkpoint && !changes.isEmpty()) {
-            released.complete(null);
+    private final Storage storage;
+    private final long maxHistoryBytes;
+    private final NavigableMap<Long, LogEntry> entries = new TreeMap<>();
+    private final Deque<Segment> segments = new ArrayDeque<>();
+    /** The size after the last compaction. */
+    private long compactedBytes;
+
+    /** Opens the log at a checkpoint's position. */
+    ReplayLog(Storage storage, long position, long maxHistoryBytes) throws IOException {
+        this.storage = storage;
+        this.maxHistoryBytes = maxHistoryBytes;
+
+        Map<String, List<LogEntry>> files = storage.readAll();
+        entries.putAll(union(files, position));
+        rewriteFrom(0);
+        for (String file : files.keySet()) {
+            storage.delete(file);
         }
     }
 
-    /** Takes the next change that may be emitted, or returns null. */
-    ZnodeChange poll() {
-        if (!released.isDone()) {
-            return null;
+    static NavigableMap<Long, LogEntry> union(Map<String, List<LogEntry>> files, long position) {
+        NavigableMap<Long, LogEntry> union = new TreeMap<>();
+        for (List<LogEntry> file : files.values()) {
+            file.forEach(entry -> union.put(entry.position, entry));
         }
-        ZnodeChange change = changes.remove();
-        if (changes.isEmpty()) {
-            released = new CompletableFuture<>();
-        }
-        return change;
+        return union.tailMap(position, true);
     }
 
-    /** A future that completes when {@link #poll} returns a change. */
-    CompletableFuture<Void> availability() {
-        return released;
+    List<LogEntry> entries() {
+        return List.copyOf(entries.values());
     }
 
-    List<ZnodeChange> unemitted() {
-        return List.copyOf(changes);
+    /** Stores entries, whose positions ascend from those in the log. */
+    void append(List<LogEntry> batch) throws IOException {
+        if (batch.isEmpty()) {
+            return;
+        }
+        long first = batch.get(0).position;
+        assert entries.isEmpty() || entries.lastKey() < first;
+        batch.forEach(entry -> entries.put(entry.position, entry));
+
+        long bytes = sizeInBytes(batch);
+        for (Segment segment : (Iterable<Segment>) segments::descendingIterator) {
+            if (segment.bytes > 2 * bytes) {
+                break;
+            }
+            first = segment.first;
+            bytes += segment.bytes;
+        }
+        rewriteFrom(first);
+    }
+
+    /** Drops the entries that a completed checkpoint covers. */
+    void dropBefore(long position) throws IOException {
+        entries.headMap(position).clear();
+        while (!segments.isEmpty() && segments.getFirst().last < position) {
+            storage.delete(segments.removeFirst().file);
+            compactedBytes = 0;
+        }
+    }
+
+    /** Drops entries that were never emitted. */
+    void dropFrom(long position) throws IOException {
+        entries.tailMap(position).clear();
+        rewriteFrom(0);
+    }
+
+    /** Compacts all but the latest entries if the log has outgrown its limit. Returns whether any were dropped. */
+    boolean limitSize() throws IOException {
+        if (segments.stream().mapToLong(segment -> segment.bytes).sum() <= compactedBytes + maxHistoryBytes) {
+            return false;
+        }
+
+        long bytes = 0;
+        for (LogEntry entry : entries.descendingMap().values()) {
+            bytes += entry.sizeInBytes();
+            if (bytes > maxHistoryBytes) {
+                return compactBefore(entry.position);
+            }
+        }
+        return compactBefore(0);
+    }
+
+    void compactOlderThan(long time) throws IOException {
+        for (LogEntry entry : entries.descendingMap().values()) {
+            if (entry.time < time) {
+                compactBefore(entry.position + 1);
+                return;
+            }
+        }
+    }
+
+    /** Keeps the last state of each existing znode, which is all that a sink holds once it has applied the rest. */
+    private boolean compactBefore(long position) throws IOException {
+        int count = entries.size();
+        Set<String> seen = new HashSet<>();
+        for (LogEntry entry : List.copyOf(entries.headMap(position, false).descendingMap().values())) {
+            boolean isLast = seen.add(entry.path);
+            if (!isLast || entry.znode == null) {
+                entries.remove(entry.position);
+            }
+        }
+
+        compactedBytes = sizeInBytes(entries.values());
+        rewriteFrom(0);
+        return entries.size() < count;
+    }
+
+    /** Replaces the segments that start at or after the position by one. */
+    private void rewriteFrom(long position) throws IOException {
+        List<Segment> replaced = new ArrayList<>();
+        while (!segments.isEmpty() && segments.getLast().first >= position) {
+            replaced.add(segments.removeLast());
+        }
+
+        NavigableMap<Long, LogEntry> tail = entries.tailMap(position, true);
+        if (!tail.isEmpty()) {
+            segments.add(new Segment(storage.write(tail.values()), tail));
+        }
+        for (Segment segment : replaced) {
+            storage.delete(segment.file);
+        }
+    }
+
+    private static long sizeInBytes(Collection<LogEntry> entries) {
+        return entries.stream().mapToLong(LogEntry::sizeInBytes).sum();
     }
 }

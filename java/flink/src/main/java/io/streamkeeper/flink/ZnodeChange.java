@@ -11,4 +11,8 @@ public final class ZnodeChange {
         this.before = before;
         this.after = after;
     }
+
+    Znode lastState() {
+        return after == null ? before : after;
+    }
 }

@@ -1,7 +1,6 @@
 package io.streamkeeper.flink;
 
 import java.io.IOException;
-import java.util.ArrayList;
 import java.util.Collection;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
@@ -87,19 +86,7 @@ final class ZnodeMirror {
         return new ZnodeChange(before, after);
     }
 
-    List<ZnodeChange> pollAll() {
-        List<ZnodeChange> changes = new ArrayList<>();
-        while (hasChanges()) {
-            changes.add(poll());
-        }
-        return changes;
-    }
-
-    List<Znode> consumed() {
-        return List.copyOf(consumed.values());
-    }
-
-    private static boolean isSame(Znode left, Znode right) {
+    static boolean isSame(Znode left, Znode right) {
         if (left == null || right == null) {
             return left == right;
         }

@@ -2,7 +2,9 @@ package io.streamkeeper.flink;
 
 import java.io.IOException;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
 import org.apache.flink.api.connector.source.SourceSplit;
 import org.apache.flink.core.io.SimpleVersionedSerializer;
 import org.apache.flink.core.memory.DataInputDeserializer;
@@ -10,20 +12,22 @@ import org.apache.flink.core.memory.DataOutputSerializer;
 
 /** The only split of a {@link ZnodeSource}, with its state. */
 public final class ZnodeSplit implements SourceSplit {
-    private static final int FORMAT_VERSION = 2;
+    private static final int FORMAT_VERSION = 3;
 
-    /** The znodes that the source has emitted, or will have after the logged changes. */
     final List<Znode> emitted;
-    /** The content of the {@link ReplayLog}. */
-    final List<ZnodeChange> logged;
+    /** The directory of the {@link ReplayLog}. It is empty if there is none. */
+    final String logDirectory;
+    /** The first entry of the log that has not been emitted. */
+    final long logPosition;
 
     ZnodeSplit(List<Znode> emitted) {
-        this(emitted, List.of());
+        this(emitted, "", 0);
     }
 
-    ZnodeSplit(List<Znode> emitted, List<ZnodeChange> logged) {
+    ZnodeSplit(List<Znode> emitted, String logDirectory, long logPosition) {
         this.emitted = emitted;
-        this.logged = logged;
+        this.logDirectory = logDirectory;
+        this.logPosition = logPosition;
     }
 
     @Override
@@ -31,7 +35,7 @@ public final class ZnodeSplit implements SourceSplit {
         return "znodes";
     }
 
-    /** Writes the znodes and, since version 2, the logged changes. Each list starts with its length. */
+    /** Writes a count, the znodes and, since version 3, the log's directory and position. */
     static final class Serializer implements SimpleVersionedSerializer<ZnodeSplit> {
         @Override
         public int getVersion() {
@@ -43,14 +47,11 @@ public final class ZnodeSplit implements SourceSplit {
             DataOutputSerializer out = new DataOutputSerializer(256);
             out.writeInt(split.emitted.size());
             for (Znode znode : split.emitted) {
-                write(znode, out);
+                ZnodeCodec.write(znode, out);
             }
 
-            out.writeInt(split.logged.size());
-            for (ZnodeChange change : split.logged) {
-                writeNullable(change.before, out);
-                writeNullable(change.after, out);
-            }
+            out.writeUTF(split.logDirectory);
+            out.writeLong(split.logPosition);
             return out.getCopyOfBuffer();
         }
 
@@ -62,51 +63,31 @@ public final class ZnodeSplit implements SourceSplit {
             DataInputDeserializer in = new DataInputDeserializer(bytes);
             List<Znode> znodes = new ArrayList<>();
             for (int remaining = in.readInt(); remaining > 0; remaining--) {
-                znodes.add(read(in));
+                znodes.add(ZnodeCodec.read(in));
             }
 
-            List<ZnodeChange> logged = new ArrayList<>();
-            for (int remaining = version < 2 ? 0 : in.readInt(); remaining > 0; remaining--) {
-                logged.add(new ZnodeChange(readNullable(in), readNullable(in)));
+            if (version < 3) {
+                return new ZnodeSplit(version == 1 ? znodes : undoUnemitted(znodes, in));
             }
-            return new ZnodeSplit(znodes, logged);
+            return new ZnodeSplit(znodes, in.readUTF(), in.readLong());
         }
 
-        private static void writeNullable(Znode znode, DataOutputSerializer out) throws IOException {
-            out.writeBoolean(znode != null);
-            if (znode != null) {
-                write(znode, out);
+        /** Version 2 ends with changes that its znodes include, but that had not been emitted. */
+        private static List<Znode> undoUnemitted(List<Znode> znodes, DataInputDeserializer in) throws IOException {
+            Map<String, ZnodeChange> firstChanges = new HashMap<>();
+            for (int remaining = in.readInt(); remaining > 0; remaining--) {
+                ZnodeChange change = new ZnodeChange(ZnodeCodec.readNullable(in), ZnodeCodec.readNullable(in));
+                firstChanges.putIfAbsent(change.lastState().path, change);
             }
-        }
 
-        private static Znode readNullable(DataInputDeserializer in) throws IOException {
-            return in.readBoolean() ? read(in) : null;
-        }
-
-        private static void write(Znode znode, DataOutputSerializer out) throws IOException {
-            out.writeUTF(znode.path);
-            out.writeInt(znode.data.length);
-            out.write(znode.data);
-            out.writeInt(znode.version);
-            out.writeLong(znode.czxid);
-            out.writeLong(znode.mzxid);
-            out.writeLong(znode.ctime);
-            out.writeLong(znode.mtime);
-            out.writeLong(znode.ephemeralOwner);
-        }
-
-        private static Znode read(DataInputDeserializer in) throws IOException {
-            Znode znode = new Znode(in.readUTF(), new byte[in.readInt()]);
-            if (znode.data.length > 0) {
-                in.readFully(znode.data);
+            List<Znode> emitted = new ArrayList<>(znodes);
+            emitted.removeIf(znode -> firstChanges.containsKey(znode.path));
+            for (ZnodeChange change : firstChanges.values()) {
+                if (change.before != null) {
+                    emitted.add(change.before);
+                }
             }
-            znode.version = in.readInt();
-            znode.czxid = in.readLong();
-            znode.mzxid = in.readLong();
-            znode.ctime = in.readLong();
-            znode.mtime = in.readLong();
-            znode.ephemeralOwner = in.readLong();
-            return znode;
+            return emitted;
         }
     }
 }

@@ -1,7 +1,6 @@
 package io.streamkeeper.flink;
 
 import java.io.IOException;
-import java.io.UncheckedIOException;
 import java.util.ArrayDeque;
 import java.util.Collection;
 import java.util.Deque;
@@ -84,17 +83,6 @@ public final class ZnodeWatch implements AutoCloseable {
         }
     }
 
-    /** Takes all pending changes. Throws after a permanent error. */
-    synchronized List<ZnodeChange> pollAll() {
-        try {
-            throwIfFailed();
-        } catch (IOException e) {
-            throw new UncheckedIOException(e);
-        }
-        hasNews = false;
-        return mirror.pollAll();
-    }
-
     /** Waits until all znodes have been read once. Fails after a session timeout without progress. */
     public synchronized void awaitLoaded() throws IOException, InterruptedException {
         long deadline = System.nanoTime() + settings.sessionTimeout().toNanos();
@@ -123,11 +111,6 @@ public final class ZnodeWatch implements AutoCloseable {
             available = new CompletableFuture<>();
         }
         return available;
-    }
-
-    /** The znodes as of the changes that {@link #poll} has returned. */
-    synchronized List<Znode> consumed() {
-        return mirror.consumed();
     }
 
     /** Waits for the thread, because Flink closes a task's class loader after the task. */

@@ -19,17 +19,17 @@ class ZnodeMirrorTest {
     }
 
     /** Applies a change to the consumer's table, whose row it must retract. */
-    private static void consume(ZnodeChange change, Map<String, String> table) {
+    private static void consume(ZnodeChange change, Map<String, Znode> table) {
         String path = (change.before == null ? change.after : change.before).path;
-        assertEquals(table.remove(path), describe(change.before));
+        assertEquals(describe(table.remove(path)), describe(change.before));
         if (change.after != null) {
-            table.put(path, describe(change.after));
+            table.put(path, change.after);
         }
     }
 
-    private static ZnodeMirror restore(ZnodeMirror mirror) throws IOException {
+    private static ZnodeMirror restore(Map<String, Znode> table) throws IOException {
         ZnodeSplit.Serializer serializer = new ZnodeSplit.Serializer();
-        byte[] state = serializer.serialize(new ZnodeSplit(mirror.consumed()));
+        byte[] state = serializer.serialize(new ZnodeSplit(List.copyOf(table.values())));
         return new ZnodeMirror(TREE, serializer.deserialize(serializer.getVersion(), state).emitted);
     }
 
@@ -38,7 +38,7 @@ class ZnodeMirrorTest {
         for (int seed = 0; seed < 200; seed++) {
             Random random = new Random(seed);
             Map<String, Znode> server = new HashMap<>();
-            Map<String, String> table = new HashMap<>();
+            Map<String, Znode> table = new HashMap<>();
             ZnodeMirror mirror = new ZnodeMirror(TREE, List.of());
             for (long zxid = 1; zxid < 100; zxid++) {
                 String path = "/t/" + random.nextInt(5);
@@ -53,7 +53,7 @@ class ZnodeMirrorTest {
                 if (random.nextInt(4) > 0) {
                     mirror.update(path, server.get(path));
                 } else if (random.nextBoolean()) {
-                    mirror = restore(mirror);
+                    mirror = restore(table);
                     mirror.replaceAll(server);
                 }
                 if (mirror.hasChanges() && random.nextBoolean()) {
@@ -65,11 +65,12 @@ class ZnodeMirrorTest {
             while (mirror.hasChanges()) {
                 consume(mirror.poll(), table);
             }
-            Map<String, String> expected = new HashMap<>();
-            server.forEach((path, znode) -> expected.put(path, describe(znode)));
-            assertEquals(expected, table, "seed " + seed);
+            assertEquals(server.keySet(), table.keySet(), "seed " + seed);
+            for (Znode znode : server.values()) {
+                assertEquals(describe(znode), describe(table.get(znode.path)), "seed " + seed);
+            }
 
-            mirror = restore(mirror);
+            mirror = restore(table);
             mirror.replaceAll(server);
             assertFalse(mirror.hasChanges(), "seed " + seed);
         }

@@ -41,7 +41,7 @@ public final class ZooKeeperTableFactory implements DynamicTableSourceFactory, D
     private static final ConfigOption<Duration> SESSION_TIMEOUT =
             key("zookeeper.session-timeout").durationType().defaultValue(ZooKeeperSettings.DEFAULT_SESSION_TIMEOUT);
     private static final ConfigOption<ScanMode> SCAN_MODE = key("scan.mode").enumType(ScanMode.class).noDefaultValue();
-    private static final ConfigOption<Boolean> REPLAYABLE = key("scan.replayable").booleanType().noDefaultValue();
+    private static final ConfigOption<Boolean> REPLAYABLE = key("scan.replayable").booleanType().defaultValue(true);
     private static final ConfigOption<Integer> MAX_ZNODES =
             key("scan.max-znodes").intType().defaultValue(ZnodeSelection.DEFAULT_MAX_ZNODES);
     private static final ConfigOption<MemorySize> MAX_BYTES =
@@ -76,20 +76,9 @@ public final class ZooKeeperTableFactory implements DynamicTableSourceFactory, D
         ScanMode mode = options.getOptional(SCAN_MODE).orElse(isBatch ? ScanMode.SNAPSHOT : ScanMode.CHANGES);
         Boundedness boundedness = mode == ScanMode.SNAPSHOT ? Boundedness.BOUNDED : Boundedness.CONTINUOUS_UNBOUNDED;
         boolean isStructured = options.get(FactoryUtil.FORMAT).equals("json");
-        boolean isReplayable = mode == ScanMode.CHANGES && isReplayable(context, options);
-        return new ZooKeeperTableSource(table(context, options), format, isStructured, boundedness, isReplayable);
-    }
-
-    /** A delay leaves the final result of an updating query unchanged, unless it makes rows late in event time. */
-    private static boolean isReplayable(Context context, ReadableConfig options) {
-        Duration interval = context.getConfiguration().get(CheckpointingOptions.CHECKPOINTING_INTERVAL);
-        boolean hasCheckpoints = interval != null && interval.toMillis() > 0;
-        boolean hasWatermark = !context.getCatalogTable().getResolvedSchema().getWatermarkSpecs().isEmpty();
-        boolean isReplayable = options.getOptional(REPLAYABLE).orElse(hasCheckpoints && !hasWatermark);
-        if (isReplayable && !hasCheckpoints) {
-            throw new ValidationException("'scan.replayable' needs 'execution.checkpointing.interval'.");
-        }
-        return isReplayable;
+        String logRoot = context.getConfiguration().get(CheckpointingOptions.CHECKPOINTS_DIRECTORY);
+        return new ZooKeeperTableSource(
+                table(context, options), format, isStructured, boundedness, options.get(REPLAYABLE), logRoot);
     }
 
     @Override

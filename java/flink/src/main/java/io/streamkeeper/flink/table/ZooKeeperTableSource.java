@@ -27,16 +27,18 @@ final class ZooKeeperTableSource implements ScanTableSource, LookupTableSource, 
     private final boolean isStructured;
     private final Boundedness boundedness;
     private final boolean isReplayable;
+    private final String logRoot;
     private List<MetadataColumn> metadata = List.of();
     private DataType producedType;
 
     ZooKeeperTableSource(ZnodeTable table, DecodingFormat<DeserializationSchema<RowData>> format, boolean isStructured,
-            Boundedness boundedness, boolean isReplayable) {
+            Boundedness boundedness, boolean isReplayable, String logRoot) {
         this.table = table;
         this.format = format;
         this.isStructured = isStructured;
         this.boundedness = boundedness;
         this.isReplayable = isReplayable;
+        this.logRoot = logRoot;
         producedType = table.physicalType;
     }
 
@@ -48,7 +50,7 @@ final class ZooKeeperTableSource implements ScanTableSource, LookupTableSource, 
     @Override
     public ScanRuntimeProvider getScanRuntimeProvider(ScanContext context) {
         ZnodeSource<RowData> source = new ZnodeSource<>(table.settings, table.selection, decoder(context), boundedness);
-        return SourceProvider.of(isReplayable ? source.replayable() : source);
+        return SourceProvider.of(isReplayable ? source.withReplayLog(logRoot) : source.withoutReplayLog());
     }
 
     @Override
@@ -83,7 +85,8 @@ final class ZooKeeperTableSource implements ScanTableSource, LookupTableSource, 
 
     @Override
     public DynamicTableSource copy() {
-        ZooKeeperTableSource copy = new ZooKeeperTableSource(table, format, isStructured, boundedness, isReplayable);
+        ZooKeeperTableSource copy =
+                new ZooKeeperTableSource(table, format, isStructured, boundedness, isReplayable, logRoot);
         copy.metadata = metadata;
         copy.producedType = producedType;
         return copy;

@@ -1,0 +1,24 @@
+package io.streamkeeper.flink;
+
+/** A state of a znode in a {@link ReplayLog}. It is not a difference, so it is valid after any other entries. */
+final class LogEntry {
+    private static final int OVERHEAD_BYTES = 200;
+
+    final long position;
+    /** When it was logged, in milliseconds since 1970. */
+    final long time;
+    final String path;
+    /** Null if the znode was deleted. */
+    final Znode znode;
+
+    LogEntry(long position, long time, String path, Znode znode) {
+        this.position = position;
+        this.time = time;
+        this.path = path;
+        this.znode = znode;
+    }
+
+    long sizeInBytes() {
+        return OVERHEAD_BYTES + (znode == null ? path.length() : znode.sizeInBytes());
+    }
+}
