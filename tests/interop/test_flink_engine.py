@@ -5,7 +5,6 @@ import json
 import os
 import random
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -215,7 +214,7 @@ def test_a_znode_that_is_deleted_during_an_outage_leaves_the_sink(binary, direct
 
 
 class Copies:
-    """Runs Copies.java, which takes checkpoints only on request."""
+    """Changes the input of Copies.java, and checks its sinks. The job takes checkpoints only on request."""
 
     def __init__(self, binary, directory, cleanup, version):
         keeper = cleanup.enter_context(Server(f"keeper:{binary}"))
@@ -226,13 +225,11 @@ class Copies:
             self.client.create(path)
 
         self.port = free_port()
-        self.checkpoints = Path(directory, "checkpoints")
-        settings = [f"-Dhigh-availability.zookeeper.quorum={keeper.address}", f"-Drest.port={self.port}", f"-Denv.log.dir={directory}/logs",
-                    f"-Dexecution.checkpointing.dir=file://{self.checkpoints}", "-Drestart-strategy.type=fixed-delay",
-                    "-Drestart-strategy.fixed-delay.attempts=1000", "-Drestart-strategy.fixed-delay.delay=3s"]
-        jar = compile_jar(PROGRAMS / "flink_engine/Copies.java", directory, version)
-        self.launch = lambda *options: Run(binary, directory, cleanup, *settings, *options, "-c", "Copies", jar, version=version)
-        self.run = self.launch("-p", 2)
+        self.logs = Path(directory, "logs")
+        self.settings = [f"-Dhigh-availability.zookeeper.quorum={keeper.address}", f"-Drest.port={self.port}", f"-Denv.log.dir={self.logs}",
+                         "-Drestart-strategy.type=fixed-delay", "-Drestart-strategy.fixed-delay.attempts=1000",
+                         "-Drestart-strategy.fixed-delay.delay=3s"]
+        self.jar = compile_jar(PROGRAMS / "flink_engine/Copies.java", directory, version)
 
     def request(self, path, body=None):
         url = f"http://127.0.0.1:{self.port}/jobs"
@@ -248,51 +245,126 @@ class Copies:
             self.client.delete(f"/source/{child}")
         self.client.create(f"/source/{name}", b'{"n":1}')
         for sink in ("/stream", "/table"):
-            self.run.until(f"{name} is in {sink}", lambda sink=sink: self.client.exists(f"{sink}/{name}"))
+            until(f"{name} is in {sink}", lambda sink=sink: self.client.exists(f"{sink}/{name}"), 300)
             until(f"only {name} is in {sink}", lambda sink=sink: self.client.get_children(sink) == [name], 30)
 
+    def errors(self, text):
+        return [entry["stacktrace"] for entry in self.request("exceptions")["exceptionHistory"]["entries"] if text in entry["stacktrace"]]
+
+    def has_logged(self, text):
+        return any(text in path.read_text() for path in self.logs.glob("*.log"))
+
     def fail_twice(self, data, error):
-        self.client.create("/source/bad", data)
-        until(error, lambda: sum(error in entry["stacktrace"] for entry in self.request("exceptions")["exceptionHistory"]["entries"]) > 1, 120)
+        """Overwrites a value that the sinks have written, and returns the id of the bad one."""
+        (child,) = self.client.get_children("/source")
+        stat = self.client.set(f"/source/{child}", data)
+        until(error, lambda: len(self.errors(error)) > 1, 120)
+        return f"/source/{child}@{stat.mzxid:#x}"
+
+    def break_and_repair(self):
+        """Each repair deletes a znode that no checkpoint has, so the sinks depend on the values that are not skipped."""
+        self.fail_twice(b"{", "malformed document")
+        self.replace_with("decodable")
+
+        value = self.fail_twice(b'{"n":0}', "by zero")
+        assert self.errors(f"/flink-skipped-values: {value}")
+        self.client.create("/flink-skipped-values", value.encode())
+        self.replace_with("divisible")
+
+        # This value fails another task than the source's.
+        value = self.fail_twice(b'{"n":1}'.ljust(200), "sink.max-document-size")
+        assert self.has_logged(value)
+        self.client.set("/flink-skipped-values", value.encode())
+        self.replace_with("short")
 
 
 @nightly
 @pytest.mark.parametrize("version", VERSIONS)
 def test_sinks_follow_znodes_through_kills_bad_values_and_a_new_job(binary, directory, cleanup, version):
     copies = Copies(binary, directory, cleanup, version)
+    checkpoints = Path(directory, "checkpoints")
+    job = [*copies.settings, f"-Dexecution.checkpointing.dir=file://{checkpoints}", "-c", "Copies", copies.jar]
+    run = Run(binary, directory, cleanup, "-p", 2, *job, version=version)
     copies.replace_with("first")
-    os.kill(copies.run.jvms()["TaskManager"], signal.SIGKILL)
+    os.kill(run.jvms()["TaskManager"], signal.SIGKILL)
     copies.replace_with("restarted-without-checkpoint")
+    copies.break_and_repair()
 
-    copies.fail_twice(b"{", "malformed document")
-    copies.replace_with("decodable")
-    copies.fail_twice(b'{"n":0}', "by zero")
-    copies.replace_with("divisible")
-
-    # This value fails another task than the source's, so it is replayed. The warning has the remedy.
-    copies.fail_twice(b'{"n":1}'.ljust(200), "sink.max-document-size")
-    copies.client.delete("/source/bad")
-    logs = "".join(path.read_text() for path in Path(directory, "logs").glob("*.log"))
-    shutil.rmtree(re.findall(r"correct its znode, and delete file:/*(/\S+)", logs)[-1])
-    copies.client.create("/source/repaired", b'{"n":1}')
-    copies.run.until("the job is repaired", lambda: copies.client.exists("/stream/repaired"))
-    copies.replace_with("in-the-checkpoint")
-
-    assert any(copies.checkpoints.glob("*/taskowned/znodes-*/*"))
+    assert any(checkpoints.glob("*/taskowned/znodes-*/*"))
     copies.request("checkpoints", b"{}")
-    until("a checkpoint empties the logs", lambda: not any(copies.checkpoints.glob("*/taskowned/znodes-*/*")))
+    until("a checkpoint empties the logs", lambda: not any(checkpoints.glob("*/taskowned/znodes-*/*")))
     copies.replace_with("after-the-checkpoint")
     for role in ("TaskManager", "JobManager"):
-        os.kill(copies.run.jvms()[role], signal.SIGKILL)
+        os.kill(run.jvms()[role], signal.SIGKILL)
     copies.replace_with("restored")
 
-    copies.run.process.terminate()
-    copies.run.finish(143)
-    (checkpoint,) = copies.checkpoints.glob("*/chk-*")
-    copies.run = copies.launch("-p", 3, "-s", checkpoint)
+    run.process.terminate()
+    run.finish(143)
+    (checkpoint,) = checkpoints.glob("*/chk-*")
+    run = Run(binary, directory, cleanup, "-p", 3, "-s", checkpoint, *job, version=version)
     copies.replace_with("new-job")
-    copies.run.process.terminate()
-    copies.run.finish(143)
+    run.process.terminate()
+    run.finish(143)
+
+
+class PlainCluster:
+    """Starts Flink's JVMs without the supervisor, so without high availability or a checkpoint directory."""
+
+    def __init__(self, directory, cleanup, version, settings):
+        self.directory = Path(directory)
+        self.cleanup = cleanup
+        self.home = HOMES[version]
+
+        hosts = ["jobmanager.rpc.address", "jobmanager.bind-host", "taskmanager.host", "taskmanager.bind-host", "rest.address", "rest.bind-address"]
+        sizes = ["task.heap.size", "managed.size", "network.min", "network.max", "jvm-overhead.min", "jvm-overhead.max",
+                 "framework.heap.size", "framework.off-heap.size", "task.off-heap.size", "jvm-metaspace.size"]
+        config = dict(setting.removeprefix("-D").split("=", 1) for setting in [*settings, *LONG_TIMEOUTS])
+        config |= dict.fromkeys(hosts, "127.0.0.1") | {f"taskmanager.memory.{size}": "64m" for size in sizes}
+        config |= {"jobmanager.rpc.port": free_port(), "taskmanager.cpu.cores": 1, "taskmanager.numberOfTaskSlots": 2, "heartbeat.interval": "2s"}
+        (self.directory / "config.yaml").write_text("".join(f"{key}: {value}\n" for key, value in config.items()))
+
+    def start(self, main_class, *arguments):
+        logging = [f"-Dlog4j.configurationFile={self.home}/conf/log4j.properties", f"-Dlog.file={self.directory}/logs/{main_class}.log"]
+        modules = re.findall(r"--add-(?:opens|exports)=\S+=ALL-UNNAMED", (self.home / "conf/config.yaml").read_text())
+        command = ["java", *JVM_OPTIONS, *modules, *logging, "-Xmx700m", f"-Djava.io.tmpdir={self.directory}", "-cp", f"{self.home}/lib/*:{LIBRARY}"]
+        process = subprocess.Popen([*command, f"org.apache.flink.{main_class}", *arguments], env=os.environ | {"FLINK_CONF_DIR": str(self.directory)})
+        self.cleanup.callback(process.wait)
+        self.cleanup.callback(process.kill)
+        return process
+
+    def start_task_manager(self):
+        return self.start("runtime.taskexecutor.TaskManagerRunner", "--configDir", self.directory)
+
+    def run_client(self, *arguments):
+        assert self.start("client.cli.CliFrontend", *arguments).wait(TIMEOUT_S) == 0
+
+
+@nightly
+@pytest.mark.parametrize("scheduler", ["Default", "Adaptive"])
+@pytest.mark.parametrize("version", VERSIONS)
+def test_sinks_follow_znodes_without_a_checkpoint_directory(binary, directory, cleanup, version, scheduler):
+    """The adaptive scheduler replaces a source's enumerator at each restart."""
+    copies = Copies(binary, directory, cleanup, version)
+    cluster = PlainCluster(directory, cleanup, version, [*copies.settings, f"-Djobmanager.scheduler={scheduler}"])
+    cluster.start("runtime.entrypoint.StandaloneSessionClusterEntrypoint", "--configDir", directory)
+    task_manager = cluster.start_task_manager()
+    cluster.run_client("run", "-d", "-p", "2", "-c", "Copies", copies.jar)
+    copies.replace_with("first")
+    copies.break_and_repair()
+
+    copies.request("checkpoints", b"{}")
+    until("a checkpoint completes", lambda: copies.request("checkpoints")["counts"]["completed"])
+    copies.replace_with("after-the-checkpoint")
+    task_manager.kill()
+    cluster.start_task_manager()
+    copies.replace_with("restored")
+
+    # Requests to the JobManager are in flight while the job stops.
+    trigger = copies.request("stop", json.dumps({"targetDirectory": f"file://{directory}/savepoints"}).encode())
+    status = f"savepoints/{trigger['request-id']}"
+    until("the job stops", lambda: copies.client.set("/source/restored", b'{"n":1}') and copies.request(status).get("operation"), 120)
+    cluster.run_client("run", "-d", "-s", copies.request(status)["operation"]["location"], "-c", "Copies", copies.jar)
+    copies.replace_with("new-job")
 
 
 class Workload:

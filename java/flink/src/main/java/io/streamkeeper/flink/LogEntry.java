@@ -19,6 +19,10 @@ final class LogEntry {
     }
 
     long sizeInBytes() {
-        return OVERHEAD_BYTES + (znode == null ? path.length() : znode.sizeInBytes());
+        return znode == null ? OVERHEAD_BYTES + path.length() : sizeInBytes(znode);
+    }
+
+    static long sizeInBytes(Znode znode) {
+        return OVERHEAD_BYTES + znode.sizeInBytes();
     }
 }

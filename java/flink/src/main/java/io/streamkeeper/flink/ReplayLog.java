@@ -1,6 +1,7 @@
 package io.streamkeeper.flink;
 
 import java.io.IOException;
+import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Collection;
@@ -11,6 +12,7 @@ import java.util.Map;
 import java.util.NavigableMap;
 import java.util.Set;
 import java.util.TreeMap;
+import java.util.function.Predicate;
 
 /**
  * A source's write-ahead log: the changes since the last completed checkpoint. It is not thread-safe.
@@ -47,12 +49,18 @@ final class ReplayLog {
         }
     }
 
+    /** A source cannot ask whether checkpoints are periodic, so it assumes so for this long after each. */
+    private static final Duration MAX_CHECKPOINT_INTERVAL = Duration.ofHours(1);
+    /** A log that checkpoints truncate is rarely full, so it may be larger than one that stays full. */
+    private static final int CHECKPOINTED_HISTORY_FACTOR = 4;
+
     private final Storage storage;
     private final long maxHistoryBytes;
     private final NavigableMap<Long, LogEntry> entries = new TreeMap<>();
     private final Deque<Segment> segments = new ArrayDeque<>();
     /** The size after the last compaction. */
     private long compactedBytes;
+    private long expectsCheckpointUntil;
 
     /** Opens the log at a checkpoint's position. */
     ReplayLog(Storage storage, long position, long maxHistoryBytes) throws IOException {
@@ -99,8 +107,13 @@ final class ReplayLog {
         rewriteFrom(first);
     }
 
-    /** Drops the entries that a completed checkpoint covers. */
-    void dropBefore(long position) throws IOException {
+    void expectCheckpoints() {
+        expectsCheckpointUntil = Long.MAX_VALUE;
+    }
+
+    /** Drops the entries that the checkpoint covers. */
+    void onCheckpointComplete(long position, long now) throws IOException {
+        expectsCheckpointUntil = Math.max(expectsCheckpointUntil, now + MAX_CHECKPOINT_INTERVAL.toMillis());
         entries.headMap(position).clear();
         while (!segments.isEmpty() && segments.getFirst().last < position) {
             storage.delete(segments.removeFirst().file);
@@ -108,26 +121,40 @@ final class ReplayLog {
         }
     }
 
-    /** Drops entries that were never emitted. */
-    void dropFrom(long position) throws IOException {
-        entries.tailMap(position).clear();
-        rewriteFrom(0);
+    /** Returns how many entries were dropped. */
+    int dropIf(Predicate<LogEntry> isDropped) throws IOException {
+        int count = entries.size();
+        if (entries.values().removeIf(isDropped)) {
+            rewriteFrom(0);
+        }
+        return count - entries.size();
     }
 
-    /** Compacts all but the latest entries if the log has outgrown its limit. Returns whether any were dropped. */
-    boolean limitSize() throws IOException {
-        if (segments.stream().mapToLong(segment -> segment.bytes).sum() <= compactedBytes + maxHistoryBytes) {
-            return false;
+    /**
+     * Returns false if the source must wait for a checkpoint, which alone proves that the sinks have applied an entry.
+     * If none will come, the oldest entries are compacted instead.
+     */
+    boolean makeRoom(long existingZnodeBytes, long now) throws IOException {
+        long storedBytes = segments.stream().mapToLong(segment -> segment.bytes).sum();
+        if (now < expectsCheckpointUntil) {
+            return storedBytes <= existingZnodeBytes + CHECKPOINTED_HISTORY_FACTOR * maxHistoryBytes;
         }
 
+        if (storedBytes > compactedBytes + maxHistoryBytes) {
+            compactBefore(startOfRecentHistory());
+        }
+        return true;
+    }
+
+    private long startOfRecentHistory() {
         long bytes = 0;
         for (LogEntry entry : entries.descendingMap().values()) {
             bytes += entry.sizeInBytes();
             if (bytes > maxHistoryBytes) {
-                return compactBefore(entry.position);
+                return entry.position;
             }
         }
-        return compactBefore(0);
+        return 0;
     }
 
     void compactOlderThan(long time) throws IOException {
@@ -140,8 +167,7 @@ final class ReplayLog {
     }
 
     /** Keeps the last state of each existing znode, which is all that a sink holds once it has applied the rest. */
-    private boolean compactBefore(long position) throws IOException {
-        int count = entries.size();
+    private void compactBefore(long position) throws IOException {
         Set<String> seen = new HashSet<>();
         for (LogEntry entry : List.copyOf(entries.headMap(position, false).descendingMap().values())) {
             boolean isLast = seen.add(entry.path);
@@ -152,7 +178,6 @@ final class ReplayLog {
 
         compactedBytes = sizeInBytes(entries.values());
         rewriteFrom(0);
-        return entries.size() < count;
     }
 
     /** Replaces the segments that start at or after the position by one. */

@@ -2,14 +2,17 @@ package io.streamkeeper.flink;
 
 import java.io.IOException;
 import java.util.List;
+import org.apache.flink.api.connector.source.SourceEvent;
 import org.apache.flink.api.connector.source.SplitEnumerator;
 import org.apache.flink.api.connector.source.SplitEnumeratorContext;
 import org.apache.flink.core.io.SimpleVersionedSerializer;
 
-/** Assigns a source's only split to the first reader. Its state is the unassigned split. */
+/** Assigns a source's only split to the first reader, and serves its log. Its state is the unassigned split. */
 final class SingleSplitEnumerator implements SplitEnumerator<ZnodeSplit, List<ZnodeSplit>> {
     private final SplitEnumeratorContext<ZnodeSplit> context;
     private List<ZnodeSplit> unassigned;
+    /** Null until the reader has sent a request. */
+    private volatile String log;
 
     SingleSplitEnumerator(SplitEnumeratorContext<ZnodeSplit> context, List<ZnodeSplit> unassigned) {
         this.context = context;
@@ -29,6 +32,13 @@ final class SingleSplitEnumerator implements SplitEnumerator<ZnodeSplit, List<Zn
     @Override
     public void handleSplitRequest(int subtask, String host) {}
 
+    @Override
+    public void handleSourceEvent(int subtask, SourceEvent event) {
+        LogEvents.Request request = (LogEvents.Request) event;
+        log = request.log;
+        context.sendEventToSourceReader(subtask, LogStore.SHARED.handle(request));
+    }
+
     /** The failed reader registers again after this call. */
     @Override
     public void addSplitsBack(List<ZnodeSplit> splits, int subtask) {
@@ -43,7 +53,9 @@ final class SingleSplitEnumerator implements SplitEnumerator<ZnodeSplit, List<Zn
     }
 
     @Override
-    public void close() {}
+    public void close() {
+        LogStore.SHARED.release(log);
+    }
 
     /** Writes the unassigned split, or nothing. */
     static final class Serializer implements SimpleVersionedSerializer<List<ZnodeSplit>> {

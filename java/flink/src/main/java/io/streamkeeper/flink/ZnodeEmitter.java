@@ -10,13 +10,12 @@ import java.util.Map;
 import java.util.NavigableMap;
 import java.util.TreeMap;
 import java.util.function.Consumer;
-import org.slf4j.Logger;
-import org.slf4j.LoggerFactory;
 
 /**
  * Emits the restored entries of a {@link ReplayLog}, and then new changes. It is not thread-safe.
  *
  * <p>Invariants: a change is logged before it is emitted. Its {@code before} is the state that was emitted last.
+ * A change that may have left the source stays in the log.
  */
 final class ZnodeEmitter<T> {
     interface Changes {
@@ -28,7 +27,6 @@ final class ZnodeEmitter<T> {
         void collect(T record, long timestamp);
     }
 
-    private static final Logger LOG = LoggerFactory.getLogger(ZnodeEmitter.class);
     private static final long MAX_BATCH_BYTES = 1 << 20;
     private static final long POSITIONS_PER_MS = 1_000_000;
     /** Flink does not report the end of every checkpoint. Forgetting one only delays the truncation of the log. */
@@ -43,13 +41,16 @@ final class ZnodeEmitter<T> {
     /** The position after the restored entries. */
     private final long replayEnd;
     private long nextPosition;
-    /** Tells a failure of a chained operator from one of the decoder. */
-    private boolean isCollecting;
+    private long emittedBytes;
+    /** Whether the decoder has produced a record of the current change. */
+    private boolean hasCollected;
+    /** The next call throws it, so that the caller can first sync the log without the malformed value. */
+    private Exception decodingFailure;
 
     ZnodeEmitter(ZnodeDecoder<T> decoder, ZnodeSplit restored, ReplayLog log, long now) {
         this.decoder = decoder;
         this.log = log;
-        restored.emitted.forEach(znode -> emitted.put(znode.path, znode));
+        restored.emitted.forEach(znode -> setEmitted(znode.path, znode));
         if (log != null) {
             pending.addAll(log.entries());
         }
@@ -66,9 +67,13 @@ final class ZnodeEmitter<T> {
         return List.copyOf(emitted.values());
     }
 
-    /** Takes and logs the next batch of changes. */
-    void fetch(Changes changes, long now) throws IOException {
+    /** Takes and logs the next batch of changes. Returns false if the log is full until the next checkpoint. */
+    boolean fetch(Changes changes, long now) throws IOException {
         assert pending.isEmpty();
+        if (log != null && !log.makeRoom(emittedBytes, now)) {
+            return false;
+        }
+
         List<LogEntry> batch = new ArrayList<>();
         long bytes = 0;
         while (bytes < MAX_BATCH_BYTES) {
@@ -81,18 +86,19 @@ final class ZnodeEmitter<T> {
             bytes += entry.sizeInBytes();
         }
 
-        if (log != null && !batch.isEmpty()) {
-            if (log.limitSize()) {
-                LOG.warn("The znode source's replay log is full, so its oldest changes are coalesced. "
-                        + "Complete checkpoints more often.");
-            }
+        if (log != null) {
             log.append(batch);
         }
         pending.addAll(batch);
+        return true;
     }
 
     /** Emits at most one pending change. */
-    void emitNext(Output<T> output) throws IOException {
+    void emitNext(Output<T> output) throws Exception {
+        if (decodingFailure != null) {
+            throw decodingFailure;
+        }
+
         LogEntry entry = pending.getFirst();
         Znode before = emitted.get(entry.path);
         if (ZnodeMirror.isSame(before, entry.znode)) {
@@ -102,19 +108,22 @@ final class ZnodeEmitter<T> {
 
         // Compaction can drop the deletion between two znodes with one path.
         boolean isRecreated = before != null && entry.znode != null && before.czxid != entry.znode.czxid;
+        ZnodeChange change = new ZnodeChange(before, isRecreated ? null : entry.znode);
         try {
-            emit(new ZnodeChange(before, isRecreated ? null : entry.znode), output);
+            emit(change, output);
         } catch (IOException | RuntimeException e) {
-            if (entry.position >= replayEnd) {
-                dropFailed(entry, e);
+            if (log == null) {
                 throw e;
             }
-            // A sink may be down, and may have written the change earlier.
-            if (isCollecting) {
-                throw e;
+            if (hasCollected || entry.position < replayEnd) {
+                throw new IOException("Cannot process a change of " + entry.path + ", which a restart replays. If the "
+                        + "value is bad, overwrite it, and add this line to the znode " + SkippedValues.PATH + ": "
+                        + SkippedValues.id(change.lastState()), e);
             }
-            LOG.warn("Cannot decode a logged state of {}. Its current state is read instead.", entry.path, e);
-            pending.removeFirst();
+
+            // No sink has seen these entries, so correcting the znode suffices.
+            log.dropIf(logged -> logged.position >= entry.position);
+            decodingFailure = e;
             return;
         }
 
@@ -126,27 +135,21 @@ final class ZnodeEmitter<T> {
     private void emit(ZnodeChange change, Output<T> output) throws IOException {
         Znode last = change.lastState();
         Consumer<T> collect = record -> {
-            isCollecting = true;
+            hasCollected = true;
             output.collect(record, last.mtime);
-            isCollecting = false;
         };
+        hasCollected = false;
         decoder.decode(change, collect);
-
-        if (change.after == null) {
-            emitted.remove(last.path);
-        } else {
-            emitted.put(last.path, change.after);
-        }
+        setEmitted(last.path, change.after);
     }
 
-    /** A change whose first emission fails is not replayed, so that correcting the znode repairs the job. */
-    private void dropFailed(LogEntry entry, Exception failure) {
-        try {
-            if (log != null) {
-                log.dropFrom(entry.position);
-            }
-        } catch (IOException e) {
-            failure.addSuppressed(e);
+    private void setEmitted(String path, Znode znode) {
+        Znode previous = znode == null ? emitted.remove(path) : emitted.put(path, znode);
+        if (previous != null) {
+            emittedBytes -= LogEntry.sizeInBytes(previous);
+        }
+        if (znode != null) {
+            emittedBytes += LogEntry.sizeInBytes(znode);
         }
     }
 
@@ -160,11 +163,11 @@ final class ZnodeEmitter<T> {
         return position;
     }
 
-    void onCheckpointComplete(long checkpoint) throws IOException {
+    void onCheckpointComplete(long checkpoint, long now) throws IOException {
         Long position = checkpointPositions.get(checkpoint);
         checkpointPositions.headMap(checkpoint, true).clear();
         if (log != null && position != null) {
-            log.dropBefore(position);
+            log.onCheckpointComplete(position, now);
         }
     }
 }

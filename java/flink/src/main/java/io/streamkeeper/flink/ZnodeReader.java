@@ -1,13 +1,14 @@
 package io.streamkeeper.flink;
 
 import java.io.IOException;
-import java.io.UncheckedIOException;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 import org.apache.flink.api.connector.source.Boundedness;
 import org.apache.flink.api.connector.source.ReaderOutput;
+import org.apache.flink.api.connector.source.SourceEvent;
 import org.apache.flink.api.connector.source.SourceReader;
 import org.apache.flink.core.io.InputStatus;
 import org.slf4j.Logger;
@@ -16,32 +17,38 @@ import org.slf4j.LoggerFactory;
 /** A subtask of a {@link ZnodeSource}. */
 final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
     private static final Logger LOG = LoggerFactory.getLogger(ZnodeReader.class);
+    private static final long FULL_LOG_RETRY_SECONDS = 60;
 
     private final ZooKeeperSettings settings;
     private final ZnodeSelection selection;
     private final ZnodeDecoder<T> decoder;
     private final Boundedness boundedness;
-    private final boolean isReplayable;
+    /** Null if the source has no log. */
+    private final LogRecovery recovery;
     /** Completes when the reader has the split, or knows that it gets none. */
     private final CompletableFuture<Void> assigned = new CompletableFuture<>();
     private final CompletableFuture<Void> never = new CompletableFuture<>();
     /** What earlier attempts of a bounded source have emitted. A snapshot has each path once. */
     private final Set<String> skippedPaths = new HashSet<>();
-    /** Empty if there is no log. */
-    private String logDirectory;
+    /** What the last poll waits for. */
+    private CompletableFuture<Void> available = assigned;
+    /** Incomplete while the reader waits for a checkpoint to truncate the log. */
+    private CompletableFuture<Void> truncated = CompletableFuture.completedFuture(null);
+    private ZnodeSplit restored;
+    private ReplayLog log;
+    private ZnodeWatch skippedValuesWatch;
+    /** Null until the log is recovered. */
     private ZnodeEmitter<T> emitter;
     /** Starts after the replay, from the state that it leaves. */
     private ZnodeWatch watch;
-    private boolean isIdle;
 
     ZnodeReader(ZooKeeperSettings settings, ZnodeSelection selection, ZnodeDecoder<T> decoder, Boundedness boundedness,
-            boolean isReplayable, String logDirectory) {
+            LogRecovery recovery) {
         this.settings = settings;
         this.selection = selection;
         this.decoder = decoder;
         this.boundedness = boundedness;
-        this.isReplayable = isReplayable;
-        this.logDirectory = logDirectory;
+        this.recovery = recovery;
     }
 
     @Override
@@ -50,35 +57,13 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
     @Override
     public void addSplits(List<ZnodeSplit> splits) {
         for (ZnodeSplit split : splits) {
-            ReplayLog log = isReplayable ? openLog(split) : null;
-            if (log == null) {
-                logDirectory = "";
-            }
             if (boundedness == Boundedness.BOUNDED) {
                 split.emitted.forEach(znode -> skippedPaths.add(znode.path));
             }
 
-            emitter = new ZnodeEmitter<>(decoder, split, log, System.currentTimeMillis());
+            restored = split;
             assigned.complete(null);
         }
-    }
-
-    private ReplayLog openLog(ZnodeSplit split) {
-        ReplayLog log = null;
-        if (!logDirectory.isEmpty()) {
-            try {
-                log = LogRecovery.open(logDirectory, split, selection, System.currentTimeMillis());
-            } catch (IOException e) {
-                throw new UncheckedIOException("Cannot open the replay log in " + logDirectory + ".", e);
-            }
-        }
-
-        if (log == null) {
-            LOG.warn("The source of {} has no replay log, so a restart can leave stale rows in a sink without "
-                    + "transactions. Set the cluster's 'execution.checkpointing.dir', or call withReplayLog().",
-                    selection);
-        }
-        return log;
     }
 
     @Override
@@ -87,29 +72,95 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
     }
 
     @Override
+    public void handleSourceEvents(SourceEvent event) {
+        recovery.jobManager.onResponse((LogEvents.Response) event);
+    }
+
+    @Override
     public InputStatus pollNext(ReaderOutput<T> output) throws Exception {
+        if (restored == null) {
+            return assigned.isDone() ? pollWithoutSplit(output) : waitFor(assigned);
+        }
+        // Only a poll sends requests: a response to a task that has stopped would fail the job.
+        if (recovery != null && !recovery.jobManager.isSynced()) {
+            return waitFor(recovery.jobManager.sync());
+        }
         if (emitter == null) {
-            return assigned.isDone() ? pollWithoutSplit(output) : InputStatus.NOTHING_AVAILABLE;
+            return recover();
         }
         if (!emitter.hasPending()) {
-            fetch();
-        }
-        if (!emitter.hasPending()) {
-            return boundedness == Boundedness.BOUNDED ? InputStatus.END_OF_INPUT : InputStatus.NOTHING_AVAILABLE;
+            return fetch();
         }
 
         emitter.emitNext(output::collect);
-        return InputStatus.MORE_AVAILABLE;
+        return moreAvailable();
     }
 
-    private void fetch() throws IOException, InterruptedException {
+    private InputStatus recover() throws IOException {
+        if (recovery != null && log == null) {
+            log = recovery.open(restored, selection, System.currentTimeMillis());
+            if (!log.entries().isEmpty()) {
+                ZnodeSelection list = new ZnodeSelection(SkippedValues.PATH, ZnodeSelection.Mode.NODE);
+                skippedValuesWatch = ZnodeWatch.start(settings, list, List.of(), Boundedness.BOUNDED);
+            }
+        }
+
+        if (skippedValuesWatch != null) {
+            if (!skippedValuesWatch.firstResult().isDone()) {
+                return waitFor(skippedValuesWatch.firstResult());
+            }
+            LogRecovery.prepareReplay(log, new SkippedValues(readSkippedValues()));
+        }
+
+        emitter = new ZnodeEmitter<>(decoder, restored, log, System.currentTimeMillis());
+        return moreAvailable();
+    }
+
+    /** A job needs no permission to read the list. */
+    private String readSkippedValues() {
+        try {
+            ZnodeChange list = skippedValuesWatch.poll();
+            return list == null ? "" : list.after.text();
+        } catch (IOException e) {
+            LOG.warn("Cannot read {}, so all logged values are replayed.", SkippedValues.PATH, e);
+            return "";
+        }
+    }
+
+    private InputStatus fetch() throws IOException, InterruptedException {
         if (watch == null) {
             watch = ZnodeWatch.start(settings, selection, emitter.emitted(), boundedness);
         }
         if (boundedness == Boundedness.BOUNDED) {
             watch.awaitLoaded();
         }
-        emitter.fetch(this::pollChange, System.currentTimeMillis());
+
+        if (!emitter.fetch(this::pollChange, System.currentTimeMillis())) {
+            return waitForCheckpoint();
+        }
+        if (emitter.hasPending()) {
+            return moreAvailable();
+        }
+        return boundedness == Boundedness.BOUNDED ? InputStatus.END_OF_INPUT : waitFor(watch.availability());
+    }
+
+    private InputStatus waitForCheckpoint() {
+        if (truncated.isDone()) {
+            LOG.warn("The replay log of {} is full, so changes wait for a checkpoint. Take them more often.",
+                    selection);
+            truncated = new CompletableFuture<Void>().completeOnTimeout(null, FULL_LOG_RETRY_SECONDS, TimeUnit.SECONDS);
+        }
+        return waitFor(truncated);
+    }
+
+    private InputStatus waitFor(CompletableFuture<Void> event) {
+        available = event;
+        return InputStatus.NOTHING_AVAILABLE;
+    }
+
+    private InputStatus moreAvailable() {
+        available = assigned;
+        return InputStatus.MORE_AVAILABLE;
     }
 
     private ZnodeChange pollChange() throws IOException {
@@ -126,33 +177,28 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
             return InputStatus.END_OF_INPUT;
         }
         output.markIdle();
-        isIdle = true;
-        return InputStatus.NOTHING_AVAILABLE;
+        return waitFor(never);
     }
 
     @Override
     public CompletableFuture<Void> isAvailable() {
-        if (isIdle) {
-            return never;
-        }
-        if (watch == null || emitter.hasPending() || boundedness == Boundedness.BOUNDED) {
-            return assigned;
-        }
-        return watch.availability();
+        return available;
     }
 
     @Override
     public List<ZnodeSplit> snapshotState(long checkpoint) {
         if (emitter == null) {
-            return List.of();
+            return restored == null ? List.of() : List.of(restored);
         }
-        return List.of(new ZnodeSplit(emitter.emitted(), logDirectory, emitter.onCheckpoint(checkpoint)));
+        String logLocation = recovery == null ? "" : recovery.jobManager.location();
+        return List.of(new ZnodeSplit(emitter.emitted(), logLocation, emitter.onCheckpoint(checkpoint)));
     }
 
     @Override
     public void notifyCheckpointComplete(long checkpoint) throws IOException {
         if (emitter != null) {
-            emitter.onCheckpointComplete(checkpoint);
+            emitter.onCheckpointComplete(checkpoint, System.currentTimeMillis());
+            truncated.complete(null);
         }
     }
 
@@ -160,6 +206,9 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
     public void close() throws InterruptedException {
         if (watch != null) {
             watch.close();
+        }
+        if (skippedValuesWatch != null) {
+            skippedValuesWatch.close();
         }
     }
 }

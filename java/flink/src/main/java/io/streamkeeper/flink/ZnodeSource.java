@@ -11,7 +11,7 @@ import org.apache.flink.api.connector.source.SourceReaderContext;
 import org.apache.flink.api.connector.source.SplitEnumerator;
 import org.apache.flink.api.connector.source.SplitEnumeratorContext;
 import org.apache.flink.api.java.typeutils.ResultTypeQueryable;
-import org.apache.flink.configuration.CheckpointingOptions;
+import org.apache.flink.configuration.ReadableConfig;
 import org.apache.flink.core.io.SimpleVersionedSerializer;
 
 /**
@@ -19,7 +19,7 @@ import org.apache.flink.core.io.SimpleVersionedSerializer;
  * be coalesced. After a lost connection, an expired session or a restore, it emits exactly the differences.
  * One subtask reads, whatever the parallelism, and the others are idle.
  *
- * <p>An unbounded source logs each change in the checkpoint directory. A restore first repeats the changes since its
+ * <p>An unbounded source logs each change before it emits it. A restore first repeats the changes since its
  * checkpoint, so that a sink without transactions ends with the right rows.
  */
 public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSplit>>, ResultTypeQueryable<T> {
@@ -29,36 +29,40 @@ public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSpl
     private final ZnodeSelection selection;
     private final ZnodeDecoder<T> decoder;
     private final Boundedness boundedness;
-    private final boolean isReplayable;
-    /** Null selects the TaskManager's checkpoint directory. */
-    private final String logRoot;
+    /** Null if the source has no log. */
+    private final LogSettings logSettings;
     /** Tells submissions apart that have the same job id. */
     private final UUID logId = UUID.randomUUID();
 
     /** A bounded source reads the znodes once. */
     public ZnodeSource(
             ZooKeeperSettings settings, ZnodeSelection selection, ZnodeDecoder<T> decoder, Boundedness boundedness) {
-        this(settings, selection, decoder, boundedness, true, settings.checkpointDirectory());
+        this(settings, selection, decoder, boundedness, settings.logSettings());
     }
 
     private ZnodeSource(ZooKeeperSettings settings, ZnodeSelection selection, ZnodeDecoder<T> decoder,
-            Boundedness boundedness, boolean isReplayable, String logRoot) {
+            Boundedness boundedness, LogSettings logSettings) {
         this.settings = settings;
         this.selection = selection;
         this.decoder = decoder;
         this.boundedness = boundedness;
-        this.isReplayable = isReplayable && boundedness != Boundedness.BOUNDED;
-        this.logRoot = logRoot;
+        this.logSettings = boundedness == Boundedness.BOUNDED ? null : logSettings;
     }
 
     /** Returns a source whose log is below this directory, which all TaskManagers must share. */
     public ZnodeSource<T> withReplayLog(String directory) {
-        return new ZnodeSource<>(settings, selection, decoder, boundedness, true, directory);
+        LogSettings chosen = new LogSettings(directory, settings.logSettings().hasCheckpointInterval);
+        return new ZnodeSource<>(settings, selection, decoder, boundedness, chosen);
+    }
+
+    /** Returns a source whose log follows the checkpoint directory and interval of a job's configuration. */
+    public ZnodeSource<T> withReplayLog(ReadableConfig configuration) {
+        return new ZnodeSource<>(settings, selection, decoder, boundedness, LogSettings.of(configuration));
     }
 
     /** Returns a source that repeats nothing after a restore, which suffices for state and transactional sinks. */
     public ZnodeSource<T> withoutReplayLog() {
-        return new ZnodeSource<>(settings, selection, decoder, boundedness, false, null);
+        return new ZnodeSource<>(settings, selection, decoder, boundedness, null);
     }
 
     /** Watches the znode at this path, which need not exist yet. */
@@ -93,19 +97,19 @@ public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSpl
     @Override
     public SourceReader<T, ZnodeSplit> createReader(SourceReaderContext context) throws Exception {
         decoder.open(new FormatContext(context.metricGroup()));
-        return new ZnodeReader<>(settings, selection, decoder, boundedness, isReplayable, logDirectory(context));
+        LogRecovery recovery = logSettings == null ? null : logRecovery(context);
+        return new ZnodeReader<>(settings, selection, decoder, boundedness, recovery);
     }
 
-    /** Flink reserves {@code taskowned} for files that tasks delete. The result is empty without a root. */
-    private String logDirectory(SourceReaderContext context) {
-        String clusterRoot = context.getConfiguration().get(CheckpointingOptions.CHECKPOINTS_DIRECTORY);
-        String root = logRoot == null ? clusterRoot : logRoot;
-        if (root == null) {
-            return "";
-        }
-
+    private LogRecovery logRecovery(SourceReaderContext context) {
+        // Flink reserves `taskowned` for files that tasks delete.
         Map<String, String> ids = context.metricGroup().getAllVariables();
-        return root + "/" + ids.get("<job_id>") + "/taskowned/znodes-" + ids.get("<operator_id>") + "-" + logId;
+        String name = ids.get("<job_id>") + "/taskowned/znodes-" + ids.get("<operator_id>") + "-" + logId;
+
+        JobManagerLog jobManager =
+                new JobManagerLog(name, JobManagerLog.CHUNK_BYTES, context::sendSourceEventToCoordinator);
+        List<String> roots = logSettings.roots(context.getConfiguration());
+        return new LogRecovery(name, roots, logSettings.hasCheckpointInterval, jobManager);
     }
 
     @Override

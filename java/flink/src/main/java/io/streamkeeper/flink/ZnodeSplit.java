@@ -15,8 +15,8 @@ public final class ZnodeSplit implements SourceSplit {
     private static final int FORMAT_VERSION = 3;
 
     final List<Znode> emitted;
-    /** The directory of the {@link ReplayLog}. It is empty if there is none. */
-    final String logDirectory;
+    /** The location of the {@link ReplayLog}. It is empty if there is none. */
+    final String logLocation;
     /** The first entry of the log that has not been emitted. */
     final long logPosition;
 
@@ -24,9 +24,9 @@ public final class ZnodeSplit implements SourceSplit {
         this(emitted, "", 0);
     }
 
-    ZnodeSplit(List<Znode> emitted, String logDirectory, long logPosition) {
+    ZnodeSplit(List<Znode> emitted, String logLocation, long logPosition) {
         this.emitted = emitted;
-        this.logDirectory = logDirectory;
+        this.logLocation = logLocation;
         this.logPosition = logPosition;
     }
 
@@ -35,7 +35,7 @@ public final class ZnodeSplit implements SourceSplit {
         return "znodes";
     }
 
-    /** Writes a count, the znodes and, since version 3, the log's directory and position. */
+    /** Writes a count, the znodes and, since version 3, the log's location and position. */
     static final class Serializer implements SimpleVersionedSerializer<ZnodeSplit> {
         @Override
         public int getVersion() {
@@ -50,7 +50,7 @@ public final class ZnodeSplit implements SourceSplit {
                 ZnodeCodec.write(znode, out);
             }
 
-            out.writeUTF(split.logDirectory);
+            out.writeUTF(split.logLocation);
             out.writeLong(split.logPosition);
             return out.getCopyOfBuffer();
         }

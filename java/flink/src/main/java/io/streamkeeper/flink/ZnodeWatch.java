@@ -38,6 +38,7 @@ public final class ZnodeWatch implements AutoCloseable {
     private final boolean readsOnce;
     private final ZnodeMirror mirror;
     private final Thread thread;
+    private final CompletableFuture<Void> firstResult = new CompletableFuture<>();
     private CompletableFuture<Void> available = new CompletableFuture<>();
     private boolean isLoaded;
     /** The most znodes that one session has read so far. */
@@ -99,6 +100,11 @@ public final class ZnodeWatch implements AutoCloseable {
             }
             TimeUnit.NANOSECONDS.timedWait(this, remaining);
         }
+    }
+
+    /** A future that completes when all znodes have been read once, or the watch has failed. */
+    CompletableFuture<Void> firstResult() {
+        return firstResult;
     }
 
     boolean hasNews() {
@@ -223,6 +229,7 @@ public final class ZnodeWatch implements AutoCloseable {
 
     private void publish() {
         hasNews = failure != null || mirror.hasChanges();
+        firstResult.complete(null);
         if (hasNews) {
             available.complete(null);
         }

@@ -7,7 +7,6 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.Objects;
-import org.apache.flink.configuration.CheckpointingOptions;
 import org.apache.flink.configuration.ConfigOption;
 import org.apache.flink.configuration.ConfigOptions;
 import org.apache.flink.configuration.IllegalConfigurationException;
@@ -34,21 +33,21 @@ public final class ZooKeeperSettings implements Serializable {
     private final Duration sessionTimeout;
     private final String digest;
     private final String digestFile;
-    /** The job's checkpoint directory, or null. Flink does not tell it to a source. It is no part of equality. */
-    private final String checkpointDirectory;
+    /** What a source needs from the job's configuration. It is no part of equality. */
+    private final LogSettings logSettings;
 
     private ZooKeeperSettings(
-            String quorum, Duration sessionTimeout, String digest, String digestFile, String checkpointDirectory) {
+            String quorum, Duration sessionTimeout, String digest, String digestFile, LogSettings logSettings) {
         this.quorum = Objects.requireNonNull(quorum);
         this.sessionTimeout = sessionTimeout;
         this.digest = digest;
         this.digestFile = digestFile;
-        this.checkpointDirectory = checkpointDirectory;
+        this.logSettings = logSettings;
     }
 
     /** The servers at {@code host:port,host:port/chroot}, without authentication. */
     public static ZooKeeperSettings of(String quorum) {
-        return new ZooKeeperSettings(quorum, DEFAULT_SESSION_TIMEOUT, null, null, null);
+        return new ZooKeeperSettings(quorum, DEFAULT_SESSION_TIMEOUT, null, null, LogSettings.UNKNOWN);
     }
 
     /** The servers and credentials that a job's configuration names, such as {@code env.getConfiguration()}. */
@@ -56,7 +55,7 @@ public final class ZooKeeperSettings implements Serializable {
         String quorum = configuration.getOptional(QUORUM).orElseThrow(() -> new IllegalConfigurationException(
                 "No ZooKeeper is configured: set '" + QUORUM.key() + "' to host:port,host:port."));
         return new ZooKeeperSettings(quorum, DEFAULT_SESSION_TIMEOUT, null, configuration.get(DIGEST_FILE),
-                configuration.get(CheckpointingOptions.CHECKPOINTS_DIRECTORY));
+                LogSettings.of(configuration));
     }
 
     /** Sets the session timeout, which also limits how long a write or a first read waits for ZooKeeper. */
@@ -64,16 +63,16 @@ public final class ZooKeeperSettings implements Serializable {
         if (timeout.toMillis() < 1 || timeout.toMillis() > Integer.MAX_VALUE) {
             throw new IllegalArgumentException("The session timeout must be from 1 ms to 24 days, not " + timeout);
         }
-        return new ZooKeeperSettings(quorum, timeout, digest, digestFile, checkpointDirectory);
+        return new ZooKeeperSettings(quorum, timeout, digest, digestFile, logSettings);
     }
 
     /** Authenticates with {@code user:password} in the {@code digest} scheme. */
     public ZooKeeperSettings withDigest(String credentials) {
-        return new ZooKeeperSettings(quorum, sessionTimeout, credentials, null, checkpointDirectory);
+        return new ZooKeeperSettings(quorum, sessionTimeout, credentials, null, logSettings);
     }
 
-    String checkpointDirectory() {
-        return checkpointDirectory;
+    LogSettings logSettings() {
+        return logSettings;
     }
 
     Duration sessionTimeout() {

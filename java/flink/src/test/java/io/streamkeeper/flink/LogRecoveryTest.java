@@ -1,14 +1,15 @@
 package io.streamkeeper.flink;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import java.io.IOException;
 import java.nio.ByteBuffer;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.util.ArrayDeque;
 import java.util.Arrays;
+import java.util.Deque;
 import java.util.List;
 import java.util.stream.Collectors;
 import org.junit.jupiter.api.Test;
@@ -21,13 +22,36 @@ class LogRecoveryTest {
 
     @TempDir
     Path root;
+    private final Deque<LogEvents.Request> requests = new ArrayDeque<>();
+    private LogStore store = new LogStore(10_000);
+    private JobManagerLog jobManager;
 
     private static LogEntry entry(long position, long time, String path, String data) {
         return new LogEntry(position, time, path, data == null ? null : new Znode(path, data.getBytes()));
     }
 
-    private String replayed(String directory, ZnodeSplit restored) throws IOException {
-        ReplayLog log = LogRecovery.open(root + directory, restored, TREE, HOUR_MS);
+    private void sync() {
+        while (!jobManager.isSynced()) {
+            jobManager.sync();
+            jobManager.onResponse(store.handle(requests.remove()));
+        }
+    }
+
+    private ReplayLog open(String name, ZnodeSplit restored, String... roots) throws IOException {
+        jobManager = new JobManagerLog(name, JobManagerLog.CHUNK_BYTES, requests::add);
+        sync();
+        ReplayLog log = new LogRecovery(name, List.of(roots), false, jobManager).open(restored, TREE, HOUR_MS);
+        sync();
+        return log;
+    }
+
+    private void append(ReplayLog log, String data) throws IOException {
+        log.append(List.of(entry(0, HOUR_MS, "/t/a", data)));
+        sync();
+    }
+
+    private String replayed(String name, ZnodeSplit restored) throws IOException {
+        ReplayLog log = open(name, restored, root.toString());
         return log.entries().stream().map(entry -> "" + entry.znode).collect(Collectors.joining(" "));
     }
 
@@ -37,7 +61,7 @@ class LogRecoveryTest {
         byte[] whole = Files.readAllBytes(file);
         for (int length = 0; length <= whole.length; length++) {
             Files.write(file, Arrays.copyOf(whole, length));
-            assertEquals(length == whole.length ? "/t/a=1" : "", replayed("", FRESH));
+            assertEquals(length == whole.length ? "/t/a=1" : "", replayed(".", FRESH));
         }
     }
 
@@ -56,15 +80,58 @@ class LogRecoveryTest {
     void aJobWithoutCheckpointsRepeatsOnlyRecentHistory() throws IOException {
         new LogDirectory(root.toString()).write(List.of(
                 entry(0, 0, "/t/a", "1"), entry(1, 0, "/t/a", "2"), entry(2, HOUR_MS, "/t/a", "3")));
-        assertEquals("/t/a=2 /t/a=3", replayed("", FRESH));
+        assertEquals("/t/a=2 /t/a=3", replayed(".", FRESH));
     }
 
     @Test
-    void anUnusableDirectoryFailsOnlyAJobThatHasUsedIt() throws IOException {
-        String directory = "unknown:///log";
-        ZnodeSplit restored = new ZnodeSplit(List.of(), directory, 0);
-        assertNull(LogRecovery.open(directory, FRESH, TREE, 0));
-        assertThrows(IOException.class, () -> LogRecovery.open(directory, restored, TREE, 0));
+    void laterAttemptsFindTheLogWhereTheFirstCouldWrite() throws IOException {
+        append(open("elsewhere", FRESH, "unknown:///", root + "/ha"), "1");
+        assertEquals(root + "/ha/elsewhere", jobManager.location());
+        append(open("in-memory", FRESH, "unknown:///"), "2");
+
+        assertEquals("/t/a=1", replayed("elsewhere", FRESH));
+        assertEquals("/t/a=2", replayed("in-memory", FRESH));
+
+        store = new LogStore(10_000);
+        assertEquals("/t/a=1", replayed("elsewhere", new ZnodeSplit(List.of(), root + "/ha/elsewhere", 0)));
+    }
+
+    @Test
+    void anUnreadableLogFailsTheRestoreUntilItIsReadable() throws IOException {
+        append(open("old", FRESH, root.toString()), "1");
+        ZnodeSplit restored = new ZnodeSplit(List.of(), jobManager.location(), 0);
+        for (String job : List.of("old", "new")) {
+            Path unreadable = Files.createDirectory(root.resolve("old/unreadable"));
+            assertThrows(IOException.class, () -> replayed(job, restored));
+            Files.delete(unreadable);
+            assertEquals("/t/a=1", replayed(job, restored));
+        }
+    }
+
+    @Test
+    void theJobManagerEvictsOnlyReleasedLogs() throws IOException {
+        append(open("running", FRESH), "1");
+        for (int job = 0; job < 100; job++) {
+            append(open("job-" + job, FRESH), "2");
+            store.release("job-" + job);
+        }
+        assertEquals("/t/a=2", replayed("job-99", FRESH));
+
+        assertThrows(IllegalStateException.class, () -> append(open("large", FRESH), "3".repeat(6000)));
+        assertEquals("/t/a=1", replayed("running", FRESH));
+    }
+
+    @Test
+    void onlyListedValuesAreSkipped() {
+        SkippedValues skipped = new SkippedValues("\uFEFF/a@0x1A \r\n\n/b c@d@7\n/e\n/e@0xffffffffffffffff\n/f@2..0x4");
+        List<String> listed = List.of("/a:26", "/b c@d:7", "/f:2", "/f/g:4");
+        for (List<String> values : List.of(listed, List.of("/a:25", "/a/b:26", "/e:1", "/f:1", "/f:5", "/fg:3"))) {
+            for (String value : values) {
+                Znode znode = new Znode(value.split(":")[0], new byte[0]);
+                znode.mzxid = Long.parseLong(value.split(":")[1]);
+                assertEquals(listed.contains(value), skipped.contains(znode), value);
+            }
+        }
     }
 
     private static ByteBuffer putZnode(ByteBuffer stored, char data) {

@@ -2,19 +2,23 @@ package io.streamkeeper.flink;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Collection;
 import java.util.Deque;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.NavigableMap;
 import java.util.Random;
+import java.util.Set;
 import java.util.TreeMap;
 import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
@@ -26,7 +30,10 @@ class ReplayLogTest {
     private static final ZnodeSelection TREE = new ZnodeSelection("/t", ZnodeSelection.Mode.TREE);
     private static final ZnodeSplit.Serializer SERIALIZER = new ZnodeSplit.Serializer();
     private static final int HISTORY_BYTES = 8000;
-    private static final int SINK_BUFFER_SIZE = 4;
+    private static final int CHUNK_BYTES = 500;
+    private static final List<String> BAD_VALUES = List.of("malformed", "rejected", "unwritable");
+
+    private enum Location { NONE, DISK, JOB_MANAGER }
 
     private static final class Disk implements ReplayLog.Storage {
         final Map<String, List<LogEntry>> files = new HashMap<>();
@@ -64,9 +71,16 @@ class ReplayLogTest {
     private static final class Decoder implements ZnodeDecoder<ZnodeChange> {
         private static final long serialVersionUID = 1;
 
+        /** A decoder can depend on a service, such as a schema registry. */
+        private final transient BooleanSupplier isDown;
+
+        Decoder(BooleanSupplier isDown) {
+            this.isDown = isDown;
+        }
+
         @Override
         public void decode(ZnodeChange change, Consumer<ZnodeChange> out) throws IOException {
-            if (change.lastState().text().equals("malformed")) {
+            if (isDown.getAsBoolean() || change.lastState().text().equals("malformed")) {
                 throw new IOException("malformed");
             }
             out.accept(change);
@@ -87,14 +101,22 @@ class ReplayLogTest {
         /** The state of a downstream operator, which checks each retraction. */
         final Map<String, Znode> state = new HashMap<>();
         final NavigableMap<Long, byte[]> pendingCheckpoints = new TreeMap<>();
-        final boolean hasLog;
+        final LogStore store = new LogStore(Long.MAX_VALUE);
+        final Deque<LogEvents.Request> requests = new ArrayDeque<>();
+        final Set<String> skipped = new HashSet<>();
+        final Location location;
+        final boolean hasCheckpoints;
+        int historyBytes = HISTORY_BYTES;
+        int sinkBufferSize = 4;
+        JobManagerLog jobManager;
         byte[] completed = SERIALIZER.serialize(new ZnodeSplit(List.of()));
         long clock;
         ZnodeMirror mirror;
         ZnodeEmitter<ZnodeChange> emitter;
 
-        Job(boolean hasLog) throws IOException {
-            this.hasLog = hasLog;
+        Job(Location location, boolean hasCheckpoints) throws IOException {
+            this.location = location;
+            this.hasCheckpoints = hasCheckpoints;
             restore();
         }
 
@@ -106,8 +128,39 @@ class ReplayLogTest {
             split.emitted.forEach(znode -> state.put(znode.path, znode));
             mirror = null;
 
-            ReplayLog log = hasLog ? new ReplayLog(disk, split.logPosition, HISTORY_BYTES) : null;
-            emitter = new ZnodeEmitter<>(new Decoder(), split, log, clock);
+            ReplayLog log = location == Location.NONE ? null : openLog(split.logPosition);
+            emitter = new ZnodeEmitter<>(new Decoder(() -> disk.fails.getAsBoolean()), split, log, clock);
+        }
+
+        ReplayLog openLog(long position) throws IOException {
+            requests.clear();
+            jobManager = new JobManagerLog("log", CHUNK_BYTES, requests::add);
+            while (!jobManager.isSynced()) {
+                exchangeMessages();
+            }
+
+            ReplayLog log = new ReplayLog(location == Location.DISK ? disk : jobManager, position, historyBytes);
+            if (hasCheckpoints) {
+                log.expectCheckpoints();
+            }
+            LogRecovery.prepareReplay(log, new SkippedValues(String.join("\n", skipped)));
+            return log;
+        }
+
+        void exchangeMessages() throws IOException {
+            jobManager.sync();
+            LogEvents.Response response = store.handle(requests.remove());
+            disk.mayFail();
+            jobManager.onResponse(response);
+        }
+
+        /** The remedy of the error message. */
+        void skipAndOverwrite(String path, String data) throws IOException {
+            Znode current = server.get(path);
+            if (current != null && BAD_VALUES.contains(current.text())) {
+                skipped.add(SkippedValues.id(current));
+            }
+            change(path, data);
         }
 
         void change(String path, String data) throws IOException {
@@ -134,14 +187,16 @@ class ReplayLogTest {
             if (checkpoint != null && succeeds) {
                 completed = checkpoint.getValue();
                 if (notifies) {
-                    emitter.onCheckpointComplete(checkpoint.getKey());
+                    emitter.onCheckpointComplete(checkpoint.getKey(), clock);
                 }
             }
         }
 
-        void emit(int limit) throws IOException {
+        void emit(int limit) throws Exception {
             for (int count = 0; count < limit; count++) {
-                if (emitter.hasPending()) {
+                if (location == Location.JOB_MANAGER && !jobManager.isSynced()) {
+                    exchangeMessages();
+                } else if (emitter.hasPending()) {
                     emitter.emitNext((change, timestamp) -> collect(change));
                 } else if (mirror == null) {
                     mirror = new ZnodeMirror(TREE, emitter.emitted());
@@ -159,27 +214,36 @@ class ReplayLogTest {
             assertTrue(ZnodeMirror.isSame(change.before, state.put(change.lastState().path, change.after)));
             assertTrue(change.before == null || change.after == null || change.before.czxid == change.after.czxid);
             sinkBuffer.add(change);
-            flush(SINK_BUFFER_SIZE);
+            flush(sinkBufferSize);
         }
 
         void flush(int kept) {
             while (sinkBuffer.size() > kept) {
                 ZnodeChange change = sinkBuffer.remove();
+                if (change.lastState().text().equals("unwritable")) {
+                    throw new UncheckedIOException(new IOException("unwritable"));
+                }
                 if (change.before != null) {
                     sink.remove(change.before.toString());
                 }
                 if (change.after != null) {
                     sink.put(change.after.toString(), change.after.mzxid);
                 }
+                if (disk.fails.getAsBoolean()) {
+                    throw new UncheckedIOException(new IOException("timed out after the write"));
+                }
             }
         }
 
-        boolean convergesAfterRestore() throws IOException {
+        boolean convergesAfterRestore() throws Exception {
             restore();
-            emit(500);
-            startCheckpoint();
-            endCheckpoint(true, true);
+            for (int round = 0; round < 3; round++) {
+                emit(1000);
+                startCheckpoint();
+                endCheckpoint(true, true);
+            }
             assertEquals(Map.of(), disk.files);
+            assertNull(store.handle(new LogEvents.Request("log", "")).key);
 
             Map<String, Long> expected = new HashMap<>();
             server.values().forEach(znode -> expected.put(znode.toString(), znode.mzxid));
@@ -187,14 +251,26 @@ class ReplayLogTest {
         }
     }
 
-    private static boolean sinkConverges(int seed, boolean hasLog) throws IOException {
+    private static boolean sinkConverges(int seed, Location location) throws Exception {
         Random random = new Random(seed);
-        Job job = new Job(hasLog);
-        job.disk.fails = () -> random.nextInt(60) == 0;
         boolean hasCheckpoints = seed % 3 > 0;
+        Job job = new Job(location, hasCheckpoints);
+        job.sinkBufferSize = random.nextInt(5);
+        if (seed % 3 == 2) {
+            // The sink lags by more than the log's limit.
+            job.historyBytes = 500;
+            job.sinkBufferSize = random.nextInt(30);
+        }
+        job.disk.fails = () -> random.nextInt(100) == 0;
+
         boolean hasFailed = false;
         for (int step = 0; step < 300; step++) {
-            job.change("/t/" + random.nextInt(8), random.nextBoolean() ? "" + random.nextInt(50) : null);
+            String data = random.nextBoolean() ? "" + random.nextInt(50) : null;
+            if (random.nextInt(100) == 0) {
+                data = BAD_VALUES.get(random.nextInt(BAD_VALUES.size()));
+            }
+            job.skipAndOverwrite("/t/" + random.nextInt(8), data);
+
             int event = random.nextInt(16);
             try {
                 if (hasFailed || event == 0) {
@@ -212,22 +288,28 @@ class ReplayLogTest {
         }
 
         job.disk.fails = () -> false;
+        for (Znode znode : List.copyOf(job.server.values())) {
+            if (BAD_VALUES.contains(znode.text())) {
+                job.skipAndOverwrite(znode.path, "corrected");
+            }
+        }
         return job.convergesAfterRestore();
     }
 
     @Test
-    void sinkConvergesOnlyWithTheLog() throws IOException {
+    void sinkConvergesOnlyWithTheLog() throws Exception {
         boolean controlDiverges = false;
         for (int seed = 0; seed < Integer.getInteger("seeds", 1000); seed++) {
-            assertTrue(sinkConverges(seed, true), "seed " + seed);
-            controlDiverges = controlDiverges || !sinkConverges(seed, false);
+            assertTrue(sinkConverges(seed, Location.DISK), "seed " + seed);
+            assertTrue(sinkConverges(seed, Location.JOB_MANAGER), "seed " + seed + " on the JobManager");
+            controlDiverges = controlDiverges || !sinkConverges(seed, Location.NONE);
         }
         assertTrue(controlDiverges);
     }
 
     @Test
-    void logIsBoundedWithoutCheckpoints() throws IOException {
-        Job job = new Job(true);
+    void logIsBoundedWithoutCheckpoints() throws Exception {
+        Job job = new Job(Location.DISK, false);
         for (int step = 0; step < 10_000; step++) {
             job.change("/t/" + step, "new");
             job.change("/t/" + (step - 5), null);
@@ -242,8 +324,8 @@ class ReplayLogTest {
     }
 
     @Test
-    void lateEntriesOfAReplacedAttemptAreNotReplayedAfterACheckpoint() throws IOException {
-        Job job = new Job(true);
+    void lateEntriesOfAReplacedAttemptAreNotReplayedAfterACheckpoint() throws Exception {
+        Job job = new Job(Location.DISK, false);
         job.emit(1);
         ZnodeEmitter<ZnodeChange> replaced = job.emitter;
         ZnodeMirror unread = job.mirror;
@@ -258,16 +340,45 @@ class ReplayLogTest {
     }
 
     @Test
-    void correctingAZnodeRepairsTheJob() throws IOException {
-        for (String bad : List.of("malformed", "rejected")) {
-            Job job = new Job(true);
-            job.change("/t/a", "first");
-            job.emit(10);
-            job.flush(0);
+    void aFullLogWaitsForACheckpointOnlyWhileOneIsLikely() throws Exception {
+        Job job = new Job(Location.DISK, false);
+        for (boolean checkpointComes : List.of(true, false)) {
+            job.startCheckpoint();
+            job.endCheckpoint(true, true);
+            for (int step = 0; step < 1000; step++) {
+                job.change("/t/a", "" + step);
+                job.emit(3);
+            }
+            assertTrue(Integer.parseInt(job.state.get("/t/a").text()) < 200);
 
-            job.change("/t/a", bad);
+            if (checkpointComes) {
+                job.startCheckpoint();
+                job.endCheckpoint(true, true);
+            } else {
+                job.clock += Duration.ofHours(1).toMillis();
+            }
+            job.emit(3);
+            assertEquals("999", job.state.get("/t/a").text());
+        }
+    }
+
+    @Test
+    void existingZnodesDoNotFillTheLog() throws Exception {
+        Job job = new Job(Location.DISK, true);
+        for (int step = 0; step < 1000; step++) {
+            job.change("/t/" + step, "new");
+            job.emit(3);
+        }
+        assertEquals(1000, job.state.size());
+    }
+
+    @Test
+    void correctingAMalformedZnodeRepairsTheJob() throws Exception {
+        for (Location location : Location.values()) {
+            Job job = new Job(location, true);
+            job.change("/t/a", "malformed");
             for (int attempt = 0; attempt < 3; attempt++) {
-                assertThrows(Exception.class, () -> job.emit(10));
+                assertThrows(IOException.class, () -> job.emit(20));
                 job.restore();
             }
             job.change("/t/a", "corrected");
@@ -276,15 +387,20 @@ class ReplayLogTest {
     }
 
     @Test
-    void aLoggedMalformedZnodeFailsTheJobOnlyWhileItExists() throws IOException {
-        Job job = new Job(true);
-        job.change("/t/a", "malformed");
-        job.emit(2);
-        assertEquals(1, job.disk.files.size());
+    void theErrorOfAReplayedValueHasTheLineThatSkipsIt() throws Exception {
+        for (String bad : List.of("malformed", "rejected")) {
+            Job job = new Job(Location.DISK, true);
+            job.change("/t/a", "first");
+            job.emit(10);
+            job.flush(0);
+            job.change("/t/a", bad);
+            job.emit(1);
 
-        job.restore();
-        assertThrows(IOException.class, () -> job.emit(10));
-        job.change("/t/a", null);
-        assertTrue(job.convergesAfterRestore());
+            job.restore();
+            job.change("/t/a", "corrected");
+            String message = assertThrows(IOException.class, () -> job.emit(10)).getMessage();
+            job.skipped.add(message.substring(message.lastIndexOf(' ')));
+            assertTrue(job.convergesAfterRestore());
+        }
     }
 }

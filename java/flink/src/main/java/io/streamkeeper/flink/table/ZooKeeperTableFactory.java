@@ -9,7 +9,6 @@ import java.time.Duration;
 import java.util.Set;
 import org.apache.flink.api.common.RuntimeExecutionMode;
 import org.apache.flink.api.connector.source.Boundedness;
-import org.apache.flink.configuration.CheckpointingOptions;
 import org.apache.flink.configuration.ConfigOption;
 import org.apache.flink.configuration.ExecutionOptions;
 import org.apache.flink.configuration.MemorySize;
@@ -76,9 +75,8 @@ public final class ZooKeeperTableFactory implements DynamicTableSourceFactory, D
         ScanMode mode = options.getOptional(SCAN_MODE).orElse(isBatch ? ScanMode.SNAPSHOT : ScanMode.CHANGES);
         Boundedness boundedness = mode == ScanMode.SNAPSHOT ? Boundedness.BOUNDED : Boundedness.CONTINUOUS_UNBOUNDED;
         boolean isStructured = options.get(FactoryUtil.FORMAT).equals("json");
-        String logRoot = context.getConfiguration().get(CheckpointingOptions.CHECKPOINTS_DIRECTORY);
-        return new ZooKeeperTableSource(
-                table(context, options), format, isStructured, boundedness, options.get(REPLAYABLE), logRoot);
+        return new ZooKeeperTableSource(table(context, options), format, isStructured, boundedness,
+                options.get(REPLAYABLE), context.getConfiguration());
     }
 
     @Override

@@ -8,6 +8,7 @@ import java.util.Map;
 import java.util.stream.Collectors;
 import org.apache.flink.api.common.serialization.DeserializationSchema;
 import org.apache.flink.api.connector.source.Boundedness;
+import org.apache.flink.configuration.ReadableConfig;
 import org.apache.flink.table.api.ValidationException;
 import org.apache.flink.table.connector.ChangelogMode;
 import org.apache.flink.table.connector.format.DecodingFormat;
@@ -27,18 +28,18 @@ final class ZooKeeperTableSource implements ScanTableSource, LookupTableSource, 
     private final boolean isStructured;
     private final Boundedness boundedness;
     private final boolean isReplayable;
-    private final String logRoot;
+    private final ReadableConfig configuration;
     private List<MetadataColumn> metadata = List.of();
     private DataType producedType;
 
     ZooKeeperTableSource(ZnodeTable table, DecodingFormat<DeserializationSchema<RowData>> format, boolean isStructured,
-            Boundedness boundedness, boolean isReplayable, String logRoot) {
+            Boundedness boundedness, boolean isReplayable, ReadableConfig configuration) {
         this.table = table;
         this.format = format;
         this.isStructured = isStructured;
         this.boundedness = boundedness;
         this.isReplayable = isReplayable;
-        this.logRoot = logRoot;
+        this.configuration = configuration;
         producedType = table.physicalType;
     }
 
@@ -50,7 +51,7 @@ final class ZooKeeperTableSource implements ScanTableSource, LookupTableSource, 
     @Override
     public ScanRuntimeProvider getScanRuntimeProvider(ScanContext context) {
         ZnodeSource<RowData> source = new ZnodeSource<>(table.settings, table.selection, decoder(context), boundedness);
-        return SourceProvider.of(isReplayable ? source.withReplayLog(logRoot) : source.withoutReplayLog());
+        return SourceProvider.of(isReplayable ? source.withReplayLog(configuration) : source.withoutReplayLog());
     }
 
     @Override
@@ -86,7 +87,7 @@ final class ZooKeeperTableSource implements ScanTableSource, LookupTableSource, 
     @Override
     public DynamicTableSource copy() {
         ZooKeeperTableSource copy =
-                new ZooKeeperTableSource(table, format, isStructured, boundedness, isReplayable, logRoot);
+                new ZooKeeperTableSource(table, format, isStructured, boundedness, isReplayable, configuration);
         copy.metadata = metadata;
         copy.producedType = producedType;
         return copy;

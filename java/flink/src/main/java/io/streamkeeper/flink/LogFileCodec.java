@@ -1,0 +1,60 @@
+package io.streamkeeper.flink;
+
+import java.io.IOException;
+import java.nio.ByteBuffer;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.List;
+import java.util.zip.CRC32;
+import org.apache.flink.core.memory.DataInputDeserializer;
+import org.apache.flink.core.memory.DataOutputSerializer;
+import org.slf4j.Logger;
+import org.slf4j.LoggerFactory;
+
+/** A file of a {@link ReplayLog} has a version, a count, the entries, and the CRC-32 of all these. */
+final class LogFileCodec {
+    private static final Logger LOG = LoggerFactory.getLogger(LogFileCodec.class);
+    private static final int FORMAT_VERSION = 1;
+
+    private LogFileCodec() {}
+
+    static byte[] encode(Collection<LogEntry> entries) throws IOException {
+        DataOutputSerializer content = new DataOutputSerializer(256);
+        content.writeInt(FORMAT_VERSION);
+        content.writeInt(entries.size());
+        for (LogEntry entry : entries) {
+            content.writeLong(entry.position);
+            content.writeLong(entry.time);
+            content.writeUTF(entry.path);
+            ZnodeCodec.writeNullable(entry.znode, content);
+        }
+        content.writeInt(checksum(content.getSharedBuffer(), content.length()));
+        return content.getCopyOfBuffer();
+    }
+
+    static List<LogEntry> decode(String file, byte[] bytes) throws IOException {
+        int length = bytes.length - Integer.BYTES;
+        if (length <= 0 || ByteBuffer.wrap(bytes).getInt(length) != checksum(bytes, length)) {
+            LOG.warn("Skipping {}, which is incomplete. That is expected if its task ended while writing it.", file);
+            return List.of();
+        }
+
+        DataInputDeserializer in = new DataInputDeserializer(bytes);
+        int version = in.readInt();
+        if (version != FORMAT_VERSION) {
+            throw new IOException(file + " has version " + version + ": use a newer library.");
+        }
+
+        List<LogEntry> entries = new ArrayList<>();
+        for (int remaining = in.readInt(); remaining > 0; remaining--) {
+            entries.add(new LogEntry(in.readLong(), in.readLong(), in.readUTF(), ZnodeCodec.readNullable(in)));
+        }
+        return entries;
+    }
+
+    private static int checksum(byte[] bytes, int length) {
+        CRC32 checksum = new CRC32();
+        checksum.update(bytes, 0, length);
+        return (int) checksum.getValue();
+    }
+}
