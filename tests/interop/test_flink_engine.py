@@ -221,7 +221,7 @@ class Copies:
         self.client = KazooClient(keeper.address, timeout=40)
         self.client.start(60)
         cleanup.callback(self.client.stop)
-        for path in ("/source", "/stream", "/table"):
+        for path in ("/source", "/stream", "/table", "/large", "/large-size"):
             self.client.create(path)
 
         self.port = free_port()
@@ -355,9 +355,16 @@ def test_sinks_follow_znodes_without_a_checkpoint_directory(binary, directory, c
     copies.request("checkpoints", b"{}")
     until("a checkpoint completes", lambda: copies.request("checkpoints")["counts"]["completed"])
     copies.replace_with("after-the-checkpoint")
+    until("a log is full", lambda: copies.client.set("/large", bytes(1_000_000)) and copies.has_logged("/large is full"), 300)
     task_manager.kill()
+    copies.client.set("/large-size", b"")
     cluster.start_task_manager()
     copies.replace_with("restored")
+
+    copies.client.set("/large", bytes(7))
+    until("the full log is replayed", lambda: copies.client.get("/large-size")[0] == b"1000000", 120)
+    copies.request("checkpoints", b"{}")
+    until("a checkpoint resumes the source", lambda: copies.client.get("/large-size")[0] == b"7", 30)
 
     # Requests to the JobManager are in flight while the job stops.
     trigger = copies.request("stop", json.dumps({"targetDirectory": f"file://{directory}/savepoints"}).encode())

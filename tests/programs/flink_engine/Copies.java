@@ -6,7 +6,7 @@ import org.apache.flink.api.common.eventtime.WatermarkStrategy;
 import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
 import org.apache.flink.table.api.bridge.java.StreamTableEnvironment;
 
-/** Copies the children of /source with both APIs and their defaults, for test_flink_engine.py. */
+/** Copies the children of /source with both APIs and their defaults, and the size of /large, for test_flink_engine.py. */
 public class Copies {
     public static void main(String[] args) throws Exception {
         StreamExecutionEnvironment env = StreamExecutionEnvironment.getExecutionEnvironment();
@@ -14,6 +14,8 @@ public class Copies {
         env.fromSource(ZnodeSource.children(zookeeper, "/source"), WatermarkStrategy.noWatermarks(), "source")
                 .keyBy(znode -> znode.path)
                 .sinkTo(new ZnodeSink<Znode>(zookeeper, znode -> new Znode(znode.path.replace("/source", "/stream"), znode.data), 100));
+        env.fromSource(ZnodeSource.node(zookeeper, "/large"), WatermarkStrategy.noWatermarks(), "large")
+                .sinkTo(new ZnodeSink<Znode>(zookeeper, znode -> new Znode("/large-size", ("" + znode.data.length).getBytes())));
 
         StreamTableEnvironment tables = StreamTableEnvironment.create(env);
         String options = "'connector' = 'zookeeper', 'mode' = 'children', 'format' = 'json'";
