@@ -169,6 +169,29 @@ def test_random_histories_have_postgresqls_results(db: Any, other: Any, oracle: 
         History(seed, db, other, oracle).run(args.transactions)
 
 
+ALTERATIONS = ["RENAME c TO e", "ADD e int DEFAULT 3", "DROP d", "ALTER d TYPE bigint", "ADD e int NOT NULL"]
+UNCOMMITTED_ROWS = {
+    "altered": "CREATE TABLE one.t AS SELECT 1 AS c, 2 AS d|BEGIN|ALTER TABLE one.t ADD b int",
+    "created": "BEGIN|CREATE TABLE one.t AS SELECT 1 AS c, 2 AS d",
+    "inserted": "BEGIN|CREATE TABLE one.t (c int, d int)|INSERT INTO one.t VALUES (1, 2)",
+}
+
+
+@pytest.mark.needs("postgres")
+@pytest.mark.parametrize("origin", UNCOMMITTED_ROWS)
+@pytest.mark.parametrize("action", [ALTERATIONS[0], *(pytest.param(action, marks=pytest.mark.nightly) for action in ALTERATIONS[1:])])
+def test_uncommitted_rows_survive_an_alteration_below_a_materialized_view(db: Any, other: Any, oracle: Any, origin: str, action: str) -> None:
+    history = History(0, db, other, oracle)
+    view = "CREATE MATERIALIZED VIEW one.v AS SELECT c FROM one.t"
+    for statement in ["CREATE SCHEMA one", *UNCOMMITTED_ROWS[origin].split("|"), view, "SAVEPOINT s"]:
+        assert history.execute(statement)
+    if not history.execute(f"ALTER TABLE one.t {action}"):
+        assert history.execute("ROLLBACK TO s")
+    assert history.execute("COMMIT")
+    history.compare(other, is_committed=True)
+    assert history.execute("DROP SCHEMA one CASCADE")
+
+
 @pytest.mark.nightly
 def test_a_client_without_transactions_alters_a_table_with_rows(host: PostgresCluster, db: Any) -> None:
     db.execute("CREATE TABLE shelf (id serial PRIMARY KEY, n int); INSERT INTO shelf (n) VALUES (5); CREATE VIEW shown AS SELECT * FROM shelf")

@@ -140,6 +140,13 @@ impl LocalTables {
         Ok(Some(rows))
     }
 
+    /// Whether [`LocalTables::get`] would replace the table by an empty one, because it has another shape and
+    /// no file.
+    pub(crate) fn has_other_shape(&self, key: &TableKey, shape: &Shape) -> bool {
+        self.directory.get().is_none()
+            && self.lock().get(key).is_some_and(|table| table.rows.shape() != shape)
+    }
+
     pub(crate) fn has_rows(&self, key: &TableKey) -> bool {
         match self.lock().get(key) {
             Some(table) => !table.rows.is_empty(),
