@@ -199,6 +199,15 @@ def test_random_transactions_obey_the_constraints_as_in_postgresql(db, oracle, p
         assert result(db, statement) == result(oracle, statement), statements[max(0, at - 5):at + 1]
 
 
+@pytest.mark.needs("postgres")
+def test_a_deeper_cascade_does_not_lift_a_restriction(db, oracle):
+    for connection in (oracle, db):
+        connection.execute("""CREATE TEMP TABLE root (id int PRIMARY KEY); INSERT INTO root VALUES (1);
+            CREATE TEMP TABLE branch (id int PRIMARY KEY REFERENCES root ON DELETE CASCADE); INSERT INTO branch VALUES (1);
+            CREATE TEMP TABLE leaf (a int REFERENCES branch ON DELETE CASCADE, b int REFERENCES root); INSERT INTO leaf VALUES (1, 1)""")
+        assert outcome(connection, "DELETE FROM root") == "23503"
+
+
 def test_what_is_not_enforced_is_rejected_by_name(db):
     db.execute("CREATE TEMP TABLE k (id int PRIMARY KEY, up int REFERENCES k ON UPDATE CASCADE, b jsonb); INSERT INTO k VALUES (1, 1)")
     for name, statement in {

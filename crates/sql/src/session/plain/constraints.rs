@@ -3,8 +3,6 @@
 //! Invariant: a constraint reads a table only under its lock, which the transaction holds until it has committed.
 //! A statement locks parents before their children.
 
-use std::collections::VecDeque;
-
 use arrow::array::{ArrayRef, AsArray, RecordBatch, new_null_array};
 use arrow::compute::{cast, filter_record_batch};
 use streamkeeper_dataflow::sql_state::SqlState;
@@ -39,6 +37,9 @@ pub(super) enum Removal {
     Update,
     Truncate,
 }
+
+/// The index of a table in [`Constraints::tables`], with rows that it has lost.
+type RemovedRows = (usize, RecordBatch, Removal);
 
 fn violation(state: SqlState, message: String) -> OperatorError {
     OperatorError::fatal(state.tag(message))
@@ -161,17 +162,32 @@ impl Constraints {
         tables: &mut OpenTables,
         host: &dyn TableHost,
     ) -> OperatorResult<()> {
-        let mut removed: VecDeque<_> = old.iter().map(|rows| (0, rows.clone(), removal)).collect();
-        // These are checked last, because a cascade may still delete the referencing rows.
+        let mut removed: Vec<_> = old.iter().map(|rows| (0, rows.clone(), removal)).collect();
+        while !removed.is_empty() {
+            removed = self.update_direct_children(removed, tables, host)?;
+        }
+        Ok(())
+    }
+
+    /// Handles one level of a cascade, and returns the rows that it removes. As in PostgreSQL, a deeper level
+    /// comes too late to delete a row that blocks this one.
+    fn update_direct_children(
+        &self,
+        parents: Vec<RemovedRows>,
+        tables: &mut OpenTables,
+        host: &dyn TableHost,
+    ) -> OperatorResult<Vec<RemovedRows>> {
+        let mut removed = Vec::new();
+        // These are checked last, because an action of this level may still delete the referencing rows.
         let mut restricted = Vec::new();
-        while let Some((table, rows, removal)) = removed.pop_front() {
+        for (table, rows, removal) in parents {
             host.check_cancelled().map_err(OperatorError::fatal)?;
             for key in self.incoming.iter().filter(|key| key.parent == table) {
                 if removal != Removal::Delete || !key.on_delete.changes_rows() {
                     restricted.push((key, rows.clone(), removal));
                 } else if let Some(orphans) = self.orphans(key, &rows, tables, host)? {
                     let removal = self.apply_delete_action(key, &orphans, tables)?;
-                    removed.push_back((key.child, orphans, removal));
+                    removed.push((key.child, orphans, removal));
                 }
             }
         }
@@ -181,7 +197,7 @@ impl Constraints {
                 return Err(self.orphan_error(key, &orphans, removal));
             }
         }
-        Ok(())
+        Ok(removed)
     }
 
     /// The rows that reference a key of the `removed` rows which no longer exists.
