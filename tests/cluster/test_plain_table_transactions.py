@@ -179,6 +179,11 @@ def test_random_reloads_have_postgresqls_results(host, postgres, parameters):
             assert [rows(db, table) for table in "ab"] == [rows(oracle, table) for table in "ab"], statements
 
 
+def test_an_unknown_savepoint_does_not_revive_a_failed_transaction(db):
+    statements = ["BEGIN", "SELECT * FROM nowhere", "SAVEPOINT s", "ROLLBACK TO s", "COMMIT"]
+    assert [outcome(db, statement) for statement in statements] == ["BEGIN", "42P01", "25P02", "3B001", "ROLLBACK"]
+
+
 def test_other_sessions_see_the_old_table_until_the_commit(db, other):
     create(db, "swapped")
     view = "CREATE MATERIALIZED VIEW latest AS SELECT max(n) AS n FROM swapped"

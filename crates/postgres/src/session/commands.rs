@@ -181,12 +181,13 @@ impl Session {
     fn add_savepoint(&mut self, name: &str) -> Result<()> {
         let staged_ddl = self.engine.staged_ddl().map_or(0, |ddl| ddl.set_savepoint());
         let savepoint = Savepoint { write_revision: Some(self.writes.revision()), staged_ddl };
-        let savepoints = &mut self.require_transaction("SAVEPOINT")?.savepoints;
+        let transaction = self.require_transaction("SAVEPOINT")?;
         // Some drivers set a savepoint before each statement and never release one, so evict the oldest.
-        if savepoints.len() == MAX_SAVEPOINTS {
-            savepoints.remove(0);
+        if transaction.savepoints.len() == MAX_SAVEPOINTS {
+            transaction.savepoints.remove(0);
+            transaction.has_evicted_savepoints = true;
         }
-        savepoints.push((name.chars().take(MAX_NAME_CHARS).collect(), savepoint));
+        transaction.savepoints.push((name.chars().take(MAX_NAME_CHARS).collect(), savepoint));
         Ok(())
     }
 
@@ -211,10 +212,14 @@ impl Session {
 
     /// Executes ROLLBACK TO SAVEPOINT. It can undo all of the transaction's writes, but not a subset of them.
     fn roll_back_to(&mut self, name: &str) -> Result<()> {
+        // A savepoint that was never set must not revive a failed transaction.
+        let transaction = self.require_transaction("ROLLBACK TO SAVEPOINT")?;
+        let accepts_unknown = transaction.has_evicted_savepoints || !transaction.has_failed;
+
         let savepoint = match self.truncate_savepoints_after("ROLLBACK TO SAVEPOINT", name)? {
             Some(savepoint) => savepoint,
             // The savepoint may have been evicted, which is harmless if there is nothing to undo.
-            None if self.writes.revision() == 0 && self.engine.staged_ddl().is_none() => {
+            None if accepts_unknown && self.writes.revision() == 0 && self.engine.staged_ddl().is_none() => {
                 Savepoint { write_revision: Some(0), staged_ddl: 0 }
             }
             None => return Err(error("3B001", format!("savepoint \"{name}\" does not exist"))),
@@ -273,6 +278,7 @@ impl Session {
                     has_irreversible_changes: false,
                     modes: TransactionModes { is_read_only, needs_snapshot: None },
                     savepoints: Vec::new(),
+                    has_evicted_savepoints: false,
                 });
                 // The modes also apply if a driver has already begun the transaction.
                 transaction.modes = modes.or(transaction.modes);

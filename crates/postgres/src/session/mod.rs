@@ -82,6 +82,7 @@ struct Transaction {
     has_irreversible_changes: bool,
     modes: TransactionModes,
     savepoints: Vec<(String, Savepoint)>,
+    has_evicted_savepoints: bool,
 }
 
 /// The state of a transaction when a savepoint was set.
