@@ -261,7 +261,7 @@ class ReplayLogTest {
             job.historyBytes = 500;
             job.sinkBufferSize = random.nextInt(30);
         }
-        job.disk.fails = () -> random.nextInt(100) == 0;
+        job.disk.fails = () -> random.nextInt(60) == 0;
 
         boolean hasFailed = false;
         for (int step = 0; step < 300; step++) {
