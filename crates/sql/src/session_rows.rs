@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::error::{ErrorKind, SqlError};
 use crate::local_tables::{LocalTables, TableKey};
-use crate::operators::materialized_table::{LocalTable, Reader, Shape, Uncommitted};
+use crate::operators::materialized_table::{Reader, Shape, Uncommitted};
 use crate::plan::Table;
 
 /// The rows of plain tables that exist only in this session.
@@ -21,15 +21,6 @@ impl SessionRows {
     pub(crate) fn adapt(&self, reader: Reader, table: &Table, shape: &Shape) -> Result<Reader, SqlError> {
         let Some(storage) = table.storage() else { return Ok(reader) };
         let key = (table.path.clone(), storage);
-
-        // ALTER TABLE plans the table's readers with the new shape before it converts the rows. Such a plan
-        // never runs in this session, and must leave the rows in place.
-        let has_rows = self.local.has_rows(&key) || self.uncommitted.contains_key(&key);
-        if has_rows && self.local.has_other_shape(&key, shape) {
-            let empty = LocalTable::new(shape, std::iter::empty())
-                .map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?;
-            return Ok(reader.of_plain_table(Some(Arc::new(empty))));
-        }
 
         let local = self.local.get(&key, shape);
         let reader = reader

@@ -282,7 +282,10 @@ impl Session {
         self.reset_statement_state();
         // The stored query may name the database of another client.
         let client_database = self.client_database.take();
+        // The job never reads the session's rows, which may still have the previous columns.
+        let session_rows = std::mem::take(&mut self.plain.rows);
         let planned = self.plan_materialized(path, &create, definition.database);
+        self.plain.rows = session_rows;
         self.client_database = client_database;
         let (mut table, job) = planned?;
         for (column, previous) in table.columns.iter_mut().zip(&old.columns) {
