@@ -3,7 +3,10 @@
 //! A session that spans several processes, such as a Python session, also stores each table as an Arrow file.
 //! The file is read when the table is first used, and replaced by each write.
 //!
-//! Invariant: a write replaces a file only if no other process has replaced it since this process read it.
+//! Invariants:
+//! - A write replaces a file only if no other process has replaced it since this process read it.
+//! - A process does not touch the file of a table that another process has redefined.
+//! - Opening a table never discards its rows.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -62,6 +65,8 @@ pub(crate) struct LocalTables {
     open: Mutex<BTreeMap<TableKey, OpenTable>>,
     directory: OnceLock<PathBuf>,
     staged: Mutex<StagedNames>,
+    /// The tables that other processes have created, altered or dropped.
+    outdated: Mutex<BTreeSet<TableKey>>,
 }
 
 /// Configures the process's state memory from a session's settings, unless a job or table has already done
@@ -83,11 +88,28 @@ fn inode(file: Option<&File>) -> io::Result<Option<u64>> {
     file.map(|file| Ok(file.metadata()?.ino())).transpose()
 }
 
+fn conflict(([.., name], _): &TableKey) -> OperatorError {
+    let message =
+        format!("another statement of the session has changed `{name}` meanwhile; run this one again");
+    OperatorError::fatal(SqlState::SerializationFailure.tag(message))
+}
+
+impl OpenTable {
+    /// Whether `path` still is the file of these rows.
+    fn is_current(&self, path: &Path) -> io::Result<bool> {
+        Ok(inode(self.file.as_ref())? == inode(open_if_exists(path)?.as_ref())?)
+    }
+}
+
 impl LocalTables {
     /// Stores the tables in this directory from now on.
     pub(crate) fn store_in(&self, directory: PathBuf) {
         self.directory.get_or_init(|| directory);
         self.lock().clear();
+    }
+
+    pub(crate) fn has_files(&self) -> bool {
+        self.directory.get().is_some()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<TableKey, OpenTable>> {
@@ -98,12 +120,33 @@ impl LocalTables {
         self.staged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn outdated(&self) -> MutexGuard<'_, BTreeSet<TableKey>> {
+        self.outdated.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Fails if another process has redefined the table.
+    pub(crate) fn check_definition(&self, key: &TableKey) -> OperatorResult<()> {
+        if self.outdated().contains(key) { Err(conflict(key)) } else { Ok(()) }
+    }
+
+    /// Evicts the tables that other processes have written, so that their next use reads the new files.
+    pub(crate) fn evict_changed(&self) {
+        // Reloading an unreadable file reports its error.
+        self.lock()
+            .retain(|key, table| self.path(key).is_none_or(|path| table.is_current(&path).unwrap_or(false)));
+    }
+
+    /// Releases the rows of a table, but keeps its file.
+    pub(crate) fn evict(&self, key: &TableKey) {
+        self.lock().remove(key);
+    }
+
     pub(crate) fn tables(&self) -> TableSet {
         self.lock().iter().map(|(key, table)| (key.clone(), table.rows.clone())).collect()
     }
 
     pub(crate) fn set_tables(&self, tables: TableSet) {
-        debug_assert!(self.directory.get().is_none(), "a session that stores files has no transactions");
+        debug_assert!(!self.has_files(), "a session that stores files has no transactions");
         *self.lock() = tables.into_iter().map(|(key, rows)| (key, OpenTable { rows, file: None })).collect();
     }
 
@@ -119,9 +162,16 @@ impl LocalTables {
         if *storage == Storage::Cluster && !self.staged().contains(database, name) {
             return Ok(None);
         }
+        self.check_definition(key)?;
+
         let mut open = self.lock();
-        if let Some(table) = open.get(key).filter(|table| table.rows.shape() == shape) {
-            return Ok(Some(table.rows.clone()));
+        if let Some(table) = open.get(key) {
+            if table.rows.shape() == shape {
+                return Ok(Some(table.rows.clone()));
+            }
+            if !table.rows.is_empty() {
+                return Err(conflict(key));
+            }
         }
 
         let file = match self.path(key) {
@@ -140,13 +190,6 @@ impl LocalTables {
         Ok(Some(rows))
     }
 
-    /// Whether [`LocalTables::get`] would replace the table by an empty one, because it has another shape and
-    /// no file.
-    pub(crate) fn has_other_shape(&self, key: &TableKey, shape: &Shape) -> bool {
-        self.directory.get().is_none()
-            && self.lock().get(key).is_some_and(|table| table.rows.shape() != shape)
-    }
-
     pub(crate) fn has_rows(&self, key: &TableKey) -> bool {
         match self.lock().get(key) {
             Some(table) => !table.rows.is_empty(),
@@ -160,12 +203,15 @@ impl LocalTables {
     }
 
     /// Deletes the rows of a table. A job that is reading them sees no further changes.
-    pub(crate) fn remove(&self, key: &TableKey) -> io::Result<()> {
-        self.lock().remove(key);
-        self.path(key).filter(|path| path.exists()).map_or(Ok(()), fs::remove_file)
+    pub(crate) fn remove(&self, key: &TableKey) -> OperatorResult<()> {
+        self.evict(key);
+        let Some(path) = self.path(key).filter(|path| path.exists()) else { return Ok(()) };
+
+        self.check_definition(key)?;
+        fs::remove_file(&path).map_err(|error| OperatorError::io(path.display(), &error))
     }
 
-    /// Replaces the rows of a table.
+    /// Replaces the rows of a table. No other process may run a statement of the session meanwhile.
     pub(crate) fn replace(&self, key: &TableKey, rows: Arc<LocalTable>) -> OperatorResult<()> {
         let file = self.path(key).map(|path| write_file(&rows, &path)).transpose()?.flatten();
         self.lock().insert(key.clone(), OpenTable { rows, file });
@@ -185,15 +231,10 @@ impl LocalTables {
         directory_lock.lock().map_err(io_error)?;
 
         // Evict the cached table, so that it is reloaded from its file if the commit fails.
-        let table = self.lock().remove(key);
-        let current_inode = open_if_exists(&path).and_then(|file| inode(file.as_ref())).map_err(io_error)?;
-        let Some(table) = table
-            .filter(|table| inode(table.file.as_ref()).is_ok_and(|read_inode| read_inode == current_inode))
-        else {
-            let message =
-                "another statement of the session has changed the table meanwhile; run this one again";
-            return Err(OperatorError::fatal(SqlState::SerializationFailure.tag(message)));
-        };
+        let table = self.lock().remove(key).ok_or_else(|| conflict(key))?;
+        if !table.is_current(&path).map_err(io_error)? {
+            return Err(conflict(key));
+        }
         commit()?;
 
         let file = write_file(&table.rows, &path)?;

@@ -1,11 +1,15 @@
 //! Initializes a session with named files, and with the statements that earlier commands saved in a session
 //! file. This gives a program that runs one command per query a continuous session.
+//!
+//! Several commands may share a session file. Invariant: while one of them alters or drops a table, no other
+//! reads or writes the stored rows.
 
-use std::fs::OpenOptions;
-use std::io::Write;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_node::sql::scan::pieces;
 use streamkeeper_sql::catalog::CatalogObject;
 use streamkeeper_sql::error::SqlError;
@@ -18,6 +22,7 @@ use streamkeeper_text::one_line;
 use crate::Failure;
 use crate::output::messages::is_json;
 use crate::output::screen::print_notes;
+use crate::script::script_session;
 
 /// Maximum size of a session file.
 const MAX_BYTES: u64 = 16 << 20;
@@ -59,6 +64,65 @@ pub(crate) struct SessionFile {
     /// The name and file of each `--table` option. Later commands in the same session do not have these
     /// options.
     tables: Vec<(String, String)>,
+    /// The session's settings before the replay.
+    initial_config: Config,
+    script_file: Option<PathBuf>,
+    /// The length of the file, unless another command has appended to it since the replay.
+    expected_length: u64,
+    /// The length of the file when its tables were last compared with the session's.
+    compared_length: u64,
+}
+
+/// Replays a file's statements, if it exists. Returns a warning for each that has failed.
+fn replay(path: &Path, session: &mut Session) -> Result<Vec<String>, Failure> {
+    let text = match streamkeeper_text::read_file(path, MAX_BYTES) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        read => read.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))?,
+    };
+    let name = path.display().to_string();
+    let statements = parse_script(&text).map_err(|error| Failure::sql(&error, &text, Some(&name)))?;
+
+    // Do not repeat changes to external systems: a table that was dropped may have been recreated since.
+    session.set_external_changes(ExternalChanges::Skipped);
+    let mut warnings = Vec::new();
+    for statement in statements {
+        if let Err(error) = session.execute(&statement.node) {
+            let source = one_line(text.get(statement.span).unwrap_or_default()).into_owned();
+            let source: String = source.chars().take(60).collect();
+            warnings.push(format!(
+                "cannot restore a statement of the saved session: {source}: {}",
+                error.message
+            ));
+        }
+    }
+    session.set_external_changes(ExternalChanges::Made);
+    Ok(warnings)
+}
+
+/// Whether a statement may convert, move or delete the stored rows of an existing table.
+fn redefines_tables(statement: &Statement) -> bool {
+    matches!(statement, Statement::AlterTable { .. } | Statement::Drop(_))
+        || statement.postgres_ddl().is_some()
+}
+
+/// Waits for the lock of a file. Returns `None` if the file does not exist.
+fn lock(path: &Path, is_exclusive: bool) -> io::Result<Option<File>> {
+    // NFS grants an exclusive lock only to a writer.
+    let file = match OpenOptions::new().read(true).write(is_exclusive).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    if is_exclusive {
+        file.lock()?;
+    } else {
+        file.lock_shared()?;
+    }
+    Ok(Some(file))
+}
+
+/// The length of a file, or 0 if it is inaccessible, which the replay reports.
+fn length(path: &Path) -> u64 {
+    path.metadata().map_or(0, |metadata| metadata.len())
 }
 
 impl SessionFile {
@@ -70,38 +134,58 @@ impl SessionFile {
     pub(crate) fn open(
         path: &Path,
         tables: &[(String, String)],
+        script_file: Option<&Path>,
         session: &mut Session,
     ) -> Result<Self, Failure> {
-        let text = match streamkeeper_text::read_file(path, MAX_BYTES) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-            read => read.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))?,
-        };
-        let name = path.display().to_string();
-        let statements = parse_script(&text).map_err(|error| Failure::sql(&error, &text, Some(&name)))?;
-
-        // Do not repeat changes to external systems: a table that was dropped may have been recreated since.
-        session.set_external_changes(ExternalChanges::Skipped);
-        for statement in statements {
-            if let Err(error) = session.execute(&statement.node) {
-                let source = one_line(text.get(statement.span).unwrap_or_default()).into_owned();
-                let source: String = source.chars().take(60).collect();
-                tracing::warn!(
-                    "cannot restore a statement of the saved session: {source}: {}",
-                    error.message
-                );
-            }
+        let length = length(path);
+        let initial_config = session.config().clone();
+        for warning in replay(path, session)? {
+            tracing::warn!("{warning}");
         }
-        session.set_external_changes(ExternalChanges::Made);
+
         // Enable table storage only after the replay, because a replayed DROP must not delete the rows of a
         // later table with the same name.
         session.store_rows_in(path.with_extension("tables"));
         session.take_notes();
         session.take_warnings();
-        Ok(Self { path: path.to_owned(), tables: tables.to_vec() })
+        Ok(Self {
+            path: path.to_owned(),
+            tables: tables.to_vec(),
+            initial_config,
+            script_file: script_file.map(Path::to_owned),
+            expected_length: length,
+            compared_length: length,
+        })
+    }
+
+    /// Waits until no other command runs a conflicting statement, and tells the session what they have changed.
+    /// Hold the returned lock until the statement is [saved](Self::add), or its job is planned.
+    pub(crate) fn begin(
+        &mut self,
+        statement: &Statement,
+        session: &mut Session,
+    ) -> Result<Option<File>, Failure> {
+        let lock = lock(&self.path, redefines_tables(statement))
+            .map_err(|e| Failure::job(format!("cannot lock {}: {e}", self.path.display())))?;
+        session.refresh_stored_rows();
+
+        let length = length(&self.path);
+        if length != self.expected_length && length != self.compared_length {
+            let mut latest = script_session(self.initial_config.clone(), self.script_file.as_deref());
+            replay(&self.path, &mut latest)?;
+            session.fence_outdated_tables(&latest);
+            self.compared_length = length;
+        }
+        Ok(lock)
     }
 
     /// Saves an executed statement for later commands.
-    pub(crate) fn add(&self, statement: &Statement, source: &str, session: &Session) -> Result<(), Failure> {
+    pub(crate) fn add(
+        &mut self,
+        statement: &Statement,
+        source: &str,
+        session: &Session,
+    ) -> Result<(), Failure> {
         match statement {
             Statement::CreateTable(create) if create.as_query.is_some() => {
                 return self.add_created_table(statement, session);
@@ -121,7 +205,11 @@ impl SessionFile {
 
     /// Saves the table definition of a CREATE TABLE … AS. The query is omitted, because it must not run again
     /// on replay.
-    pub(crate) fn add_created_table(&self, statement: &Statement, session: &Session) -> Result<(), Failure> {
+    pub(crate) fn add_created_table(
+        &mut self,
+        statement: &Statement,
+        session: &Session,
+    ) -> Result<(), Failure> {
         let Statement::CreateTable(create) = statement else { return Ok(()) };
         let name = &create.name.0;
         let catalog = session.catalog();
@@ -185,9 +273,13 @@ impl SessionFile {
 
     /// Appends a statement to the session file. The file is readable only by its owner, because a statement
     /// may contain a password.
-    fn append(&self, source: &str) -> Result<(), Failure> {
+    fn append(&mut self, source: &str) -> Result<(), Failure> {
+        let line = format!("{source};\n");
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path);
-        file.and_then(|mut file| file.write_all(format!("{source};\n").as_bytes()))
-            .map_err(|e| Failure::job(format!("cannot write {}: {e}", self.path.display())))
+        file.and_then(|mut file| file.write_all(line.as_bytes()))
+            .map_err(|e| Failure::job(format!("cannot write {}: {e}", self.path.display())))?;
+
+        self.expected_length += line.len() as u64;
+        Ok(())
     }
 }

@@ -44,8 +44,8 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
 
     streamkeeper_node::interrupt::cancel_jobs_on_signal();
     let mut session = script_session(configuration(args)?, args.file.as_deref());
-    let open = |path| SessionFile::open(path, &args.table, &mut session);
-    let saved_session = args.session.as_deref().map(open).transpose()?;
+    let open = |path| SessionFile::open(path, &args.table, args.file.as_deref(), &mut session);
+    let mut saved_session = args.session.as_deref().map(open).transpose()?;
     let dialect = streamkeeper_sql::config::dialect(session.config());
     let init = args.init.as_deref().map(|path| Script::init(path, dialect)).transpose()?;
     let script = args.script(init.as_ref().and_then(Script::last_dialect).unwrap_or(dialect))?;
@@ -63,6 +63,8 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
             Some(_) => session.collect_final_rows_into(results.clone()),
         }
 
+        let session_lock =
+            saved_session.as_mut().map(|file| file.begin(&statement.node, &mut session)).transpose()?;
         let result = session.execute(&statement.node);
         for warning in session.take_warnings() {
             tracing::warn!("{warning}");
@@ -72,13 +74,15 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
             print_notes(&notes);
         }
         // Check the result only after printing the notes, which may explain why the statement is rejected.
-        match result.map_err(|error| script.rejection(error, statement, &session))? {
-            StatementResult::Ok(message) => {
-                print_status(args, &message);
-                if let Some(saved_session) = &saved_session {
-                    saved_session.add(&statement.node, &script.source(statement), &session)?;
-                }
-            }
+        let result = result.map_err(|error| script.rejection(error, statement, &session))?;
+        if let (StatementResult::Ok(_), Some(saved_session)) = (&result, &mut saved_session) {
+            saved_session.add(&statement.node, &script.source(statement), &session)?;
+        }
+        // A job has already loaded its rows, and may run forever.
+        drop(session_lock);
+
+        match result {
+            StatementResult::Ok(message) => print_status(args, &message),
             StatementResult::Text(text) if args.format == Some(Format::Arrow) => {
                 print_as_arrow(&["result".to_owned()], &[vec![text]])?;
             }
@@ -102,7 +106,7 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
                 }
                 let restore_path = from_checkpoint.take().or(session.config().job().recovery_path);
                 run_job(args, *job, session.config(), restore_path, &results, output.as_ref())?;
-                if let Some(saved_session) = &saved_session {
+                if let Some(saved_session) = &mut saved_session {
                     saved_session.add_created_table(&statement.node, &session)?;
                 }
             }

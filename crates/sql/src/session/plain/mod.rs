@@ -8,6 +8,7 @@
 //! - `write`: a planned write; `input`: its rows; `change`: applies them; `identity`: generated values;
 //!   `constraints`: checks, unique keys and foreign keys
 //! - `transaction`: one or more writes; `open_tables`: their commit
+//! - `files`: a session that spans several processes
 //! - `staging`: the tables that a transaction has created or replaced
 //! - `rewrite`: moves rows to a new name or definition; `conversion`: changes their columns
 //!
@@ -22,6 +23,7 @@ mod constraints;
 mod conversion;
 mod created_table;
 mod direct_query;
+mod files;
 mod identity;
 mod input;
 mod open_tables;
@@ -36,7 +38,6 @@ mod transaction;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -170,13 +171,6 @@ impl Session {
     #[doc(hidden)]
     pub fn set_interrupt(&mut self, interrupt: Arc<AtomicBool>) {
         self.plain.interrupt = interrupt;
-    }
-
-    /// Persists the rows of the session's plain tables in a directory, so that later processes can continue
-    /// the session.
-    #[doc(hidden)]
-    pub fn store_rows_in(&mut self, directory: PathBuf) {
-        self.plain.rows.local.store_in(directory);
     }
 
     /// The cluster's tables, plain or materialized, that have a job once the session's requests are carried out.

@@ -69,6 +69,11 @@ impl Session {
         old: &CatalogTable,
         altered: &AlteredTable,
     ) -> Result<()> {
+        let destination = key_of(path, source.1);
+        for table in [source, &destination] {
+            self.plain.rows.local.check_definition(table).map_err(to_validation_error)?;
+        }
+
         if !self.may_have_rows(source) {
             return self.plain.rows.local.remove(source).map_err(to_validation_error);
         }
@@ -79,7 +84,6 @@ impl Session {
             ))));
         }
 
-        let destination = key_of(path, source.1);
         let conversion = Conversion::plan(path, old, altered, self.time_zone().to_string())?;
         let is_unchanged = *source == destination && conversion.is_none();
         let copy = self.plan_row_copy(source, old, destination, Vec::from_iter(conversion))?;

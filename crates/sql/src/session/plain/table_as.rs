@@ -132,6 +132,12 @@ impl Session {
             Storage::Session => self.catalog.forget_object(&path),
             Storage::Cluster => return Ok(()),
         }
+
+        // The failed write has stored nothing, so a file belongs to another process's table of this name.
+        if self.plain.rows.local.has_files() {
+            self.plain.rows.local.evict(key);
+            return Ok(());
+        }
         self.discard_rows(key)
     }
 }

@@ -1,0 +1,133 @@
+"""DDL in a session that spans processes, as Python's does, has PostgreSQL's results and loses no rows."""
+
+import itertools
+import json
+import os
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from harness.ddl_histories import SCHEMAS, DdlGenerator, relations_of
+from harness.local_sql import run_sql, sql_error, sql_rows
+from harness.postgres_drivers import connect
+
+psycopg = pytest.importorskip("psycopg")
+
+
+def session_at(path):
+    return ["--session", str(path), "--dialect", "postgres"]
+
+
+def succeeds(oracle, statement):
+    try:
+        oracle.execute(statement)
+    except psycopg.Error:
+        return False
+    return True
+
+
+def compare_rows(binary, session, oracle):
+    queries = [f"SELECT '{relation.name}' AS relation, * FROM {relation.name}" for relation in relations_of(oracle)]
+    if not queries:
+        return
+    expected = [list(row.items()) for query in queries for (row,) in oracle.execute(f"SELECT to_json(x) FROM ({query}) x")]
+    output = subprocess.check_output([binary, "sql", "--quiet", "--format", "json", *session, "-e", ";".join(queries)], text=True)
+    found = [list(json.loads(line).items()) for line in output.splitlines() if line]
+    assert sorted(found, key=repr) == sorted(expected, key=repr)
+
+
+@pytest.mark.needs("postgres")
+def test_random_histories_have_postgresqls_results(binary, postgres, parameters, tmp_path):
+    args = parameters(histories=(1, 20), steps=(10, 30))
+    with connect(f"postgresql://postgres@127.0.0.1:{postgres.port}/postgres", prepare_threshold=None) as oracle:
+        for seed in range(args.seed, args.seed + args.histories):
+            print(f"-- seed {seed}")
+            session = session_at(tmp_path / f"{seed}.sql")
+            generator = DdlGenerator(seed, has_materialized_views=False)
+
+            for step in range(1, args.steps + 1):
+                for statement in generator.statements(relations_of(oracle)):
+                    print(f"{statement};")
+                    done = run_sql(binary, statement, *session)
+                    assert (done.returncode == 0) == succeeds(oracle, statement), done.stderr
+                    assert "cannot restore" not in done.stderr
+                if step % 5 == 0:
+                    compare_rows(binary, session, oracle)
+            oracle.execute(f"DROP SCHEMA IF EXISTS {', '.join(SCHEMAS)} CASCADE")
+
+
+@pytest.mark.parametrize("statement", [
+    "CREATE OR REPLACE TABLE t AS SELECT 1 / (id - 1) AS id, n FROM t",
+    "ALTER TABLE t ALTER id TYPE bigint USING 1 / (id - 1)",
+])
+def test_a_failed_statement_keeps_the_rows(binary, tmp_path, statement):
+    session = session_at(tmp_path / "session.sql")
+    sql_rows(binary, "CREATE TABLE t (id int, n text); INSERT INTO t VALUES (1, 'a')", *session)
+    assert "division" in sql_error(binary, statement, *session).lower()
+    assert sql_rows(binary, "SELECT * FROM t", *session) == ["1,a"]
+
+
+def test_alterations_lose_no_concurrent_insert(binary, parameters, tmp_path):
+    session = session_at(tmp_path / "session.sql")
+    sql_rows(binary, "CREATE TABLE t (id int)", *session)
+    rounds = range(parameters(rounds=(4, 30)).rounds)
+    statements = list(itertools.chain.from_iterable((f"ALTER TABLE t ADD c{n} int DEFAULT {n}", f"INSERT INTO t (id) VALUES ({n})") for n in rounds))
+
+    def run_until_it_succeeds(statement):
+        # Each conflict means that another statement has succeeded.
+        for _ in range(2 * len(statements)):
+            done = run_sql(binary, statement, *session)
+            if done.returncode == 0:
+                return
+            assert "meanwhile" in done.stderr
+        pytest.fail(done.stderr)
+
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(run_until_it_succeeds, statements))
+    query = f"SELECT id, {', '.join(f'c{n}' for n in rounds)} FROM t"
+    assert sql_rows(binary, query, *session) == sorted(",".join(map(str, [n, *rounds])) for n in rounds)
+
+
+# What another command does, the relation that then has the rows, and those rows.
+INTERFERENCES = [
+    ("ALTER TABLE t ADD n text DEFAULT 'a'", "t", ["1,a"]),
+    ("ALTER TABLE t RENAME TO u", "u", ["1"]),
+    ("DROP TABLE t; CREATE TABLE t AS SELECT 'a' AS s", "t", ["a"]),
+    ("ALTER TABLE t ADD CHECK (id < 2)", "t", ["1"]),
+]
+
+
+def run_after(binary, tmp_path, interference, statement):
+    """Runs `interference` after the command of `statement` has replayed the session, which has the table `t`."""
+    session = session_at(tmp_path / "session.sql")
+    sql_rows(binary, "CREATE TABLE t (id int); INSERT INTO t VALUES (1)", *session)
+    os.mkfifo(tmp_path / "script.sql")
+    with subprocess.Popen([binary, "sql", *session, "-f", tmp_path / "script.sql"], stderr=subprocess.PIPE, text=True) as command:
+        with open(tmp_path / "script.sql", "w") as script:
+            sql_rows(binary, interference, *session)
+            script.write(statement)
+        error = command.communicate(timeout=120)[1]
+    return session, error if command.returncode else None
+
+
+@pytest.mark.parametrize(("interference", "relation", "rows"), INTERFERENCES)
+@pytest.mark.parametrize("statement", ["INSERT INTO t VALUES (2)", "SELECT * FROM t", "ALTER TABLE t ADD m int"])
+def test_a_command_does_not_use_a_table_that_another_has_redefined(binary, tmp_path, interference, relation, rows, statement):
+    session, error = run_after(binary, tmp_path, interference, statement)
+    assert "meanwhile" in error
+    assert sql_rows(binary, f"SELECT * FROM {relation}", *session) == rows
+
+
+@pytest.mark.parametrize("statement", ["ALTER TABLE t RENAME TO u", "CREATE TABLE u AS SELECT 3 AS id"])
+def test_a_command_does_not_overwrite_a_table_that_another_has_created(binary, tmp_path, statement):
+    session, error = run_after(binary, tmp_path, "CREATE TABLE u AS SELECT 2 AS id", statement)
+    assert "meanwhile" in error
+    assert sql_rows(binary, "SELECT * FROM t, u", *session) == ["1,2"]
+
+
+def test_ddl_of_other_tables_is_no_conflict(binary, tmp_path):
+    script = "ALTER TABLE t ADD n int DEFAULT 5; CREATE TABLE v AS SELECT *, 1.5 AS d, 'a' AS s FROM t; INSERT INTO v (id) VALUES (3)"
+    session, error = run_after(binary, tmp_path, "CREATE TABLE u (id int); ALTER TABLE u ADD n int; INSERT INTO t VALUES (2)", script)
+    assert error is None
+    assert sql_rows(binary, "SELECT id, n FROM v", *session) == ["1,5", "2,5", "3,"]
