@@ -327,6 +327,35 @@ def test_cascade_to_a_written_table_fails_before_any_harm_unless_permitted(binar
     wait_for(lambda: not server.ask(f"SELECT id FROM {child} WHERE p = 1"), "the change cascades", job)
 
 
+MOVE_CHILD = [("c", {"id": 1, "p": 2})]
+# The ancestors of the table `c`, and their changes. None of these succeeds before the child moves, which needs them all.
+CYCLES = {
+    "unique-value": (PARENT + CHILD, {"p": [("d", {"id": 1}), ("c", {"id": 2, "u": 1})]}),
+    "restricted": (PARENT + CHILD.replace("CASCADE", "RESTRICT"), {"p": [("d", {"id": 1}), ("c", {"id": 2, "u": 1})]}),
+    "referenced-value": (PARENT + CODE_CHILD.replace("@c", "@m") + "INSERT INTO @m VALUES (1, 1);" + CHILD.replace("@p", "@m"),
+                         {"p": [("c", {"id": 1, "u": 2})], "m": [("d", {"id": 1}), ("c", {"id": 2, "p": 2})]}),
+}
+
+
+@pytest.mark.parametrize("written", ["v", pytest.param("c", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("cycle", CYCLES)
+def test_cycle_is_resolved_through_a_view_as_through_its_table(binary, directory, server, cycle, written):
+    ddl, events = CYCLES[cycle]
+    events = events | {written: MOVE_CHILD}
+    prefix = next(NAMES)
+    server.ask(f"{ddl} INSERT INTO @c VALUES (1, 1); CREATE VIEW @v AS SELECT * FROM @c".replace("@", prefix))
+
+    script = ""
+    for name, log in events.items():
+        column = "u" if name == "p" else "p"
+        script += table(server, prefix + name, f"(id INT, {column} INT, {KEY})") + changes(directory, prefix + name, log)
+    inserts = "".join(f"INSERT INTO {prefix}{name} TABLE {prefix}{name}_log;" for name in events)
+    sql_rows(binary, f"{script} EXECUTE STATEMENT SET BEGIN {inserts} END")
+
+    for name, log in events.items():
+        assert server.ask(f"SELECT * FROM {prefix}{name}") == [",".join(map(str, log[-1][1].values()))]
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("path", ["child-view", "parent-view"])
 def test_view_with_a_hidden_definition_loses_no_row_to_a_cascade(binary, directory, server, path):

@@ -157,6 +157,14 @@ impl TargetDialect for MySqlTarget {
         )
     }
 
+    fn view_columns(
+        &self,
+        session: &mut dyn Session,
+        view: &str,
+    ) -> Result<Vec<TargetColumn>, DatabaseError> {
+        query_columns(session, &names_table_sql("TABLE_SCHEMA", "TABLE_NAME", view))
+    }
+
     fn linked_tables(&self, session: &mut dyn Session) -> Result<Vec<LinkedTable>, DatabaseError> {
         let sides = [("TABLE_SCHEMA", "TABLE_NAME"), ("REFERENCED_TABLE_SCHEMA", "REFERENCED_TABLE_NAME")];
         // As binary strings, names that differ in case stay distinct.

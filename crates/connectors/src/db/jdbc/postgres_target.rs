@@ -116,6 +116,14 @@ impl TargetDialect for PostgresTarget {
         format!("SELECT oid::regclass, TRUE FROM pg_class WHERE oid = {view}::regclass AND relkind = 'v'")
     }
 
+    fn view_columns(
+        &self,
+        session: &mut dyn Session,
+        view: &str,
+    ) -> Result<Vec<TargetColumn>, DatabaseError> {
+        query_columns(session, &format!("{}::regclass", literal(view)))
+    }
+
     fn linked_tables(&self, session: &mut dyn Session) -> Result<Vec<LinkedTable>, DatabaseError> {
         let query = format!(
             "WITH RECURSIVE partitions (id, base) AS ( \

@@ -183,7 +183,8 @@ impl Sink<RecordBatch> for JdbcSink {
 
         let is_staged = self.is_resnapshot && context.is_fresh_start();
         let mut registry = Registry::of_job(&context.lineage, &self.database.connection_settings);
-        let Inspection { name, checked, relations } = self.inspect(&connection, &registry, is_staged)?;
+        let Inspection { name, checked, view, relations } =
+            self.inspect(&connection, &registry, is_staged)?;
         // Appended rows wait only for related tables.
         if self.keys.is_empty() && relations.neighbors.is_empty() {
             registry = Arc::default();
@@ -197,6 +198,7 @@ impl Sink<RecordBatch> for JdbcSink {
             sink,
             name,
             checked: checked.map(Arc::new),
+            view,
             connection,
             relations,
             staging: if is_staged { Some(self.create_staging(context)?) } else { None },

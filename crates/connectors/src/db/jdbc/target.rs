@@ -11,6 +11,9 @@ pub(super) trait TargetDialect: Sync {
     /// The query for a view's name as [`LinkedTable`] spells it, and for whether its definition is visible.
     fn view_query(&self, view: &str) -> String;
 
+    fn view_columns(&self, session: &mut dyn Session, view: &str)
+    -> Result<Vec<TargetColumn>, DatabaseError>;
+
     fn linked_tables(&self, session: &mut dyn Session) -> Result<Vec<LinkedTable>, DatabaseError>;
 
     /// The query for the foreign keys that a table declares, as rows for [`ForeignKey::from_rows`].
@@ -235,6 +238,40 @@ impl CheckedTarget {
         declared: &JdbcWriteTarget,
         has_updates: bool,
     ) -> Result<Self, String> {
+        let mut target = Self::match_columns(dialect, table, declared)?;
+        target.check_columns()?;
+        if !target.key.is_empty() {
+            target.check_key(has_updates)?;
+            target.other_keys =
+                target.table.unique_keys.iter().filter(|key| target.can_collide(key)).cloned().collect();
+        }
+        Ok(target)
+    }
+
+    /// Describes a view as a table without known constraints. That suffices to write its changes, but not to
+    /// find their obstacles or to park its rows.
+    pub(super) fn of_view(
+        dialect: &'static dyn TargetDialect,
+        name: String,
+        columns: Vec<TargetColumn>,
+        declared: &JdbcWriteTarget,
+    ) -> Result<Self, String> {
+        let table = TargetTable {
+            name,
+            columns,
+            unique_keys: Vec::new(),
+            foreign_keys: Vec::new(),
+            has_triggers: true,
+            is_transactional: true,
+        };
+        Self::match_columns(dialect, table, declared)
+    }
+
+    fn match_columns(
+        dialect: &'static dyn TargetDialect,
+        table: TargetTable,
+        declared: &JdbcWriteTarget,
+    ) -> Result<Self, String> {
         let find = |name: &String| {
             let column = table.columns.iter().find(|column| dialect.is_same_column(&column.name, name));
             column.cloned().ok_or_else(|| {
@@ -244,14 +281,7 @@ impl CheckedTarget {
         let written = declared.columns.iter().map(find).collect::<Result<_, _>>()?;
         let key = declared.keys.iter().map(find).collect::<Result<_, _>>()?;
 
-        let mut target = Self { dialect, table, written, key, other_keys: Vec::new(), warnings: Vec::new() };
-        target.check_columns()?;
-        if !target.key.is_empty() {
-            target.check_key(has_updates)?;
-            target.other_keys =
-                target.table.unique_keys.iter().filter(|key| target.can_collide(key)).cloned().collect();
-        }
-        Ok(target)
+        Ok(Self { dialect, table, written, key, other_keys: Vec::new(), warnings: Vec::new() })
     }
 
     pub(super) fn is_key_column(&self, name: &str) -> bool {

@@ -213,7 +213,7 @@ impl<'a> Group<'a> {
         let mut tables = Vec::new();
         for subtasks in &sinks {
             let member = subtasks[0].member;
-            let sql = subtasks[0].state.writer.row_sql().filter(|sql| !sql.target.keys.is_empty());
+            let sql = subtasks[0].state.writer.cycle_sql().filter(|sql| !sql.target.keys.is_empty());
             let Some(sql) = sql.filter(|sql| sql.checked.table.is_transactional) else { continue };
 
             let waiting = subtasks.iter().flat_map(|locked| locked.state.writer.waiting.values());

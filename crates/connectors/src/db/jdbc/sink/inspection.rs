@@ -21,6 +21,8 @@ pub(super) struct Inspection {
     pub(super) name: String,
     /// `None` if the table's constraints are unknown.
     pub(super) checked: Option<CheckedTarget>,
+    /// The columns of a keyed view that has related tables.
+    pub(super) view: Option<CheckedTarget>,
     pub(super) relations: Relations,
 }
 
@@ -45,8 +47,12 @@ impl JdbcSink {
             kind => kind.map_err(|failure| self.database.operation_error("cannot write", failure))?,
         };
 
-        let mut target =
-            Inspection { name: self.target.name.clone(), checked: None, relations: Relations::default() };
+        let mut target = Inspection {
+            name: self.target.name.clone(),
+            checked: None,
+            view: None,
+            relations: Relations::default(),
+        };
         let mut is_hidden = false;
         match kind {
             TargetKind::Table(table) => {
@@ -71,6 +77,9 @@ impl JdbcSink {
             ));
         }
         target.relations = self.find_relations(connection, registry, list, &target)?;
+        if target.checked.is_none() && !self.keys.is_empty() && !target.relations.neighbors.is_empty() {
+            target.view = Some(self.describe_view(connection, &target.name)?);
+        }
 
         // Without a key, a replacement deletes even the rows that remain. That must not cascade to any table.
         if is_staged && self.keys.is_empty() {
@@ -94,6 +103,13 @@ impl JdbcSink {
             }
             None => TargetKind::Unknown,
         })
+    }
+
+    fn describe_view(&self, connection: &SinkConnection, name: &str) -> OperatorResult<CheckedTarget> {
+        let dialect = self.database.dialect.target_dialect();
+        let columns = connection.write(|session| dialect.view_columns(session, &self.target.name))?;
+        CheckedTarget::of_view(dialect, name.to_owned(), columns, &self.target)
+            .map_err(|message| self.write_error(message))
     }
 
     fn check(&self, table: TargetTable) -> OperatorResult<CheckedTarget> {

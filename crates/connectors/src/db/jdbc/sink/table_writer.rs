@@ -53,6 +53,8 @@ pub(super) struct TableWriter {
     pub(super) name: String,
     /// `None` if the table's constraints are unknown.
     pub(super) checked: Option<Arc<CheckedTarget>>,
+    /// The columns of a keyed view that has related tables.
+    pub(super) view: Option<CheckedTarget>,
     pub(super) connection: SinkConnection,
     pub(super) relations: Relations,
     /// Receives the rows of a resnapshot until the first barrier.
@@ -225,7 +227,18 @@ impl TableWriter {
     }
 
     pub(super) fn row_sql(&self) -> Option<RowSql<'_>> {
-        let checked = self.checked.as_deref().filter(|_| self.staging.is_none())?;
+        self.sql_for(self.checked.as_deref()?)
+    }
+
+    /// Like [`Self::row_sql`], but also for a view, whose changes can be part of a cycle between tables.
+    pub(super) fn cycle_sql(&self) -> Option<RowSql<'_>> {
+        self.sql_for(self.checked.as_deref().or(self.view.as_ref())?)
+    }
+
+    fn sql_for<'a>(&'a self, checked: &'a CheckedTarget) -> Option<RowSql<'a>> {
+        if self.staging.is_some() {
+            return None;
+        }
         let Relations { referrers, update_referrers, .. } = &self.relations;
         Some(RowSql { target: &self.sink.target, checked, referrers, update_referrers })
     }
