@@ -138,6 +138,15 @@ def operands(expression: str) -> Iterator[str]:
             yield operand
 
 
+def overflows_a_quotient(clients: tuple[Client, Client], query: str) -> bool:
+    """The documented range of `numeric`: 18 of the widest quotient's 38 digits are fractional, and a larger value is an error."""
+    ours, theirs = (client.ask(query) for client in clients)
+    if " / " not in query or ours != "numeric field overflow" or isinstance(theirs, str):
+        return False
+    kind, values = theirs[-1]
+    return kind == NUMERIC and any(abs(Decimal(value)) >= 10**20 for value in values if value is not None)
+
+
 def skips_a_failing_operand(clients: tuple[Client, Client], form: str, expression: str) -> bool:
     """The documented difference in evaluation order: an operand fails in both engines, but only one evaluates it."""
     fails = [isinstance(client.ask(form.format(expression)), str) for client in clients]
@@ -155,7 +164,7 @@ def test_random_expressions(clients: tuple[Client, Client], parameters: Callable
                             counts: tuple[int, int]) -> None:
     ours, theirs = clients
     given = parameters(expressions=counts, view_every=(3, 1), error_every=(3, 1))
-    expressions, found, reordered = Generator(given.seed).expressions(templates, given.expressions), [], []
+    expressions, found, documented = Generator(given.seed).expressions(templates, given.expressions), [], []
     compared = {"as SELECT": 0, "as a view": 0, "as an error": 0}
     for number, start in enumerate(range(0, len(expressions), BATCH)):
         zone = ZONES[number % len(ZONES)]
@@ -175,10 +184,17 @@ def test_random_expressions(clients: tuple[Client, Client], parameters: Callable
             wrong |= differences({expression: answers[expression]}, lambda columns: ours.ask(form.format(columns)))
             compared["as an error"] += 1
         for expression, what in wrong.items():
-            (reordered if skips_a_failing_operand(clients, form, expression) else found).append(f"{zone}: {expression}: {what}")
-    print(f"compared {compared}; {len(reordered)} differ in which operands are evaluated")
-    assert len(reordered) <= 1 + len(expressions) // 1000, reordered
+            is_documented = skips_a_failing_operand(clients, form, expression) or overflows_a_quotient(clients, form.format(expression))
+            (documented if is_documented else found).append(f"{zone}: {expression}: {what}")
+    print(f"compared {compared}; {len(documented)} differ in which operands are evaluated, or exceed the range of numeric")
+    assert len(documented) <= 1 + len(expressions) // 1000, documented
     assert not found, "\n".join([f"{len(found)} differences:", *sorted(found, key=len)[:60]])
+
+
+def test_a_quotient_is_right_up_to_its_range_and_an_error_beyond(clients):
+    query = "SELECT 100.0 * (id + {}) / 0.001 FROM t WHERE id = 0"
+    assert difference(*(client.ask(query.format(10**15 - 1)) for client in clients)) is None
+    assert overflows_a_quotient(clients, query.format(10**15))
 
 
 SUPERSET_GRAINS = [
