@@ -10,8 +10,10 @@ import collections
 import contextlib
 import csv
 import glob
+import itertools
 import os
 import random
+import re
 import shutil
 import threading
 import time
@@ -152,6 +154,50 @@ def test_character_sets(runner, parameters):
         shown = [row.split("\t") for row in database.ask(f"SELECT code, HEX(CONVERT(v USING utf8mb4)) FROM cs_{name}")]
         found = dict(rows_of(runner, database.log(f"cs_{name}", "code BIGINT, v STRING", APPEND | start) + f"SELECT code, HEX(v) FROM log LIMIT {len(codes)};"))
         same(runner, [(code, text, found[code]) for code, text in shown if found[code] != text][:20], [], name)
+
+
+LATE_TABLES = (f"late{n}" for n in itertools.count())
+SWAPPED = "(b int, a int, s text CHARACTER SET cp850, e enum('x', 'y'))"
+# Each keeps the types in the binlog, so only the DDL shows that the current columns do not fit earlier rows.
+REDEFINITIONS = [
+    "ALTER TABLE @ MODIFY b int FIRST",
+    "ALTER TABLE @ CONVERT TO CHARACTER SET latin1",
+    "ALTER TABLE @ CONVERT TO CHARACTER SET utf8mb4",
+    "ALTER TABLE @ MODIFY e enum('y', 'x')",
+    f"DROP TABLE @; CREATE TABLE IF NOT EXISTS @ {SWAPPED}",
+    f"CREATE TABLE _@_gho {SWAPPED}; RENAME TABLE @ TO old_@, _@_gho TO @",
+]
+LATE_ROW = "INSERT INTO @ (a, b, s, e) VALUES (1, 2, 'é', 'x')"
+
+
+def table_of_unknown_history(database, later_ddl):
+    """Returns a table, and a position before its row, which `later_ddl` and a second row follow."""
+    table = next(LATE_TABLES)
+    database.ask(f"CREATE TABLE {table} (a int, b int, s text CHARACTER SET cp850, e enum('x', 'y'))")
+    start = database.here()
+    database.ask(f"{LATE_ROW}; FLUSH LOGS; {later_ddl}; {LATE_ROW}".replace("@", table))
+    return table, start
+
+
+def first_row(database, table, start):
+    return database.log(table, "a INT, b INT, s STRING, e STRING", APPEND | start) + "SELECT * FROM log LIMIT 1;"
+
+
+@pytest.mark.parametrize("ddl", REDEFINITIONS)
+def test_no_row_is_decoded_with_later_columns(runner, ddl):
+    table, start = table_of_unknown_history(runner.database, ddl)
+    done = runner.run(first_row(runner.database, table, start))
+    assert done.stdout.splitlines()[1:] == []
+    position = re.search(r"were changed at (\S+):(\d+), .* Start after that position", done.stderr)
+    assert position, done.stderr
+
+    start |= {"scan.startup.specific-offset.file": position[1], "scan.startup.specific-offset.pos": position[2]}
+    assert rows_of(runner, first_row(runner.database, table, start)) == [["1", "2", "é", "x"]]
+
+
+def test_other_ddl_does_not_invalidate_the_current_columns(runner):
+    ddl = "ALTER TABLE @ ADD INDEX (a); CREATE TABLE IF NOT EXISTS @ (z int); CREATE TABLE copy_@ LIKE @; ALTER TABLE copy_@ DROP a; DROP TABLE copy_@"
+    assert rows_of(runner, first_row(runner.database, *table_of_unknown_history(runner.database, ddl))) == [["1", "2", "é", "x"]]
 
 
 def test_uncertain_columns(runner):

@@ -17,12 +17,11 @@ use super::failure::{ReadResult, for_each_output};
 use super::pattern::TableRouter;
 use super::progress::{BinlogPosition, Progress};
 use super::reader_progress::{OutputProgress, PositionsAhead, ReaderProgress};
-use super::statements::{Catalog, Statement};
-use super::tokenizer::{Syntax, Token, tokenize};
+use super::statements::{Catalog, Statement, decode_text};
+use super::tokenizer::{Token, tokenize};
 use super::transactions::{Step, Transactions};
 use super::window::KeyComparator;
 use crate::db::cdc::TableStore;
-use crate::db::mysql::values::Charset;
 
 /// Maximum size of the row events that are buffered for all outputs together.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
@@ -34,11 +33,20 @@ pub(super) struct Changes {
     pub(super) outputs: Vec<ChangeEmitter>,
     /// The outputs whose cascades must run before the next step.
     pub(super) busy_outputs: Vec<usize>,
+    /// The assumed layouts that must be validated before the next step decodes rows with them.
+    pub(super) first_uses: Vec<FirstUse>,
     ahead: PositionsAhead,
     transaction: Transaction,
     pub(super) fill: BufferFill,
     /// The time of the latest event of a transaction, in epoch milliseconds.
     pub(super) event_time: Option<i64>,
+}
+
+/// The first rows that an output decodes with a table's assumed layout.
+pub(super) struct FirstUse {
+    pub(super) output: usize,
+    /// The table's index among the output's captured tables.
+    pub(super) table: usize,
 }
 
 /// The transaction that is being dispatched.
@@ -115,6 +123,7 @@ impl Changes {
             log: Transactions::new(start, router.clone(), memory),
             router,
             busy_outputs: Vec::from_iter(0..outputs.len()),
+            first_uses: Vec::new(),
             outputs,
             ahead,
             transaction: Transaction::default(),
@@ -125,7 +134,8 @@ impl Changes {
 
     /// Converts one event to rows. Returns false if the caller must first pass another binlog event to `log`.
     pub(super) fn step(&mut self, server: &mut (impl Catalog + KeyComparator)) -> ReadResult<bool> {
-        let Self { log, router, outputs, busy_outputs, ahead, transaction, fill, event_time } = self;
+        let Self { log, router, outputs, busy_outputs, first_uses, ahead, transaction, fill, event_time } =
+            self;
         let (event, file) = match log.next()? {
             None => {
                 ahead.remove_reached(&log.at);
@@ -165,7 +175,11 @@ impl Changes {
                     if !transaction.enlist(output, &mut outputs[output], ahead) {
                         return Ok(());
                     }
-                    outputs[output].apply_table_map(&map, server)
+                    outputs[output].apply_table_map(&map, server)?;
+                    first_uses.extend(
+                        outputs[output].newly_used_table.take().map(|table| FirstUse { output, table }),
+                    );
+                    Ok(())
                 })?;
                 transaction.routes.retain(|(id, _)| *id != map.id);
                 transaction.routes.push((map.id, route));
@@ -272,22 +286,9 @@ fn apply_statement(
     mut readers: Vec<usize>,
     server: &mut (impl Catalog + KeyComparator),
 ) -> ReadResult<()> {
-    let charset = match query.collation {
-        Some(collation) if !query.text.is_ascii() => {
-            let name = server.charset_of_collation(collation)?;
-            server.charset(&name)?
-        }
-        _ => None,
-    };
-    let mut decoded = Vec::new();
-    let text = String::from_utf8_lossy(charset.unwrap_or(Charset::Utf8).decode(query.text, &mut decoded));
-    let statement = Statement {
-        text: &text,
-        database: &String::from_utf8_lossy(query.database),
-        syntax: Syntax { sql_mode: query.sql_mode, is_mariadb: server.is_mariadb() },
-        server_collation: query.server_collation,
-        at,
-    };
+    let text = decode_text(query, server)?;
+    let database = String::from_utf8_lossy(query.database);
+    let statement = Statement::new(query, &text, &database, at, server);
 
     // Otherwise each output would parse every statement, and checkpoint the layouts of unrelated tables.
     if outputs.len() > 1 {

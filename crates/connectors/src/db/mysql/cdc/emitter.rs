@@ -86,6 +86,8 @@ pub(super) struct ChangeEmitter {
     pub(super) counter: ChangeCounter,
     /// `None` in a plan without keyed state for sources.
     pub(super) cascades: Option<Cascades>,
+    /// The index of a table whose assumed layout the latest table map has used for the first time.
+    pub(super) newly_used_table: Option<usize>,
     table_maps: HashMap<u64, TableMapDecoder>,
     /// Reused buffers for a row's before and after images.
     row_images: [TextRows; 2],
@@ -106,6 +108,7 @@ impl ChangeEmitter {
             window: ChunkWindow::default(),
             counter: ChangeCounter::new(progress),
             cascades: None,
+            newly_used_table: None,
             table_maps: HashMap::new(),
             row_images: Default::default(),
             value_ranges: Vec::new(),
@@ -314,6 +317,7 @@ impl ChangeEmitter {
             if self.tables.read[table_index].assumed.as_ref().is_some_and(|assumed| !assumed.is_used) {
                 let assumed = &mut Arc::make_mut(&mut self.tables).read[table_index].assumed;
                 assumed.iter_mut().for_each(|assumed| assumed.is_used = true);
+                self.newly_used_table = Some(table_index);
             }
         }
         let table = &self.tables.read[table_index];

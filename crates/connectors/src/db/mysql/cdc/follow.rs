@@ -12,6 +12,7 @@ use super::cascades::Cascades;
 use super::changes::Changes;
 use super::emitter::ChangeEmitter;
 use super::failure::{ReadFailure, ReadResult};
+use super::lookahead::Lookahead;
 use super::progress::{BinlogPosition, Progress};
 use super::reader_progress::ReaderProgress;
 use super::server::{Server, literal};
@@ -41,6 +42,7 @@ pub(super) struct Session<'a> {
     pub(super) needs_discovery: bool,
     /// Whether a cascade graph has definitions that await their confirmation.
     pub(super) has_new_definitions: bool,
+    pub(super) lookahead: Option<Lookahead>,
     sent_at: Instant,
 }
 
@@ -159,6 +161,7 @@ impl<'a> Session<'a> {
             sender,
             needs_discovery: true,
             has_new_definitions: false,
+            lookahead: None,
             sent_at: Instant::now(),
         })
     }
@@ -231,6 +234,7 @@ impl<'a> Session<'a> {
 
         let transactions_before = self.changes.log.count;
         while self.changes.step(&mut self.server)? {
+            self.validate_assumed_layouts()?;
             self.run_cascades()?;
             if self.changes.fill.is_full() {
                 self.send()?;

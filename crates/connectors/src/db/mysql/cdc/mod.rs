@@ -11,7 +11,7 @@
 //! - `changes`: dispatches events; `emitter`: converts them to rows; `change_counter`: resumes inside a transaction
 //! - `table_map`: a table's columns as the binlog records them; `statements`: DDL statements; `layout`: the
 //!   columns that DDL defines; `tokenizer`: the SQL tokenizer; `added_columns`: columns that a job starts to
-//!   read
+//!   read; `lookahead`: validates the columns that were fetched from the server
 //! - `binlog_values`, `packed`, `json`: decode binlog values into text; `projection`: converts that to batches
 //! - `cascades`: derives the changes of `foreign_keys`, from the tables in `cascade_graph` and their rows in
 //!   `cascade_index`, compared by `collations`; `cascade_events`, `cascade_scan` and `cascade_ddl` feed it, and
@@ -43,6 +43,7 @@ mod foreign_keys;
 mod inference;
 mod json;
 mod layout;
+mod lookahead;
 pub(crate) mod offline;
 mod options;
 mod packed;

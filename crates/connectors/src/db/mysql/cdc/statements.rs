@@ -6,6 +6,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::schema::Field;
 
 use super::binlog_position::Offset;
+use super::events::Query;
 use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, find_charset, redefines_rows};
 use super::options::IDENTICAL_COPIES;
 use super::pattern::Pattern;
@@ -43,6 +44,33 @@ pub(super) struct Statement<'a> {
     pub(super) server_collation: Option<u16>,
     /// The statement's end offset.
     pub(super) at: Offset,
+}
+
+impl<'a> Statement<'a> {
+    pub(super) fn new(
+        query: &Query<'_>,
+        text: &'a str,
+        database: &'a str,
+        at: Offset,
+        catalog: &dyn Catalog,
+    ) -> Self {
+        let syntax = Syntax { sql_mode: query.sql_mode, is_mariadb: catalog.is_mariadb() };
+        Self { text, database, syntax, server_collation: query.server_collation, at }
+    }
+}
+
+/// Converts a statement's text from its session's character set.
+pub(super) fn decode_text(query: &Query<'_>, catalog: &mut dyn Catalog) -> OperatorResult<String> {
+    let charset = match query.collation {
+        Some(collation) if !query.text.is_ascii() => {
+            let name = catalog.charset_of_collation(collation)?;
+            catalog.charset(&name)?
+        }
+        _ => None,
+    };
+    let mut decoded = Vec::new();
+    Ok(String::from_utf8_lossy(charset.unwrap_or(Charset::Utf8).decode(query.text, &mut decoded))
+        .into_owned())
 }
 
 /// What a statement does to a table, captured or not.
@@ -420,8 +448,7 @@ impl DdlApplier<'_> {
         let (layout, assumed) = match self.resolve_charset(altered, &table.name.database)? {
             Some(layout) => (layout, None),
             // Fall back to the server's current layout. It is correct unless the columns change again, which
-            // `check_later_layout_unused` detects. If the table is gone, only rows with column names can be
-            // decoded.
+            // the lookahead detects. If the table is gone, only rows with column names can be decoded.
             None => {
                 let unknown = || (TableLayout::default(), self.statement.at.clone());
                 let (layout, at) = self.catalog.layout(&table.name)?.unwrap_or_else(unknown);
@@ -432,7 +459,8 @@ impl DdlApplier<'_> {
         Ok(())
     }
 
-    /// Fails if rows before this statement were decoded with a layout from after it.
+    /// Fails if rows before this statement were decoded with a layout from after it. The lookahead prevents
+    /// that, unless a failover has replaced the layout or an earlier release has used it.
     fn check_later_layout_unused(&self, table: &Table) -> OperatorResult<()> {
         if !self.has_later_layout(table) || !table.assumed.as_ref().is_some_and(|assumed| assumed.is_used) {
             return Ok(());

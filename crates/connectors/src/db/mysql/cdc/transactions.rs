@@ -294,6 +294,13 @@ impl Transactions {
         events
     }
 
+    /// The offset after the transaction that is being yielded.
+    pub(super) fn transaction_end(&self) -> Offset {
+        let end = self.open_transaction.as_ref().and_then(|open| open.end);
+        let bytes = end.map_or(self.at.offset.bytes, |end| self.widen_offset(end));
+        Offset { file: self.at.offset.file.clone(), bytes }
+    }
+
     /// Whether the transaction that is yielded next contains DDL or other statements.
     pub(super) fn has_pending_statements(&self) -> bool {
         self.open_transaction.as_ref().is_some_and(|open| open.has_statements)
