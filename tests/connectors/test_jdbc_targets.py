@@ -4,8 +4,10 @@ import contextlib
 import itertools
 import json
 import subprocess
+import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,6 +18,7 @@ from harness.constrained_mirror import ConstrainedMirror, jdbc_options
 from harness.job import Job, wait_for
 from harness.lagging_tables import LaggingTables
 from harness.local_sql import run_sql, sql_error, sql_rows
+from harness.metered_proxy import MeteredProxy
 from harness.pipelines.rounds import Round
 from harness.pipelines.targets import ConstrainedSink
 from harness.runner import with_clause
@@ -547,6 +550,16 @@ def test_lagging_tables_converge_after_crashes(parameters, directory, postgres, 
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(postgres.ask_anyway, DROP_SLOTS)
             check_lagging_tables_locally(LaggingTables(seed, directory, postgres, server), args, cleanup)
+
+
+@pytest.mark.parametrize("seed", [10, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in (0, 6, 19))])
+def test_lagging_tables_converge_on_a_distant_server(parameters, directory, cleanup, postgres, seed):
+    """A retry takes longer than the checkpoint interval, so the declined checkpoints must leave time for the input."""
+    proxy = MeteredProxy(postgres.port, sys.maxsize, cleanup)
+    proxy.delay_s = 0.003
+    target = SimpleNamespace(ask=postgres.ask, user=postgres.user, url=postgres.url.replace(str(postgres.port), str(proxy.port)))
+    cleanup.callback(postgres.ask_anyway, DROP_SLOTS)
+    check_lagging_tables_locally(LaggingTables(seed, directory, postgres, target), parameters(rounds=(2, 3), longest_lag_s=1), cleanup)
 
 
 @pytest.mark.nightly

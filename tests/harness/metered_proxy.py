@@ -4,10 +4,11 @@ import contextlib
 import socket
 import socketserver
 import threading
+import time
 
 
 class MeteredProxy(socketserver.ThreadingTCPServer):
-    """Holds back all responses beyond `limit` bytes until `released` is set."""
+    """Holds back all responses beyond `limit` bytes until `released` is set, and delays each by `delay_s`."""
 
     daemon_threads = True
 
@@ -16,6 +17,7 @@ class MeteredProxy(socketserver.ThreadingTCPServer):
         self.port = self.server_address[1]
         self.target_port = target_port
         self.limit = limit
+        self.delay_s = 0.0
         self.requests = bytearray()
         self.response_bytes = 0
         self.released = threading.Event()
@@ -34,6 +36,7 @@ class Connection(socketserver.BaseRequestHandler):
                 if self.server.response_bytes > self.server.limit:
                     self.server.released.wait()
                 self.server.response_bytes += len(data)
+                time.sleep(self.server.delay_s)
                 self.request.sendall(data)
 
     def forward_requests(self, target: socket.socket) -> None:

@@ -84,6 +84,9 @@ pub const RECONFIGURE_DEBOUNCE_MS: i64 = 250;
 /// still includes the change.
 pub const RECONFIGURE_RETRY_DELAY_MS: i64 = 1_000;
 
+/// The longest pause after a declined checkpoint.
+const MAX_DECLINE_PAUSE_MS: i64 = 10_000;
+
 /// Maximum delay of the first checkpoint of a job that [serves its state](CheckpointCoordinator::staying).
 /// The state cannot be queried before that checkpoint.
 const MAX_FIRST_CHECKPOINT_DELAY_MS: i64 = 1_000;
@@ -448,12 +451,22 @@ impl CheckpointCoordinator {
     }
 
     /// Aborts a checkpoint that a task has declined. It does not count as a failure.
+    ///
+    /// The task waits for input, and each barrier backpressures its producers until all their consumers have
+    /// passed it. Back-to-back checkpoints would starve that input, so a pause as long as the attempt follows.
     pub(crate) fn decline(&mut self, checkpoint: CheckpointId, now_ms: Timestamp) -> Vec<Effect> {
         let mut effects = Vec::new();
         if let Some(pending) = self.in_flight.take_if(|f| f.barrier.checkpoint == checkpoint && !f.is_writing)
         {
             self.is_idle = false;
             self.schedule_next(&pending, now_ms);
+            let pause_ends_at = now_ms + (now_ms - pending.started_at).min(MAX_DECLINE_PAUSE_MS);
+            self.next_trigger = self.next_trigger.map(|due| due.max(pause_ends_at));
+            self.change_not_before = self.change_not_before.max(pause_ends_at);
+            if let Some(replay) = &mut self.replay {
+                replay.next_trigger = replay.next_trigger.max(pause_ends_at);
+            }
+
             push_abort_effects(&pending, DECLINED, &mut effects);
             effects.extend(self.step(Event::Tick, now_ms));
         }

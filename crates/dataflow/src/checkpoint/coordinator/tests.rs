@@ -79,6 +79,18 @@ fn declined_checkpoint_is_not_a_failure() {
 }
 
 #[test]
+fn declined_checkpoint_leaves_the_input_as_much_time_as_it_took() {
+    for (duration, pause) in [(10, 90), (2_000, 2_000), (60_000, MAX_DECLINE_PAUSE_MS)] {
+        let mut c = coordinator(0);
+        c.step(Event::Tick, 100);
+        let declined_at = 100 + duration;
+        assert!(matches!(c.decline(1, declined_at)[..], [Effect::Aborted(1, _)]));
+        assert_eq!(c.step(Event::Tick, declined_at + pause - 1), []);
+        assert!(matches!(c.step(Event::Tick, declined_at + pause)[..], [Effect::Trigger(_)]));
+    }
+}
+
+#[test]
 fn failures_are_tolerated_up_to_the_limit() {
     let mut c = coordinator(1);
     c.step(Event::Tick, 100);
