@@ -18,6 +18,7 @@ pytest.importorskip("pyiceberg")
 
 import pyarrow as pa
 import pyarrow.parquet as pq
+from pyiceberg.manifest import ManifestEntryStatus
 from pyiceberg.table import StaticTable
 
 BATCH = "SET 'execution.runtime-mode' = 'batch';"
@@ -36,6 +37,15 @@ def needed_files(table):
         files.add(snapshot.manifest_list)
         for manifest in snapshot.manifests(table.io):
             files |= {manifest.manifest_path, *(entry.data_file.file_path for entry in manifest.fetch_manifest_entry(table.io))}
+    return {file.removeprefix("file://") for file in files}
+
+
+def removed_files(table):
+    """The files that a retained snapshot has removed. They are deleted when that snapshot expires."""
+    files = set()
+    for snapshot in table.snapshots():
+        entries = (entry for manifest in snapshot.manifests(table.io) for entry in manifest.fetch_manifest_entry(table.io, discard_deleted=False))
+        files |= {entry.data_file.file_path for entry in entries if (entry.status, entry.snapshot_id) == (ManifestEntryStatus.DELETED, snapshot.snapshot_id)}
     return {file.removeprefix("file://") for file in files}
 
 
@@ -58,7 +68,7 @@ def rows_of(table, snapshot=None):
     return sorted((row["n"], row["p"]) for row in table.scan(snapshot_id=snapshot).to_arrow().to_pylist())
 
 
-def test_expiry_deletes_exactly_the_files_that_no_snapshot_needs(lake, parameters):
+def test_expiry_deletes_exactly_the_files_that_no_snapshot_lists(lake, parameters):
     args = parameters(writes=(12, 300))
     rng, rows = random.Random(args.seed), []
     lake.options = {"type": "iceberg", "catalog-type": "hadoop", "warehouse": f"{lake.directory}/hadoop", "default-database": "db"}
@@ -67,7 +77,7 @@ def test_expiry_deletes_exactly_the_files_that_no_snapshot_needs(lake, parameter
     assert lake.stderr() == ""
     table = StaticTable.from_metadata(f"{lake.directory}/hadoop/db/t")
     assert (len(table.snapshots()), len(table.history()), rows_of(table)) == (3, 3, sorted(rows))
-    assert stored_files(table) == needed_files(table)
+    assert stored_files(table) == needed_files(table) | removed_files(table)
 
 
 def test_orphan_removal_deletes_exactly_the_old_unreferenced_files(lake, parameters):
