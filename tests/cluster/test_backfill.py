@@ -708,8 +708,14 @@ def test_backfill_survives_kills(shop, parameters, monkeypatch):
             for _ in range(settings.other_kills):
                 time.sleep(chance.uniform(0, 6))
                 restart(chance.choice(["tm0", "zk"]))
-        return shop.backfill().get("phase") == "DONE"
+        backfill = shop.backfill()
+        # A detached upgrade returns before its backfill replaces the previous one.
+        if backfill.get("phase") != "DONE" or backfill["shadow_jobid"] in ended:
+            return False
+        ended.add(backfill["shadow_jobid"])
+        return True
 
+    ended = set()
     monkeypatch.setenv("STREAMKEEPER_FAULT", "backfill-phase:2")
     restart("jm0")
     cluster.wait_running(shop.job)
