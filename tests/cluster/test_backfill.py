@@ -1,6 +1,7 @@
 """After `upgrade`, each keyed sink holds the result of its new query."""
 
 import concurrent.futures
+import contextlib
 import itertools
 import json
 import random
@@ -688,6 +689,25 @@ def test_upgrade_of_a_materialized_table_recomputes_it(shop):
         finally:
             admin.execute("ALTER DATABASE postgres ALLOW_CONNECTIONS true")
     shop.wait_for_slots(0)
+
+
+@pytest.mark.nightly
+def test_backfill_continues_without_the_slots_that_it_loses(binary, directory, postgres, cleanup):
+    cluster = cleanup.enter_context(contextlib.contextmanager(running_cluster)(binary, directory, task_managers=2))
+    shop = cleanup.enter_context(contextlib.contextmanager(open_shop)(cluster, postgres, directory))
+    cluster.kill("tm1")
+    until("one TaskManager", lambda: cluster.ask("/overview")["taskmanagers"] == 1)
+    shop.run("-p", "2", a=COPY)
+    cluster.start("tm1")
+    until("the new slots", lambda: cluster.ask("/overview")["slots-available"] == 2)
+    shop.follows(a=COPY)
+
+    with shop.hold_backfills():
+        shop.upgrade("-d", a=JOINED)
+        until("the backfill takes the slots", lambda: cluster.ask("/overview")["slots-available"] == 0)
+        cluster.kill("tm1")
+    until("the end of the backfill", lambda: shop.backfill().get("phase") == "DONE", 120)
+    shop.follows(a=JOINED)
 
 
 def test_backfill_survives_kills(shop, parameters, monkeypatch):

@@ -204,8 +204,9 @@ impl JobManagerHandle {
             Step::Enter(phase) => return Ok(Some(phase)),
             Step::SubmitShadow => {
                 // At parallelism 1, a shadow job takes no slot.
-                let free_slots: usize =
-                    self.view()?.task_managers.iter().map(|worker| worker.free_slots).sum();
+                let view = self.view()?;
+                let connected = view.task_managers.iter().filter(|worker| worker.connected);
+                let free_slots: usize = connected.map(|worker| worker.free_slots).sum();
                 let parallelism =
                     record.parallelism.min(u32::try_from(free_slots).unwrap_or(u32::MAX)).max(1);
                 self.submit(record.shadow, shadow_spec(&record.request.spec, parallelism))?;

@@ -30,6 +30,10 @@ pub(crate) fn shadow_spec(version: &JobSpec, parallelism: u32) -> JobSpec {
         details.remove(RESUMES_KEY);
     }
     spec.configuration.extend(SHADOW_SETTINGS.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    if parallelism > 1 {
+        // Slots that are free now may be taken or lost, and the job must then continue with fewer.
+        spec.configuration.insert("jobmanager.scheduler".to_owned(), "adaptive".to_owned());
+    }
 
     let mut generations = generations(&spec);
     if let Some(backfill) = &mut generations.backfill {
