@@ -3,6 +3,9 @@
 import itertools
 import json
 import os
+import resource
+import shutil
+import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -131,3 +134,76 @@ def test_ddl_of_other_tables_is_no_conflict(binary, tmp_path):
     session, error = run_after(binary, tmp_path, "CREATE TABLE u (id int); ALTER TABLE u ADD n int; INSERT INTO t VALUES (2)", script)
     assert error is None
     assert sql_rows(binary, "SELECT id, n FROM v", *session) == ["1,5", "2,5", "3,"]
+
+
+ROWS = "CREATE TABLE t (id int PRIMARY KEY, n text); INSERT INTO t VALUES (1, 'a'); CREATE TABLE u AS SELECT 2 AS id; CREATE TABLE e (id int)"
+# Each changes table files as well as definitions.
+REDEFINITIONS = [
+    "ALTER TABLE t DROP n, ADD m int DEFAULT 5",
+    "ALTER TABLE t RENAME TO v",
+    "DROP TABLE t, u",
+    "CREATE TABLE v AS SELECT n FROM t",
+    "CREATE OR REPLACE TABLE e AS SELECT n FROM t",
+]
+# A leftover file would give its rows to a later table of the same name.
+CONTENTS = "".join(f"CREATE TABLE IF NOT EXISTS {name} (missing int); SELECT '{name}' AS relation, * FROM {name};" for name in "tuve")
+
+
+def contents(binary, directory):
+    done = run_sql(binary, CONTENTS, *session_at(directory / "session.sql"))
+    assert done.returncode == 0, done.stderr
+    assert "cannot restore" not in done.stderr
+    assert not (directory / "session.tables-undo").exists()
+    return done.stdout
+
+
+def states_around(binary, tmp_path, statement):
+    """Creates the session `initial`, and returns its contents without and with the statement."""
+    (tmp_path / "initial").mkdir()
+    sql_rows(binary, ROWS, *session_at(tmp_path / "initial/session.sql"))
+    before, after = (shutil.copytree(tmp_path / "initial", tmp_path / name) for name in ("before", "after"))
+    sql_rows(binary, statement, *session_at(after / "session.sql"))
+    return contents(binary, before), contents(binary, after)
+
+
+@pytest.mark.parametrize("statement", [REDEFINITIONS[0], *(pytest.param(other, marks=pytest.mark.nightly) for other in REDEFINITIONS[1:])])
+def test_a_killed_statement_and_its_killed_recovery_are_atomic(binary, tmp_path, statement):
+    def is_killed(script, directory, step):
+        command = [binary, "sql", *session_at(directory / "session.sql"), "-e", script]
+        done = subprocess.run(command, env=os.environ | {"STREAMKEEPER_FAULT": f"session-ddl:{step}"}, capture_output=True, check=False)
+        assert done.returncode in (0, -signal.SIGABRT), done.stderr
+        return done.returncode != 0
+
+    states = states_around(binary, tmp_path, statement)
+    outcomes = []
+    for step in itertools.count(1):
+        directory = shutil.copytree(tmp_path / "initial", tmp_path / str(step))
+        if not is_killed(statement, directory, step):
+            break
+        is_killed("SHOW TABLES", directory, 2)
+        outcomes.append(states.index(contents(binary, directory)))
+    assert outcomes == sorted(outcomes)
+    assert set(outcomes) == {0, 1}
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("statement", REDEFINITIONS)
+def test_a_statement_that_cannot_be_saved_changes_nothing(binary, tmp_path, statement, is_killed):
+    before, _ = states_around(binary, tmp_path, statement)
+    path = tmp_path / "initial/session.sql"
+    with path.open("a") as file:
+        file.write(f"-- {'larger than a table file ' * 1000}\n")
+
+    # At the limit, SIGXFSZ kills the process, unless it stays ignored as in Python. The error follows a partial write.
+    limit = path.stat().st_size + (0 if is_killed else 10)
+    done = subprocess.run([binary, "sql", *session_at(path), "-e", statement], capture_output=True, text=True, check=False, restore_signals=is_killed,
+                          preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limit)))
+    assert done.returncode == -signal.SIGXFSZ if is_killed else "cannot write" in done.stderr
+    assert contents(binary, path.parent) == before
+
+
+def test_a_replaced_plain_table_leaves_no_rows(binary, tmp_path):
+    session = session_at(tmp_path / "session.sql")
+    sql_rows(binary, ROWS, *session)
+    sql_rows(binary, "CREATE OR REPLACE TABLE u WITH ('connector' = 'blackhole') AS SELECT 3 AS id", "--session", str(tmp_path / "session.sql"))
+    assert sql_rows(binary, "DROP TABLE u; CREATE TABLE u (id int); SELECT count(*) FROM u", *session) == ["0"]

@@ -63,8 +63,9 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
             Some(_) => session.collect_final_rows_into(results.clone()),
         }
 
-        let session_lock =
-            saved_session.as_mut().map(|file| file.begin(&statement.node, &mut session)).transpose()?;
+        if let Some(saved_session) = &mut saved_session {
+            saved_session.begin(&statement.node, &mut session)?;
+        }
         let result = session.execute(&statement.node);
         for warning in session.take_warnings() {
             tracing::warn!("{warning}");
@@ -75,11 +76,9 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
         }
         // Check the result only after printing the notes, which may explain why the statement is rejected.
         let result = result.map_err(|error| script.rejection(error, statement, &session))?;
-        if let (StatementResult::Ok(_), Some(saved_session)) = (&result, &mut saved_session) {
-            saved_session.add(&statement.node, &script.source(statement), &session)?;
+        if let Some(saved_session) = &mut saved_session {
+            saved_session.end(&statement.node, &script.source(statement), &result, &session)?;
         }
-        // A job has already loaded its rows, and may run forever.
-        drop(session_lock);
 
         match result {
             StatementResult::Ok(message) => print_status(args, &message),

@@ -1,10 +1,14 @@
 //! Initializes a session with named files, and with the statements that earlier commands saved in a session
 //! file. This gives a program that runs one command per query a continuous session.
 //!
-//! Several commands may share a session file. Invariant: while one of them alters or drops a table, no other
-//! reads or writes the stored rows.
+//! Several commands may share a session file. Invariants:
+//! - While one of them redefines a table, no other reads or writes the stored rows (`lock`).
+//! - A statement changes both the session file and the stored rows, or neither, even if it is killed (`undo`).
 
-use std::fs::{File, OpenOptions};
+mod lock;
+mod undo;
+
+use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -14,11 +18,13 @@ use streamkeeper_node::sql::scan::pieces;
 use streamkeeper_sql::catalog::CatalogObject;
 use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::parser::{
-    AlterView, Statement, canonical_query, parse_query, parse_script, postgres_source, quote,
+    AlterView, CreateTable, Statement, canonical_query, parse_query, parse_script, postgres_source, quote,
 };
-use streamkeeper_sql::session::{ExternalChanges, Session};
+use streamkeeper_sql::session::{ExternalChanges, Session, StatementResult};
 use streamkeeper_text::one_line;
 
+use self::lock::StatementLock;
+use self::undo::UndoDirectory;
 use crate::Failure;
 use crate::output::messages::is_json;
 use crate::output::screen::print_notes;
@@ -71,6 +77,8 @@ pub(crate) struct SessionFile {
     expected_length: u64,
     /// The length of the file when its tables were last compared with the session's.
     compared_length: u64,
+    /// Held from [`Self::begin`] until [`Self::end`].
+    lock: Option<StatementLock>,
 }
 
 /// Replays a file's statements, if it exists. Returns a warning for each that has failed.
@@ -99,25 +107,19 @@ fn replay(path: &Path, session: &mut Session) -> Result<Vec<String>, Failure> {
     Ok(warnings)
 }
 
-/// Whether a statement may convert, move or delete the stored rows of an existing table.
+/// Whether a statement may change both the definition of a table and its stored rows.
 fn redefines_tables(statement: &Statement) -> bool {
-    matches!(statement, Statement::AlterTable { .. } | Statement::Drop(_))
-        || statement.postgres_ddl().is_some()
+    match statement {
+        Statement::AlterTable { .. } | Statement::Drop(_) => true,
+        Statement::CreateTable(create) => create.or_replace || create.as_query.is_some(),
+        _ => statement.postgres_ddl().is_some(),
+    }
 }
 
-/// Waits for the lock of a file. Returns `None` if the file does not exist.
-fn lock(path: &Path, is_exclusive: bool) -> io::Result<Option<File>> {
-    // NFS grants an exclusive lock only to a writer.
-    let file = match OpenOptions::new().read(true).write(is_exclusive).open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened?,
-    };
-    if is_exclusive {
-        file.lock()?;
-    } else {
-        file.lock_shared()?;
-    }
-    Ok(Some(file))
+/// The statement that removes the table that `create` may replace.
+fn drop_statement(create: &CreateTable, is_temporary: bool) -> String {
+    let temporary = if is_temporary { "TEMPORARY " } else { "" };
+    format!("DROP {temporary}TABLE IF EXISTS {}", create.name.0)
 }
 
 /// The length of a file, or 0 if it is inaccessible, which the replay reports.
@@ -145,7 +147,7 @@ impl SessionFile {
 
         // Enable table storage only after the replay, because a replayed DROP must not delete the rows of a
         // later table with the same name.
-        session.store_rows_in(path.with_extension("tables"));
+        session.store_rows_in(undo::tables_directory(path));
         session.take_notes();
         session.take_warnings();
         Ok(Self {
@@ -155,18 +157,21 @@ impl SessionFile {
             script_file: script_file.map(Path::to_owned),
             expected_length: length,
             compared_length: length,
+            lock: None,
         })
     }
 
     /// Waits until no other command runs a conflicting statement, and tells the session what they have changed.
-    /// Hold the returned lock until the statement is [saved](Self::add), or its job is planned.
-    pub(crate) fn begin(
-        &mut self,
-        statement: &Statement,
-        session: &mut Session,
-    ) -> Result<Option<File>, Failure> {
-        let lock = lock(&self.path, redefines_tables(statement))
-            .map_err(|e| Failure::job(format!("cannot lock {}: {e}", self.path.display())))?;
+    /// If the statement fails, drop this file, which rolls back the stored rows.
+    pub(crate) fn begin(&mut self, statement: &Statement, session: &mut Session) -> Result<(), Failure> {
+        debug_assert!(self.lock.is_none(), "the previous statement has ended");
+        let lock = if redefines_tables(statement) {
+            StatementLock::exclusive(&self.path)
+        } else {
+            StatementLock::shared(&self.path)
+        };
+        self.lock =
+            Some(lock.map_err(|e| Failure::job(format!("cannot lock {}: {e}", self.path.display())))?);
         session.refresh_stored_rows();
 
         let length = length(&self.path);
@@ -176,16 +181,40 @@ impl SessionFile {
             session.fence_outdated_tables(&latest);
             self.compared_length = length;
         }
-        Ok(lock)
+        Ok(())
     }
 
-    /// Saves an executed statement for later commands.
-    pub(crate) fn add(
+    /// Saves a statement that has succeeded, and releases the lock. A job has already loaded its rows, and may run
+    /// forever.
+    pub(crate) fn end(
         &mut self,
         statement: &Statement,
         source: &str,
+        result: &StatementResult,
         session: &Session,
     ) -> Result<(), Failure> {
+        match (result, statement) {
+            (StatementResult::Ok(_), _) => self.add(statement, source, session)?,
+            // The job's table is saved once it is filled, but the plain table that it replaces is already gone.
+            (StatementResult::Job(_), Statement::CreateTable(create)) if self.has_deleted_rows()? => {
+                self.append(&drop_statement(create, false))?;
+            }
+            _ => {}
+        }
+        self.lock = None;
+        Ok(())
+    }
+
+    fn undo(&self) -> Option<&UndoDirectory> {
+        self.lock.as_ref()?.undo.as_ref()
+    }
+
+    fn has_deleted_rows(&self) -> Result<bool, Failure> {
+        self.undo().map_or(Ok(false), UndoDirectory::has_deleted_files).map_err(|e| self.write_error(&e))
+    }
+
+    /// Saves an executed statement for later commands.
+    fn add(&mut self, statement: &Statement, source: &str, session: &Session) -> Result<(), Failure> {
         match statement {
             Statement::CreateTable(create) if create.as_query.is_some() => {
                 return self.add_created_table(statement, session);
@@ -216,12 +245,18 @@ impl SessionFile {
         let path = session.catalog().path(name).map_err(Failure::job)?;
         // An external catalog stores its tables itself.
         let Some(CatalogObject::Table(table)) = catalog.object(&path) else { return Ok(()) };
+        let is_temporary = catalog.is_temporary(&path);
+        let definition = table.show_create(&path, is_temporary);
+
         // Save a DROP first, because with OR REPLACE or IF NOT EXISTS the file may define the table already.
         if create.or_replace || create.if_not_exists {
-            let temporary = if catalog.is_temporary(&path) { "TEMPORARY " } else { "" };
-            self.append(&format!("DROP {temporary}TABLE IF EXISTS {name}"))?;
+            return self.append(&format!(
+                "{};\n{}",
+                drop_statement(create, is_temporary),
+                definition.trim_end()
+            ));
         }
-        self.append(table.show_create(&path, catalog.is_temporary(&path)).trim_end())
+        self.append(definition.trim_end())
     }
 
     /// Rewrites a view's definition to declare each `--table` file that it may read as a common table
@@ -275,11 +310,24 @@ impl SessionFile {
     /// may contain a password.
     fn append(&mut self, source: &str) -> Result<(), Failure> {
         let line = format!("{source};\n");
-        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path);
-        file.and_then(|mut file| file.write_all(line.as_bytes()))
-            .map_err(|e| Failure::job(format!("cannot write {}: {e}", self.path.display())))?;
+        self.write(&line).map_err(|e| self.write_error(&e))?;
 
         self.expected_length += line.len() as u64;
         Ok(())
+    }
+
+    fn write(&self, line: &str) -> io::Result<()> {
+        let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path)?;
+        let offset = file.metadata()?.len();
+        if let Some(undo) = self.undo() {
+            undo.record_intent(offset, line)?;
+        }
+
+        // A full disk can leave a partial statement, which would fail every later command.
+        file.write_all(line.as_bytes()).or_else(|error| file.set_len(offset).and(Err(error)))
+    }
+
+    fn write_error(&self, error: &io::Error) -> Failure {
+        Failure::job(format!("cannot write {}: {error}", self.path.display()))
     }
 }
