@@ -21,6 +21,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from harness.binlog_proxy import BinlogProxy
 from harness.binlog_server import APPEND, KIND, SERVERS, BinlogServer
 from harness.checks import check
 from harness.jdbc import JdbcRunner
@@ -165,6 +166,7 @@ REDEFINITIONS = [
     "ALTER TABLE @ CONVERT TO CHARACTER SET utf8mb4",
     "ALTER TABLE @ MODIFY e enum('y', 'x')",
     f"DROP TABLE @; CREATE TABLE IF NOT EXISTS @ {SWAPPED}",
+    f"DROP DATABASE shop; CREATE DATABASE shop CHARACTER SET utf8mb4; USE shop; CREATE TABLE IF NOT EXISTS @ {SWAPPED}",
     f"CREATE TABLE _@_gho {SWAPPED}; RENAME TABLE @ TO old_@, _@_gho TO @",
 ]
 LATE_ROW = "INSERT INTO @ (a, b, s, e) VALUES (1, 2, 'é', 'x')"
@@ -619,6 +621,36 @@ def test_kill_inside_a_large_transaction(runner):
         same(runner, told(), count - 6, "the rows of a large transaction")
     finally:
         job.kill()
+
+
+@pytest.mark.needs("mariadb")
+def test_failover_within_a_backlog_keeps_the_validated_columns(binary, directory, cleanup):
+    """The replica's current columns have the same types as those of the backlog, but other names."""
+    primary, replica = (BinlogServer("mariadb", f"{directory}/{name}") for name in ("primary", "replica"))
+    replica.command.append("--server-id=2")
+    for server in primary, replica:
+        cleanup.callback(server.stop)
+        server.start()
+    primary.create_users()
+    replica.follow(primary)
+
+    primary.ask("CREATE TABLE backlog (id int PRIMARY KEY, v varchar(20), w varchar(20))")
+    [gtids] = primary.ask("SELECT @@gtid_binlog_pos")
+    primary.ask("INSERT INTO backlog VALUES (1, 'a', '-'); INSERT INTO backlog VALUES (2, 'b', 'stall here')")
+    proxy = BinlogProxy(primary.port, b"stall here", cleanup)
+    options = {"port": str(proxy.port), "scan.startup.mode": "specific-offset", "scan.startup.specific-offset.gtid-set": gtids}
+
+    runner = JdbcRunner(binary, primary, password="secret", sink__buffer_flush__interval="100 ms")
+    with copying(runner, "backlog", "backlog", options) as job:
+        has(runner, job, "backlog", "1a")
+        checkpointed(job)
+        job.kill()
+
+        primary.ask("ALTER TABLE backlog MODIFY w varchar(20) AFTER id; INSERT INTO backlog (id, v, w) VALUES (3, 'c', '-')")
+        replica.catch_up(primary)
+        proxy.target_port = replica.port
+        job.start()
+        has(runner, job, "backlog", "1a,2b,3c")
 
 
 # It stops the shared server, so it comes last.

@@ -86,7 +86,7 @@ pub(super) struct ChangeEmitter {
     pub(super) counter: ChangeCounter,
     /// `None` in a plan without keyed state for sources.
     pub(super) cascades: Option<Cascades>,
-    /// The index of a table whose assumed layout the latest table map has used for the first time.
+    /// The index of a table whose assumed layout the latest table map needs.
     pub(super) newly_used_table: Option<usize>,
     table_maps: HashMap<u64, TableMapDecoder>,
     /// Reused buffers for a row's before and after images.
@@ -314,9 +314,7 @@ impl ChangeEmitter {
     ) -> OperatorResult<TableProjection> {
         if !table_map::has_names(logged) {
             check_tracked_layout(&self.tables.read[table_index], logged, catalog)?;
-            if self.tables.read[table_index].assumed.as_ref().is_some_and(|assumed| !assumed.is_used) {
-                let assumed = &mut Arc::make_mut(&mut self.tables).read[table_index].assumed;
-                assumed.iter_mut().for_each(|assumed| assumed.is_used = true);
+            if self.tables.read[table_index].assumed.is_some() {
                 self.newly_used_table = Some(table_index);
             }
         }

@@ -1,7 +1,9 @@
 //! Validates an assumed layout before it decodes a row, by scanning the binlog for DDL up to the position at
 //! which the layout was fetched. Otherwise the sink would get wrong values until the reader meets that DDL.
 //!
-//! Invariant: one attempt scans no part of the binlog twice.
+//! Invariants:
+//! - No row is decoded with an assumed layout: a validated layout is no longer assumed.
+//! - One attempt scans no part of the binlog twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use super::failure::{ReadFailure, ReadResult};
 use super::follow::{Session, open, reader_closed_error};
 use super::layout::changes_columns;
 use super::pattern::{NamePattern, Pattern, TableRouter};
-use super::progress::{BinlogPosition, Name};
+use super::progress::{BinlogPosition, Name, Table};
 use super::statements::{Catalog, DdlApplier, Statement, TableChange, decode_text};
 use super::tokenizer::{TokenCursor, tokenize};
 use super::transactions::{Step, Transactions};
@@ -92,17 +94,17 @@ impl Session<'_> {
     /// Fails an output that is about to decode rows with the columns that their table got later.
     pub(super) fn validate_assumed_layouts(&mut self) -> ReadResult<()> {
         while let Some(FirstUse { output, table }) = self.changes.first_uses.pop() {
-            let table = self.changes.outputs[output].tables.read[table].clone();
+            let Table { name, assumed, .. } = self.changes.outputs[output].tables.read[table].clone();
             let start = self.changes.log.transaction_end();
-            let Some(assumed) = table.assumed.filter(|assumed| !start.is_at_or_after(&assumed.at)) else {
-                continue;
-            };
-
-            if let Some(at) =
-                self.look_ahead_to(&assumed.at)?.last_redefinition(&table.name, &start, &assumed.at)
+            if let Some(assumed) = assumed.filter(|assumed| !start.is_at_or_after(&assumed.at))
+                && let Some(at) =
+                    self.look_ahead_to(&assumed.at)?.last_redefinition(&name, &start, &assumed.at)
             {
-                return Err(ReadFailure::of_output(output)(unknown_columns_error(&table.name, at)));
+                return Err(ReadFailure::of_output(output)(unknown_columns_error(&name, at)));
             }
+
+            // The layout is valid at the reader's position, so neither a restart nor a failover may replace it.
+            Arc::make_mut(&mut self.changes.outputs[output].tables).read[table].assumed = None;
         }
         Ok(())
     }

@@ -203,7 +203,8 @@ pub(super) struct Table {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AssumedLayout {
     pub(super) at: Offset,
-    /// Whether rows were decoded with this layout.
+    /// Whether rows were decoded with this layout. Only the checkpoints of 0.2.0 and earlier set it, because a
+    /// layout is now validated before its first use, and is then no longer assumed.
     pub(super) is_used: bool,
 }
 
