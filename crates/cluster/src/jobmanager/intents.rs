@@ -29,12 +29,53 @@ pub(super) struct IntentCache {
 
 #[derive(Default)]
 struct CachedIntents {
-    /// The documents as last read or written. They serve only for display.
-    documents: BTreeMap<String, Value>,
+    documents: Documents,
     /// The epoch in which the documents were read.
     loaded_epoch: Option<u64>,
     /// The epoch and the time of the last check, unless work remains.
     checked: Option<(u64, Instant)>,
+}
+
+/// The documents as last read or written. They serve only for display.
+///
+/// Invariant: a slow read does not replace the result of a write or read that came after its start.
+#[derive(Default)]
+struct Documents {
+    /// Each document, with the tick at which it was known to be current.
+    by_name: BTreeMap<String, (u64, Value)>,
+    /// A logical clock.
+    last_tick: u64,
+    /// The start of the latest read that has completed.
+    read_tick: u64,
+}
+
+impl Documents {
+    fn tick(&mut self) -> u64 {
+        self.last_tick += 1;
+        self.last_tick
+    }
+
+    fn apply_write(&mut self, name: &str, document: Value) {
+        let tick = self.tick();
+        self.by_name.insert(name.to_owned(), (tick, document));
+    }
+
+    /// Stores the result of the read that began at the tick `started`.
+    fn apply_read(&mut self, started: u64, documents: impl IntoIterator<Item = (String, Value)>) {
+        if started < self.read_tick {
+            return;
+        }
+
+        self.read_tick = started;
+        self.by_name.retain(|_, (tick, _)| *tick > started);
+        for (name, document) in documents {
+            self.by_name.entry(name).or_insert((started, document));
+        }
+    }
+
+    fn values(&self) -> impl Iterator<Item = &Value> {
+        self.by_name.values().map(|(_, document)| document)
+    }
 }
 
 impl JobManagerHandle {
@@ -69,11 +110,12 @@ impl JobManagerHandle {
         kind: IntentKind,
     ) -> Result<BTreeMap<String, Versioned<T>>> {
         let epoch = self.leader()?.map(|leader| leader.epoch);
+        let started = self.cache_of(kind).documents.tick();
         let intents =
             block_on(self.cluster().intents::<T>(kind)).inspect_err(|_| self.revisit_intents(kind))?;
         let documents = intents.iter().map(|(name, intent)| (name.clone(), serde_json::json!(intent.value)));
         let mut cache = self.cache_of(kind);
-        cache.documents = documents.collect();
+        cache.documents.apply_read(started, documents);
         cache.loaded_epoch = epoch;
         Ok(intents)
     }
@@ -98,7 +140,7 @@ impl JobManagerHandle {
 
     /// Whether an intent is stored. Only an unknown one costs a read.
     pub(super) fn has_intent(&self, kind: IntentKind, name: &str) -> Result<bool> {
-        let is_cached = self.cache_of(kind).documents.contains_key(name);
+        let is_cached = self.cache_of(kind).documents.by_name.contains_key(name);
         Ok(is_cached || self.intents::<Value>(kind)?.contains_key(name))
     }
 
@@ -113,11 +155,39 @@ impl JobManagerHandle {
         // A write whose response was lost may have taken effect.
         self.revisit_intents(kind);
         written?;
-        self.cache_of(kind).documents.insert(name.to_owned(), serde_json::json!(intent));
+        self.cache_of(kind).documents.apply_write(name, serde_json::json!(intent));
         Ok(())
     }
 
     pub(super) fn delete_intent(&self, kind: IntentKind, name: &str, version: i32) -> Result<()> {
         Ok(block_on(self.cluster().delete_intent(kind, name, version))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn document(name: &str, phase: &str) -> (String, Value) {
+        (name.to_owned(), json!(phase))
+    }
+
+    #[test]
+    fn slow_read_does_not_hide_later_results() {
+        let mut documents = Documents::default();
+        let first_read = documents.tick();
+        let second_read = documents.tick();
+        documents.apply_write("old", json!("superseded"));
+        documents.apply_write("new", json!("filling"));
+
+        documents.apply_read(first_read, [document("old", "done"), document("other", "failed")]);
+        assert_eq!(Vec::from_iter(documents.values()), ["filling", "superseded", "failed"]);
+
+        let third_read = documents.tick();
+        documents.apply_read(third_read, [document("new", "done")]);
+        documents.apply_read(second_read, [document("old", "done")]);
+        assert_eq!(Vec::from_iter(documents.values()), ["done"]);
     }
 }
