@@ -89,6 +89,10 @@ def test_editor_switches_the_dialect_and_lists_plain_tables(ui):
 INSERT INTO rides VALUES (TIMESTAMP '2025-03-14 09:10:05')""", "1 row inserted")
     ui.execute("SELECT date_trunc('hour', ts) AS began, count(*) FROM rides GROUP BY 1", "switch the dialect to PostgreSQL")
     ui.capture("dialect-error")
+    ui.device(*SCREENS["phone"])
+    line_count = "const e = document.querySelector('.excerpt'); return e.clientHeight / parseFloat(getComputedStyle(e).lineHeight)"
+    assert round(ui.js(f"(() => {{ {line_count} }})()")) == 3, "the source line is wrapped away from its carets"
+    ui.device(*SCREENS["desktop"])
     ui.select_dialect("PostgreSQL")
     ui.call("POST", "/refresh", {})
     ui.click("Run")

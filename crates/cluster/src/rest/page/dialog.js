@@ -1,6 +1,6 @@
 // Confirmation dialogs, and notifications about the outcome of operations.
 
-import { button, el } from "./dom.js";
+import { button, el, withExcerpt } from "./dom.js";
 import { store, loadStored } from "./storage.js";
 
 const valuesOf = (form) => Object.fromEntries(new FormData(form));
@@ -32,7 +32,7 @@ export const confirm = (title, message, confirmLabel, fields = [], { isDangerous
         await perform(valuesOf(form));
         dialog.close("yes");
       } catch (error) {
-        errorText.textContent = error.message;
+        errorText.replaceChildren(...withExcerpt(error.message));
         errorText.scrollIntoView({ block: "nearest" });
       }
       confirmButton.disabled = false;

@@ -146,6 +146,10 @@ export const table = (columns, rows, empty = "None.", isData = false) => {
 
 export const text = (content, css) => el("div", { class: "scroll", tabindex: 0 }, el("pre", { class: css }, content));
 
+/** The contents of an error's `pre`. An underlined source line scrolls, since wrapping would misplace its carets. */
+export const withExcerpt = (message) =>
+  message.split(/\n( +\|\n.*\n +\| +\^+)$\n?/m).map((part, at) => (at % 2 === 1 ? el("span", { class: "excerpt", tabindex: 0 }, part) : part));
+
 /** Renders the parts between backticks as code. */
 export const withCode = (text) => text.split("`").map((part, at) => (at % 2 === 1 ? el("code", {}, part) : part));
 

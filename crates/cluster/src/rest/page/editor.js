@@ -4,7 +4,7 @@
 
 import { request, randomId, extension, post } from "./api.js";
 import { notice } from "./dialog.js";
-import { button, el, field, link, patch, banner, table, withCode } from "./dom.js";
+import { button, el, field, link, patch, banner, table, withCode, withExcerpt } from "./dom.js";
 import { sidebar, vocabulary, loadVocabulary } from "./sidebar.js";
 import { addToHistory } from "./history.js";
 import { withShortTables } from "./names.js";
@@ -142,7 +142,7 @@ const offset = (text, line, column) => {
 };
 
 const showError = (error) => {
-  output.append(el("pre", { class: "bad", role: "alert" }, error.message));
+  output.append(el("pre", { class: "bad", role: "alert" }, withExcerpt(error.message)));
   if (!error.place) return;
   const { line, column, end_line, end_column } = error.place;
   const start = offset(script.value, line, column);
