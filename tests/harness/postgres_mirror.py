@@ -267,7 +267,10 @@ class Mirror:
             ("now omits", f"ALTER PUBLICATION p SET (publish = 'insert'); {update}"),
             ("may have omitted", f"ALTER PUBLICATION p SET (publish = ''); {update}; ALTER PUBLICATION p SET (publish = 'insert, update, delete, truncate')"),
             ("publication", f"DROP PUBLICATION p; {update}; CREATE PUBLICATION p"),
-            ("has values that the job has not read", lambda: self.declare(self.migrate(self.rng.choice(["DEFAULT 7", "DEFAULT random()"])))),
+            ("has values that the job has not read", lambda: self.declare(self.migrate("DEFAULT 7"))),
+            # A volatile default rewrites the partitions, which a publication via their root cannot tell from TRUNCATE.
+            ("was truncated or rewritten" if self.is_via_root else "has values that the job has not read",
+             lambda: self.declare(self.migrate("DEFAULT random()"))),
             ("has values that the job has not read", self.declare_written_column),
         ]
         if self.publication in ("table", "via root"):
