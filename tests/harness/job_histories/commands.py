@@ -81,9 +81,12 @@ class InsertJob:
             return result
 
         self.cluster.await_leader()
+        # `has_succeeded` may follow a successor, so it must not be called again after it has returned true.
         if not has_succeeded():
             result = self.cluster.run(*arguments)
-        return subprocess.CompletedProcess(arguments, 0, "", "") if result.returncode and has_succeeded() else result
+            if not result.returncode or not has_succeeded():
+                return result
+        return subprocess.CompletedProcess(arguments, 0, "", "")
 
     def follow_successor(self) -> bool:
         """Finds the job that an interrupted command has started in place of this ended one."""
