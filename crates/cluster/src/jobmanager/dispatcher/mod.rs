@@ -133,6 +133,9 @@ pub(crate) struct TaskManager {
     pending_inventories: BTreeMap<JobId, MasterId>,
     /// When the last message arrived, in Unix milliseconds.
     pub(crate) last_message_ms: i64,
+    /// Whether a message has arrived since its znode went missing, as after an outage of ZooKeeper. The missing
+    /// znode is then no sign that the process is dead.
+    has_outlived_znode: bool,
     /// The resource usage of the TaskManager's process.
     pub(crate) process: ProcessStatus,
     /// How far the TaskManager's clock is ahead of the leader's.

@@ -18,9 +18,7 @@ const MAX_UNDELIVERED_REPORTS: usize = 65_536;
 
 impl Dispatcher {
     pub(super) fn on_message(&mut self, worker: &WorkerId, message: FromTaskManager) {
-        if let Some(task_manager) = self.task_managers.get_mut(worker) {
-            task_manager.last_message_ms = self.now.unix_ms;
-        }
+        self.record_sign_of_life(worker);
         match message {
             FromTaskManager::Heartbeat => {}
             FromTaskManager::Leaving => self.on_leaving(worker),

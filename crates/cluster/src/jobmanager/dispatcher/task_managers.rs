@@ -71,9 +71,8 @@ impl Dispatcher {
             }
         }
 
-        let task_manager = self.task_managers.entry(id.clone()).or_default();
-        task_manager.pending_inventories = pending;
-        task_manager.last_message_ms = self.now.unix_ms;
+        self.task_managers.entry(id.clone()).or_default().pending_inventories = pending;
+        self.record_sign_of_life(&id);
         if self.task_managers.len() > self.peak_task_managers {
             self.peak_task_managers = self.task_managers.len();
             self.has_grown = true;
@@ -88,6 +87,25 @@ impl Dispatcher {
         }
     }
 
+    pub(super) fn record_sign_of_life(&mut self, worker: &WorkerId) {
+        if let Some(task_manager) = self.task_managers.get_mut(worker) {
+            task_manager.last_message_ms = self.now.unix_ms;
+            task_manager.has_outlived_znode = self.members.get(worker).is_none();
+        }
+    }
+
+    /// Whether ZooKeeper shows that a TaskManager has ended: its znode is gone, and it has since been silent or
+    /// is shutting down.
+    fn has_ended_in_zookeeper(&self, worker: &WorkerId) -> bool {
+        if self.members.get(worker).is_some() {
+            return false;
+        }
+
+        let has_outlived_znode =
+            self.task_managers.get(worker).is_some_and(|task_manager| task_manager.has_outlived_znode);
+        !has_outlived_znode || lock(&self.slots).is_leaving(worker)
+    }
+
     /// Handles a broken connection by checking whether the TaskManager is dead. A live one has a few seconds
     /// to reconnect.
     pub(super) fn on_disconnected(&mut self, worker: &WorkerId) {
@@ -100,7 +118,7 @@ impl Dispatcher {
             slots.on_disconnected(worker, self.now.ms);
             slots.member(worker).map(|member| member.worker.exchange_address.clone())
         };
-        if self.members.get(worker).is_none() {
+        if self.has_ended_in_zookeeper(worker) {
             self.on_dead(worker, "its connection and its znode are gone");
         } else if let Some(address) = address {
             self.effects.push(Effect::Probe(worker.clone(), address));
@@ -116,13 +134,18 @@ impl Dispatcher {
         }
     }
 
-    /// Applies a membership change in ZooKeeper. A TaskManager with neither a znode nor a connection is lost.
+    /// Applies a membership change in ZooKeeper. A TaskManager that has ended there is lost, unless it is
+    /// connected.
     pub(super) fn on_task_managers_changed(&mut self, members: Arc<TaskManagers>) {
-        let gone: Vec<_> =
-            self.task_managers.keys().filter(|worker| members.get(worker).is_none()).cloned().collect();
+        for (worker, task_manager) in &mut self.task_managers {
+            task_manager.has_outlived_znode &= members.get(worker).is_none();
+        }
         lock(&self.slots).set_zones(&members);
         self.members = members;
         self.read_reachability();
+
+        let gone: Vec<_> =
+            self.task_managers.keys().filter(|worker| self.has_ended_in_zookeeper(worker)).cloned().collect();
         for worker in gone {
             let is_lost = lock(&self.slots).remove_dead(&worker);
             if is_lost {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::jobs::{Assignment, Job, JobSpec, RegionAssignment};
+use streamkeeper_coordination::membership::TaskManagerDocument;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::element::BarrierKind;
 use streamkeeper_dataflow::executor::order::{Inventory, Report, Worker};
@@ -114,6 +115,10 @@ impl DispatcherFixture {
     }
 }
 
+fn members(ids: &[&str]) -> Arc<TaskManagers> {
+    Arc::new(ids.iter().map(|id| TaskManagerDocument { id: (*id).into(), ..Default::default() }).collect())
+}
+
 #[test]
 fn job_starts_once_all_its_task_managers_have_reported_or_died() {
     let mut steps = DispatcherFixture::with_job_on(&["a", "b"]);
@@ -156,16 +161,7 @@ fn jobs_of_a_reconnected_task_manager_get_new_masters() {
     steps.register("b", &[]);
     steps.report_inventory("a", 0);
     steps.report_started(1);
-
-    steps.0.members = Arc::new(
-        ["a", "b"]
-            .map(|id| streamkeeper_coordination::membership::TaskManagerDocument {
-                id: id.into(),
-                ..Default::default()
-            })
-            .into_iter()
-            .collect(),
-    );
+    steps.0.members = members(&["a", "b"]);
 
     assert_eq!(steps.step(Event::Disconnected("a".into())), ["probe a"]);
     let reconnect_effects = steps.register("a", &[JOB]);
@@ -178,6 +174,83 @@ fn jobs_of_a_reconnected_task_manager_get_new_masters() {
         "{reconnect_effects:?}"
     );
     assert!(steps.report_started(1).is_empty(), "the start of a replaced master should be ignored");
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Observation {
+    Message,
+    Disconnected,
+    ZnodePresent,
+    ZnodeMissing,
+}
+
+/// Whether the TaskManager has no connection, and its znode has disappeared since its last message.
+fn proves_loss(history: &[Observation]) -> bool {
+    let last_message = history.iter().rposition(|seen| *seen == Observation::Message).unwrap_or(0);
+    let (before, silence) = history.split_at(last_message);
+    let is_znode =
+        |seen: &&Observation| matches!(seen, Observation::ZnodePresent | Observation::ZnodeMissing);
+
+    let had_znode = before.iter().rfind(is_znode) == Some(&Observation::ZnodePresent)
+        || silence.contains(&Observation::ZnodePresent);
+    let is_missing = silence.iter().rfind(is_znode) == Some(&Observation::ZnodeMissing);
+    silence.contains(&Observation::Disconnected) && had_znode && is_missing
+}
+
+#[test]
+fn missing_znode_proves_a_loss_only_if_the_task_manager_has_since_been_silent() {
+    use Observation::*;
+    const LENGTH: u32 = 6;
+    let observations = [Message, Disconnected, ZnodePresent, ZnodeMissing];
+
+    for number in 0..observations.len().pow(LENGTH) {
+        let mut steps = DispatcherFixture::with_job_on(&["a"]);
+        steps.register("a", &[JOB]);
+        let mut history = vec![Message];
+
+        for position in 0..LENGTH {
+            let seen = observations[number / observations.len().pow(position) % observations.len()];
+            match seen {
+                Message if steps.0.is_reachable(&"a".into()) => {
+                    steps.step(Event::Message("a".into(), FromTaskManager::Heartbeat))
+                }
+                Message => steps.register("a", &[JOB]),
+                Disconnected => steps.step(Event::Disconnected("a".into())),
+                ZnodePresent => steps.step(Event::TaskManagers(members(&["a"]))),
+                ZnodeMissing => steps.step(Event::TaskManagers(members(&["b"]))),
+            };
+            history.push(seen);
+
+            let is_lost = !steps.0.task_managers.contains_key("a");
+            assert_eq!(is_lost, proves_loss(&history), "{history:?}");
+            if is_lost {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn task_manager_without_a_znode_is_lost_once_it_has_left_died_or_timed_out() {
+    let is_lost = |steps: &DispatcherFixture| !steps.0.task_managers.contains_key("a");
+    let disconnect_after = |message| {
+        let mut steps = DispatcherFixture::with_job_on(&["a"]);
+        steps.register("a", &[JOB]);
+        steps.step(Event::Message("a".into(), message));
+        steps.step(Event::Disconnected("a".into()));
+        steps
+    };
+    assert!(is_lost(&disconnect_after(FromTaskManager::Leaving)));
+
+    let mut steps = disconnect_after(FromTaskManager::Heartbeat);
+    assert!(!is_lost(&steps));
+    steps.step(Event::Dead("a".into()));
+    assert!(is_lost(&steps));
+
+    let mut steps = disconnect_after(FromTaskManager::Heartbeat);
+    steps.1.ms = lock(&steps.0.slots).next_tick().expect("the reconnect timeout should be running");
+    steps.step(Event::Tick);
+    assert!(is_lost(&steps));
 }
 
 #[test]
