@@ -145,6 +145,10 @@ impl SlotManager {
         self.suspended = true;
     }
 
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.suspended
+    }
+
     /// Restarts the reconnect timeouts once ZooKeeper is reachable again.
     pub(crate) fn resume(&mut self, now: u64) {
         self.suspended = false;

@@ -197,7 +197,7 @@ impl Dispatcher {
             Event::TaskManagers(members) => self.on_task_managers_changed(members),
             Event::Drains(drains) => self.on_drains_changed(drains),
             Event::Suspended => lock(&self.slots).suspend(),
-            Event::Resumed => lock(&self.slots).resume(now.ms),
+            Event::Resumed => self.on_resumed(),
             Event::Message(worker, message) => self.on_message(&worker, message),
             Event::Disconnected(worker) => self.on_disconnected(&worker),
             Event::Dead(worker) => {

@@ -116,6 +116,16 @@ impl Dispatcher {
         job.reconcile(*recovered, self.now);
     }
 
+    /// Restarts the timeouts for disconnected TaskManagers once ZooKeeper is reachable again.
+    pub(super) fn on_resumed(&mut self) {
+        lock(&self.slots).resume(self.now.ms);
+        for job in self.jobs.values_mut() {
+            if let Phase::Reconciling(waiting) = &mut job.phase {
+                waiting.since_ms = self.now.ms;
+            }
+        }
+    }
+
     /// Starts the masters of jobs that have finished waiting for inventories.
     pub(super) fn start_reconciled(&mut self) {
         let ready: Vec<JobId> = {
@@ -135,6 +145,8 @@ impl Dispatcher {
                 None if self.dead_task_managers.contains(worker) || has_successor(worker) => {
                     InventoryStatus::Settled
                 }
+                // Without ZooKeeper, the leader may be the one that is cut off.
+                _ if slots.is_suspended() => InventoryStatus::Expected,
                 _ => InventoryStatus::Disconnected,
             };
             let is_ready = |id: &JobId, job: &ManagedJob| match &job.phase {

@@ -129,6 +129,22 @@ fn job_starts_once_all_its_task_managers_have_reported_or_died() {
 }
 
 #[test]
+fn leader_without_zookeeper_does_not_give_up_on_inventories() {
+    let mut steps = DispatcherFixture::with_job_on(&["a", "b"]);
+    steps.step(Event::Suspended);
+    steps.1.ms = 8_000;
+    assert!(steps.step(Event::Tick).is_empty());
+
+    assert!(steps.step(Event::Resumed).is_empty());
+    steps.1.ms = 12_999;
+    assert_eq!(steps.register("a", &[JOB]), ["admit a"]);
+    assert!(steps.report_inventory("a", 0).is_empty(), "the wait for b should have started again");
+
+    steps.1.ms = 13_000;
+    assert_eq!(steps.step(Event::Tick), [r#"start 1 with ["a"]"#]);
+}
+
+#[test]
 fn job_does_not_wait_for_a_task_manager_whose_port_was_reused() {
     let mut steps = DispatcherFixture::with_job_on(&["killed"]);
     assert_eq!(steps.register("elsewhere", &[]), ["admit elsewhere"]);

@@ -100,7 +100,7 @@ pub(crate) struct PendingTermination {
 pub(crate) enum InventoryStatus {
     /// The inventory has arrived, or the TaskManager is dead.
     Settled,
-    /// The TaskManager is connected, so its inventory is expected.
+    /// The TaskManager is connected, or the leader may be cut off from it, so its inventory is expected.
     Expected,
     /// The TaskManager is not connected, and may never report.
     Disconnected,
