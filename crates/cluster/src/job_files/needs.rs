@@ -91,7 +91,7 @@ mod tests {
             savepoint_directory: "".into(),
         };
         job.desired = versioned(Desired {
-            details: desired::with_upgrade_request(Value::Null, &next, 0),
+            details: desired::with_upgrade_request(Value::Null, &next, None, 0),
             ..Desired::default()
         });
         assert_eq!(needed_digits(&job).as_deref(), Some("12"));

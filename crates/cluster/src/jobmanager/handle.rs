@@ -325,7 +325,17 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::InvalidJob`] if the spec cannot be planned or is incompatible with the job's state;
     /// [`Error::Coordination`] if the job does not exist or has ended.
-    pub fn upgrade(&self, job: JobId, mut wanted: UpgradeRequest) -> Result<bool> {
+    pub fn upgrade(&self, job: JobId, wanted: UpgradeRequest) -> Result<bool> {
+        self.upgrade_from(job, None, wanted)
+    }
+
+    /// Like [`Self::upgrade`], but the leader refuses the upgrade if the job no longer runs the version `base`.
+    pub(crate) fn upgrade_from(
+        &self,
+        job: JobId,
+        base: Option<&JobSpec>,
+        mut wanted: UpgradeRequest,
+    ) -> Result<bool> {
         let stored = block_on(JobStore::new(self.cluster.clone()).get(&job.to_string()))?;
         let old = stored.spec.as_ref().and_then(|spec| TableMarker::of(&spec.value));
         let new = TableMarker::of(&wanted.spec);
@@ -354,11 +364,16 @@ impl JobManagerHandle {
         };
         match reason {
             Some(reason) => Err(Error::InvalidJob { job: wanted.spec.name, reason }),
-            None => self.request_upgrade(job, wanted),
+            None => self.request_upgrade(job, base, wanted),
         }
     }
 
-    pub(super) fn request_upgrade(&self, job: JobId, wanted: UpgradeRequest) -> Result<bool> {
+    pub(super) fn request_upgrade(
+        &self,
+        job: JobId,
+        base: Option<&JobSpec>,
+        wanted: UpgradeRequest,
+    ) -> Result<bool> {
         let store = JobStore::new(self.cluster.clone());
         let id = job.to_string();
         let stored = block_on(store.get(&id))?;
@@ -416,7 +431,7 @@ impl JobManagerHandle {
         self.files().add(&local_files)?;
         let interim_parallelism = view.as_ref().map_or(0, |view| view.wanted_parallelism);
         block_on(store.desire_of_running(&id, |details| {
-            desired::with_upgrade_request(details, &wanted, interim_parallelism)
+            desired::with_upgrade_request(details, &wanted, base, interim_parallelism)
         }))?;
         Ok(true)
     }

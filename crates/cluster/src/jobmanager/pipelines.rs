@@ -367,7 +367,7 @@ impl JobManagerHandle {
         if resumes {
             return self.upgrade_ended(job, id, planned.request).map(|_| true);
         }
-        self.upgrade(job, planned.request)
+        self.upgrade_from(job, Some(current), planned.request)
     }
 }
 

@@ -75,7 +75,8 @@ impl JobManagerHandle {
             return Ok(());
         }
 
-        let mut spec = spec.value;
+        let current = spec.value;
+        let mut spec = current.clone();
         let is_supported = !view.is_query && plain::table_of(&spec).is_none() && fits_upgrade(&spec);
         if !is_supported || (reset.is_none() && is_healthy(&view)) {
             return Err(Error::StillRuns(job));
@@ -89,7 +90,9 @@ impl JobManagerHandle {
         set_reset(&mut spec, reset);
         let request =
             UpgradeRequest { id: id.to_owned(), spec, parallelism: 0, savepoint_directory: PathBuf::new() };
-        let change = |details| desired::with_upgrade_request(details, &request, view.wanted_parallelism);
+        let change = |details| {
+            desired::with_upgrade_request(details, &request, Some(&current), view.wanted_parallelism)
+        };
         Ok(block_on(store.desire_of_running(&job.to_string(), change))?)
     }
 

@@ -333,6 +333,7 @@ impl JobManagerHandle {
         let id = JobId::random().to_string();
         if !self.request_upgrade(
             job,
+            None,
             UpgradeRequest { id: id.clone(), spec, parallelism, savepoint_directory: PathBuf::new() },
         )? {
             return Ok(());

@@ -111,7 +111,7 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         return resume(api, request, upgrade, body);
     }
 
-    let is_new = match api.handle.upgrade(request.job()?, upgrade.clone()) {
+    let is_new = match api.handle.upgrade_from(request.job()?, planned.current.as_ref(), upgrade.clone()) {
         // The job has failed while the new version was being planned.
         Err(Error::Coordination(CoordinationError::JobEnded { result, .. }))
             if result.state == JobState::Failed =>

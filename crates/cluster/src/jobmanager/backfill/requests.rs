@@ -21,7 +21,9 @@ use super::record::BackfillRecord;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
 use crate::jobmanager::default_interval;
-use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus, last_upgrade};
+use crate::jobmanager::documents::desired::{
+    UpgradeRequest, UpgradeState, UpgradeStatus, last_upgrade, pending_upgrade,
+};
 use crate::jobmanager::documents::shadow_spec::shadow_spec;
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
@@ -38,7 +40,7 @@ const BACKFILL_VERSION: u32 = 4;
 /// How long an upgrade waits for the previous one to switch versions.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// After this part of the wait, the upgrade aborts the previous one, which may hang on its sink.
+/// After this part of the wait, the upgrade aborts or replaces the previous one, which may hang on its sink.
 const ABORT_DELAY: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +49,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct PlannedUpgrade {
     pub(crate) request: UpgradeRequest,
     pub(crate) sinks: Vec<SinkChange>,
-    current: Option<JobSpec>,
+    /// The version that the requested one was compared with.
+    pub(crate) current: Option<JobSpec>,
     /// The plans of the current and of the requested version, unless the comparison was skipped.
     old_plan: Option<JobPlan>,
     new_plan: Option<JobPlan>,
@@ -271,17 +274,26 @@ impl JobManagerHandle {
             if let Some(repeated) = records.iter().find(|record| record.value.request.id == id) {
                 return Ok(Some(repeated.value.sinks.clone()));
             }
-            let Some(switching) = records.into_iter().find(|record| record.value.phase.is_switching()) else {
-                return Ok(None);
-            };
-            if started_at.elapsed() > ABORT_DELAY {
-                self.abort_switch(job, switching, "another upgrade was requested")?;
+
+            let is_overdue = started_at.elapsed() > ABORT_DELAY;
+            match records.into_iter().find(|record| record.value.phase.is_switching()) {
+                Some(switching) if is_overdue => {
+                    self.abort_switch(job, switching, "another upgrade was requested")?
+                }
+                Some(_) => {}
+                None if is_overdue || !self.has_other_pending_upgrade(job, id)? => return Ok(None),
+                None => {}
             }
             if started_at.elapsed() > SWITCH_TIMEOUT {
                 return Err(switching_error(job));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    fn has_other_pending_upgrade(&self, job: JobId, id: &str) -> Result<bool> {
+        let pending = self.read_job_documents(job)?.as_ref().and_then(pending_upgrade);
+        Ok(pending.is_some_and(|pending| pending != id))
     }
 
     /// Ends the upgrade with which a backfill switches the job's version. Its sinks are then backfilled again.

@@ -222,11 +222,11 @@ impl JobManagerHandle {
 
                 let mut request = record.request.clone();
                 shadow_checkpoint::store(&mut request.spec, &staged()?);
-                self.request_upgrade(job, request)?;
+                self.request_upgrade(job, None, request)?;
             }
             Step::SubmitSuccessor => self.submit_successor(record, &staged()?)?,
             Step::RequestFinish => {
-                if !self.request_upgrade(job, record.finish_request())? {
+                if !self.request_upgrade(job, None, record.finish_request())? {
                     return Ok(Some(Phase::CleaningUp(Outcome::Completed)));
                 }
             }

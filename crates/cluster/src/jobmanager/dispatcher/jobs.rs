@@ -45,7 +45,7 @@ impl Dispatcher {
         if let Some(request) = documents.desired.as_ref().map(|desired| &desired.value) {
             if let Some(job) = self.jobs.get_mut(&id) {
                 job.rescale.set_requested(desired::parallelism(request));
-                job.upgrade.set_requested(desired::upgrade_request(request));
+                job.upgrade.set_requested(desired::upgrade_request(request), desired::upgrade_base(request));
                 let version = documents.desired.as_ref().map_or(0, |desired| desired.version);
                 let lower = desired::min_parallelism(request);
                 let upper = job.wanted_parallelism();

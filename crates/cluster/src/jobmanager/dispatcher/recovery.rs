@@ -171,7 +171,7 @@ impl Dispatcher {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let version = job.upgrade.next_version(job.rescale.current_parallelism);
         job.upgrade.started_request = match &version {
-            Some(NextVersion::Wanted(request, ..)) => Some(request.id.clone()),
+            Some(NextVersion::Wanted { request, .. }) => Some(request.id.clone()),
             _ => None,
         };
         if version.is_some() {

@@ -24,6 +24,9 @@ const VERTEX_BOUNDS_KEY: &str = "vertex_bounds";
 /// The key of the upgrade request in `desired`, and of its outcome in `status`.
 const UPGRADE: &str = "upgrade";
 
+/// The key, within an upgrade request, of the digest of the version that the new one was compared with.
+const UPGRADE_BASE_KEY: &str = "base";
+
 /// The key that requests deleting all checkpoints on cancellation, regardless of the job's retention setting.
 const DISCARD_KEY: &str = "discard";
 
@@ -39,6 +42,17 @@ pub struct UpgradeRequest {
     pub parallelism: u32,
     /// The target directory of the savepoint. If it is empty, no savepoint is taken.
     pub savepoint_directory: PathBuf,
+}
+
+/// Identifies a version of a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SpecDigest(String);
+
+impl SpecDigest {
+    pub(crate) fn of(spec: &JobSpec) -> Self {
+        let contents = serde_json::json!([spec.statements, spec.configuration, spec.details]).to_string();
+        Self(format!("{:016x}", xxhash_rust::xxh3::xxh3_64(contents.as_bytes())))
+    }
 }
 
 /// The state of an upgrade.
@@ -142,6 +156,11 @@ pub(crate) fn upgrade_request(desired: &Desired) -> Option<UpgradeRequest> {
     UpgradeRequest::deserialize(desired.details.get(UPGRADE)?).ok()
 }
 
+/// The only version that the upgrade request may replace. `None` if it may replace any.
+pub(crate) fn upgrade_base(desired: &Desired) -> Option<SpecDigest> {
+    SpecDigest::deserialize(desired.details.get(UPGRADE)?.get(UPGRADE_BASE_KEY)?).ok()
+}
+
 /// Validates the rescale and upgrade requests.
 ///
 /// # Errors
@@ -167,10 +186,20 @@ pub(crate) fn with_parallelism(mut details: Value, parallelism: u32) -> Value {
     with_detail(details, PARALLELISM, parallelism.into())
 }
 
-/// Sets the upgrade request. `parallelism` applies until the new version is active, which preserves the
-/// parallelism of an earlier upgrade.
-pub(crate) fn with_upgrade_request(details: Value, request: &UpgradeRequest, parallelism: u32) -> Value {
-    let details = with_detail(details, UPGRADE, serde_json::to_value(request).unwrap_or_default());
+/// Sets the upgrade request, which was derived from the version `base`, if any. `parallelism` applies until the
+/// new version is active, which preserves the parallelism of an earlier upgrade.
+pub(crate) fn with_upgrade_request(
+    details: Value,
+    request: &UpgradeRequest,
+    base: Option<&JobSpec>,
+    parallelism: u32,
+) -> Value {
+    let mut request = serde_json::to_value(request).unwrap_or_default();
+    if let Some(base) = base {
+        request = with_detail(request, UPGRADE_BASE_KEY, serde_json::json!(SpecDigest::of(base)));
+    }
+
+    let details = with_detail(details, UPGRADE, request);
     with_detail(details, PARALLELISM, parallelism.into())
 }
 
@@ -192,6 +221,14 @@ pub(crate) fn stored_upgrade_status(status: &JobStatus) -> Option<UpgradeStatus>
 pub(crate) fn with_upgrade_status(status: JobStatus, upgraded: &UpgradeStatus) -> JobStatus {
     let upgraded = serde_json::to_value(upgraded).unwrap_or_default();
     JobStatus { details: with_detail(status.details, UPGRADE, upgraded), ..status }
+}
+
+/// The id of the requested upgrade, until the job has switched to its version or has refused it.
+pub(crate) fn pending_upgrade(job: &Job) -> Option<String> {
+    let request = upgrade_request(&job.desired.as_ref()?.value)?;
+    let stored = job.status.as_ref().and_then(|status| stored_upgrade_status(&status.value));
+    let is_pending = job.result.is_none() && stored.is_none_or(|stored| stored.id != request.id);
+    is_pending.then_some(request.id)
 }
 
 /// The status of the last upgrade, derived from all of a job's documents; `None` if none was requested.
@@ -232,11 +269,14 @@ mod tests {
             savepoint_directory: "/s".into(),
         };
         let other = serde_json::json!({ "parallelism": 2, "x": 1 });
-        let desired = Desired { details: with_upgrade_request(other, &request, 4), ..Desired::default() };
+        let base = JobSpec { statements: vec!["old".into()], ..JobSpec::default() };
+        let desired =
+            Desired { details: with_upgrade_request(other, &request, Some(&base), 4), ..Desired::default() };
         assert_eq!((upgrade_request(&desired), parallelism(&desired)), (Some(request.clone()), 4));
         assert_eq!(desired.details["x"], 1, "unrelated details should be preserved");
         let rescaled =
             Desired { details: with_parallelism(desired.details.clone(), 7), ..Desired::default() };
+        assert_eq!(upgrade_base(&rescaled), Some(SpecDigest::of(&base)));
         assert_eq!(
             (upgrade_request(&rescaled), parallelism(&rescaled)),
             (Some(UpgradeRequest { parallelism: 0, ..request }), 7)
@@ -247,10 +287,12 @@ mod tests {
         let mut job = Job { desired: versioned(desired), ..Job::default() };
         let state = |job: &Job| last_upgrade(job).map(|last| (last.id, last.state));
         assert_eq!(state(&job), Some(("a".into(), UpgradeState::InProgress)));
+        assert_eq!(pending_upgrade(&job), Some("a".into()));
 
         let mut begun = UpgradeStatus::failed("a", UpgradeState::InProgress, None, "");
         begun.restored = Some(5);
         job.status = Some(Versioned { value: with_upgrade_status(JobStatus::default(), &begun), version: 0 });
+        assert_eq!(pending_upgrade(&job), None);
         for (latest, expected) in [(5, UpgradeState::InProgress), (6, UpgradeState::Completed)] {
             let value = CheckpointPointer { retained: vec![latest], ..CheckpointPointer::default() };
             job.checkpoint = Some(Versioned { value, version: 0 });

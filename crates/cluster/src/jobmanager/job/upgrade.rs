@@ -11,7 +11,7 @@ use streamkeeper_dataflow::task::TaskId;
 
 use super::fallback::{FallbackTimer, Obstacle};
 use crate::jobmanager::documents::desired::{
-    UpgradeRequest, UpgradeState, UpgradeStatus, stored_upgrade_status,
+    SpecDigest, UpgradeRequest, UpgradeState, UpgradeStatus, stored_upgrade_status,
 };
 
 /// How many times the savepoint and the checkpoint are attempted before the upgrade is abandoned.
@@ -55,8 +55,8 @@ impl SwitchPoint {
 /// The version that a job's next master runs instead of the current one.
 #[derive(Debug)]
 pub(crate) enum NextVersion {
-    /// The requested version, its parallelism, and the state that it starts from.
-    Wanted(Box<UpgradeRequest>, u32, SwitchPoint),
+    /// The requested version, which starts from `point`, and may replace only the version `base`.
+    Wanted { request: Box<UpgradeRequest>, base: Option<SpecDigest>, parallelism: u32, point: SwitchPoint },
     /// The previous version, with the reason for the rollback.
     Previous(String),
 }
@@ -65,6 +65,8 @@ pub(crate) enum NextVersion {
 #[derive(Default)]
 pub(crate) struct Upgrade {
     pub(crate) request: Option<UpgradeRequest>,
+    /// The version that the request was derived from.
+    base: Option<SpecDigest>,
     pub(crate) step: UpgradeStep,
     /// Runs from the moment that this leader saw the request.
     pub(crate) timer: Option<FallbackTimer>,
@@ -85,7 +87,8 @@ pub(crate) struct Upgrade {
 
 impl Upgrade {
     /// Sets the upgrade request. A changed request resets the retries.
-    pub(crate) fn set_requested(&mut self, request: Option<UpgradeRequest>) {
+    pub(crate) fn set_requested(&mut self, request: Option<UpgradeRequest>, base: Option<SpecDigest>) {
+        self.base = base;
         if self.request != request {
             self.request = request;
             self.timer = None;
@@ -134,7 +137,12 @@ impl Upgrade {
         match (&self.step, &self.request) {
             (UpgradeStep::Switch(point), Some(request)) => {
                 let parallelism = if request.parallelism > 0 { request.parallelism } else { current };
-                Some(NextVersion::Wanted(Box::new(request.clone()), parallelism, point.clone()))
+                Some(NextVersion::Wanted {
+                    request: Box::new(request.clone()),
+                    base: self.base.clone(),
+                    parallelism,
+                    point: point.clone(),
+                })
             }
             (UpgradeStep::RollBack(reason), _) => Some(NextVersion::Previous(reason.clone())),
             _ => None,
@@ -244,7 +252,7 @@ mod tests {
         assert!(
             upgrade.due_request(&refused, u64::MAX).is_none() && upgrade.next_due(&refused, 10).is_none()
         );
-        upgrade.set_requested(Some(request("b")));
+        upgrade.set_requested(Some(request("b")), None);
         assert!(upgrade.due_request(&refused, 0).is_some());
     }
 

@@ -1,7 +1,8 @@
 //! Selects the version (current, next or previous) and the parallelism that a job master runs.
 //!
-//! Invariant: another version is used only if it can be planned and is compatible with the state of the
-//! latest checkpoint. Otherwise the current version continues, and the job's status gives the reason.
+//! Invariant: another version is used only if it replaces the version that it was compared with, can be planned,
+//! and is compatible with the state of the latest checkpoint. Otherwise the current version continues, and the
+//! job's status gives the reason.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use super::LeaderContext;
 use super::recover::write_upgrade_status;
 use crate::job_files;
 use crate::job_id::JobId;
-use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, stored_upgrade_status};
+use crate::jobmanager::documents::desired::{SpecDigest, UpgradeState, UpgradeStatus, stored_upgrade_status};
 use crate::jobmanager::documents::retained_spec::inherit_restore_path;
 use crate::jobmanager::documents::shadow_spec::BackfillVersion;
 use crate::jobmanager::documents::{PreviousVersion, RecoveredJob, SharedStatus, shadow_checkpoint};
@@ -152,7 +153,7 @@ fn prepare_switch(
     next: NextVersion,
 ) -> Option<VersionSwitch> {
     match next {
-        NextVersion::Wanted(wanted, parallelism, point) => {
+        NextVersion::Wanted { request: wanted, base, parallelism, point } => {
             let stored_parallelism = recovered.details.as_ref().map_or(0, |details| details.parallelism);
             let parallelism = if parallelism > 0 { parallelism } else { stored_parallelism };
             let mut spec = JobSpec { submitted_ms: recovered.spec.submitted_ms, ..wanted.spec };
@@ -161,14 +162,10 @@ fn prepare_switch(
             }
 
             let shadow = shadow_checkpoint::take(&mut spec);
-            let savepoint = match prepare_checkpoint(
-                context,
-                recovered,
-                &spec,
-                parallelism,
-                &point,
-                shadow.as_ref(),
-            ) {
+            let prepared = check_base(recovered, base.as_ref()).and_then(|()| {
+                prepare_checkpoint(context, recovered, &spec, parallelism, &point, shadow.as_ref())
+            });
+            let savepoint = match prepared {
                 Ok(savepoint) => savepoint,
                 Err(SwitchError::NeedsBarrier) => {
                     let reason = "the upgrade waits for a savepoint, because the new version cannot restore the \
@@ -233,6 +230,16 @@ impl From<RuntimeError> for SwitchError {
     fn from(error: RuntimeError) -> Self {
         Self::Rejected(error.to_string())
     }
+}
+
+/// Checks that the job still runs the version that the new one was compared with. That comparison has decided
+/// which sinks need no backfill, so their rows could be wrong after any other version.
+fn check_base(recovered: &RecoveredJob, base: Option<&SpecDigest>) -> Result<(), SwitchError> {
+    if base.is_some_and(|base| *base != SpecDigest::of(&recovered.spec)) {
+        let reason = "another upgrade or a rollback has since changed the job's version: repeat the command";
+        return Err(SwitchError::Rejected(reason.to_owned()));
+    }
+    Ok(())
 }
 
 /// Checks that `spec` can restore the latest checkpoint, and prepares that checkpoint for it. Returns the savepoint

@@ -31,7 +31,8 @@ impl Simulation {
 
     fn request_upgrade(&mut self, version: u32, parallelism: u32) {
         self.trace(|| format!("a client requests version {version}"));
-        let mut spec = JobSpec { details: json!({ "version": version }), ..self.job.spec() };
+        let details = json!({ "version": version, "compared_with": self.stored_version() });
+        let mut spec = JobSpec { details, ..self.job.spec() };
         spec.configuration.insert(SAVEPOINT_FALLBACK_TIMEOUT.to_owned(), "1 s".to_owned());
         let id = format!("{version}-{}", self.steps.get());
         let request = UpgradeRequest { id, spec, parallelism, savepoint_directory: PathBuf::new() };
@@ -76,6 +77,29 @@ fn broken_job_is_upgraded_from_its_last_checkpoint_despite_faults() {
         // The faults can fail a version's trial. The client then repeats its request.
         world.end_faults();
         world.tms.iter_mut().for_each(|tm| tm.is_broken = false);
+        if world.await_upgrade().state != UpgradeState::Completed {
+            world.request_upgrade(LAST_VERSION, 0);
+            assert_eq!(world.await_upgrade().state, UpgradeState::Completed);
+        }
+        world.settle();
+        assert_eq!(world.stored_version(), Some(LAST_VERSION));
+    });
+}
+
+#[test]
+fn overlapping_upgrades_replace_only_the_version_that_they_were_compared_with() {
+    const LAST_VERSION: u32 = 12;
+
+    for_each_seed(24, 2, |mut world| {
+        world.end_faults();
+        world.run_random_steps(false);
+        for version in 1..=LAST_VERSION {
+            world.request_upgrade(version, 0);
+            for _ in 0..world.random.below(STEPS / 16) {
+                world.step(false);
+            }
+        }
+
         if world.await_upgrade().state != UpgradeState::Completed {
             world.request_upgrade(LAST_VERSION, 0);
             assert_eq!(world.await_upgrade().state, UpgradeState::Completed);

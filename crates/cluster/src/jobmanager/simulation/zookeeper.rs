@@ -2,7 +2,7 @@
 //!
 //! Each write checks these invariants: its epoch is the latest (which the real store's version check
 //! guarantees), the checkpoint pointer only advances, a completed checkpoint contains all subtasks of the
-//! assigned attempt, and attempt numbers never decrease.
+//! assigned attempt, attempt numbers never decrease, and a new version replaces the one that its client saw.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,7 @@ use streamkeeper_coordination::membership::{TaskManagerDocument, TaskManagers};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::stepped::committables;
 
-use super::job::{SimulatedJob, Transaction};
+use super::job::{SimulatedJob, Transaction, version_of};
 use crate::job_id::JobId;
 use crate::jobmanager::documents::AssignmentDetails;
 use crate::jobmanager::documents::desired::{
@@ -94,7 +94,8 @@ impl ZooKeeper {
     /// Writes an upgrade request, as a JobManager does for a client.
     pub(super) fn request_upgrade(&mut self, request: &UpgradeRequest) {
         let interim = self.job.desired.as_ref().map_or(0, |desired| parallelism(&desired.value));
-        let details = with_upgrade_request(self.requests(), request, interim);
+        let base = self.job.spec.as_ref().map(|spec| &spec.value);
+        let details = with_upgrade_request(self.requests(), request, base, interim);
         set_document(&mut self.job.desired, Desired { details, ..Desired::default() });
     }
 
@@ -175,6 +176,10 @@ impl LeaderStore for SimulatedStore {
     fn update(&self, update: JobUpdate) -> Result<(), StoreError> {
         self.write(|zookeeper| {
             if let Some(spec) = update.spec {
+                let stored = zookeeper.job.spec.as_ref().map_or(0, |stored| version_of(&stored.value));
+                if version_of(&spec) > stored {
+                    assert_eq!(spec.details["compared_with"], stored, "the upgrade replaces another version");
+                }
                 set_document(&mut zookeeper.job.spec, spec);
             }
             if let Some(assignment) = update.assignment {
