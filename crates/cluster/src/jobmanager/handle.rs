@@ -8,20 +8,16 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use streamkeeper_coordination::catalog::{Catalog, Change};
-use streamkeeper_coordination::document::embed;
 use streamkeeper_coordination::election::LeaderDocument;
 use streamkeeper_coordination::intents::IntentKind;
-use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore, SubmitOutcome};
+use streamkeeper_coordination::jobs::{JobSpec, JobStore, SubmitOutcome};
 use streamkeeper_coordination::{Cluster, Error as CoordinationError};
-use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
 use streamkeeper_dataflow::checkpoint::savepoint;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, parse_directory};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::job::check_restorable_from;
 use streamkeeper_dataflow::job::trigger::Trigger;
-use streamkeeper_dataflow::job::{check_next_version, check_restorable_from, fit_next_version};
 use streamkeeper_dataflow::results;
 use streamkeeper_zookeeper::block_on;
 
@@ -29,9 +25,7 @@ use super::catalog::CatalogCache;
 use super::default_interval;
 use super::dispatcher;
 use super::dispatcher::operations::{Operation, OperationKind};
-use super::documents::desired::{self, UpgradeRequest};
-use super::documents::retained_spec::RESUMES_KEY;
-use super::documents::{current_spec, restore_point};
+use super::documents::desired;
 use super::event::Event;
 use super::job::messages::TriggerPurpose;
 use super::key_groups;
@@ -43,23 +37,14 @@ use crate::job_files::ChunkStore;
 use crate::job_id::JobId;
 use crate::journal::Journal;
 use crate::lineage_owner::LineageOwner;
-use crate::plan_version::{self, plan_record};
+use crate::plan_version;
 use crate::planner::{JobCheckpointLocation, JobPlan, Planner};
 use crate::rpc::message::{LogReply, LogRequest};
 use crate::rpc::rejections::RejectedPeers;
 use crate::scaling::settings::ScalingSettings;
 use crate::sealed;
-use crate::spec_details::set_detail;
 use crate::tables::directory::TableDirectory;
-use crate::tables::{TableMarker, plain};
 use crate::time::{monotonic_ms, now_ms};
-
-/// Maximum compressed size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
-/// holds other data too.
-const MAX_UPGRADE_BYTES: usize = 192 << 10;
-
-/// How many times to retry reading a job's latest checkpoint if it was deleted in the meantime.
-const MAX_READ_ATTEMPTS: usize = 10;
 
 /// An in-process handle to a JobManager. Any JobManager can submit and cancel jobs, because the leader sees
 /// the change in ZooKeeper.
@@ -233,42 +218,6 @@ impl JobManagerHandle {
         Ok(planned)
     }
 
-    /// Resolves the spec that is to replace a job's `current` one. It inherits the key groups and the plan.
-    pub(super) fn resolve_upgrade(
-        &self,
-        store: &JobStore,
-        id: &str,
-        next: JobSpec,
-        current: Option<&JobSpec>,
-    ) -> Result<JobSpec> {
-        let pinned_plan = plan_version::pinned(&next);
-        let mut next = self.planner.resolve(key_groups::inherit(next, current));
-        let Some(current) = current else { return Ok(next) };
-        if let Some(resumed) = current.details.get(RESUMES_KEY) {
-            set_detail(&mut next, RESUMES_KEY, resumed.clone());
-        }
-        if let Some(record) = pinned_plan {
-            plan_version::store(&mut next, &record);
-            return Ok(next);
-        }
-        if !plan_version::is_versioned(&next) {
-            return Ok(next);
-        }
-
-        let mut record = plan_record(current);
-        if !plan_version::is_versioned(current) {
-            let read = |directory: &Path, lineage: &str, checkpoint| {
-                CheckpointStorage::directory(directory, lineage)?.manifest(checkpoint)
-            };
-            // An unreadable checkpoint is ignored here, because the state compatibility check reports it.
-            if let Ok(Some(manifest)) = self.read_latest_checkpoint(store, id, read)? {
-                record = plan_version::infer_unversioned_plan(&*self.planner, current, &manifest);
-            }
-        }
-        plan_version::inherit(&mut next, &record);
-        Ok(next)
-    }
-
     fn is_already_submitted(&self, store: &JobStore, job: JobId, spec: &JobSpec) -> bool {
         let stored = block_on(store.get(&job.to_string())).ok().and_then(|job| job.spec);
         stored.is_some_and(|stored| sealed::is_same_job(&stored.value, spec))
@@ -316,201 +265,6 @@ impl JobManagerHandle {
         let change =
             |details| desired::with_vertex_bounds(desired::with_parallelism(details, parallelism), bounds);
         Ok(block_on(store.desire_of_running(&id, change))?)
-    }
-
-    /// Requests a stateful upgrade to another spec. Returns once the request is stored, or `false` if the job
-    /// already runs this version. The leader takes a savepoint first, and reports progress in
-    /// [`JobView::upgrade`].
-    ///
-    /// # Errors
-    /// [`Error::InvalidJob`] if the spec cannot be planned or is incompatible with the job's state;
-    /// [`Error::Coordination`] if the job does not exist or has ended.
-    pub fn upgrade(&self, job: JobId, wanted: UpgradeRequest) -> Result<bool> {
-        self.upgrade_from(job, None, wanted)
-    }
-
-    /// Like [`Self::upgrade`], but the leader refuses the upgrade if the job no longer runs the version `base`.
-    pub(crate) fn upgrade_from(
-        &self,
-        job: JobId,
-        base: Option<&JobSpec>,
-        mut wanted: UpgradeRequest,
-    ) -> Result<bool> {
-        let stored = block_on(JobStore::new(self.cluster.clone()).get(&job.to_string()))?;
-        let old = stored.spec.as_ref().and_then(|spec| TableMarker::of(&spec.value));
-        let new = TableMarker::of(&wanted.spec);
-        let reason = match (old, new) {
-            (Some(old), _)
-                if stored.spec.as_ref().is_some_and(|spec| plain::table_of(&spec.value).is_some()) =>
-            {
-                Some(format!(
-                    "job {job} holds the rows of the table {}, and has no query to upgrade",
-                    old.table
-                ))
-            }
-            (Some(old), Some(new)) if old.table == new.table => {
-                old.mark(&mut wanted.spec);
-                None
-            }
-            (Some(old), _) => Some(format!(
-                "job {job} refreshes the materialized table {}: upgrade it with a CREATE OR ALTER \
-                 MATERIALIZED TABLE of that name",
-                old.table
-            )),
-            (None, Some(_)) if stored.spec.is_some() => {
-                Some(format!("job {job} does not refresh a materialized table"))
-            }
-            (None, _) => None,
-        };
-        match reason {
-            Some(reason) => Err(Error::InvalidJob { job: wanted.spec.name, reason }),
-            None => self.request_upgrade(job, base, wanted),
-        }
-    }
-
-    pub(super) fn request_upgrade(
-        &self,
-        job: JobId,
-        base: Option<&JobSpec>,
-        wanted: UpgradeRequest,
-    ) -> Result<bool> {
-        let store = JobStore::new(self.cluster.clone());
-        let id = job.to_string();
-        let stored = block_on(store.get(&id))?;
-        let current = stored.spec.as_ref().map(|spec| &spec.value);
-        let mut spec = self.resolve_upgrade(&store, &id, wanted.spec, current)?;
-
-        let _deletion_guard = self.files().block_deletion();
-        self.files().claim_uploads(&spec);
-        let local_files = self.admit_files(&mut spec, current)?;
-        default_interval::apply(&*self.planner, &mut spec);
-        if let Some(current) = &stored.spec {
-            crate::tables::generation::inherit(&mut spec, &current.value);
-            crate::tables::subscriptions::inherit(&mut spec, &current.value);
-        }
-
-        let mut wanted = UpgradeRequest { spec, ..wanted };
-        let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
-        let view = self.job(job)?;
-        let current_parallelism = view.as_ref().map_or(0, |view| view.parallelism);
-        let parallelism = if wanted.parallelism > 0 { wanted.parallelism } else { current_parallelism };
-
-        // An ended job has no spec, and the store rejects it below.
-        if let Some(old) = stored.spec.as_ref().map(|spec| &spec.value) {
-            if old.kind != JobKind::Sql || wanted.spec.kind != JobKind::Sql {
-                return Err(fail("only SQL jobs can be upgraded: restart a compiled program instead".into()));
-            }
-
-            let is_done =
-                view.as_ref().and_then(|view| view.upgrade.as_ref()).is_none_or(|last| last.has_ended());
-            let mut resubmitted = wanted.spec.clone();
-            resubmitted.submitted_ms = old.submitted_ms;
-            if is_done && resubmitted == *old && parallelism == current_parallelism {
-                return Ok(false);
-            }
-
-            let planned = self.planner.plan(&JobSpec { parallelism, ..wanted.spec.clone() });
-            let planned = planned.map_err(|e| fail(e.reason))?;
-            ScalingSettings::check(&wanted.spec.configuration).map_err(fail)?;
-            let allow_non_restored_state = planned.settings.allow_non_restored_state;
-            self.check_state(&store, &id, &planned.graph, allow_non_restored_state)?.map_err(fail)?;
-
-            if !fits_upgrade(old) || !fits_upgrade(&wanted.spec) {
-                let limit =
-                    format!("a job spec in an upgrade can have at most {MAX_UPGRADE_BYTES} compressed bytes");
-                return Err(fail(format!(
-                    "{limit}, both old and new: stop the job with a savepoint, and start the new \
-                     version from it"
-                )));
-            }
-
-            plan_version::store_planned(&mut wanted.spec, &planned.graph);
-        }
-
-        // Store the files again: if this is a standby, the leader may have deleted them during planning.
-        self.files().add(&local_files)?;
-        let interim_parallelism = view.as_ref().map_or(0, |view| view.wanted_parallelism);
-        block_on(store.desire_of_running(&id, |details| {
-            desired::with_upgrade_request(details, &wanted, base, interim_parallelism)
-        }))?;
-        Ok(true)
-    }
-
-    /// Asks the dispatcher to roll the upgrade `id` back if it is on trial. The request is not stored.
-    pub(super) fn abort_trial(&self, job: JobId, id: String, reason: &str) -> Result<()> {
-        let event = dispatcher::Event::AbortTrial { job, upgrade: id, reason: reason.to_owned() };
-        self.events.send(Event::Request(event)).map_err(|_| Error::Stopped("the JobManager"))
-    }
-
-    /// Checks that a graph is compatible with a job's latest checkpoint.
-    pub(super) fn check_state(
-        &self,
-        store: &JobStore,
-        id: &str,
-        graph: &JobGraph,
-        allow_non_restored_state: bool,
-    ) -> Result<std::result::Result<(), String>> {
-        let check = |directory: &Path, lineage: &str, checkpoint| {
-            check_next_version(graph, directory, lineage, checkpoint, allow_non_restored_state)
-        };
-        Ok(self.read_latest_checkpoint(store, id, check)?.map(drop))
-    }
-
-    /// Reports how an upgrade would affect a job's state, without changing anything.
-    ///
-    /// # Errors
-    /// As [`JobManagerHandle::upgrade`], except that incompatible state is not an error.
-    pub fn fit(&self, job: JobId, wanted: &UpgradeRequest) -> Result<StateCompatibility> {
-        let store = JobStore::new(self.cluster.clone());
-        let id = job.to_string();
-        let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
-        let current = current_spec(&block_on(store.get(&id))?);
-        let mut spec = self.resolve_upgrade(&store, &id, wanted.spec.clone(), current.as_ref())?;
-        let _deletion_guard = self.files().block_deletion();
-        self.admit_files(&mut spec, current.as_ref())?;
-        default_interval::apply(&*self.planner, &mut spec);
-        let planned = self.planner.plan(&spec).map_err(|e| fail(e.reason))?;
-        self.fit_graph(job, &planned.graph)?.map_err(fail)
-    }
-
-    /// Compares a graph with the state in a job's latest checkpoint.
-    pub(super) fn fit_graph(
-        &self,
-        job: JobId,
-        graph: &JobGraph,
-    ) -> Result<std::result::Result<StateCompatibility, String>> {
-        let store = JobStore::new(self.cluster.clone());
-        let fit = |directory: &Path, lineage: &str, checkpoint| {
-            fit_next_version(graph, directory, lineage, checkpoint)
-        };
-        Ok(self.read_latest_checkpoint(&store, &job.to_string(), fit)?.map(Option::unwrap_or_default))
-    }
-
-    /// Reads a job's latest checkpoint, if it has one. Retries if a newer checkpoint replaces it
-    /// meanwhile.
-    pub(super) fn read_latest_checkpoint<T>(
-        &self,
-        store: &JobStore,
-        id: &str,
-        read: impl Fn(&Path, &str, CheckpointId) -> std::result::Result<T, streamkeeper_dataflow::Error>,
-    ) -> Result<std::result::Result<Option<T>, String>> {
-        let read_pointer = || -> Result<_> { Ok(restore_point(&block_on(store.get(id))?, now_ms())) };
-        let mut current = read_pointer()?;
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            let Some(point) = &current else {
-                return Ok(Ok(None));
-            };
-            let error = match read(&point.directory, &point.lineage, point.checkpoint) {
-                Ok(value) => return Ok(Ok(Some(value))),
-                Err(error) => error,
-            };
-            let before = std::mem::replace(&mut current, read_pointer()?);
-            if before == current || attempts == MAX_READ_ATTEMPTS {
-                return Ok(Err(error.to_string()));
-            }
-        }
     }
 
     /// The valid tables and views, and the errors of the invalid ones.
@@ -682,6 +436,12 @@ impl JobManagerHandle {
         Ok(response.recv_timeout(timeout).ok())
     }
 
+    /// Asks the dispatcher to roll the upgrade `id` back if it is on trial. The request is not stored.
+    pub(super) fn abort_trial(&self, job: JobId, id: String, reason: &str) -> Result<()> {
+        let event = dispatcher::Event::AbortTrial { job, upgrade: id, reason: reason.to_owned() };
+        self.events.send(Event::Request(event)).map_err(|_| Error::Stopped("the JobManager"))
+    }
+
     /// Fails a job, if this JobManager is the leader.
     pub(super) fn fail_job(&self, job: JobId, reason: String) -> Result<()> {
         let request = Event::Request(dispatcher::Event::FailJob(job, reason));
@@ -694,10 +454,6 @@ impl JobManagerHandle {
         self.events.send(event(reply)).map_err(|_| stopped())?;
         response.recv().map_err(|_| stopped())
     }
-}
-
-pub(super) fn fits_upgrade(spec: &JobSpec) -> bool {
-    embed(spec, MAX_UPGRADE_BYTES).is_some()
 }
 
 /// Checks that the snapshot at `path` can be claimed. A checkpoint cannot be claimed while its own job may

@@ -17,6 +17,7 @@
 //!   ended jobs; `files`: the files of a submitted job
 //! - `slot_releases`: drops unused replication slots until that succeeds; `intents`: such stored work
 //! - `table_sources`: releases the replication slots of retired refresh jobs
+//! - `upgrades`: validates and stores upgrade requests
 //! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
 //! - `main_thread`: the event loop; `watches`: ZooKeeper watches; `standby`: leader failure detection;
 //!   `takeover`: when a standby replaces a live leader
@@ -71,6 +72,7 @@ mod table_supervisor;
 mod table_swap;
 mod tables;
 mod takeover;
+mod upgrades;
 pub mod view;
 mod watches;
 
