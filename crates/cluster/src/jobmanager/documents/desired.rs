@@ -225,32 +225,29 @@ pub(crate) fn with_upgrade_status(status: JobStatus, upgraded: &UpgradeStatus) -
 
 /// The id of the requested upgrade, until the job has switched to its version or has refused it.
 pub(crate) fn pending_upgrade(job: &Job) -> Option<String> {
-    let request = upgrade_request(&job.desired.as_ref()?.value)?;
-    let stored = job.status.as_ref().and_then(|status| stored_upgrade_status(&status.value));
-    let is_pending = job.result.is_none() && stored.is_none_or(|stored| stored.id != request.id);
-    is_pending.then_some(request.id)
+    if job.result.is_some() { None } else { unanswered_request(job) }
 }
 
 /// The status of the last upgrade, derived from all of a job's documents; `None` if none was requested.
 pub(crate) fn last_upgrade(job: &Job) -> Option<UpgradeStatus> {
-    let stored = job.status.as_ref().and_then(|status| stored_upgrade_status(&status.value));
-    let request = job.desired.as_ref().and_then(|desired| upgrade_request(&desired.value));
-    let latest = job.checkpoint.as_ref().and_then(|pointer| pointer.value.latest());
-    match (stored, request) {
-        (stored, Some(request)) if stored.as_ref().is_none_or(|stored| stored.id != request.id) => {
-            Some(UpgradeStatus {
-                id: request.id,
-                state: UpgradeState::InProgress,
-                savepoint: None,
-                restored: None,
-                reason: None,
-            })
-        }
-        (Some(stored), _) if stored.state == UpgradeState::InProgress && latest > stored.restored => {
-            Some(UpgradeStatus { state: UpgradeState::Completed, ..stored })
-        }
-        (stored, _) => stored,
+    if let Some(id) = unanswered_request(job) {
+        let state = UpgradeState::InProgress;
+        return Some(UpgradeStatus { id, state, savepoint: None, restored: None, reason: None });
     }
+
+    let mut stored = stored_upgrade_status(&job.status.as_ref()?.value)?;
+    let latest = job.checkpoint.as_ref().and_then(|pointer| pointer.value.latest());
+    if stored.state == UpgradeState::InProgress && latest > stored.restored {
+        stored.state = UpgradeState::Completed;
+    }
+    Some(stored)
+}
+
+/// The id of the requested upgrade, if the leader has stored no status for it.
+fn unanswered_request(job: &Job) -> Option<String> {
+    let request = upgrade_request(&job.desired.as_ref()?.value)?;
+    let stored = job.status.as_ref().and_then(|status| stored_upgrade_status(&status.value));
+    stored.is_none_or(|stored| stored.id != request.id).then_some(request.id)
 }
 
 #[cfg(test)]
