@@ -306,7 +306,7 @@ impl JobManagerHandle {
             (RefreshAction::Create | RefreshAction::Refresh, ..) => Ok(NextRefreshJob::New(Box::new(spec?))),
             (RefreshAction::Keep, Some(old), _) => Ok(NextRefreshJob::Existing(old)),
             (_, Some(old), Some(old_documents)) if is_running(old_documents) => {
-                self.suspend_or_resume(table, old, spec?, &request.settings)
+                self.suspend_or_resume(table, old, old_documents, spec?, &request.settings)
                     .map_err(|error| with_refresh_advice(error, request))?;
                 Ok(NextRefreshJob::Existing(old))
             }
@@ -317,11 +317,13 @@ impl JobManagerHandle {
         }
     }
 
-    /// Suspends or resumes a running job, by upgrading it without a savepoint.
+    /// Suspends or resumes a running job, by upgrading it without a savepoint. `spec` derives from `documents`, so it
+    /// would revert an upgrade that the job has applied since.
     fn suspend_or_resume(
         &self,
         table: &TableName,
         job: JobId,
+        documents: &Job,
         mut spec: JobSpec,
         settings: &BTreeMap<String, String>,
     ) -> Result<()> {
@@ -331,11 +333,10 @@ impl JobManagerHandle {
         let parallelism =
             settings.get("parallelism.default").and_then(|value| value.parse().ok()).unwrap_or(0);
         let id = JobId::random().to_string();
-        if !self.request_upgrade(
-            job,
-            None,
-            UpgradeRequest { id: id.clone(), spec, parallelism, savepoint_directory: PathBuf::new() },
-        )? {
+        let base = documents.spec.as_ref().map(|spec| &spec.value);
+        let request =
+            UpgradeRequest { id: id.clone(), spec, parallelism, savepoint_directory: PathBuf::new() };
+        if !self.request_upgrade(job, base, request)? {
             return Ok(());
         }
 
