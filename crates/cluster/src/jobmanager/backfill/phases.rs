@@ -79,7 +79,7 @@ pub(super) enum Target {
     Upgraded(Outcome),
     /// It has ended with the old version, and a new job is to resume it.
     Resumable,
-    /// It has ended. A takeover that has begun has this outcome.
+    /// It has ended, or another upgrade has replaced its version. A takeover that has begun has this outcome.
     Ended(Outcome),
 }
 

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::backfill::SinkChange;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
 use streamkeeper_dataflow::queryable::TableName;
 
 use super::phases::{Phase, Takeover};
 use crate::job_id::JobId;
-use crate::jobmanager::documents::desired::UpgradeRequest;
+use crate::jobmanager::documents::desired::{SpecDigest, UpgradeRequest};
 use crate::plan_version::{generations, store_generations};
 use crate::planner::ReplicationSlot;
 
@@ -22,6 +23,9 @@ pub(super) struct BackfillRecord {
     pub(super) successor: JobId,
     /// The upgrade that takes over.
     pub(super) request: UpgradeRequest,
+    /// The version that the request was compared with, to decide which sinks keep their state.
+    #[serde(default)]
+    pub(super) base: Option<SpecDigest>,
     /// The id of the job's last upgrade before this one.
     pub(super) previous_upgrade: Option<String>,
     pub(super) phase: Phase,
@@ -76,6 +80,18 @@ impl BackfillRecord {
         self.previous_upgrade.as_deref() == Some(upgrade)
             || self.request.id == upgrade
             || self.finish_id() == upgrade
+    }
+
+    /// Whether `spec` is the version that this backfill switches to.
+    pub(super) fn is_new_version(&self, spec: &JobSpec) -> bool {
+        generations(spec).sinks == generations(&self.request.spec).sinks
+    }
+
+    /// Whether `spec` is the version of another upgrade, which was still being planned when this backfill began.
+    /// That upgrade may have dropped the state of a sink that the backfill keeps.
+    pub(super) fn is_overtaken_by(&self, spec: &JobSpec) -> bool {
+        let is_other_version = self.base.as_ref().is_some_and(|base| *base != SpecDigest::of(spec));
+        is_other_version && !self.is_new_version(spec)
     }
 
     pub(super) fn finish_id(&self) -> String {

@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::job_id::JobId;
 use crate::jobmanager::default_interval;
 use crate::jobmanager::documents::desired::{
-    UpgradeRequest, UpgradeState, UpgradeStatus, last_upgrade, pending_upgrade,
+    SpecDigest, UpgradeRequest, UpgradeState, UpgradeStatus, last_upgrade, pending_upgrade,
 };
 use crate::jobmanager::documents::shadow_spec::shadow_spec;
 use crate::jobmanager::handle::JobManagerHandle;
@@ -382,6 +382,7 @@ impl JobManagerHandle {
             job,
             shadow: JobId::random(),
             successor: request.id.parse().unwrap_or_else(|_| JobId::random()),
+            base: None,
             previous_upgrade: documents.and_then(last_upgrade).map(|upgrade| upgrade.id),
             phase: Phase::Filling,
             phase_since_ms: requested_ms,
@@ -431,6 +432,7 @@ impl JobManagerHandle {
         let replaced_names = BTreeSet::from_iter(replacements.map(|change| &change.sink));
         let replaced_sinks = results(&plan.graph).iter().filter(|sink| replaced_names.contains(&sink.name));
         let mut record = BackfillRecord {
+            base: planned.current.as_ref().map(SpecDigest::of),
             sinks: planned.sinks.clone(),
             parallelism,
             targets: planned.targets.clone(),

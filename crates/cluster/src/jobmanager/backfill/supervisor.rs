@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
-use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobState, JobStore};
+use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobSpec, JobState, JobStore};
 use streamkeeper_dataflow::backfill::{graft, is_caught_up};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
@@ -25,7 +25,6 @@ use crate::jobmanager::documents::{AssignmentDetails, restore_point, retained_sp
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::slot_releases::ReleaseCondition;
 use crate::journal::{JournalEntry, Kind};
-use crate::plan_version::generations;
 use crate::time::now_ms;
 
 /// A backfill ends if one of its new jobs restarts this often without completing any checkpoint.
@@ -130,7 +129,8 @@ impl JobManagerHandle {
 
         let is_end_of_takeover =
             record.phase == Phase::TakingOver && documents.as_ref().is_some_and(|job| job.result.is_some());
-        record.phase = match self.execute_step(record, job, shadow.as_ref(), step) {
+        let observed_spec = documents.as_ref().and_then(|job| job.spec.as_ref()).map(|spec| &spec.value);
+        record.phase = match self.execute_step(record, job, observed_spec, shadow.as_ref(), step) {
             Ok(None) => return Ok(()),
             Ok(Some(phase)) => phase,
             Err(error @ Error::InvalidJob { .. }) if record.phase == Phase::Finishing => {
@@ -183,11 +183,12 @@ impl JobManagerHandle {
         Ok(view.state == JobState::Running && is_stable)
     }
 
-    /// Returns the phase to enter, if it changes.
+    /// Returns the phase to enter, if it changes. The step may replace only the job's version `observed_spec`.
     fn execute_step(
         &self,
         record: &BackfillRecord,
         job: JobId,
+        observed_spec: Option<&JobSpec>,
         shadow: Option<&Job>,
         step: Step,
     ) -> Result<Option<Phase>> {
@@ -222,11 +223,11 @@ impl JobManagerHandle {
 
                 let mut request = record.request.clone();
                 shadow_checkpoint::store(&mut request.spec, &staged()?);
-                self.request_upgrade(job, None, request)?;
+                self.request_upgrade(job, observed_spec, request)?;
             }
             Step::SubmitSuccessor => self.submit_successor(record, &staged()?)?,
             Step::RequestFinish => {
-                if !self.request_upgrade(job, None, record.finish_request())? {
+                if !self.request_upgrade(job, observed_spec, record.finish_request())? {
                     return Ok(Some(Phase::CleaningUp(Outcome::Completed)));
                 }
             }
@@ -402,11 +403,13 @@ fn observe_target(record: &BackfillRecord, job: JobId, documents: Option<&Job>) 
                 FinalTakeover::Unknown => Outcome::Unknown,
             });
         }
+
+        // A job without a checkpoint has no state to keep, and its retained spec has gained its start positions.
+        let has_state = result.checkpoint.latest().is_some();
         return match retained_spec::load(result) {
             None => Target::Ended(Outcome::Unknown),
-            Some(spec) if generations(&spec).sinks == generations(&record.request.spec).sinks => {
-                Target::Ended(Outcome::Interrupted(ending))
-            }
+            Some(spec) if record.is_new_version(&spec) => Target::Ended(Outcome::Interrupted(ending)),
+            Some(spec) if has_state && record.is_overtaken_by(&spec) => overtaken(),
             Some(_) if may_resume => Target::Resumable,
             Some(_) => Target::Ended(Outcome::Abandoned(ending)),
         };
@@ -430,12 +433,87 @@ fn observe_target(record: &BackfillRecord, job: JobId, documents: Option<&Job>) 
     }
 
     let id = if record.phase == Phase::Finishing { record.finish_id() } else { record.request.id.clone() };
-    let Some(upgrade) = last_upgrade(documents).filter(|last| last.id == id) else { return Target::Live };
+    let Some(upgrade) = last_upgrade(documents).filter(|last| last.id == id) else {
+        let is_overtaken = documents.spec.as_ref().is_some_and(|spec| record.is_overtaken_by(&spec.value));
+        return if is_overtaken { overtaken() } else { Target::Live };
+    };
     let reason = upgrade.reason.unwrap_or_default();
     match upgrade.state {
         UpgradeState::InProgress => Target::Upgrading,
         UpgradeState::Completed => Target::Upgraded(Outcome::Completed),
         UpgradeState::Refused => Target::Upgraded(Outcome::Abandoned(reason)),
         UpgradeState::RolledBack => Target::Upgraded(Outcome::RolledBack(reason)),
+    }
+}
+
+fn overtaken() -> Target {
+    let reason = "another upgrade has since changed the job's version: repeat the command";
+    Target::Ended(Outcome::Abandoned(reason.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use streamkeeper_coordination::jobs::{JobKind, JobResult};
+
+    use super::*;
+    use crate::jobmanager::documents::desired::SpecDigest;
+    use crate::plan_version::{generations, store_generations};
+
+    fn version(statement: &str, generation: &str) -> JobSpec {
+        let statements = vec![statement.to_owned()];
+        let mut spec = JobSpec { kind: JobKind::Sql, statements, ..JobSpec::default() };
+        let mut generations = generations(&spec);
+        generations.sinks.insert("sink".to_owned(), generation.to_owned());
+        store_generations(&mut spec, &generations);
+        spec
+    }
+
+    /// A record as releases without `base` store it.
+    fn backfill_to(spec: JobSpec) -> BackfillRecord {
+        let request = UpgradeRequest {
+            id: "new".to_owned(),
+            spec,
+            parallelism: 0,
+            savepoint_directory: PathBuf::new(),
+        };
+        let stored = json!({
+            "job": JobId::random(), "shadow": JobId::random(), "successor": JobId::random(),
+            "request": request, "phase": Phase::TakingOver, "sinks": [], "requested_ms": 0, "parallelism": 1,
+            "resumes_job": false, "repair_attempt": 0, "is_superseded": false, "targets": [],
+            "mixed_targets": [], "old_slots": [], "new_slots": [],
+        });
+        serde_json::from_value(stored).unwrap()
+    }
+
+    fn running(spec: &JobSpec) -> Job {
+        Job { spec: Some(Versioned { value: spec.clone(), version: 0 }), ..Job::default() }
+    }
+
+    fn failed(spec: &JobSpec, checkpoints: &[u64]) -> Job {
+        let mut result = JobResult { state: JobState::Failed, details: json!({}), ..JobResult::default() };
+        result.checkpoint.retained = checkpoints.to_vec();
+        retained_spec::store(&mut result.details, spec, JobState::Failed);
+        Job { result: Some(Versioned { value: result, version: 0 }), ..Job::default() }
+    }
+
+    #[test]
+    fn backfill_takes_over_only_the_version_that_it_was_compared_with() {
+        let old = version("old", "1");
+        let other = version("other", "1");
+        let new = version("new", "2");
+        let without_base = backfill_to(new.clone());
+        let record = BackfillRecord { base: Some(SpecDigest::of(&old)), ..without_base.clone() };
+        let observe = |record: &BackfillRecord, job: Job| observe_target(record, record.job, Some(&job));
+
+        assert_eq!(observe(&record, running(&old)), Target::Live);
+        assert_eq!(observe(&record, running(&new)), Target::Live);
+        assert_eq!(observe(&record, running(&other)), overtaken());
+
+        assert_eq!(observe(&record, failed(&old, &[1])), Target::Resumable);
+        assert_eq!(observe(&record, failed(&other, &[1])), overtaken());
+        assert_eq!(observe(&record, failed(&other, &[])), Target::Resumable);
+
+        assert_eq!(observe(&without_base, running(&other)), Target::Live);
     }
 }
