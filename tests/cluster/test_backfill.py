@@ -494,34 +494,6 @@ def test_savepoint_reverts_later_rows_with_another_checkpoint_directory(shop):
     assert shop.holds("a", "VALUES (1, 1)")
 
 
-def test_upgrade_that_another_one_has_overtaken_is_refused(shop):
-    """A request that keeps `a` is stored only after another upgrade has dropped the state of `a`."""
-    def desired(verb, *data):
-        command = [shop.cluster.binary, "zk", "-server", f"127.0.0.1:{shop.cluster.server.port}", verb, f"/streamkeeper/default/jobs/{shop.job}/desired", *data]
-        return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
-
-    def late_outcome():
-        status = shop.cluster.job(shop.job)["upgrade"]
-        return status if status["id"] == "late" and status["state"] != "IN_PROGRESS" else None
-
-    # Both read the same columns, so that `b` needs no backfill when `a` leaves.
-    sinks = {"a": "SELECT customer, MAX(id + amount) FROM orders GROUP BY customer", "b": "SELECT id, amount + customer FROM orders"}
-    shop.run(**sinks)
-    shop.follows(**sinks)
-    shop.tables = shop.tables.replace("'jdbc'", "'jdbc', 'sink.max-retries' = '9'")
-    shop.upgrade(**sinks)
-    late = json.loads(desired("get"))
-    late["details"]["upgrade"]["id"] = "late"
-
-    shop.upgrade(b=sinks["b"])
-    desired("set", json.dumps(late))
-    outcome = until("the late upgrade has ended", late_outcome)
-
-    shop.upgrade(**sinks)
-    shop.follows(**sinks)
-    assert outcome["state"] == "REFUSED" and "repeat the command" in outcome["reason"]
-
-
 @pytest.mark.nightly
 def test_upgrade_supersedes_a_takeover_that_hangs(shop):
     shop.run(a=COPY)

@@ -1,0 +1,129 @@
+"""A new version replaces only the version that it was derived from.
+
+The races are too narrow to hit by timing, so the tests capture a request, and store it again later.
+"""
+
+import concurrent.futures
+import json
+import subprocess
+
+import pytest
+
+from harness.checks import until
+from harness.shop import open_shop, running_cluster
+
+pytestmark = pytest.mark.needs("postgres")
+
+# All read the same columns, so that `b` needs no backfill when `a` leaves.
+MAXIMA = "SELECT customer, MAX(id + amount) FROM orders GROUP BY customer"
+SUMS = "SELECT id, amount + customer FROM orders"
+DIFFERENCES = "SELECT id, amount - customer FROM orders"
+
+cluster = pytest.fixture(running_cluster, name="cluster", scope="module")
+shop = pytest.fixture(open_shop, name="shop")
+
+
+def access_desired(shop, verb, *data):
+    znode = f"/streamkeeper/default/jobs/{shop.job}/desired"
+    command = [shop.cluster.binary, "zk", "-server", f"127.0.0.1:{shop.cluster.server.port}", verb, znode, *data]
+    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
+
+
+def read_desired(shop):
+    return json.loads(access_desired(shop, "get"))
+
+
+def store_late(shop, desired):
+    """Stores a captured request as a new one, and returns its outcome."""
+    def outcome():
+        status = shop.cluster.job(shop.job)["upgrade"]
+        return status if status["id"] == "late" and status["state"] != "IN_PROGRESS" else None
+
+    desired["details"]["upgrade"].update(id="late", savepoint_directory="")
+    access_desired(shop, "set", json.dumps(desired))
+    return until("the late upgrade has ended", outcome)
+
+
+def with_retries(tables, count):
+    return tables.replace("'jdbc'", f"'jdbc', 'sink.max-retries' = '{count}'")
+
+
+def test_upgrade_that_another_one_has_overtaken_is_refused(shop):
+    """A request that keeps `a` is stored only after another upgrade has dropped the state of `a`."""
+    shop.run(a=MAXIMA, b=SUMS)
+    shop.follows(a=MAXIMA, b=SUMS)
+    shop.tables = with_retries(shop.tables, 9)
+    shop.upgrade(a=MAXIMA, b=SUMS)
+    late = read_desired(shop)
+
+    shop.upgrade(b=SUMS)
+    outcome = store_late(shop, late)
+
+    shop.upgrade(a=MAXIMA, b=SUMS)
+    shop.follows(a=MAXIMA, b=SUMS)
+    assert outcome["state"] == "REFUSED" and "repeat the command" in outcome["reason"]
+
+
+@pytest.mark.nightly
+def test_backfill_that_an_upgrade_has_overtaken_is_abandoned(shop):
+    """A request that drops the state of `a` is stored only after a backfill that keeps `a` has begun."""
+    shop.run(a=MAXIMA, b=SUMS)
+    shop.follows(a=MAXIMA, b=SUMS)
+    shop.upgrade("--savepoint-dir", "/proc/nowhere", b=SUMS, code=1)
+    late = read_desired(shop)
+
+    with shop.hold_backfills():
+        shop.upgrade("-d", a=MAXIMA, b=DIFFERENCES)
+        assert store_late(shop, late)["state"] == "COMPLETED"
+    until("the end of the backfill", lambda: shop.backfill().get("phase") == "DONE")
+    backfill = shop.backfill()
+
+    shop.upgrade(a=MAXIMA, b=DIFFERENCES)
+    shop.follows(a=MAXIMA, b=DIFFERENCES)
+    shop.wait_for_slots(1)
+    assert "repeat the command" in backfill["upgrade"]["reason"]
+
+
+@pytest.mark.nightly
+def test_suspension_does_not_revert_an_upgrade(shop, request):
+    definition = "CREATE OR ALTER MATERIALIZED TABLE large AS SELECT id FROM orders WHERE amount > "
+    shop.command("sql", "-e", f"CREATE DATABASE late; USE late; {shop.tables.replace('TEMPORARY ', '')} {definition} 100")
+    request.addfinalizer(lambda: shop.command("sql", "-e", "DROP MATERIALIZED TABLE late.large"))
+    (shop.job,) = (table["jobid"] for table in shop.cluster.ask("/v1/streamkeeper/tables")["tables"] if table["name"] == "large")
+
+    def execute(statement):
+        return shop.command("sql", "-e", f"USE late; {statement}").stdout
+
+    until("a checkpoint", lambda: shop.cluster.job(shop.job)["checkpoints"]["retained"])
+    execute("ALTER MATERIALIZED TABLE large SUSPEND")
+    late = read_desired(shop)
+    execute("ALTER MATERIALIZED TABLE large RESUME")
+
+    shop.command("upgrade", shop.job, "--from-now", "-e", f"USE late; {definition} 50")
+    assert store_late(shop, late)["state"] == "REFUSED"
+    shop.ask("INSERT INTO orders VALUES (7777, 1, 60)")
+    until("a row of the new query", lambda: "7777" in execute("SELECT id FROM large"))
+
+
+@pytest.mark.nightly
+def test_upgrade_waits_for_the_switch_of_the_previous_one(shop):
+    tables = shop.tables
+    shop.run(a=MAXIMA)
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        shop.cluster.freeze("tm0")
+        try:
+            shop.tables = with_retries(tables, 8)
+            shop.upgrade("-d", a=MAXIMA)
+            first = read_desired(shop)
+
+            shop.tables = with_retries(tables, 9)
+            second = pool.submit(shop.upgrade, a=MAXIMA)
+            concurrent.futures.wait([second], timeout=2)
+            assert read_desired(shop) == first
+        finally:
+            shop.cluster.thaw("tm0")
+        second.result()
+
+    assert "already runs" in shop.upgrade(a=MAXIMA).stdout
+    shop.follows(a=MAXIMA)
