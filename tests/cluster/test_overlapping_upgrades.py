@@ -4,6 +4,7 @@ The races are too narrow to hit by timing, so the tests capture a request, and s
 """
 
 import concurrent.futures
+import contextlib
 import json
 import subprocess
 
@@ -34,14 +35,27 @@ def read_desired(shop):
 
 
 def store_late(shop, desired):
-    """Stores a captured request as a new one, and returns its outcome."""
+    """Stores a captured request as a new one."""
+    request = desired["details"]["upgrade"] | {"id": "late", "savepoint_directory": ""}
+    access_desired(shop, "set", json.dumps(desired | {"details": desired["details"] | {"upgrade": request}}))
+
+
+def await_late(shop):
     def outcome():
         status = shop.cluster.job(shop.job)["upgrade"]
         return status if status["id"] == "late" and status["state"] != "IN_PROGRESS" else None
 
-    desired["details"]["upgrade"].update(id="late", savepoint_directory="")
-    access_desired(shop, "set", json.dumps(desired))
     return until("the late upgrade has ended", outcome)
+
+
+@contextlib.contextmanager
+def frozen_worker(shop):
+    """Delays each switch, which needs a checkpoint."""
+    shop.cluster.freeze("tm0")
+    try:
+        yield
+    finally:
+        shop.cluster.thaw("tm0")
 
 
 def with_retries(tables, count):
@@ -57,7 +71,8 @@ def test_upgrade_that_another_one_has_overtaken_is_refused(shop):
     late = read_desired(shop)
 
     shop.upgrade(b=SUMS)
-    outcome = store_late(shop, late)
+    store_late(shop, late)
+    outcome = await_late(shop)
 
     shop.upgrade(a=MAXIMA, b=SUMS)
     shop.follows(a=MAXIMA, b=SUMS)
@@ -74,7 +89,8 @@ def test_backfill_that_an_upgrade_has_overtaken_is_abandoned(shop):
 
     with shop.hold_backfills():
         shop.upgrade("-d", a=MAXIMA, b=DIFFERENCES)
-        assert store_late(shop, late)["state"] == "COMPLETED"
+        store_late(shop, late)
+        assert await_late(shop)["state"] == "COMPLETED"
     until("the end of the backfill", lambda: shop.backfill().get("phase") == "DONE")
     backfill = shop.backfill()
 
@@ -89,18 +105,34 @@ def test_suspension_does_not_revert_an_upgrade(shop, request):
     definition = "CREATE OR ALTER MATERIALIZED TABLE large AS SELECT id FROM orders WHERE amount > "
     shop.command("sql", "-e", f"CREATE DATABASE late; USE late; {shop.tables.replace('TEMPORARY ', '')} {definition} 100")
     request.addfinalizer(lambda: shop.command("sql", "-e", "DROP MATERIALIZED TABLE late.large"))
-    (shop.job,) = (table["jobid"] for table in shop.cluster.ask("/v1/streamkeeper/tables")["tables"] if table["name"] == "large")
+
+    def table():
+        return next(each for each in shop.cluster.ask("/v1/streamkeeper/tables")["tables"] if each["name"] == "large")
 
     def execute(statement):
         return shop.command("sql", "-e", f"USE late; {statement}").stdout
 
+    shop.job = table()["jobid"]
     until("a checkpoint", lambda: shop.cluster.job(shop.job)["checkpoints"]["retained"])
-    execute("ALTER MATERIALIZED TABLE large SUSPEND")
-    late = read_desired(shop)
-    execute("ALTER MATERIALIZED TABLE large RESUME")
+    shop.command("upgrade", shop.job, "--from-now", "--savepoint-dir", "/proc/nowhere", "-e", f"USE late; {definition} 50", code=1)
+    upgrade = read_desired(shop)
 
-    shop.command("upgrade", shop.job, "--from-now", "-e", f"USE late; {definition} 50")
-    assert store_late(shop, late)["state"] == "REFUSED"
+    def suspension():
+        desired = read_desired(shop)
+        return desired if desired != upgrade else None
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        with frozen_worker(shop):
+            statement = pool.submit(execute, "ALTER MATERIALIZED TABLE large SUSPEND")
+            overtaken = until("the request of the suspension", suspension)
+            store_late(shop, upgrade)
+        assert await_late(shop)["state"] == "COMPLETED"
+
+        access_desired(shop, "set", json.dumps(overtaken))
+        statement.result()
+
+    until("the suspension", lambda: table()["state"] == "SUSPENDED")
+    execute("ALTER MATERIALIZED TABLE large RESUME")
     shop.ask("INSERT INTO orders VALUES (7777, 1, 60)")
     until("a row of the new query", lambda: "7777" in execute("SELECT id FROM large"))
 
@@ -111,8 +143,7 @@ def test_upgrade_waits_for_the_switch_of_the_previous_one(shop):
     shop.run(a=MAXIMA)
 
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        shop.cluster.freeze("tm0")
-        try:
+        with frozen_worker(shop):
             shop.tables = with_retries(tables, 8)
             shop.upgrade("-d", a=MAXIMA)
             first = read_desired(shop)
@@ -121,8 +152,6 @@ def test_upgrade_waits_for_the_switch_of_the_previous_one(shop):
             second = pool.submit(shop.upgrade, a=MAXIMA)
             concurrent.futures.wait([second], timeout=2)
             assert read_desired(shop) == first
-        finally:
-            shop.cluster.thaw("tm0")
         second.result()
 
     assert "already runs" in shop.upgrade(a=MAXIMA).stdout

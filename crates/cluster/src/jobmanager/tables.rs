@@ -21,8 +21,8 @@ use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
-use super::documents::desired::{self, UpgradeRequest, UpgradeState};
-use super::documents::retained_spec;
+use super::documents::desired::{self, UpgradeRequest, UpgradeState, UpgradeStatus};
+use super::documents::{current_spec, retained_spec};
 use super::handle::JobManagerHandle;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
@@ -38,6 +38,9 @@ use crate::time::now_ms;
 /// How long to wait for a job to apply a request.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How often SUSPEND or RESUME requests its upgrade, if other upgrades overtake it.
+const MAX_UPGRADE_ATTEMPTS: usize = 3;
 
 /// An unreferenced refresh job is not cancelled for this long, because its table may be about to reference
 /// it.
@@ -300,51 +303,78 @@ impl JobManagerHandle {
         request: &RefreshRequest,
     ) -> Result<NextRefreshJob> {
         let old_documents = if request.wish == RefreshAction::Create { None } else { old_documents };
-        let spec = next_spec(&*self.planner, table, old_documents, request)
-            .ok_or_else(|| table_error(table, "its refresh job is no longer known: REFRESH the table"));
+        let spec = || self.requested_job_spec(table, old_documents, request);
         match (request.wish, old, old_documents) {
-            (RefreshAction::Create | RefreshAction::Refresh, ..) => Ok(NextRefreshJob::New(Box::new(spec?))),
+            (RefreshAction::Create | RefreshAction::Refresh, ..) => {
+                Ok(NextRefreshJob::New(Box::new(spec()?)))
+            }
             (RefreshAction::Keep, Some(old), _) => Ok(NextRefreshJob::Existing(old)),
             (_, Some(old), Some(old_documents)) if is_running(old_documents) => {
-                self.suspend_or_resume(table, old, old_documents, spec?, &request.settings)
+                self.suspend_or_resume(table, old, old_documents, request)
                     .map_err(|error| with_refresh_advice(error, request))?;
                 Ok(NextRefreshJob::Existing(old))
             }
             (_, Some(old), Some(old_documents)) => {
-                self.resume_from_checkpoint(table, old, old_documents, spec?, request)
+                self.resume_from_checkpoint(table, old, old_documents, spec()?, request)
             }
             _ => Err(table_error(table, "it has no refresh job: REFRESH recomputes it")),
         }
     }
 
-    /// Suspends or resumes a running job, by upgrading it without a savepoint. `spec` derives from `documents`, so it
-    /// would revert an upgrade that the job has applied since.
+    /// Suspends or resumes a running job, by upgrading it without a savepoint. If another upgrade switches first, such
+    /// as an interrupted attempt of this statement, the request is derived again from that version.
     fn suspend_or_resume(
         &self,
         table: &TableName,
         job: JobId,
         documents: &Job,
-        mut spec: JobSpec,
-        settings: &BTreeMap<String, String>,
+        request: &RefreshRequest,
     ) -> Result<()> {
-        if !settings.contains_key(RESET_EVENT_TIME) {
+        let mut documents = documents.clone();
+        let mut attempts = 1;
+        loop {
+            let Some(failed) = self.upgrade_refresh_job(table, job, &documents, request)? else {
+                return Ok(());
+            };
+
+            let current = self.read_job_documents(job)?.unwrap_or_default();
+            let is_overtaken = failed.state == UpgradeState::Refused
+                && current.result.is_none()
+                && current_spec(&current) != current_spec(&documents);
+            if !is_overtaken || attempts == MAX_UPGRADE_ATTEMPTS {
+                return Err(table_error(table, failed.reason.unwrap_or_default()));
+            }
+            documents = current;
+            attempts += 1;
+        }
+    }
+
+    /// Applies a request to the version in `documents`, and to no other. Returns the upgrade's status if it has failed.
+    fn upgrade_refresh_job(
+        &self,
+        table: &TableName,
+        job: JobId,
+        documents: &Job,
+        request: &RefreshRequest,
+    ) -> Result<Option<UpgradeStatus>> {
+        let mut spec = self.requested_job_spec(table, Some(documents), request)?;
+        if !request.settings.contains_key(RESET_EVENT_TIME) {
             spec.configuration.remove(RESET_EVENT_TIME);
         }
         let parallelism =
-            settings.get("parallelism.default").and_then(|value| value.parse().ok()).unwrap_or(0);
+            request.settings.get("parallelism.default").and_then(|value| value.parse().ok()).unwrap_or(0);
         let id = JobId::random().to_string();
-        let base = documents.spec.as_ref().map(|spec| &spec.value);
-        let request =
+        let upgrade =
             UpgradeRequest { id: id.clone(), spec, parallelism, savepoint_directory: PathBuf::new() };
-        if !self.request_upgrade(job, base, request)? {
-            return Ok(());
+        if !self.request_upgrade(job, current_spec(documents).as_ref(), upgrade)? {
+            return Ok(None);
         }
 
         let outcome = |job: &Job| desired::last_upgrade(job).filter(|last| last.id == id && last.has_ended());
         let documents = self.wait_for(job, |job| job.result.is_some() || outcome(job).is_some())?;
         match documents.as_ref().map(outcome) {
-            Some(Some(last)) if last.state == UpgradeState::Completed => Ok(()),
-            Some(Some(last)) => Err(table_error(table, last.reason.unwrap_or_default())),
+            Some(Some(last)) if last.state == UpgradeState::Completed => Ok(None),
+            Some(Some(last)) => Ok(Some(last)),
             Some(None) => {
                 Err(table_error(table, format!("its job {job} has ended in the meantime; try again")))
             }
@@ -353,6 +383,16 @@ impl JobManagerHandle {
                 format!("its job {job} has not applied the change yet, and will after its next checkpoint"),
             )),
         }
+    }
+
+    fn requested_job_spec(
+        &self,
+        table: &TableName,
+        documents: Option<&Job>,
+        request: &RefreshRequest,
+    ) -> Result<JobSpec> {
+        next_spec(&*self.planner, table, documents, request)
+            .ok_or_else(|| table_error(table, "its refresh job is no longer known: REFRESH the table"))
     }
 
     /// Chooses the job that resumes a table whose current job is not running, from that job's last
