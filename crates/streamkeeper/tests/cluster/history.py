@@ -13,6 +13,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../
 import jute  # noqa: E402
 
 CREATE, DELETE, SET_DATA, CHECK, MULTI, CREATE2 = 1, 2, 5, 13, 14, 15
+CLOSE_SESSION = -11
 BASE = "/streamkeeper/default"
 # Documents that only a leader writes once they are there.
 GUARDED = ("assignment", "status", "checkpoint", "result")
@@ -33,6 +34,8 @@ def operation(kind, reader):
     if kind == CHECK:
         # The log has the version that a write would have made.
         return Write(kind, reader.read("s"), None, reader.read("i") - 1)
+    if kind == CLOSE_SESSION:
+        return Write(kind, "", None, 0)
     return None
 
 
@@ -69,6 +72,7 @@ class History:
         self.leaderships, self.checkpoints, self.assignments, self.wrong = [], [], [], []
         self.data, self.job, self.result = data, None, None
         self.read = {}
+        self.closed_sessions = set()
 
     def go_on(self):
         """Takes what has been written to the server's data directory since."""
@@ -84,9 +88,13 @@ class History:
 
     def take(self, transaction):
         check = transaction.writes[0]
+        if check.kind == CLOSE_SESSION:
+            self.closed_sessions.add(transaction.session)
+            return
+
         fenced = check.kind == CHECK and check.path == f"{BASE}/leader/epoch"
         leadership = self.leaderships[-1] if self.leaderships else None
-        if fenced and (leadership is None or check.version != leadership.version or transaction.session != leadership.session):
+        if fenced and not self.may_write(leadership, check.version, transaction.session):
             self.complain(transaction, f"a leader of version {check.version} writes, but {leadership} is the last")
         for write in transaction.writes:
             if write.path == f"{BASE}/leader/epoch" and write.kind == SET_DATA:
@@ -99,6 +107,12 @@ class History:
                 self.complain(transaction, f"{write.path} is written without a check of the epoch")
             if parts[0] == self.job and write.data:
                 self.take_document(transaction, leadership, parts[1], json.loads(write.data))
+
+    def may_write(self, leadership, version, session):
+        if leadership is None or version != leadership.version:
+            return False
+        # A write that waits for a connection while its session expires is sent in the next session, and is still fenced.
+        return session == leadership.session or leadership.session in self.closed_sessions
 
     def take_leadership(self, transaction, write):
         document = json.loads(write.data)
