@@ -116,7 +116,9 @@ fn commands_continue_after_a_leader_failover() {
         (Some(0), String::new()),
         "the command should succeed without warnings"
     );
-    assert!(text(&listed.stdout).contains("RUNNING"), "{}", text(&listed.stdout));
+    // The successor may still be recovering the job.
+    let jobs = text(&listed.stdout);
+    assert!(jobs.contains("RUNNING") || jobs.contains("INITIALIZING"), "{jobs}");
     let ended = attached.wait_with_output().expect("process should exit");
     assert_eq!(ended.status.code(), Some(0), "{}", text(&ended.stderr));
     assert!(text(&client(&["list"]).stdout).contains("FINISHED"));
