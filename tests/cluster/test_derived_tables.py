@@ -199,6 +199,48 @@ def test_refresh_fills_in_the_background_and_then_swaps(db: Client) -> None:
     db.sql("DROP MATERIALIZED TABLE counted")
 
 
+SCALED = "MATERIALIZED TABLE scaled AS SELECT COUNT(*) * {} AS n FROM paced"
+
+
+@pytest.fixture
+def scaled(db: Client) -> Iterator[None]:
+    """A table of the value 40, whose recomputation takes longer than a statement waits for it."""
+    db.source("paced", "n INT", [{"n": n} for n in range(40)], ", 'source.max-rows-per-second' = '4'")
+    db.sql(f"CREATE {SCALED.format(1)}")
+    db.becomes("SELECT n FROM scaled", [(40,)])
+    yield
+    db.sql("DROP TABLE paced CASCADE")
+
+
+@pytest.mark.usefixtures("scaled")
+@pytest.mark.parametrize(("verb", "factor"), [
+    ("CREATE OR ALTER", 1),
+    *[pytest.param(verb, factor, marks=pytest.mark.nightly)
+      for verb, factor in [("CREATE OR ALTER", 2), ("CREATE OR ALTER", 3), ("ALTER", 1), ("ALTER", 3), ("upgrade", 1), ("upgrade", 3)]],
+])
+def test_the_last_definition_wins_over_a_pending_one(db: Client, verb: str, factor: int) -> None:
+    assert "is being recomputed" in db.sql(f"ALTER {SCALED.format(2)}")
+    if verb == "upgrade":
+        options = ["-d", "--savepoint-dir", f"{db.host.directory}/savepoints", "-e", f"CREATE OR ALTER {SCALED.format(factor)}"]
+        assert "error" not in db.command("upgrade", db.status("scaled")["jobid"], *options)
+    else:
+        db.sql(f"{verb} {SCALED.format(factor)}")
+
+    until("the last takeover", lambda: not db.status("scaled")["refreshing"])
+    db.becomes("SELECT n FROM scaled", [(40 * factor,)])
+    assert f"* {factor}" in str(db.sql("SHOW CREATE MATERIALIZED TABLE scaled"))
+
+
+@pytest.mark.nightly
+@pytest.mark.usefixtures("scaled")
+def test_an_unchanged_definition_does_not_restart_a_refresh(db: Client) -> None:
+    refresh_job = re.findall(r"recomputed by job (\w+)", db.sql("ALTER MATERIALIZED TABLE scaled REFRESH"))[0]
+    db.sql(f"CREATE OR ALTER {SCALED.format(1)}")
+
+    until("the takeover", lambda: not db.status("scaled")["refreshing"])
+    assert db.status("scaled")["jobid"] == refresh_job
+
+
 def test_create_reports_a_table_that_cannot_run(db: Client) -> None:
     db.source("few", "n INT", [{"n": 1}])
     db.sql("SET 'parallelism.default' = '4'")

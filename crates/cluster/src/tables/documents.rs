@@ -180,6 +180,13 @@ pub fn is_materialized(object: &CatalogObject) -> bool {
     object.statement.split_whitespace().nth(1).is_some_and(|word| word.eq_ignore_ascii_case("MATERIALIZED"))
 }
 
+/// Whether a table is being recomputed with another definition than the one in effect.
+#[doc(hidden)]
+pub fn has_pending_definition(object: &CatalogObject) -> bool {
+    let next = TableDetails::from_object(object).and_then(|details| details.next);
+    next.is_some_and(|next| next.definition.statement != object.statement)
+}
+
 /// An object's refresh job; `None` if the object is not a materialized table.
 pub fn job_of(object: &CatalogObject) -> Option<JobId> {
     object.details.get(MATERIALIZED_KEY)?.get("job").and_then(Value::as_str)?.parse().ok()

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use streamkeeper_cluster::tables::{RefreshRequest, is_materialized, job_of, stale_reason};
+use streamkeeper_cluster::tables::{
+    RefreshRequest, has_pending_definition, is_materialized, job_of, stale_reason,
+};
 use streamkeeper_coordination::catalog::{
     Catalog, CatalogObject, Change, DatabaseContent, ObjectKind, ObjectName,
 };
@@ -89,6 +91,10 @@ impl CatalogSnapshot for SharedCatalog {
 
     fn stale_reason(&self, table: &TableName) -> Option<String> {
         stale_reason(&self.catalog, table)
+    }
+
+    fn has_pending_definition(&self, database: &str, name: &str) -> bool {
+        self.catalog.get(database, name).is_some_and(|object| has_pending_definition(&object.value))
     }
 }
 

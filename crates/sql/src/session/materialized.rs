@@ -197,8 +197,10 @@ impl Session {
             let is_same = |existing: &CatalogObject| {
                 existing.show_create(&path, false) == table.show_create(&path, false)
             };
+            // The definition in effect must supersede a pending one, which would otherwise take over later.
+            let is_revert = create.or_alter && self.has_pending_definition(&path);
             // An identical definition is accepted, so that a script can be rerun.
-            if self.catalog.object(&path).is_some_and(is_same) {
+            if !is_revert && self.catalog.object(&path).is_some_and(is_same) {
                 return Ok(StatementResult::Ok("OK".to_owned()));
             }
             if !create.or_alter {
@@ -210,6 +212,11 @@ impl Session {
             }
         }
         self.store_table_and_job(name, table, job, TableJobAction::Create)
+    }
+
+    fn has_pending_definition(&self, path: &ObjectPath) -> bool {
+        let snapshot = self.catalog.snapshot();
+        snapshot.is_some_and(|snapshot| snapshot.has_pending_definition(&path.database, &path.object))
     }
 
     pub(super) fn alter_materialized(
