@@ -83,7 +83,7 @@ pub enum Error {
         waited: std::time::Duration,
     },
     /// The znode was modified after the writer read it.
-    #[error("{path} was modified concurrently; read it again")]
+    #[error("{path} was modified concurrently; check it, and try again")]
     Changed {
         /// The znode's path.
         path: String,

@@ -186,7 +186,13 @@ class TableJob(InsertJob):
         return self.cluster.get("/v1/streamkeeper/tables")["tables"][0]
 
     def execute(self, *arguments: str) -> None:
-        output_of(self.attempt("run", "-d", "-p", str(self.parallelism), *arguments))
+        command = ("run", "-d", "-p", str(self.parallelism), *arguments)
+        kill_count = self.cluster.kill_count
+        result = self.attempt(*command)
+        if result.returncode and self.cluster.kill_count != kill_count and "was modified concurrently" in result.stderr:
+            # The interrupted attempt has taken effect, and its takeover has met the repetition.
+            result = self.attempt(*command)
+        output_of(result)
 
         def is_only_job() -> bool:
             self.id = self.table()["jobid"]
