@@ -133,6 +133,8 @@ pub(super) struct HistoryRecord {
     pub(super) savepoints: Vec<CheckpointId>,
     /// The savepoints that a restart from an earlier checkpoint has left behind.
     pub(super) abandoned: Vec<RangeInclusive<CheckpointId>>,
+    /// Set once the lineage has resumed after writes of other runs that it could not revert.
+    pub(super) foreign_writes: Option<ForeignWrites>,
     /// The last checkpoint, or 0, once the job has ended and the archive has the rest of its log.
     pub(super) ended_at: Option<CheckpointId>,
     /// The number of files in the archive when the job ended.
@@ -141,6 +143,15 @@ pub(super) struct HistoryRecord {
     pub(super) lacks_checkpoints: bool,
     /// The keyed sinks, by [target](SinkResult::target).
     pub(super) sinks: BTreeMap<String, SinkRecord>,
+}
+
+/// The writes of other runs between two runs of a lineage. Their records expire while that of the lineage remains.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct ForeignWrites {
+    /// The last checkpoint of the lineage that such writes follow.
+    pub(super) after: CheckpointId,
+    /// The earliest [update time](HistoryRecord::updated_ms) of their records.
+    pub(super) updated_ms: Timestamp,
 }
 
 /// What a lineage has written to one table.
@@ -184,6 +195,19 @@ impl HistoryRecord {
         if self.savepoints.len() > MAX_LIST_LENGTH {
             self.savepoints.remove(1);
         }
+    }
+
+    /// Records that other runs, whose oldest record dates from `updated_ms`, have written after `checkpoint`.
+    pub(super) fn add_foreign_writes(&mut self, checkpoint: CheckpointId, updated_ms: Timestamp) {
+        let writes = self.foreign_writes.get_or_insert(ForeignWrites { after: checkpoint, updated_ms });
+        writes.after = writes.after.max(checkpoint);
+        writes.updated_ms = writes.updated_ms.min(updated_ms);
+    }
+
+    /// Whether another run has written after `barrier`, and its record may have expired.
+    pub(super) fn has_expired_foreign_writes(&self, barrier: CheckpointId, now_ms: Timestamp) -> bool {
+        self.foreign_writes
+            .is_some_and(|writes| writes.after >= barrier && now_ms - writes.updated_ms > RETENTION_MS)
     }
 
     /// Records a restart from `checkpoint`. Its log does not lead back to any later savepoint.

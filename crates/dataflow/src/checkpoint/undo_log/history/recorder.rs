@@ -246,6 +246,11 @@ impl HistoryRecorder {
         let record = self.edit();
         record.active_ms = now_ms.max(rollback.last_active_ms() + 1);
         record.family.clone_from(&rollback.origin().family);
+        if let Some(updated_ms) = rollback.oldest_unreverted_ms
+            && point.is_resumed
+        {
+            record.add_foreign_writes(point.checkpoint, updated_ms);
+        }
         if !point.is_resumed {
             record.add_savepoint(point.checkpoint);
             record.parent = Some(point);

@@ -67,6 +67,8 @@ pub(super) struct Rollback {
     pub(super) stale_sinks: Vec<StaleSink>,
     /// The checkpoint directories in which a later restore must find the restoring run.
     pub(super) directories: Vec<Arc<CheckpointStorage>>,
+    /// The update time of the oldest record among the runs, other than the origin, whose writes remain in a sink.
+    pub(super) oldest_unreverted_ms: Option<Timestamp>,
     /// The origin comes first, and each lineage precedes its descendants.
     runs: Vec<LaterRun>,
     /// Maps each log to import to the restored job's log. A changed host or option changes a log's hash.
@@ -93,8 +95,15 @@ impl Rollback {
             gap = Some(StaleCause::LostHistory);
         }
 
-        let mut rollback = Self { directories, runs, ..Self::default() };
-        for sink in continued_sinks(plan, manifest) {
+        let sinks = continued_sinks(plan, manifest);
+        let is_unreverted = |run: &&LaterRun| {
+            sinks.iter().filter_map(|sink| run.stale_cause(sink, point)).any(StaleCause::has_known_writes)
+        };
+        let oldest_unreverted_ms =
+            runs[1..].iter().filter(is_unreverted).map(|run| run.record.updated_ms).min();
+
+        let mut rollback = Self { directories, oldest_unreverted_ms, runs, ..Self::default() };
+        for sink in sinks {
             let of_runs = rollback.runs.iter().filter_map(|run| run.stale_cause(sink, point)).max();
             let mut cause = of_runs.max(gap.map(|gap| gap.if_keys_can_be_skipped(sink)));
 
@@ -220,6 +229,11 @@ fn find_gap(
         {
             return Ok(Some(StaleCause::IncompleteLog));
         }
+    }
+
+    if runs.iter().any(|run| run.follows_state() && run.record.has_expired_foreign_writes(run.start, now_ms))
+    {
+        return Ok(Some(StaleCause::LostHistory));
     }
 
     // Releases up to 0.2.0 had no history. Their jobs continue without a warning after an upgrade of the binary.

@@ -187,6 +187,19 @@ fn old_fork_in_another_directory_notices_the_restore_of_its_origin() {
 }
 
 #[test]
+fn old_savepoint_reports_a_divergent_run_whose_record_has_expired() {
+    for (restored, expected) in [(1, Some(StaleCause::LostHistory)), (3, None)] {
+        let mut world = World::new();
+        world.run(Start::Empty, 0);
+        world.run(Start::Savepoint { run: 0, directory: 0 }, 0);
+        world.run(Start::Resume { run: 0 }, 0);
+        assert_eq!(world.run(Start::Resume { run: 1 }, 3), Some(StaleCause::Diverged));
+
+        assert_eq!(world.run(Start::Savepoint { run: restored, directory: 0 }, 0), expected);
+    }
+}
+
+#[test]
 fn one_expired_marker_remains_for_each_other_directory() {
     let mut world = World::new();
     world.run(Start::Empty, 0);
