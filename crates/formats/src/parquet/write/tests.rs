@@ -10,14 +10,16 @@ use arrow::datatypes::TimeUnit;
 use bytes::Bytes;
 use parquet::arrow::arrow_reader::{ArrowReaderOptions, ParquetRecordBatchReaderBuilder, RowSelector};
 use parquet::basic::{Compression, ZstdLevel};
-use parquet::file::metadata::PageIndexPolicy;
+use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData};
 use streamkeeper_dataflow::key_group::hash_i64;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind, to_arrow_schema};
 
 use crate::parquet::{ParquetEncoder, ParquetOptions};
 
-/// What a page adds to a file: its header, and index entries with two bounds of up to 64 bytes.
-const PAGE_OVERHEAD_BYTES: usize = 200;
+const DEFAULT_PAGE_BYTES: usize = 1 << 20;
+
+/// An upper bound on what a page has besides its values: a header, and the start of its levels.
+const PAGE_OVERHEAD_BYTES: usize = 64;
 
 struct Random(i64);
 
@@ -104,10 +106,38 @@ fn read(file: &Bytes, first: usize) -> RecordBatch {
     concat_batches(&schema, &batches.collect::<Result<Vec<_>, _>>().unwrap()).unwrap()
 }
 
-fn page_count(file: &Bytes) -> usize {
-    let metadata = reader(file).metadata().clone();
+/// The first row of each page of a column.
+fn page_starts(metadata: &ParquetMetaData, column: usize) -> Vec<i64> {
     let index = metadata.page_index_for_row_group(0);
-    (0..fields().len()).map(|column| index.offset_index(column).unwrap().page_locations().len()).sum()
+    let pages = index.offset_index(column).unwrap().page_locations();
+    pages.iter().map(|page| page.first_row_index).collect()
+}
+
+/// Checks that no column is more than 2 % larger than the crate's.
+///
+/// The writers exceed a small page size by different amounts. Pages with other rows compress differently, so
+/// such columns are compared before compression.
+fn compare_column_sizes(actual: &Bytes, expected: &Bytes, seed: u64) {
+    let files = [actual, expected].map(|file| reader(file).metadata().clone());
+    for column in 0..fields().len() {
+        let [pages, expected_pages] = files.each_ref().map(|file| page_starts(file, column));
+        let chunks = files.each_ref().map(|file| file.row_group(0).column(column));
+
+        let mut sizes = chunks.map(|chunk| chunk.compressed_size() as usize);
+        let mut allowance = 0;
+        if pages != expected_pages {
+            sizes = chunks.map(|chunk| chunk.uncompressed_size() as usize);
+            allowance = pages.len().saturating_sub(expected_pages.len()) * PAGE_OVERHEAD_BYTES;
+            if chunks[0].dictionary_page_offset().is_some() {
+                // A page that ends later has a larger dictionary, whose indices may need one more bit.
+                allowance += chunks[0].num_values() as usize / 8;
+            }
+        }
+
+        let [bytes, expected_bytes] = sizes;
+        let max_bytes = expected_bytes * 102 / 100 + allowance;
+        assert!(bytes <= max_bytes, "seed {seed}, column {column}: {bytes} for {expected_bytes}");
+    }
 }
 
 /// Checks that both files have the same statistics. Where a column has the same pages in both, also compares
@@ -124,10 +154,7 @@ fn compare_metadata(actual: &Bytes, expected: &Bytes, seed: u64) -> usize {
         });
         assert_eq!(one, other, "seed {seed}, column {column}");
 
-        let [one, other] = indexes.each_ref().map(|index| {
-            let pages = index.offset_index(column).unwrap().page_locations();
-            pages.iter().map(|page| page.first_row_index).collect::<Vec<_>>()
-        });
+        let [one, other] = [&actual, &expected].map(|metadata| page_starts(metadata, column));
         if one == other && chunks[0].statistics().is_some() {
             assert_eq!(indexes[0].column_index(column), indexes[1].column_index(column), "seed {seed}");
             multi_page_count += usize::from(one.len() > 1);
@@ -144,7 +171,7 @@ fn flat_writer_output_matches_the_parquet_crate_and_is_no_larger() {
         let zstd = Compression::ZSTD(ZstdLevel::default());
         let options = ParquetOptions {
             compression: random.pick(&[Compression::UNCOMPRESSED, Compression::SNAPPY, zstd]),
-            page_bytes: random.pick(&[2_000, 1 << 20, 1 << 20]),
+            page_bytes: random.pick(&[2_000, DEFAULT_PAGE_BYTES, DEFAULT_PAGE_BYTES]),
             dictionary: random.below(4) > 0,
             utc: true,
             int64: random.pick(&[None, Some(TimeUnit::Millisecond)]),
@@ -162,10 +189,11 @@ fn flat_writer_output_matches_the_parquet_crate_and_is_no_larger() {
         }
         multi_page_count += compare_metadata(&actual, &expected, seed);
 
-        // The crate exceeds a small page size by more, and so writes fewer pages.
-        let extra_pages = page_count(&actual).saturating_sub(page_count(&expected));
-        let max_bytes = expected.len() * 102 / 100 + extra_pages * PAGE_OVERHEAD_BYTES;
-        assert!(actual.len() <= max_bytes, "seed {seed}: {} for {}", actual.len(), expected.len());
+        compare_column_sizes(&actual, &expected, seed);
+        if options.page_bytes == DEFAULT_PAGE_BYTES {
+            let max_bytes = expected.len() * 102 / 100;
+            assert!(actual.len() <= max_bytes, "seed {seed}: {} for {}", actual.len(), expected.len());
+        }
     }
     assert!(multi_page_count > 0);
 }
