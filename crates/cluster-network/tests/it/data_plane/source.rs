@@ -142,13 +142,21 @@ impl SourceReader<Rows> for Reader {
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Rows>> {
         let input = &self.input;
-        self.has_advanced = input.table == Some(IdleTable::PositionAdvances) && now_ms >= POSITION_ADVANCE_MS;
+        let advances = input.table == Some(IdleTable::PositionAdvances);
+        self.has_advanced = advances && now_ms >= POSITION_ADVANCE_MS;
 
         let ready_at = |position: &mut Position| {
             *position.next_batch_at.get_or_insert(input.available_at(position.split, position.batch, now_ms))
         };
         let Some(ready) = self.splits.iter_mut().position(|position| ready_at(position) <= now_ms) else {
-            return Ok(self.splits.iter_mut().map(ready_at).min().map_or(Poll::NeedSplit, Poll::WaitUntil));
+            let Some(mut poll_at) = self.splits.iter_mut().map(ready_at).min() else {
+                return Ok(Poll::NeedSplit);
+            };
+            // The positions advance only in a poll, so the reader must not sleep past that time.
+            if advances && !self.has_advanced {
+                poll_at = poll_at.min(POSITION_ADVANCE_MS);
+            }
+            return Ok(Poll::WaitUntil(poll_at));
         };
         let Position { split, batch, .. } = self.splits.remove(ready).expect("the index should be valid");
         if batch == input.batch_count(split) {
