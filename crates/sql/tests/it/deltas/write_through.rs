@@ -14,11 +14,14 @@ fn insertions(key_count: u64, seed: u64) -> Generator {
     Generator::new(&appending_join(JoinKind::Inner, false), RETAIN_ALL, key_count, seed)
 }
 
-/// The output of each key in its order, which follows that of the stored rows.
-fn output_by_key(job: &mut Job<'_>) -> Vec<String> {
+/// The output of each key in its order, which follows that of the stored rows. If the right rows have no order,
+/// the output is also grouped by right row.
+fn output_by_key(job: &mut Job<'_>, is_right_unordered: bool) -> Vec<String> {
     let mut rows = harness::rows(&job.output());
     rows.sort_by_cached_key(|row| {
-        row.split(['[', ' ']).find(|value| value.starts_with('k')).map(String::from)
+        let key = row.split(['[', ' ']).find(|value| value.starts_with('k'));
+        let right_row = if is_right_unordered { row.split(", k").nth(1) } else { None };
+        (key.map(String::from), right_row.map(String::from))
     });
     rows
 }
@@ -34,12 +37,13 @@ fn appends_restore_the_state_of_an_uninterrupted_run() {
         let mut left = insertions(key_count, seed);
         let mut right = Generator::new(&case, RETAIN_ALL, key_count, !seed);
         let mut jobs = [(); 2].map(|()| Job::new(&case, RETAIN_ALL, false));
+        let mut is_right_unordered = false;
         for step in 0..60 {
             let [left_rows, _] = left.batches([[1, 5, 40][random.below(3) as usize], 0], 0);
             let [_, right_rows] = right.batches([0, random.below(12) as usize], 45);
             let batches = [left_rows, right_rows];
             jobs.iter_mut().for_each(|job| job.step(&batches, 0));
-            let [actual, expected] = jobs.each_mut().map(output_by_key);
+            let [actual, expected] = jobs.each_mut().map(|job| output_by_key(job, is_right_unordered));
             assert!(actual == expected, "{}, seed {seed}, step {step}", case.name);
 
             let job = &mut jobs[0];
@@ -49,6 +53,8 @@ fn appends_restore_the_state_of_an_uninterrupted_run() {
                     let state = job.checkpoint(true);
                     let memory = [usize::MAX, usize::MAX, 1 << 20, 256 << 10][random.below(4) as usize];
                     job.restart(&state, 1 + random.below(3) as usize, memory);
+                    // The spilled rows of a wide key keep their order only if their input is insert-only.
+                    is_right_unordered |= case.is_changelog && memory != usize::MAX;
                 }
                 2 if job.tasks.len() > 1 => {
                     let state = job.checkpoint(true);
