@@ -197,6 +197,21 @@ def test_no_row_is_decoded_with_later_columns(runner, ddl):
     assert rows_of(runner, first_row(runner.database, table, start)) == [["1", "2", "é", "x"]]
 
 
+@pytest.mark.nightly
+def test_without_the_lookahead_a_job_reads_up_to_the_ddl(runner):
+    database = runner.database
+    table = next(LATE_TABLES)
+    database.ask(f"CREATE TABLE {table} (a int, s text)")
+    start = database.here()
+    # The reader's queue is bounded, so LIMIT ends the job before it reaches the DDL.
+    database.ask(f"INSERT INTO {table} SELECT 1, repeat('x', 1000) FROM information_schema.collations LIMIT 100")
+    database.ask(f"INSERT INTO {table} SELECT * FROM {table};" * 10 + f"ALTER TABLE {table} MODIFY a int COMMENT 'new'")
+    log = database.log(table, "a INT, s STRING", APPEND | start | {"scan.ddl-lookahead.enabled": "false"})
+
+    assert rows_of(runner, log + "SELECT a, CHAR_LENGTH(s) FROM log LIMIT 1;") == [["1", "1000"]]
+    assert "earlier rows were decoded with the current columns" in runner.run(log + "SELECT a FROM log WHERE a > 1;").stderr
+
+
 def test_other_ddl_does_not_invalidate_the_current_columns(runner):
     ddl = "ALTER TABLE @ ADD INDEX (a); CREATE TABLE IF NOT EXISTS @ (z int); CREATE TABLE copy_@ LIKE @; ALTER TABLE copy_@ DROP a; DROP TABLE copy_@"
     assert rows_of(runner, first_row(runner.database, *table_of_unknown_history(runner.database, ddl))) == [["1", "2", "é", "x"]]

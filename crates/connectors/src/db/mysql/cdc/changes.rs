@@ -360,6 +360,7 @@ mod tests {
             key: Vec::new(),
             divergence: DivergenceMode::Fail,
             ddl_divergence: DivergenceMode::Warn,
+            looks_ahead: true,
         };
         ChangeEmitter::new(&spec, Zone::UTC, progress)
     }

@@ -44,6 +44,8 @@ pub(super) struct BinlogCaptureSpec {
     pub(super) divergence: DivergenceMode,
     /// The response to DDL that adds or removes rows, unless the tables are [strict](Tables::is_strict).
     pub(super) ddl_divergence: DivergenceMode,
+    /// Whether an assumed layout is validated before its first use.
+    pub(super) looks_ahead: bool,
 }
 
 impl BinlogCaptureSpec {

@@ -2,7 +2,7 @@
 //! which the layout was fetched. Otherwise the sink would get wrong values until the reader meets that DDL.
 //!
 //! Invariants:
-//! - No row is decoded with an assumed layout: a validated layout is no longer assumed.
+//! - Unless the lookahead is disabled, no row is decoded with an assumed layout: a validated one is no longer assumed.
 //! - One attempt scans no part of the binlog twice.
 
 use std::collections::BTreeMap;
@@ -16,8 +16,9 @@ use super::events::{Body, Event, Query};
 use super::failure::{ReadFailure, ReadResult};
 use super::follow::{Session, open, reader_closed_error};
 use super::layout::changes_columns;
+use super::options::DDL_LOOKAHEAD;
 use super::pattern::{NamePattern, Pattern, TableRouter};
-use super::progress::{BinlogPosition, Name, Table};
+use super::progress::{AssumedLayout, BinlogPosition, Name, Table};
 use super::statements::{Catalog, DdlApplier, Statement, TableChange, decode_text};
 use super::tokenizer::{TokenCursor, tokenize};
 use super::transactions::{Step, Transactions};
@@ -86,7 +87,8 @@ fn unknown_columns_error(table: &Name, redefined_at: &Offset) -> OperatorError {
     OperatorError::fatal(format!(
         "the columns of table {table} were changed at {redefined_at}, and its earlier columns are unknown. Start \
          after that position, or set 'scan.startup.mode' = 'initial'. {RESNAPSHOT}. Setting binlog_row_metadata \
-         = FULL on the server avoids this"
+         = FULL on the server avoids this. If the current columns fit the earlier rows, '{DDL_LOOKAHEAD}' = 'false' \
+         reads those"
     ))
 }
 
@@ -96,11 +98,19 @@ impl Session<'_> {
         while let Some(FirstUse { output, table }) = self.changes.first_uses.pop() {
             let Table { name, assumed, .. } = self.changes.outputs[output].tables.read[table].clone();
             let start = self.changes.log.transaction_end();
-            if let Some(assumed) = assumed.filter(|assumed| !start.is_at_or_after(&assumed.at))
-                && let Some(at) =
-                    self.look_ahead_to(&assumed.at)?.last_redefinition(&name, &start, &assumed.at)
-            {
-                return Err(ReadFailure::of_output(output)(unknown_columns_error(&name, at)));
+            if let Some(assumed) = assumed.filter(|assumed| !start.is_at_or_after(&assumed.at)) {
+                let emitter = &mut self.changes.outputs[output];
+                if !emitter.spec.looks_ahead {
+                    // The job fails if it reaches DDL that has changed the columns.
+                    Arc::make_mut(&mut emitter.tables).read[table].assumed =
+                        Some(AssumedLayout { is_used: true, ..assumed });
+                    continue;
+                }
+
+                let lookahead = self.look_ahead_to(&assumed.at)?;
+                if let Some(at) = lookahead.last_redefinition(&name, &start, &assumed.at) {
+                    return Err(ReadFailure::of_output(output)(unknown_columns_error(&name, at)));
+                }
             }
 
             // The layout is valid at the reader's position, so neither a restart nor a failover may replace it.

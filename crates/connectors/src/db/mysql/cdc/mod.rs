@@ -119,6 +119,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         "scan.incremental.snapshot.*",
         options::IDENTICAL_COPIES,
         options::CASCADES,
+        options::DDL_LOOKAHEAD,
     ];
     capabilities.rereading = Some(Rereading { is_possible: is_rereadable, ..Rereading::ALWAYS });
     capabilities.replays_changes = true;
@@ -226,6 +227,7 @@ fn parse_settings(
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
             divergence: DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Fail),
             ddl_divergence: DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Warn),
+            looks_ahead: options.bool(options::DDL_LOOKAHEAD, true)?,
         },
         zone,
         chunk_rows,

@@ -14,6 +14,9 @@ pub(super) const ONLINE_SCHEMA_CHANGE_COPIES: &str = "_.+_(gho|new)";
 /// The option that derives the changes of cascading foreign keys.
 pub(super) const CASCADES: &str = "scan.cascades.enabled";
 
+/// The option that validates assumed layouts [before their first use](super::lookahead).
+pub(super) const DDL_LOOKAHEAD: &str = "scan.ddl-lookahead.enabled";
+
 pub(super) const OPTIONS: &[OptionSpec] = &[
     text("hostname", "required", ""),
     text("port", "3306", ""),
@@ -78,6 +81,12 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         CASCADES,
         "`true` with `initial`, unless append-only",
         "captures [foreign key cascades](#foreign-key-cascades)",
+    ),
+    flag(
+        DDL_LOOKAHEAD,
+        "`true`",
+        "searches the backlog for DDL before it decodes old rows with a table's current columns. With `false`, the \
+         job fails only when it reaches such DDL, and its earlier rows can be wrong",
     ),
     SNAPSHOT_ID,
     APPEND_ONLY,

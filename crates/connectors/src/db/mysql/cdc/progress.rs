@@ -203,8 +203,8 @@ pub(super) struct Table {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AssumedLayout {
     pub(super) at: Offset,
-    /// Whether rows were decoded with this layout. Only the checkpoints of 0.2.0 and earlier set it, because a
-    /// layout is now validated before its first use, and is then no longer assumed.
+    /// Whether rows were decoded with this layout. Only jobs without the lookahead set it, such as those of
+    /// 0.2.0, because a validated layout is no longer assumed.
     pub(super) is_used: bool,
 }
 

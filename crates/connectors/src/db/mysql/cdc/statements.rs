@@ -460,7 +460,7 @@ impl DdlApplier<'_> {
     }
 
     /// Fails if rows before this statement were decoded with a layout from after it. The lookahead prevents
-    /// that, unless an earlier release has used the layout.
+    /// that, unless it is disabled or an earlier release has used the layout.
     fn check_later_layout_unused(&self, table: &Table) -> OperatorResult<()> {
         if !self.has_later_layout(table) || !table.assumed.as_ref().is_some_and(|assumed| assumed.is_used) {
             return Ok(());
