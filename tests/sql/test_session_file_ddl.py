@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import re
 import resource
 import shutil
 import signal
@@ -184,6 +185,34 @@ def test_a_killed_statement_and_its_killed_recovery_are_atomic(binary, tmp_path,
         outcomes.append(states.index(contents(binary, directory)))
     assert outcomes == sorted(outcomes)
     assert set(outcomes) == {0, 1}
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")
+@pytest.mark.parametrize("statement", [*REDEFINITIONS, "INSERT INTO t VALUES (2, 'b')", "DELETE FROM t"])
+def test_each_change_is_synced_before_the_session_file_and_the_exit(binary, tmp_path, statement):
+    session = tmp_path / "session.sql"
+    sql_rows(binary, ROWS, *session_at(session))
+    trace = ["strace", "-fyz", "-o", tmp_path / "trace", "-e", "trace=/^(write|fsync|fdatasync|rename.*|link.*|unlink.*)$"]
+    subprocess.run([*trace, binary, "sql", *session_at(session), "-e", statement], capture_output=True, check=True)
+
+    unsynced = set()
+    changed = set()
+    for call, arguments in re.findall(r"(\w+)\((.*)", (tmp_path / "trace").read_text()):
+        paths = re.findall(rf'{re.escape(str(tmp_path))}[^">]*', arguments)
+        if not paths:
+            continue
+        if call.endswith("sync"):
+            unsynced.discard(paths[0])
+        elif call == "write":
+            assert paths[0] != str(session) or not unsynced
+            unsynced.add(paths[0])
+        elif not (call.startswith("unlink") and "scratch" in arguments):
+            assert paths[0] not in unsynced
+            unsynced.add(os.path.dirname(paths[-1]))
+        changed |= unsynced
+    assert f"{tmp_path}/session.tables" in changed
+    assert not unsynced
 
 
 @pytest.mark.parametrize("is_killed", [False, True])

@@ -9,7 +9,7 @@
 //! - `hdfs`: HDFS as an object store
 //! - `tag`: whether a remote file was replaced, or has only grown
 //! - `requests`: the HTTP layer; `responses`: waiting for results; `error_codes`: which errors can be retried
-//! - [`disk`]: `metadata`, reading and removal
+//! - [`disk`]: `metadata`, reading and removal; `durable`: syncs local directories
 //! - [`object`]: reads an object like a file
 //! - `upload`: multipart uploads, which any process can complete
 //! - [`private`]: local files and directories that only their owner can access; `own_directory`: such a
@@ -27,6 +27,8 @@ mod bucket;
 #[cfg(feature = "s3")]
 mod credentials;
 pub mod disk;
+#[doc(hidden)]
+pub mod durable;
 #[cfg(feature = "s3")]
 mod error_codes;
 #[cfg(feature = "s3")]

@@ -21,6 +21,7 @@ use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::durable::{sync_directory, sync_parent};
 
 use crate::catalog::plain::Storage;
 use crate::operators::materialized_table::{LocalTable, Shape};
@@ -238,6 +239,7 @@ impl LocalTables {
         commit()?;
 
         let file = write_file(&table.rows, &path)?;
+        sync_directory(directory).and_then(|()| sync_parent(directory)).map_err(io_error)?;
         self.lock().insert(key.clone(), OpenTable { rows: table.rows, file });
         Ok(())
     }
@@ -260,6 +262,7 @@ fn write_file(table: &LocalTable, path: &Path) -> OperatorResult<Option<File>> {
     table.export(&mut |rows| Ok(writer.write(&rows)?))?;
 
     let file = writer.into_inner()?.into_inner().map_err(|error| io_error(error.into_error()))?;
+    file.sync_data().map_err(io_error)?;
     fs::rename(&unfinished, path).map_err(io_error)?;
     Ok(Some(file))
 }

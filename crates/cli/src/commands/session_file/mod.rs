@@ -8,12 +8,13 @@
 mod lock;
 mod undo;
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_files::durable::sync_parent;
 use streamkeeper_node::sql::scan::pieces;
 use streamkeeper_sql::catalog::CatalogObject;
 use streamkeeper_sql::error::SqlError;
@@ -324,7 +325,17 @@ impl SessionFile {
         }
 
         // A full disk can leave a partial statement, which would fail every later command.
-        file.write_all(line.as_bytes()).or_else(|error| file.set_len(offset).and(Err(error)))
+        let written = file.write_all(line.as_bytes()).and_then(|()| self.sync(&file));
+        written.or_else(|error| file.set_len(offset).and(Err(error)))
+    }
+
+    fn sync(&self, file: &File) -> io::Result<()> {
+        // A device such as /dev/null cannot be synced.
+        if !file.metadata()?.is_file() {
+            return Ok(());
+        }
+        file.sync_data()?;
+        sync_parent(&self.path)
     }
 
     fn write_error(&self, error: &io::Error) -> Failure {

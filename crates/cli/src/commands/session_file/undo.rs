@@ -6,13 +6,15 @@
 //! Invariants:
 //! - The caller holds the session file's lock exclusively.
 //! - The undo directory appears and disappears by a rename, so it is complete whenever it exists.
+//! - Each step is synced before the next one relies on it, so a power loss is no worse than a kill.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::fault;
+use streamkeeper_files::durable::{sync_directory, sync_parent};
 
 /// The file in the undo directory that has the session file's length, a line break, and the text to be appended.
 const INTENT_FILE: &str = "intent";
@@ -64,10 +66,14 @@ impl UndoDirectory {
             // Some file systems have no hard links.
             if fs::hard_link(entry.path(), &link).is_err() {
                 fs::copy(entry.path(), &link)?;
+                fs::File::open(&link)?.sync_data()?;
             }
             fault::point("session-ddl");
         }
-        fs::rename(&self.scratch, &self.path)
+
+        sync_directory(&self.scratch)?;
+        fs::rename(&self.scratch, &self.path)?;
+        sync_parent(&self.path)
     }
 
     /// Whether the statement has deleted a table file.
@@ -83,10 +89,16 @@ impl UndoDirectory {
     /// Records the text whose presence after `offset` in the session file commits the statement. The file's length
     /// would not suffice, because Python appends its functions without the lock.
     pub(super) fn record_intent(&self, offset: u64, text: &str) -> io::Result<()> {
-        let unfinished = self.path.join(INTENT_FILE).with_extension("new");
+        // The statement may have deleted or renamed table files.
+        ignore_missing(sync_directory(&self.tables))?;
         fault::point("session-ddl");
-        fs::write(&unfinished, format!("{offset}\n{text}"))?;
+
+        let unfinished = self.path.join(INTENT_FILE).with_extension("new");
+        let mut file = fs::File::create(&unfinished)?;
+        file.write_all(format!("{offset}\n{text}").as_bytes())?;
+        file.sync_data()?;
         fs::rename(&unfinished, self.path.join(INTENT_FILE))?;
+        sync_directory(&self.path)?;
         fault::point("session-ddl");
         Ok(())
     }
@@ -118,6 +130,7 @@ impl UndoDirectory {
 
     fn discard(&self) -> io::Result<()> {
         fs::rename(&self.path, &self.scratch)?;
+        sync_parent(&self.path)?;
         fault::point("session-ddl");
         fs::remove_dir_all(&self.scratch)
     }
@@ -126,6 +139,7 @@ impl UndoDirectory {
         let intent = self.path.join(INTENT_FILE);
         ignore_missing(fs::remove_file(intent.with_extension("new")))?;
         ignore_missing(fs::remove_file(intent))?;
+        sync_directory(&self.path)?;
         ignore_missing(fs::remove_dir_all(&self.tables))?;
         fault::point("session-ddl");
 
