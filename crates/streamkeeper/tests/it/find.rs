@@ -1,5 +1,6 @@
 //! All commands discover a cluster in the same way, and select jobs by id prefix.
 
+use std::io::Read;
 use std::path::Path;
 
 use crate::standalone::Standalone;
@@ -104,4 +105,25 @@ fn job_is_selected_by_an_id_prefix() {
         let (code, text) = run_client(&[command, ids[1]]);
         assert!(code == Some(0) && text.contains("ab345678"), "{text}");
     }
+}
+
+#[test]
+fn change_without_a_response_is_reported_as_uncertain() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("listener should bind");
+    let address = listener.local_addr().expect("listener should have an address").to_string();
+    std::thread::spawn(move || {
+        for mut connection in listener.incoming().flatten() {
+            connection.read_exact(&mut [0]).expect("a request should arrive");
+        }
+    });
+    let error_of = |arguments: &[&str]| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
+        let output = command.args(arguments).args(["-m", &address]).output().expect("command should start");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+
+    let read = error_of(&["list"]);
+    assert!(read.contains("specify another with -m"), "{read}");
+    let change = error_of(&["rerun", &"a".repeat(32)]);
+    assert!(change.contains("may have taken effect"), "{change}");
 }

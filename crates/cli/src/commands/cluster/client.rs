@@ -193,7 +193,7 @@ impl Client {
         loop {
             let response = self.send_once(&method, path, body);
             let outcome = AttemptOutcome::classify(&response);
-            let response = response.map_err(|error| self.unreachable_error(&error));
+            let response = response.map_err(|error| self.unreachable_error(&method, &error));
 
             let waited = first_attempt_at.get_or_insert_with(Instant::now).elapsed();
             let should_give_up = waited > RETRY_TIMEOUT || self.is_interrupted();
@@ -230,10 +230,12 @@ impl Client {
         }
     }
 
-    fn unreachable_error(&self, error: &RequestError) -> Failure {
+    fn unreachable_error(&self, method: &Method, error: &RequestError) -> Failure {
         let address = self.address.borrow();
         let remedy = if error.is_certificate_error() {
             "set security.ssl.rest.ca or .truststore to the CA to trust"
+        } else if error.is_sent && !method.is_safe() {
+            "the request may have taken effect, so check that before you repeat it"
         } else {
             "specify another with -m HOST:PORT"
         };
