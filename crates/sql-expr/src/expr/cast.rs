@@ -201,8 +201,10 @@ fn parse_error(text: &str, to: &DataType) -> EvalError {
         Some(pattern) if is_time => format!("parse it with TO_DATE(text, '{pattern}')"),
         _ => "use TRY_CAST to get NULL instead".to_owned(),
     };
+    let name = to.kind.to_string();
+    let article = if name.starts_with(['A', 'I']) { "an" } else { "a" };
     EvalError(
-        SqlState::InvalidTextRepresentation.tag(format!("CAST: '{text}' is not a {}; {advice}", to.kind)),
+        SqlState::InvalidTextRepresentation.tag(format!("CAST: '{text}' is not {article} {name}; {advice}")),
     )
 }
 

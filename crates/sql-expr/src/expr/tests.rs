@@ -65,7 +65,7 @@ fn casts_match_flink() {
     let text = cast(typed_value(TypeKind::Double, "1e7"), DataType::string(), false).unwrap();
     assert_eq!(run(&text), "STRING NOT NULL => 1.0E7");
     assert_eq!(run(&typed_value(TypeKind::Char(5), "abc")), "CHAR(5) NOT NULL => abc  ");
-    assert!(run(&typed_value(TypeKind::Int, "abc")).starts_with("error: CAST: 'abc' is not a INT"));
+    assert!(run(&typed_value(TypeKind::Int, "abc")).starts_with("error: CAST: 'abc' is not an INT"));
     let try_cast = cast(literal_string("abc"), TypeKind::Int.into(), true).unwrap();
     assert_eq!(run(&try_cast), "INT => NULL");
 }
