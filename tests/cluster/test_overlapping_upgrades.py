@@ -7,6 +7,8 @@ import concurrent.futures
 import contextlib
 import json
 import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -19,6 +21,19 @@ pytestmark = pytest.mark.needs("postgres")
 MAXIMA = "SELECT customer, MAX(id + amount) FROM orders GROUP BY customer"
 SUMS = "SELECT id, amount + customer FROM orders"
 DIFFERENCES = "SELECT id, amount - customer FROM orders"
+
+# A JobManager that imports this module waits while the file `gate` exists.
+GATED_UDF = """import os, pathlib, time
+gate = pathlib.Path({gate!r})
+if b"jobmanager" in pathlib.Path(f"/proc/{{os.getppid()}}/cmdline").read_bytes() and gate.exists():
+    gate.write_text("planning")
+    while gate.exists():
+        time.sleep(0.05)
+
+def twice(n: int) -> int:
+    return 2 * n
+"""
+DOUBLED = "SELECT id, CAST(twice(amount) AS INT) FROM orders"
 
 cluster = pytest.fixture(running_cluster, name="cluster", scope="module")
 shop = pytest.fixture(open_shop, name="shop")
@@ -56,6 +71,25 @@ def frozen_worker(shop):
         yield
     finally:
         shop.cluster.thaw("tm0")
+
+
+@contextlib.contextmanager
+def slow_upgrade(shop, code):
+    """Upgrades `a` to DOUBLED. The planning lasts as long as the block."""
+    gate = Path(shop.directory, "gate")
+    gate.touch()
+    Path(shop.directory, "gated.py").write_text(GATED_UDF.format(gate=str(gate)))
+    function = f"SET 'python.executable' = '{sys.executable}'; CREATE TEMPORARY FUNCTION twice AS 'gated.twice' LANGUAGE PYTHON;"
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        command = pool.submit(shop.command, "upgrade", shop.job, "-e", function + shop.script(a=DOUBLED), code=code)
+        try:
+            until("the planning", lambda: command.done() or gate.read_text())
+            assert not command.done(), command.result()
+            yield
+        finally:
+            gate.unlink()
+        command.result()
 
 
 def with_retries(tables, count):
@@ -156,3 +190,26 @@ def test_upgrade_waits_for_the_switch_of_the_previous_one(shop):
 
     assert "already runs" in shop.upgrade(a=MAXIMA).stdout
     shop.follows(a=MAXIMA)
+
+
+@pytest.mark.nightly
+def test_upgrade_is_planned_again_after_the_takeover_of_an_earlier_backfill(shop):
+    shop.run(a=SUMS)
+    with shop.hold_backfills() as hold:
+        shop.upgrade("-d", a=DIFFERENCES)
+        with slow_upgrade(shop, code=0):
+            hold.rollback()
+            until("the takeover", lambda: shop.backfill().get("phase") == "DONE")
+    shop.follows(a="SELECT id, 2 * amount FROM orders")
+
+
+@pytest.mark.nightly
+def test_slow_upgrade_does_not_revert_a_later_one(shop):
+    shop.run(a=SUMS)
+    with shop.hold_backfills() as hold:
+        shop.upgrade("-d", a=MAXIMA)
+        with slow_upgrade(shop, code=2):
+            shop.upgrade("-d", a=DIFFERENCES)
+            hold.rollback()
+            until("the takeover", lambda: shop.backfill().get("phase") == "DONE")
+    shop.follows(a=DIFFERENCES)

@@ -125,14 +125,6 @@ class InsertJob:
         self.cluster.note(f"  {status}")
         return status
 
-    def await_repair(self) -> None:
-        """Waits for the backfill that follows a rolled-back takeover, if there is one."""
-        def has_ended() -> bool:
-            backfill = self.details().get("backfill")
-            return not backfill or backfill["phase"] in ("DONE", "INCOMPLETE")
-
-        self.cluster.wait("a repair", has_ended)
-
     def upgrade(self, script: str, *options: str) -> list[str]:
         """Returns the sinks that were backfilled."""
         old_id = self.id

@@ -169,7 +169,6 @@ class Events:
                 except UpgradeRejected:
                     # A takeover cannot be superseded.
                     self.job.await_upgrade()
-                    self.job.await_repair()
                     self.job.upgrade(script, "-d")
             case "rescale":
                 self.rescale()

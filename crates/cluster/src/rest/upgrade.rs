@@ -23,6 +23,9 @@ use crate::spec_details::event_time_reset;
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// How often an upgrade is planned. The steps of one backfill and each of its repairs can overtake it.
+const MAX_PLANNING_ATTEMPTS: usize = 8;
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct UpgradeJobRequest {
@@ -43,7 +46,35 @@ struct UpgradeJobRequest {
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/upgrade`.
+///
+/// The upgrade is planned again if an earlier backfill switches the job's version meanwhile. It is rejected if a later
+/// upgrade does so, which it would otherwise revert.
 pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
+    api.job(request)?;
+    let earlier_backfill = api.handle.current_backfill(request.job()?)?;
+    let mut attempts = 1;
+    loop {
+        let error = match plan_and_request(api, request)? {
+            Attempt::Answered(reply) => return Ok(reply),
+            Attempt::Overtaken(error) => error,
+        };
+
+        let is_last_request =
+            earlier_backfill.is_some() && api.handle.current_backfill(request.job()?)? == earlier_backfill;
+        if !is_last_request || attempts == MAX_PLANNING_ATTEMPTS {
+            return Err(error.into());
+        }
+        attempts += 1;
+    }
+}
+
+enum Attempt {
+    Answered(Reply),
+    /// The job's version has changed during the planning, or is changing. Nothing was stored.
+    Overtaken(Error),
+}
+
+fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, RestError> {
     let job = api.job(request)?;
     let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run, from_now, reread } =
         serde_json::from_slice(&request.body)
@@ -83,7 +114,7 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     if !dry_run && let Some(sinks) = api.handle.await_stable_version(request.job()?, &id)? {
         let state = json!({ "kept": [], "lost": [], "partial": [], "fresh": [] });
         let body = json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": [], "sinks": sinks });
-        return Ok(Reply::Json(StatusCode::ACCEPTED, body));
+        return Ok(Attempt::Answered(Reply::Json(StatusCode::ACCEPTED, body)));
     }
     let planned = api.handle.plan_upgrade(request.job()?, upgrade, scope)?;
     let upgrade = planned.request.clone();
@@ -101,17 +132,30 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": warnings });
     body["sinks"] = json!(planned.sinks);
     if dry_run {
-        return Ok(body.into());
-    }
-    if api.handle.begin_upgrade(request.job()?, &planned)? {
-        return Ok(Reply::Json(StatusCode::ACCEPTED, body));
+        return Ok(Attempt::Answered(body.into()));
     }
 
-    if job.state.is_terminal() {
-        return resume(api, request, upgrade, body);
-    }
+    let reply = match api.handle.begin_upgrade(request.job()?, &planned) {
+        Ok(true) => Reply::Json(StatusCode::ACCEPTED, body),
+        Ok(false) if job.state.is_terminal() => resume(api, request, upgrade, body)?,
+        Ok(false) => upgrade_in_place(api, request, planned.current.as_ref(), upgrade, body)?,
+        Err(error) if api.handle.is_overtaken(request.job()?, &planned)? => {
+            return Ok(Attempt::Overtaken(error));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    Ok(Attempt::Answered(reply))
+}
 
-    let is_new = match api.handle.upgrade_from(request.job()?, planned.current.as_ref(), upgrade.clone()) {
+/// Requests the upgrade of a job that runs the version `base`, and adds the outcome to the response `body`.
+fn upgrade_in_place(
+    api: &ApiState,
+    request: &RestRequest,
+    base: Option<&JobSpec>,
+    upgrade: UpgradeRequest,
+    mut body: Value,
+) -> Result<Reply, RestError> {
+    let is_new = match api.handle.upgrade_from(request.job()?, base, upgrade.clone()) {
         // The job has failed while the new version was being planned.
         Err(Error::Coordination(CoordinationError::JobEnded { result, .. }))
             if result.state == JobState::Failed =>
@@ -124,7 +168,7 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         body["already"] = true.into();
         return Ok(body.into());
     }
-    await_visibility(api, request, &id)?;
+    await_visibility(api, request, &upgrade.id)?;
     Ok(Reply::Json(StatusCode::ACCEPTED, body))
 }
 

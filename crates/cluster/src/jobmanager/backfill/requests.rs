@@ -343,6 +343,18 @@ impl JobManagerHandle {
         Ok(false)
     }
 
+    /// Whether another upgrade has changed the job's version since `planned` was compared with it, or is changing it.
+    pub(crate) fn is_overtaken(&self, job: JobId, planned: &PlannedUpgrade) -> Result<bool> {
+        let is_switching = self.backfills_of(job)?.iter().any(|record| record.value.phase.is_switching());
+        Ok(is_switching || self.spec_of(job)? != planned.current)
+    }
+
+    /// The shadow job of the backfill that the job's last upgrade has started. Its repairs do not change the result.
+    pub(crate) fn current_backfill(&self, job: JobId) -> Result<Option<JobId>> {
+        let first = self.backfills_of(job)?.into_iter().find(|record| !record.value.is_superseded);
+        Ok(first.map(|record| record.value.shadow))
+    }
+
     /// Whether the upgrade `id` is already stored.
     fn is_requested(&self, job: JobId, id: &str) -> Result<bool> {
         let last = self.read_job_documents(job)?.as_ref().and_then(last_upgrade);
