@@ -241,6 +241,57 @@ def test_an_unchanged_definition_does_not_restart_a_refresh(db: Client) -> None:
     assert db.status("scaled")["jobid"] == refresh_job
 
 
+@pytest.fixture
+def weighted(db: Client) -> Iterator[str]:
+    """A slow materialized view of the value 40 over a plain table and another materialized view. Yields its query."""
+    db.source("ticks", "n INT", [{"n": n} for n in range(40)], ", 'source.max-rows-per-second' = '4'")
+    db.sql("CREATE TABLE offsets (v int PRIMARY KEY, spare int)")
+    db.sql("INSERT INTO offsets VALUES (1, 0)")
+    db.sql("CREATE MATERIALIZED VIEW weights AS SELECT v FROM offsets")
+    query = "SELECT sum(w.v * o.v) AS n FROM ticks, weights w, offsets o"
+    db.sql(f"CREATE MATERIALIZED VIEW weighted AS {query}")
+    db.becomes("SELECT n FROM weighted", [(40,)])
+    yield query
+    db.sql("DROP TABLE ticks, offsets CASCADE")
+
+
+@pytest.mark.nightly
+@pytest.mark.usefixtures("weighted")
+def test_changes_during_a_refresh_outlast_its_takeover(db: Client) -> None:
+    # On the PostgreSQL port, the commit would replace the reader's job at once.
+    assert "is being recomputed" in db.command("sql", "--dialect", "postgres", "-e", "ALTER MATERIALIZED VIEW weights RENAME TO renamed")
+    with pytest.raises(psycopg.errors.DependentObjectsStillExist):
+        db.sql("DROP MATERIALIZED VIEW renamed")
+    db.sql("COMMENT ON MATERIALIZED VIEW weighted IS 'stays'")
+    assert db.status("weighted")["refreshing"]
+
+    until("the takeover", lambda: not db.status("weighted")["refreshing"])
+    db.sql("UPDATE offsets SET v = 2")
+    db.becomes("SELECT n FROM weighted", [(160,)])
+    assert "stays" in str(db.sql("SHOW CREATE MATERIALIZED TABLE weighted"))
+
+
+@pytest.mark.nightly
+def test_no_statement_loses_or_is_lost_to_a_pending_definition(db: Client, weighted: str) -> None:
+    edits = [
+        "COMMENT ON MATERIALIZED VIEW weighted IS 'stays'",
+        "COMMENT ON COLUMN weighted.n IS 'stays'",
+        "ALTER TABLE offsets RENAME COLUMN v TO u",
+        "ALTER TABLE offsets DROP COLUMN spare",
+        "ALTER MATERIALIZED VIEW weights RENAME TO renamed",
+        "ALTER MATERIALIZED VIEW weighted RENAME TO moved",
+    ]
+    assert "is being recomputed" in db.sql(f"ALTER MATERIALIZED TABLE weighted AS {weighted.replace('sum(', '2 * sum(')}")
+    for edit in edits:
+        with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="retry once that has taken over"):
+            db.sql(edit)
+
+    until("the takeover", lambda: not db.status("weighted")["refreshing"])
+    for edit in edits:
+        db.sql(edit)
+    db.becomes("SELECT n FROM moved", [(80,)])
+
+
 def test_create_reports_a_table_that_cannot_run(db: Client) -> None:
     db.source("few", "n INT", [{"n": 1}])
     db.sql("SET 'parallelism.default' = '4'")

@@ -176,6 +176,15 @@ impl Planner for IsolatedPlanner {
         self.planner.declare_copy(name, copy, connection)
     }
 
+    fn differ_only_in_query(&self, old: &str, new: &str) -> bool {
+        let old = old.to_owned();
+        let new = new.to_owned();
+        self.run(move |planner| planner.differ_only_in_query(&old, &new)).unwrap_or_else(|error| {
+            tracing::error!("cannot compare the definitions of a materialized table: {error}");
+            false
+        })
+    }
+
     fn input_tables(&self, spec: &JobSpec) -> Vec<TableName> {
         let (spec, name) = (spec.clone(), &spec.name);
         self.run(move |planner| planner.input_tables(&spec)).unwrap_or_else(|error| {

@@ -215,6 +215,12 @@ pub trait Planner: Send + Sync {
         Vec::new()
     }
 
+    /// Whether two statements that define a materialized table are equal except for their queries.
+    #[doc(hidden)]
+    fn differ_only_in_query(&self, _old: &str, _new: &str) -> bool {
+        false
+    }
+
     /// Plans and runs a write to a plain table, or a FLUSH.
     ///
     /// # Errors

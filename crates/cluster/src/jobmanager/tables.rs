@@ -241,7 +241,8 @@ impl JobManagerHandle {
             return Ok(());
         }
 
-        let (existing, old) = if has_plain_rows { (None, TableDetails::default()) } else { (existing, old) };
+        let (existing, mut old) =
+            if has_plain_rows { (None, TableDetails::default()) } else { (existing, old) };
         let documents = old.jobs().next().map(|job| self.read_job_documents(job)).transpose()?.flatten();
         let (job, inputs) =
             match self.apply_refresh(&table, old.jobs().next(), documents.as_ref(), &request)? {
@@ -262,12 +263,22 @@ impl JobManagerHandle {
         // old job cannot keep serving the table.
         let can_serve = documents.as_ref().is_some_and(has_rows) && !jobs.inputs.contains(&table);
         let job = job.to_string();
+        // A pending refresh has a copy of the definition, with which its takeover would revert this change.
+        if let Some(next) = &mut old.next
+            && existing.as_ref().is_some_and(|existing| existing.statement == next.definition.statement)
+        {
+            next.definition = content.clone();
+        }
         *content = match (request.wish, existing) {
             (RefreshAction::Create | RefreshAction::Refresh, Some(existing)) if can_serve => {
                 let next =
                     Replacement { job, inputs: inputs.unwrap_or_default(), definition: content.clone() };
                 let stale = old.stale.filter(|stale| stale.frozen_ms.is_some());
-                TableDetails { next: Some(next), stale, ..old }.attach(existing)
+                // A refresh edits the query only to follow its inputs. Later statements must see their new names.
+                let follows_inputs = request.wish == RefreshAction::Refresh
+                    && self.planner.differ_only_in_query(&existing.statement, &content.statement);
+                let in_effect = if follows_inputs { content.clone() } else { existing };
+                TableDetails { next: Some(next), stale, ..old }.attach(in_effect)
             }
             (RefreshAction::Keep, _) => TableDetails { inputs, ..old }.attach(content.clone()),
             (action, _) => {

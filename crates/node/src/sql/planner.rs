@@ -331,6 +331,10 @@ impl Planner for SqlPlanner {
         shared_readers::create_table(name, copy, connection)
     }
 
+    fn differ_only_in_query(&self, old: &str, new: &str) -> bool {
+        streamkeeper_sql::session::differ_only_in_query(old, new)
+    }
+
     fn input_tables(&self, spec: &JobSpec) -> Vec<TableName> {
         streamkeeper_sql::session::materialized_inputs(&spec.statements)
     }

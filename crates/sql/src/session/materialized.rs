@@ -30,7 +30,7 @@ use crate::config::{Config, RUNTIME_MODE};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{EvalContext, ScalarExpr};
 use crate::parser::{
-    AlterMaterializedTable, CreateMaterializedTable, CreateTable, Statement, parse_statement,
+    AlterMaterializedTable, CreateMaterializedTable, CreateTable, Statement, parse_statement, to_sql,
 };
 use crate::plan::Plan;
 use crate::plan::clock_series::with_clock_series;
@@ -150,6 +150,18 @@ pub(super) fn build_catalog_table(
     }
 }
 
+/// Whether two stored definitions of a materialized table are equal except for their queries.
+pub fn differ_only_in_query(old: &str, new: &str) -> bool {
+    text_before_query(old).is_some_and(|old| text_before_query(new) == Some(old))
+}
+
+fn text_before_query(definition: &str) -> Option<&str> {
+    let Statement::CreateMaterializedTable(create) = parse_statement(definition).ok()?.node else {
+        return None;
+    };
+    definition.trim_end().strip_suffix(&to_sql(&*create.table.as_query?))
+}
+
 impl Session {
     /// Sets how the session handles CREATE MATERIALIZED TABLE.
     pub fn set_materializing(&mut self, mode: MaterializedTableMode) {
@@ -214,9 +226,27 @@ impl Session {
         self.store_table_and_job(name, table, job, TableJobAction::Create)
     }
 
-    fn has_pending_definition(&self, path: &ObjectPath) -> bool {
+    /// Whether an ALTER of a materialized table has yet to take over, and this script has not superseded it.
+    pub(super) fn has_pending_definition(&self, path: &ObjectPath) -> bool {
+        let requested = self.table_jobs.get(&(path.database.clone(), path.object.clone()));
+        let is_superseded = requested.is_some_and(|job| job.wish != TableJobAction::Resume);
+        if is_superseded || !self.catalog.is_materialized(path) {
+            return false;
+        }
+
         let snapshot = self.catalog.snapshot();
         snapshot.is_some_and(|snapshot| snapshot.has_pending_definition(&path.database, &path.object))
+    }
+
+    /// Rejects an edit of a definition that a pending one is about to replace, because one of the two would be lost.
+    pub(super) fn check_no_pending_definition(&self, path: &ObjectPath) -> Result<()> {
+        if !self.has_pending_definition(path) {
+            return Ok(());
+        }
+        Err(SqlError::catalog(SqlState::ObjectNotInPrerequisiteState.tag(format!(
+            "this statement changes `{path}`, which is being recomputed with a new definition: retry once that has \
+             taken over, or cancel it with ALTER MATERIALIZED TABLE … REFRESH"
+        ))))
     }
 
     pub(super) fn alter_materialized(

@@ -69,6 +69,8 @@ pub use self::dependents::materialized_inputs;
 pub use self::dialect_hint::DialectHint;
 pub use self::functions::function_names;
 pub use self::job::{PlannedJob, QueryRows};
+#[doc(hidden)]
+pub use self::materialized::differ_only_in_query;
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::plain::PlainTables;
 #[doc(hidden)]

@@ -109,6 +109,7 @@ impl Session {
                 format!("the temporary `{new_path}` would hide the renamed relation"),
             ));
         }
+        self.check_no_pending_definition(path)?;
         let object = self.catalog.find(path, Span::empty())?.into_owned();
         let rows = self.plain_key(path);
         let readers = self.readers(path)?;
@@ -136,6 +137,7 @@ impl Session {
         old: &CatalogTable,
         mut altered: AlteredTable,
     ) -> Result<()> {
+        self.check_no_pending_definition(path)?;
         let rows = self.plain_key(path);
         self.alter_references(path, &mut altered)?;
         self.complete_definition(path, &mut altered.table)?;

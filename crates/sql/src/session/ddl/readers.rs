@@ -153,6 +153,14 @@ impl Session {
 
         if self.stored_shape(new_path).is_none() {
             // A job has its own copy of the definition of a view, or of a table with a connector.
+            for reader in readers.iter().filter(|reader| !reader.references.is_empty()) {
+                if self.has_pending_definition(&reader.path) {
+                    self.warnings.push(format!(
+                        "the pending ALTER of `{}` does not follow this rename: repeat it with the new name",
+                        reader.path
+                    ));
+                }
+            }
             return Ok(());
         }
         if self.catalog.materialized(&full_name(new_path)).is_ok() {
@@ -207,6 +215,9 @@ impl Session {
         altered: &AlteredTable,
     ) -> Result<()> {
         if let Some(changes) = altered.column_changes() {
+            for reader in readers {
+                self.check_no_pending_definition(&reader.path)?;
+            }
             self.edit_queries(readers, |reader| {
                 reader.text.with_previous_columns(&reader.references, &changes)
             })?;
@@ -258,6 +269,7 @@ impl Session {
     fn recompute_readers<'a>(&mut self, readers: impl Iterator<Item = &'a Reader>) -> Result<()> {
         for reader in readers {
             if self.catalog.is_materialized(&reader.path) {
+                self.check_no_pending_definition(&reader.path)?;
                 self.recompute(&reader.path, TableJobAction::Refresh)
                     .map_err(|error| reader.cannot_follow(&error.message))?;
             }
