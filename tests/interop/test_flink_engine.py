@@ -235,7 +235,7 @@ class Copies:
         url = f"http://127.0.0.1:{self.port}/jobs"
         with urllib.request.urlopen(url, timeout=60) as response:
             (job,) = json.load(response)["jobs"]
-        request = urllib.request.Request(f"{url}/{job['id']}/{path}", body, {"Content-Type": "application/json"})
+        request = urllib.request.Request(f"{url}/{job['id']}/{path}".rstrip("/"), body, {"Content-Type": "application/json"})
         with urllib.request.urlopen(request, timeout=60) as response:
             return json.load(response)
 
@@ -290,9 +290,15 @@ def test_sinks_follow_znodes_through_kills_bad_values_and_a_new_job(binary, dire
     copies.replace_with("restarted-without-checkpoint")
     copies.break_and_repair()
 
-    assert any(checkpoints.glob("*/taskowned/znodes-*/*"))
-    copies.request("checkpoints", b"{}")
-    until("a checkpoint empties the logs", lambda: not any(checkpoints.glob("*/taskowned/znodes-*/*")))
+    def empty_logs(job_id):
+        def has_entries():
+            return any(path.is_file() for path in checkpoints.glob(f"{job_id}/taskowned/znodes-*/*"))
+
+        assert has_entries()
+        copies.request("checkpoints", b"{}")
+        until("a checkpoint empties the logs", lambda: not has_entries())
+
+    empty_logs("*")
     copies.replace_with("after-the-checkpoint")
     for role in ("TaskManager", "JobManager"):
         os.kill(run.jvms()[role], signal.SIGKILL)
@@ -301,10 +307,13 @@ def test_sinks_follow_znodes_through_kills_bad_values_and_a_new_job(binary, dire
     run.process.terminate()
     run.finish(143)
     (checkpoint,) = checkpoints.glob("*/chk-*")
-    run = Run(binary, directory, cleanup, "-p", 3, "-s", checkpoint, *job, version=version)
-    copies.replace_with("new-job")
-    run.process.terminate()
-    run.finish(143)
+    # The second job must retract a row that only the first one's last checkpoint has.
+    for name in ("new-job", "rolled-back"):
+        run = Run(binary, directory, cleanup, "-p", 3, "-s", checkpoint, *job, version=version)
+        copies.replace_with(name)
+        empty_logs(copies.request("")["jid"])
+        run.process.terminate()
+        run.finish(143)
 
 
 class PlainCluster:

@@ -98,14 +98,15 @@ final class JobManagerLog implements ReplayLog.Storage {
         assert lastLoadedKey == null;
         Map<String, List<LogEntry>> files = new HashMap<>();
         for (String file : keysByFile.keySet()) {
-            files.put(file, LogFileCodec.decode(file, loadedFiles.remove(file).toByteArray()));
+            byte[] content = LogFileCodec.withoutChecksum(file, loadedFiles.remove(file).toByteArray());
+            files.put(file, LogFileCodec.decode(file, content));
         }
         return files;
     }
 
     @Override
     public String write(Collection<LogEntry> entries) throws IOException {
-        byte[] content = LogFileCodec.encode(entries);
+        byte[] content = LogFileCodec.withChecksum(LogFileCodec.encode(entries));
         String file = UUID.randomUUID().toString();
         List<String> keys = new ArrayList<>();
         for (int start = 0; start < content.length; start += chunkBytes) {

@@ -3,6 +3,7 @@ package io.streamkeeper.flink;
 /** A state of a znode in a {@link ReplayLog}. It is not a difference, so it is valid after any other entries. */
 final class LogEntry {
     private static final int OVERHEAD_BYTES = 200;
+    private static final long POSITIONS_PER_MS = 1_000_000;
 
     final long position;
     /** When it was logged, in milliseconds since 1970. */
@@ -16,6 +17,11 @@ final class LogEntry {
         this.time = time;
         this.path = path;
         this.znode = znode;
+    }
+
+    /** The first position of a job's attempt that starts at this time. */
+    static long positionAt(long time) {
+        return time * POSITIONS_PER_MS;
     }
 
     long sizeInBytes() {

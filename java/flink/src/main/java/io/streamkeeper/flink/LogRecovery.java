@@ -1,11 +1,9 @@
 package io.streamkeeper.flink;
 
 import java.io.IOException;
-import java.time.Duration;
-import java.util.ArrayList;
 import java.util.List;
+import java.util.function.Predicate;
 import java.util.stream.Collectors;
-import org.apache.flink.core.fs.UnsupportedFileSystemSchemeException;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 
@@ -14,8 +12,6 @@ final class LogRecovery {
     private static final Logger LOG = LoggerFactory.getLogger(LogRecovery.class);
     private static final String ON_JOB_MANAGER = "jobmanager:/";
     private static final long MAX_HISTORY_BYTES = 16 << 20;
-    /** Nothing truncates the log of a job without checkpoints, which must not repeat its whole life. */
-    private static final Duration HISTORY_WITHOUT_CHECKPOINTS = Duration.ofMinutes(10);
     private static final int MAX_LISTED_VALUES = 100;
 
     final JobManagerLog jobManager;
@@ -38,26 +34,31 @@ final class LogRecovery {
         boolean isOwnCheckpoint = restored.logLocation.endsWith(name);
         if (jobManager.location() == null) {
             if (restored.logLocation.startsWith(ON_JOB_MANAGER)) {
-                warnOfMissingLog(restored);
+                EarlierJobs.warnOfMissingLog(restored.logLocation);
             }
             jobManager.setLocation(isOwnCheckpoint ? restored.logLocation : chooseLocation());
         }
 
         String location = jobManager.location();
-        ReplayLog.Storage storage = location.startsWith(ON_JOB_MANAGER) ? jobManager : new LogDirectory(location);
-        ReplayLog log = new ReplayLog(storage, restored.logPosition, MAX_HISTORY_BYTES);
+        LogDirectory directory = location.startsWith(ON_JOB_MANAGER) ? null : new LogDirectory(location);
+        ReplayLog log = new ReplayLog(directory == null ? jobManager : directory, restored, MAX_HISTORY_BYTES);
+        if (directory != null && !log.entries().isEmpty()) {
+            directory.history.storeReplay(now);
+        }
         if (hasCheckpointInterval) {
             log.expectCheckpoints();
         }
 
+        boolean hasEarlierLog = !restored.logLocation.isEmpty() && !restored.logLocation.startsWith(ON_JOB_MANAGER);
         if (isOwnCheckpoint) {
-            log.onCheckpointComplete(restored.logPosition, now);
-        } else if (restored.logLocation.isEmpty()) {
-            if (!hasCheckpointInterval) {
-                log.compactOlderThan(now - HISTORY_WITHOUT_CHECKPOINTS.toMillis());
+            log.onCheckpointComplete(restored, now);
+        } else if (hasEarlierLog && log.entries().isEmpty()) {
+            EarlierJobs earlier = new EarlierJobs(restored, location);
+            if (directory == null) {
+                log.append(earlier.entries(selection, now));
+            } else {
+                earlier.continueIn(log, location, selection, now);
             }
-        } else if (log.entries().isEmpty() && !restored.logLocation.startsWith(ON_JOB_MANAGER)) {
-            log.append(entriesOfEarlierJob(restored, selection));
         }
         return log;
     }
@@ -77,43 +78,31 @@ final class LogRecovery {
         return ON_JOB_MANAGER + name;
     }
 
-    /** Only reads, because that job may still run. Its savepoint must remain usable without its directory. */
-    private static List<LogEntry> entriesOfEarlierJob(ZnodeSplit restored, ZnodeSelection selection)
-            throws IOException {
-        try {
-            LogDirectory storage = new LogDirectory(restored.logLocation);
-            List<LogEntry> entries = new ArrayList<>(ReplayLog.union(storage.readAll(), restored.logPosition).values());
-            entries.removeIf(entry -> !selection.contains(entry.path));
-            return entries;
-        } catch (UnsupportedFileSystemSchemeException e) {
-            warnOfMissingLog(restored);
-            return List.of();
-        } catch (IOException e) {
-            throw new IOException("Cannot read the restored job's replay log in " + restored.logLocation
-                    + ": make it readable. To give it up, take a savepoint with 'scan.replayable' = 'false' or "
-                    + "withoutReplayLog().", e);
-        }
-    }
-
-    private static void warnOfMissingLog(ZnodeSplit restored) {
-        LOG.warn("The replay log {} is not available here. If its job ran on after the restored snapshot, "
-                + "the rows that it wrote then may stay in the sinks.", restored.logLocation);
-    }
-
     /** Drops the skipped values, and lists the others, because the failure of another task cannot name them. */
     static void prepareReplay(ReplayLog log, SkippedValues skipped) throws IOException {
-        int dropped = log.dropIf(entry -> entry.znode != null && skipped.contains(entry.znode));
-        if (dropped > 0) {
-            LOG.warn("Skipping {} logged values that {} lists.", dropped, SkippedValues.PATH);
+        Predicate<LogEntry> isSkipped = entry -> entry.znode != null && skipped.contains(entry.znode);
+        List<String> dropped = ids(log, isSkipped);
+        log.dropIf(isSkipped);
+        if (!dropped.isEmpty()) {
+            LOG.warn("Skipping {} logged values that {} lists. They are never retracted, so delete any row that a sink "
+                    + "has made of them, and that no later value overwrites. The last ids are {}",
+                    dropped.size(), SkippedValues.PATH, last(dropped));
         }
 
-        List<String> ids = log.entries().stream().filter(entry -> entry.znode != null)
-                .map(entry -> SkippedValues.id(entry.znode)).collect(Collectors.toList());
+        List<String> ids = ids(log, entry -> entry.znode != null);
         if (!ids.isEmpty()) {
             LOG.warn("Replaying {} znode values. If one keeps failing the job, overwrite it, and add its id to {}. "
-                    + "The last ids are {}", ids.size(), SkippedValues.PATH,
-                    ids.subList(Math.max(0, ids.size() - MAX_LISTED_VALUES), ids.size()));
+                    + "The last ids are {}", ids.size(), SkippedValues.PATH, last(ids));
             LOG.debug("All ids are {}", ids);
         }
+    }
+
+    private static List<String> ids(ReplayLog log, Predicate<LogEntry> isListed) {
+        return log.entries().stream().filter(isListed).map(entry -> SkippedValues.id(entry.znode))
+                .collect(Collectors.toList());
+    }
+
+    private static List<String> last(List<String> ids) {
+        return ids.subList(Math.max(0, ids.size() - MAX_LISTED_VALUES), ids.size());
     }
 }

@@ -32,6 +32,9 @@ final class ReplayLog {
         String write(Collection<LogEntry> entries) throws IOException;
 
         void delete(String file) throws IOException;
+
+        /** Records where the log starts, if it outlives its job. The entries before that are about to be dropped. */
+        default void storeCheckpoint(ZnodeSplit checkpoint) throws IOException {}
     }
 
     /** A file with the entries from {@code first} through {@code last}. */
@@ -53,6 +56,9 @@ final class ReplayLog {
     private static final Duration MAX_CHECKPOINT_INTERVAL = Duration.ofHours(1);
     /** A log that checkpoints truncate is rarely full, so it may be larger than one that stays full. */
     private static final int CHECKPOINTED_HISTORY_FACTOR = 4;
+    /** Without checkpoints, an entry counts as applied if its attempt has outlived it by this long. */
+    private static final Duration MAX_SINK_DELAY = Duration.ofMinutes(10);
+    private static final Duration COMPACTION_INTERVAL = Duration.ofMinutes(1);
 
     private final Storage storage;
     private final long maxHistoryBytes;
@@ -61,14 +67,16 @@ final class ReplayLog {
     /** The size after the last compaction. */
     private long compactedBytes;
     private long expectsCheckpointUntil;
+    /** Null until this attempt has replayed the log. */
+    private Long nextCompactionAt;
 
-    /** Opens the log at a checkpoint's position. */
-    ReplayLog(Storage storage, long position, long maxHistoryBytes) throws IOException {
+    ReplayLog(Storage storage, ZnodeSplit restored, long maxHistoryBytes) throws IOException {
         this.storage = storage;
         this.maxHistoryBytes = maxHistoryBytes;
 
+        storage.storeCheckpoint(restored);
         Map<String, List<LogEntry>> files = storage.readAll();
-        entries.putAll(union(files, position));
+        entries.putAll(union(files, restored.logPosition));
         rewriteFrom(0);
         for (String file : files.keySet()) {
             storage.delete(file);
@@ -112,8 +120,11 @@ final class ReplayLog {
     }
 
     /** Drops the entries that the checkpoint covers. */
-    void onCheckpointComplete(long position, long now) throws IOException {
+    void onCheckpointComplete(ZnodeSplit checkpoint, long now) throws IOException {
         expectsCheckpointUntil = Math.max(expectsCheckpointUntil, now + MAX_CHECKPOINT_INTERVAL.toMillis());
+        storage.storeCheckpoint(checkpoint);
+
+        long position = checkpoint.logPosition;
         entries.headMap(position).clear();
         while (!segments.isEmpty() && segments.getFirst().last < position) {
             storage.delete(segments.removeFirst().file);
@@ -121,20 +132,22 @@ final class ReplayLog {
         }
     }
 
-    /** Returns how many entries were dropped. */
-    int dropIf(Predicate<LogEntry> isDropped) throws IOException {
-        int count = entries.size();
+    void dropIf(Predicate<LogEntry> isDropped) throws IOException {
         if (entries.values().removeIf(isDropped)) {
             rewriteFrom(0);
         }
-        return count - entries.size();
     }
 
     /**
      * Returns false if the source must wait for a checkpoint, which alone proves that the sinks have applied an entry.
-     * If none will come, the oldest entries are compacted instead.
+     * If none will come, the oldest entries are compacted instead. This attempt must have emitted all entries.
      */
     boolean makeRoom(long existingZnodeBytes, long now) throws IOException {
+        if (nextCompactionAt == null) {
+            // Time that the job has spent failing proves nothing about the sinks.
+            nextCompactionAt = now + MAX_SINK_DELAY.toMillis();
+        }
+
         long storedBytes = segments.stream().mapToLong(segment -> segment.bytes).sum();
         if (now < expectsCheckpointUntil) {
             return storedBytes <= existingZnodeBytes + CHECKPOINTED_HISTORY_FACTOR * maxHistoryBytes;
@@ -142,6 +155,11 @@ final class ReplayLog {
 
         if (storedBytes > compactedBytes + maxHistoryBytes) {
             compactBefore(startOfRecentHistory());
+        }
+        // A restart must not repeat the job's whole life.
+        if (now >= nextCompactionAt) {
+            nextCompactionAt = now + COMPACTION_INTERVAL.toMillis();
+            compactOlderThan(now - MAX_SINK_DELAY.toMillis());
         }
         return true;
     }
@@ -157,7 +175,7 @@ final class ReplayLog {
         return 0;
     }
 
-    void compactOlderThan(long time) throws IOException {
+    private void compactOlderThan(long time) throws IOException {
         for (LogEntry entry : entries.descendingMap().values()) {
             if (entry.time < time) {
                 compactBefore(entry.position + 1);

@@ -28,16 +28,15 @@ final class ZnodeEmitter<T> {
     }
 
     private static final long MAX_BATCH_BYTES = 1 << 20;
-    private static final long POSITIONS_PER_MS = 1_000_000;
     /** Flink does not report the end of every checkpoint. Forgetting one only delays the truncation of the log. */
-    private static final int MAX_PENDING_CHECKPOINTS = 1000;
+    private static final int MAX_PENDING_CHECKPOINTS = 32;
 
     private final ZnodeDecoder<T> decoder;
     /** Null if the source has no log. */
     private final ReplayLog log;
     private final Map<String, Znode> emitted = new HashMap<>();
     private final Deque<LogEntry> pending = new ArrayDeque<>();
-    private final NavigableMap<Long, Long> checkpointPositions = new TreeMap<>();
+    private final NavigableMap<Long, ZnodeSplit> pendingCheckpoints = new TreeMap<>();
     /** The position after the restored entries. */
     private final long replayEnd;
     private long nextPosition;
@@ -56,7 +55,7 @@ final class ZnodeEmitter<T> {
         }
         replayEnd = pending.isEmpty() ? restored.logPosition : pending.getLast().position + 1;
         // An earlier attempt may still be writing. Its entries must precede ours, so that a checkpoint drops them.
-        nextPosition = Math.max(replayEnd + POSITIONS_PER_MS, now * POSITIONS_PER_MS);
+        nextPosition = Math.max(replayEnd + LogEntry.positionAt(1), LogEntry.positionAt(now));
     }
 
     boolean hasPending() {
@@ -153,21 +152,23 @@ final class ZnodeEmitter<T> {
         }
     }
 
-    /** Returns the position from which a restore of the checkpoint replays. */
-    long onCheckpoint(long checkpoint) {
+    ZnodeSplit onCheckpoint(long checkpoint, String logLocation) {
         long position = pending.isEmpty() ? nextPosition : pending.getFirst().position;
-        checkpointPositions.put(checkpoint, position);
-        if (checkpointPositions.size() > MAX_PENDING_CHECKPOINTS) {
-            checkpointPositions.pollFirstEntry();
+        ZnodeSplit split = new ZnodeSplit(emitted(), logLocation, position);
+        if (log != null) {
+            pendingCheckpoints.put(checkpoint, split);
         }
-        return position;
+        if (pendingCheckpoints.size() > MAX_PENDING_CHECKPOINTS) {
+            pendingCheckpoints.pollFirstEntry();
+        }
+        return split;
     }
 
     void onCheckpointComplete(long checkpoint, long now) throws IOException {
-        Long position = checkpointPositions.get(checkpoint);
-        checkpointPositions.headMap(checkpoint, true).clear();
-        if (log != null && position != null) {
-            log.onCheckpointComplete(position, now);
+        ZnodeSplit split = pendingCheckpoints.get(checkpoint);
+        pendingCheckpoints.headMap(checkpoint, true).clear();
+        if (split != null) {
+            log.onCheckpointComplete(split, now);
         }
     }
 }

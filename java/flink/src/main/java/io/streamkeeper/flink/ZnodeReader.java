@@ -191,7 +191,7 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
             return restored == null ? List.of() : List.of(restored);
         }
         String logLocation = recovery == null ? "" : recovery.jobManager.location();
-        return List.of(new ZnodeSplit(emitter.emitted(), logLocation, emitter.onCheckpoint(checkpoint)));
+        return List.of(emitter.onCheckpoint(checkpoint, logLocation));
     }
 
     @Override

@@ -57,11 +57,12 @@ class LogRecoveryTest {
 
     @Test
     void incompleteFilesAreSkipped() throws IOException {
-        Path file = root.resolve(new LogDirectory(root.toString()).write(List.of(entry(0, 0, "/t/a", "1"))));
+        String name = new LogDirectory(root + "/job").write(List.of(entry(0, 0, "/t/a", "1")));
+        Path file = root.resolve("job").resolve(name);
         byte[] whole = Files.readAllBytes(file);
         for (int length = 0; length <= whole.length; length++) {
             Files.write(file, Arrays.copyOf(whole, length));
-            assertEquals(length == whole.length ? "/t/a=1" : "", replayed(".", FRESH));
+            assertEquals(length == whole.length ? "/t/a=1" : "", replayed("job", FRESH));
         }
     }
 
@@ -74,13 +75,6 @@ class LogRecoveryTest {
             assertEquals("/t/a=2 null", replayed(job, restored));
         }
         assertEquals("", replayed("/moved", new ZnodeSplit(List.of(), "unknown:///old", 1)));
-    }
-
-    @Test
-    void aJobWithoutCheckpointsRepeatsOnlyRecentHistory() throws IOException {
-        new LogDirectory(root.toString()).write(List.of(
-                entry(0, 0, "/t/a", "1"), entry(1, 0, "/t/a", "2"), entry(2, HOUR_MS, "/t/a", "3")));
-        assertEquals("/t/a=2 /t/a=3", replayed(".", FRESH));
     }
 
     @Test

@@ -8,8 +8,10 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayDeque;
+import java.util.ArrayList;
 import java.util.Collection;
 import java.util.Deque;
 import java.util.HashMap;
@@ -23,7 +25,9 @@ import java.util.TreeMap;
 import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 import org.apache.flink.api.common.typeinfo.TypeInformation;
+import org.apache.flink.util.FileUtils;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
 
 /** Simulates a source whose sink buffers its writes, and is not rolled back by a restore. */
 class ReplayLogTest {
@@ -33,7 +37,7 @@ class ReplayLogTest {
     private static final int CHUNK_BYTES = 500;
     private static final List<String> BAD_VALUES = List.of("malformed", "rejected", "unwritable");
 
-    private enum Location { NONE, DISK, JOB_MANAGER }
+    private enum Location { NONE, DISK, JOB_MANAGER, DIRECTORY }
 
     private static final class Disk implements ReplayLog.Storage {
         final Map<String, List<LogEntry>> files = new HashMap<>();
@@ -106,6 +110,9 @@ class ReplayLogTest {
         final Set<String> skipped = new HashSet<>();
         final Location location;
         final boolean hasCheckpoints;
+        /** The parent of the logs in {@link Location#DIRECTORY}. */
+        final Path root;
+        int submissions;
         int historyBytes = HISTORY_BYTES;
         int sinkBufferSize = 4;
         JobManagerLog jobManager;
@@ -115,7 +122,12 @@ class ReplayLogTest {
         ZnodeEmitter<ZnodeChange> emitter;
 
         Job(Location location, boolean hasCheckpoints) throws IOException {
+            this(location, hasCheckpoints, null);
+        }
+
+        Job(Location location, boolean hasCheckpoints, Path root) throws IOException {
             this.location = location;
+            this.root = root;
             this.hasCheckpoints = hasCheckpoints;
             restore();
         }
@@ -128,18 +140,21 @@ class ReplayLogTest {
             split.emitted.forEach(znode -> state.put(znode.path, znode));
             mirror = null;
 
-            ReplayLog log = location == Location.NONE ? null : openLog(split.logPosition);
+            ReplayLog log = location == Location.NONE ? null : openLog(split);
             emitter = new ZnodeEmitter<>(new Decoder(() -> disk.fails.getAsBoolean()), split, log, clock);
         }
 
-        ReplayLog openLog(long position) throws IOException {
+        ReplayLog openLog(ZnodeSplit split) throws IOException {
             requests.clear();
             jobManager = new JobManagerLog("log", CHUNK_BYTES, requests::add);
             while (!jobManager.isSynced()) {
                 exchangeMessages();
             }
 
-            ReplayLog log = new ReplayLog(location == Location.DISK ? disk : jobManager, position, historyBytes);
+            ReplayLog log = location == Location.DIRECTORY
+                    ? new LogRecovery("job-" + submissions, List.of(root.toString()), false, jobManager)
+                            .open(split, TREE, clock)
+                    : new ReplayLog(location == Location.DISK ? disk : jobManager, split, historyBytes);
             if (hasCheckpoints) {
                 log.expectCheckpoints();
             }
@@ -178,8 +193,8 @@ class ReplayLogTest {
 
         void startCheckpoint() throws IOException {
             flush(0);
-            long position = emitter.onCheckpoint(++clock);
-            pendingCheckpoints.put(clock, SERIALIZER.serialize(new ZnodeSplit(emitter.emitted(), "log", position)));
+            ZnodeSplit split = emitter.onCheckpoint(++clock, root + "/job-" + submissions);
+            pendingCheckpoints.put(clock, SERIALIZER.serialize(split));
         }
 
         void endCheckpoint(boolean succeeds, boolean notifies) throws IOException {
@@ -307,6 +322,127 @@ class ReplayLogTest {
         assertTrue(controlDiverges);
     }
 
+    /** New jobs restore any snapshot of any earlier job, and share its sink. */
+    private static boolean sinkConvergesThroughRollbacks(int seed, Path root) throws Exception {
+        Random random = new Random(seed);
+        Job job = new Job(Location.DIRECTORY, true, root);
+        job.disk.fails = () -> random.nextInt(100) == 0;
+        List<byte[]> snapshots = new ArrayList<>();
+
+        boolean hasFailed = false;
+        for (int step = 0; step < 150; step++) {
+            job.clock += 10;
+            job.change("/t/" + random.nextInt(8), random.nextBoolean() ? "" + random.nextInt(50) : null);
+            int event = random.nextInt(12);
+            try {
+                if (event == 0 && !snapshots.isEmpty()) {
+                    job.submissions++;
+                    job.completed = snapshots.get(random.nextInt(snapshots.size()));
+                }
+                if (hasFailed || event < 2) {
+                    job.restore();
+                } else if (event < 5) {
+                    job.startCheckpoint();
+                    snapshots.add(job.pendingCheckpoints.lastEntry().getValue());
+                    // An intermediate savepoint is like a checkpoint that fails.
+                    job.endCheckpoint(random.nextInt(4) > 0, random.nextInt(4) > 0);
+                }
+                job.emit(random.nextInt(1 << random.nextInt(8)));
+                hasFailed = false;
+            } catch (IOException | UncheckedIOException e) {
+                hasFailed = true;
+            }
+        }
+
+        job.disk.fails = () -> false;
+        return job.convergesAfterRestore();
+    }
+
+    @Test
+    void sinkConvergesAfterRestoresOfOlderSnapshots(@TempDir Path root) throws Exception {
+        for (int seed = 0; seed < Integer.getInteger("seeds", 1000) / 20; seed++) {
+            Path directory = root.resolve("" + seed);
+            assertTrue(sinkConvergesThroughRollbacks(seed, directory), "seed " + seed);
+            FileUtils.deleteDirectory(directory.toFile());
+        }
+    }
+
+    @Test
+    void valuesFromBeforeASavepointAreReplayedOnlyIfARestartHasWrittenThemAgain(@TempDir Path root) throws Exception {
+        for (boolean restarts : List.of(false, true)) {
+            Job job = new Job(Location.DIRECTORY, true, root.resolve("" + restarts));
+            for (String data : List.of("1", "2")) {
+                job.change("/t/a", data);
+                job.emit(10);
+            }
+            job.startCheckpoint();
+            byte[] savepoint = job.pendingCheckpoints.lastEntry().getValue();
+
+            job.clock += 10;
+            if (restarts) {
+                job.restore();
+                job.emit(1);
+                job.flush(0);
+            }
+
+            job.submissions++;
+            job.completed = savepoint;
+            job.restore();
+            assertEquals(restarts, job.emitter.hasPending());
+            assertTrue(job.convergesAfterRestore());
+        }
+    }
+
+    @Test
+    void failedSubmissionsDoNotGrowTheLog(@TempDir Path root) throws Exception {
+        Job job = new Job(Location.DIRECTORY, true, root);
+        job.startCheckpoint();
+        job.endCheckpoint(true, true);
+        job.change("/t/a", "written");
+        job.emit(10);
+        job.flush(0);
+        job.change("/t/a", null);
+
+        while (++job.submissions < 20) {
+            job.clock += 10;
+            job.restore();
+            assertEquals(1, ReplayLog.union(new LogDirectory(root + "/job-" + job.submissions).readAll(), 0).size());
+        }
+        assertTrue(job.convergesAfterRestore());
+    }
+
+    @Test
+    void aLongOutageOfTheSinkLosesNoDeletionWithoutCheckpoints(@TempDir Path root) throws Exception {
+        Job job = new Job(Location.DIRECTORY, false, root);
+        job.change("/t/a", "written");
+        job.emit(10);
+        job.flush(0);
+
+        job.sinkBufferSize = Integer.MAX_VALUE;
+        job.change("/t/a", null);
+        for (int attempt = 0; attempt < 20; attempt++) {
+            job.change("/t/b", "" + attempt);
+            job.emit(100);
+            job.clock += Duration.ofMinutes(5).toMillis();
+            job.emit(100);
+            job.restore();
+        }
+        assertTrue(job.convergesAfterRestore());
+    }
+
+    @Test
+    void aJobWithoutCheckpointsRepeatsOnlyRecentHistory() throws Exception {
+        Job job = new Job(Location.DISK, false);
+        job.historyBytes = Integer.MAX_VALUE;
+        job.restore();
+        for (int minute = 0; minute < 100; minute++) {
+            job.clock += Duration.ofMinutes(1).toMillis();
+            job.change("/t/a", "" + minute);
+            job.emit(3);
+        }
+        assertEquals("89", ReplayLog.union(job.disk.files, 0).firstEntry().getValue().znode.text());
+    }
+
     @Test
     void logIsBoundedWithoutCheckpoints() throws Exception {
         Job job = new Job(Location.DISK, false);
@@ -373,9 +509,9 @@ class ReplayLogTest {
     }
 
     @Test
-    void correctingAMalformedZnodeRepairsTheJob() throws Exception {
+    void correctingAMalformedZnodeRepairsTheJob(@TempDir Path root) throws Exception {
         for (Location location : Location.values()) {
-            Job job = new Job(location, true);
+            Job job = new Job(location, true, root);
             job.change("/t/a", "malformed");
             for (int attempt = 0; attempt < 3; attempt++) {
                 assertThrows(IOException.class, () -> job.emit(20));
