@@ -222,7 +222,11 @@ def test_the_last_definition_wins_over_a_pending_one(db: Client, verb: str, fact
     assert "is being recomputed" in db.sql(f"ALTER {SCALED.format(2)}")
     if verb == "upgrade":
         options = ["-d", "--savepoint-dir", f"{db.host.directory}/savepoints", "-e", f"CREATE OR ALTER {SCALED.format(factor)}"]
-        assert "error" not in db.command("upgrade", db.status("scaled")["jobid"], *options)
+        output = db.command("upgrade", db.status("scaled")["jobid"], *options)
+        if "was modified concurrently" in output and not db.status("scaled")["refreshing"]:
+            # On a slow machine, the ALTER can take over during the command, which then asks for a retry.
+            output = db.command("upgrade", db.status("scaled")["jobid"], *options)
+        assert "error" not in output
     else:
         db.sql(f"{verb} {SCALED.format(factor)}")
 
