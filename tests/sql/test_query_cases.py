@@ -21,7 +21,7 @@ STATEFUL = re.compile(r"\b(GROUP BY|JOIN|OVER|DISTINCT|ORDER BY|LIMIT|MATCH_RECO
 WRITES = re.compile(r"INSERT INTO|'print'")
 READ_DURATION_S = 0.4
 # With two inputs, their relative speed decides which rows are late, also without a restore. These run without late rows.
-RACING_WATERMARKS = {"join_temporal", "join_temporal_left", "union_two_wm"}
+RACING_WATERMARKS = {"join_temporal", "join_temporal_left", "moving_except_tumble", "moving_intersect_tumble", "union_two_wm"}
 
 
 def sections(path):
