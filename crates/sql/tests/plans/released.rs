@@ -17,7 +17,7 @@ use streamkeeper_test_rounds::sample;
 use super::cases::{Case, graph_of, pipeline_cases, recorded_cases};
 use super::run::Changes;
 
-const LAST_RELEASED_VERSION: usize = 3;
+const LAST_RELEASED_VERSION: usize = 4;
 
 /// Describes everything in a graph that a checkpoint or another process depends on.
 fn graph_text(graph: Result<JobGraph, SqlError>) -> String {
