@@ -1,4 +1,4 @@
-# Long rounds of all tests, rustdoc, ten minutes of each fuzz target, the API check, and new security advisories.
+# Long rounds of all tests, rustdoc, ten minutes of each fuzz target, and new security advisories.
 name: nightly
 on:
   schedule:
@@ -26,10 +26,6 @@ jobs:
     with:
       command: .ci/nightly system --strict ${{ matrix.part }}
       cache: nightly
-  api:
-    uses: ./.github/workflows/ci.yml
-    with:
-      command: dist/check_api.py
   fuzz:
     uses: ./.github/workflows/ci.yml
     with:

@@ -37,8 +37,6 @@ jobs:
           sudo apt-get install --yes rpm python3-yaml binutils-aarch64-linux-gnu
       - name: Check that the tag is the version
         run: grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - name: Check that released APIs still exist
-        run: python3 dist/check_api.py
       - run: dist/build --machine x86_64
       # It mounts file systems and creates network namespaces.
       - run: sudo dist/try

@@ -35,7 +35,6 @@ pub use mimalloc::MiMalloc as Allocator;
 #[doc(inline)]
 pub use streamkeeper_dataflow::resource_usage;
 
-#[doc(hidden)]
 pub use self::allocator::RemappingAllocator;
 pub use self::app::{ExtraCommands, command_line, main};
 pub use self::failure::Failure;

@@ -77,7 +77,6 @@ struct AuditLine {
 }
 
 /// Names a catalog change in the audit log, such as `drop default_database.orders`.
-#[doc(hidden)]
 pub fn catalog_object(change: &Change) -> String {
     let (name, has_content, version) = match change {
         Change::Database { database, content, version } => {
@@ -135,7 +134,6 @@ impl AuditLogWriter {
     }
 
     /// Writes a line that names the tables and jobs that the request affected.
-    #[doc(hidden)]
     pub fn write_with_objects(&self, entry: &AuditEntry, objects: &[String], is_rejected: bool) {
         let truncate = |text: &str| match text.char_indices().nth(MAX_FIELD_CHARS) {
             Some((end, _)) => format!("{}…", &text[..end]),
@@ -175,13 +173,6 @@ fn rejected_log_path(path: &Path) -> PathBuf {
         path.extension().map_or_else(String::new, |extension| format!(".{}", extension.to_string_lossy()));
     path.with_extension(format!("refused{extension}"))
 }
-
-#[deprecated(note = "renamed to `AuditEntry`")]
-#[doc(hidden)]
-pub use self::AuditEntry as Entry;
-#[deprecated(note = "renamed to `AuditLogWriter`")]
-#[doc(hidden)]
-pub use self::AuditLogWriter as Audit;
 
 #[cfg(test)]
 mod tests {

@@ -160,10 +160,3 @@ fn read_users(path: &Path) -> Result<Arc<Users>, String> {
     let text = text.map_err(|error| format!("security.rest.users {}: {error}", path.display()))?;
     text.parse().map(Arc::new).map_err(|problem| format!("security.rest.users {}: {problem}", path.display()))
 }
-
-#[deprecated(note = "renamed to `AuthenticationError`")]
-#[doc(hidden)]
-pub use self::AuthenticationError as Refusal;
-#[deprecated(note = "renamed to `Authenticator`")]
-#[doc(hidden)]
-pub use self::Authenticator as Access;

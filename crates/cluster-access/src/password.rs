@@ -134,10 +134,6 @@ impl FromStr for PasswordHash {
     }
 }
 
-#[deprecated(note = "renamed to `PasswordHash`")]
-#[doc(hidden)]
-pub use self::PasswordHash as Hashed;
-
 #[cfg(test)]
 mod tests {
     use super::*;

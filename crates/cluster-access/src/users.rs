@@ -122,10 +122,6 @@ impl FromStr for Users {
     }
 }
 
-#[deprecated(note = "renamed to `UserCredential`")]
-#[doc(hidden)]
-pub use self::UserCredential as Proof;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -57,7 +57,6 @@ fn dedup_key(sender: &ClusterIdentity, change: &AlertChange) -> String {
 
 /// An alert as JSON: the fields that notifications and the REST API share, followed by `extra`.
 /// `consequences` counts, by rule, the alerts that this one has caused.
-#[doc(hidden)]
 pub fn alert_json(
     alert: &Alert,
     consequences: &BTreeMap<String, u32>,

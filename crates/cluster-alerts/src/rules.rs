@@ -265,7 +265,6 @@ pub const MALFORMED_ROWS: Rule = Rule {
 };
 
 /// A job has written bad rows to its dead-letter table.
-#[doc(hidden)]
 pub const DEAD_LETTERS: Rule = Rule {
     name: "dead-letters",
     severity: Severity::Warning,
@@ -504,7 +503,6 @@ pub const CERTIFICATE: Rule = Rule {
 };
 
 /// All alert rules.
-#[doc(hidden)]
 pub const ALL_RULES: &[Rule] = &[
     JOB_FAILED,
     JOB_RESTARTS,
@@ -539,45 +537,10 @@ pub const ALL_RULES: &[Rule] = &[
     CERTIFICATE,
 ];
 
-/// The first 25 alert rules. The length is part of the released type, so this list cannot grow.
-#[deprecated(note = "use `ALL_RULES`, which also has the newer rules")]
-#[doc(hidden)]
-pub const RULES: [Rule; 25] = [
-    JOB_FAILED,
-    JOB_RESTARTS,
-    NO_CHECKPOINT,
-    SLOW_CHECKPOINT,
-    EVENT_TIME,
-    TASK_HANGS,
-    SKEW,
-    BACK_PRESSURE,
-    LATE_ROWS,
-    MALFORMED_ROWS,
-    ROWS_LOST,
-    SLOTS,
-    TASKMANAGER_LOST,
-    TASKMANAGERS_DIE,
-    MEMORY,
-    CHECKPOINT_DISK,
-    CLOCK,
-    NO_STANDBY,
-    NO_LEADER,
-    ZOOKEEPER_LOST,
-    ZOOKEEPER_REFUSES,
-    ZOOKEEPER_QUORUM,
-    ZOOKEEPER_LATENCY,
-    ZOOKEEPER_DISK,
-    CERTIFICATE,
-];
-
 /// Looks up a rule by name.
 pub fn rule(name: &str) -> Option<&'static Rule> {
     ALL_RULES.iter().find(|rule| rule.name == name)
 }
-
-#[deprecated(note = "renamed to `RuleTiming`")]
-#[doc(hidden)]
-pub use self::RuleTiming as Time;
 
 #[cfg(test)]
 mod tests {

@@ -105,7 +105,6 @@ pub struct Receiver {
 
 impl Receiver {
     /// Whether the receiver expires alerts unless they are resent.
-    #[doc(hidden)]
     pub fn forgets(&self) -> bool {
         self.webhook.as_ref().is_some_and(|webhook| webhook.shape == WebhookFormat::Alertmanager)
     }
@@ -302,7 +301,6 @@ impl Receiver {
     }
 
     /// Whether the receiver is notified of this severity.
-    #[doc(hidden)]
     pub fn wants(&self, severity: Severity) -> bool {
         self.severity.is_none_or(|minimum| severity >= minimum)
     }
@@ -451,16 +449,6 @@ pub fn merge(data: &mut Value, change: Value) {
         }
     }
 }
-
-#[deprecated(note = "renamed to `ConfiguredDuration`")]
-#[doc(hidden)]
-pub use self::ConfiguredDuration as Span;
-#[deprecated(note = "renamed to `SmtpTls`")]
-#[doc(hidden)]
-pub use self::SmtpTls as Tls;
-#[deprecated(note = "renamed to `WebhookFormat`")]
-#[doc(hidden)]
-pub use self::WebhookFormat as Shape;
 
 #[cfg(test)]
 mod tests {

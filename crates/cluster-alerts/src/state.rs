@@ -113,7 +113,6 @@ pub struct AlertSelector {
 
 impl AlertSelector {
     /// Whether the selector matches an alert.
-    #[doc(hidden)]
     pub fn has(&self, alert: &Alert) -> bool {
         (self.rule.is_empty() || self.rule == alert.rule) && alert.subject.starts_with(&self.subject)
     }
@@ -206,32 +205,6 @@ pub struct AlertState {
 }
 
 /// Normalizes user text for storage: one line of at most [`MAX_TEXT_BYTES`].
-#[doc(hidden)]
 pub fn kept(text: &str) -> String {
     cut(text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect(), MAX_TEXT_BYTES)
 }
-
-#[deprecated(note = "renamed to `ActionAuthor`")]
-#[doc(hidden)]
-pub use self::ActionAuthor as Person;
-#[deprecated(note = "renamed to `AlertChange`")]
-#[doc(hidden)]
-pub use self::AlertChange as Change;
-#[deprecated(note = "renamed to `AlertMessage`")]
-#[doc(hidden)]
-pub use self::AlertMessage as Message;
-#[deprecated(note = "renamed to `AlertPhase`")]
-#[doc(hidden)]
-pub use self::AlertPhase as Phase;
-#[deprecated(note = "renamed to `AlertSelector`")]
-#[doc(hidden)]
-pub use self::AlertSelector as Chosen;
-#[deprecated(note = "renamed to `AlertState`")]
-#[doc(hidden)]
-pub use self::AlertState as State;
-#[deprecated(note = "renamed to `ManualResolution`")]
-#[doc(hidden)]
-pub use self::ManualResolution as Mended;
-#[deprecated(note = "renamed to `RootCause`")]
-#[doc(hidden)]
-pub use self::RootCause as Follows;

@@ -163,7 +163,6 @@ impl NetworkEnvironment {
     }
 
     /// Sets the handler for connections from table readers. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn take_readers(
         &self,
         table_reader_handler: impl Fn(TableSocket) -> io::Result<()> + Send + Sync + 'static,
@@ -173,7 +172,6 @@ impl NetworkEnvironment {
 
     /// Enables heartbeats on new connections. `on_unreachable` is called with the addresses of all
     /// unreachable peers whenever they change. Only the first call of this method has an effect.
-    #[doc(hidden)]
     pub fn monitor(
         &self,
         heartbeat_timeout: Duration,
@@ -185,7 +183,6 @@ impl NetworkEnvironment {
     }
 
     /// Probes a peer in the background, and reports it as unreachable unless it responds quickly.
-    #[doc(hidden)]
     pub fn probe(&self, peer: String) {
         let shared = self.shared.clone();
         self.shared.runtime.spawn(async move {

@@ -24,17 +24,13 @@ mod environment;
 mod frame;
 mod handshake;
 mod heartbeat;
-#[doc(hidden)]
 pub mod in_process;
 mod link;
 mod outbox;
 #[cfg(test)]
 mod simulation;
-#[doc(hidden)]
 pub mod table_socket;
-#[doc(hidden)]
 pub mod tls;
-#[doc(hidden)]
 pub mod tls_mismatch;
 
 use std::sync::atomic::{AtomicU64, Ordering};

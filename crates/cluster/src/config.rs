@@ -19,7 +19,6 @@ use streamkeeper_zookeeper::{
     Access, ClientSettings, Login as ZooKeeperLogin, Options, Secret as Password, Security,
 };
 
-#[doc(hidden)]
 pub use self::placement::SETTINGS as PLACEMENT;
 pub(crate) use self::placement::ZONE;
 pub use self::security::{HOSTS_SECRET, LOGIN, RestCredentials, SETTINGS as SECURITY, hosts_secret, is_own};
@@ -249,7 +248,6 @@ impl ClusterConfig {
     }
 
     /// Whether this JobManager lets checkpoints list shared files.
-    #[doc(hidden)]
     pub fn permits_shared_files(&self) -> bool {
         self.is_true(SHARED_FILES_KEY)
     }
@@ -285,7 +283,6 @@ impl ClusterConfig {
     }
 
     /// The candidate bind addresses of each Prometheus reporter. The first one that is free is used.
-    #[doc(hidden)]
     pub fn prometheus_binds(&self) -> Vec<Vec<String>> {
         let reporters = self.0.prometheus_ports().into_iter().filter_map(|ports| parse_ports(ports).ok());
         reporters.map(|ports| self.rest_addresses(&ports)).collect()
@@ -320,7 +317,6 @@ impl ClusterConfig {
     }
 
     /// The candidate ports of a TaskManager's data exchange. The first one that is free is used.
-    #[doc(hidden)]
     pub fn exchange_ports(&self) -> Vec<u16> {
         let fixed = self.ports(DATA_PORT_KEY).filter(|ports| *ports != [0]);
         fixed.or_else(|| self.ports(DATA_BIND_PORT_KEY)).unwrap_or_else(|| vec![0])
@@ -445,10 +441,6 @@ fn read_credentials(key: &'static str, location: &str) -> Result<(String, String
         _ => Err(fail(format!("{location} does not contain user:password"))),
     }
 }
-
-#[deprecated(note = "renamed to `RestCredentials`")]
-#[doc(hidden)]
-pub use self::RestCredentials as Login;
 
 #[cfg(test)]
 mod tests {

@@ -14,7 +14,6 @@ use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::JobSpec;
 
 /// How a script is planned.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ScriptOptions<'a> {
     /// The value of `table.sql-dialect` with which the script starts, in place of the cluster's.
@@ -208,7 +207,6 @@ pub trait SqlConsole: Debug + Send + Sync {
     fn plan(&self, script: &str, catalog: &Catalog) -> Result<PlannedScript, ScriptError>;
 
     /// Like [`Self::plan`], with options that an implementation may ignore.
-    #[doc(hidden)]
     fn plan_with(
         &self,
         script: &str,
@@ -249,16 +247,3 @@ pub trait SqlConsole: Debug + Send + Sync {
     /// The connectors and formats that tables can name, with their options.
     fn connectors(&self) -> Value;
 }
-
-#[deprecated(note = "renamed to `PlannedScript`")]
-#[doc(hidden)]
-pub use self::PlannedScript as Script;
-#[deprecated(note = "renamed to `RowSerializer`")]
-#[doc(hidden)]
-pub use self::RowSerializer as Rows;
-#[deprecated(note = "renamed to `SqlConsole`")]
-#[doc(hidden)]
-pub use self::SqlConsole as Console;
-#[deprecated(note = "renamed to `StatementOutcome`")]
-#[doc(hidden)]
-pub use self::StatementOutcome as Outcome;

@@ -44,7 +44,6 @@ const MAX_PATCH_ATTEMPTS: usize = 50;
 
 /// A requested update of single keys. For a deletion, it holds only the comment, the author and the expected
 /// revision.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DocumentPatch {
@@ -117,7 +116,6 @@ pub fn write(
 ///
 /// # Errors
 /// Those of [`write()`], and [`Error::InvalidDocument`] when a key cannot be set or does not exist.
-#[doc(hidden)]
 pub fn patch(store: &ConfigStore, scope: &Scope, patch: &DocumentPatch, author: &str) -> Result<WritePlan> {
     let invalid = |reason: String| Error::InvalidDocument { scope: scope.to_string(), reason };
     modify(store, scope, patch, author, |current| {
@@ -140,7 +138,6 @@ pub fn patch(store: &ConfigStore, scope: &Scope, patch: &DocumentPatch, author: 
 ///
 /// # Errors
 /// Those of [`write()`].
-#[doc(hidden)]
 pub fn delete(store: &ConfigStore, scope: &Scope, note: &DocumentPatch, author: &str) -> Result<WritePlan> {
     let comment =
         note.comment.clone().filter(|comment| !comment.is_empty()).unwrap_or_else(|| "deleted".into());
@@ -186,10 +183,6 @@ fn modify(
 fn not_found(scope: &Scope) -> Error {
     Error::NotFound(format!("there is no {scope}"))
 }
-
-#[deprecated(note = "renamed to `DocumentUpdate`")]
-#[doc(hidden)]
-pub use self::DocumentUpdate as Change;
 
 #[cfg(test)]
 mod tests {

@@ -34,14 +34,12 @@ pub mod console;
 pub mod documents;
 pub mod gc;
 mod isolated_planning;
-#[doc(hidden)]
 pub mod job_files;
 pub mod jobmanager;
 mod leader_report;
 mod lineage_owner;
 mod peer;
 mod pending_output;
-#[doc(hidden)]
 pub mod pipeline;
 mod plan_version;
 mod planner;
@@ -68,28 +66,13 @@ pub use jobmanager::{
     JobManager, JobManagerHandle, JobManagerOptions, TableReport, TableStatus, UpgradeRequest, UpgradeState,
     UpgradeStatus,
 };
-#[doc(hidden)]
 pub use placement::options::PlacementOptions;
-#[doc(hidden)]
 pub use plan_version::plan_record;
 pub use planner::{JobPlan, PlanError, Planner, QUERY};
-#[doc(hidden)]
 pub use planner::{PLAN_VERSION, ReplicationSlot, SHADOW_SUFFIX};
 pub use rest::{RestListener, RestOptions, RestServer};
-#[doc(hidden)]
 pub use rpc::reencode_frame;
-#[doc(hidden)]
 pub use rpc::version::{PROTOCOL, describe_release};
 pub use rpc::{Heartbeat, TaskProgress};
 pub use sealed::{has_plain_passwords, is_sealed, open_catalog, opened, shown_script, with_supplied_secrets};
 pub use taskmanager::{TaskManager, TaskManagerOptions};
-
-#[deprecated(note = "renamed to `JobPlan`")]
-#[doc(hidden)]
-pub use self::JobPlan as Planned;
-#[deprecated(note = "renamed to `UpgradeRequest`")]
-#[doc(hidden)]
-pub use self::UpgradeRequest as Wanted;
-#[deprecated(note = "renamed to `UpgradeStatus`")]
-#[doc(hidden)]
-pub use self::UpgradeStatus as Upgraded;

@@ -53,11 +53,9 @@ pub struct JobPlan {
 }
 
 /// Follows a job's name in the name of its backfill's shadow job.
-#[doc(hidden)]
 pub const SHADOW_SUFFIX: &str = " (backfill)";
 
 /// A replication slot that a job reads.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct ReplicationSlot {
     /// The slot's name.
@@ -129,13 +127,11 @@ pub trait Planner: Send + Sync {
     ///
     /// # Errors
     /// When `old` cannot be planned.
-    #[doc(hidden)]
     fn inherit_definitions(&self, _old: &JobSpec, spec: &JobSpec) -> Result<JobSpec, PlanError> {
         Ok(spec.clone())
     }
 
     /// The size limit of the files that one job carries; 0: jobs carry none.
-    #[doc(hidden)]
     fn max_file_bytes(&self) -> u64 {
         0
     }
@@ -144,7 +140,6 @@ pub trait Planner: Send + Sync {
     ///
     /// # Errors
     /// When the files are unreadable or too large.
-    #[doc(hidden)]
     fn local_files(&self, _spec: &JobSpec) -> Result<Vec<PackedFile>, String> {
         Ok(Vec::new())
     }
@@ -157,7 +152,6 @@ pub trait Planner: Send + Sync {
 
     /// Releases an ended job's resources in external systems, such as replication slots. Returns a message
     /// for each resource that remains.
-    #[doc(hidden)]
     fn release(&self, _spec: &JobSpec) -> Vec<String> {
         Vec::new()
     }
@@ -166,7 +160,6 @@ pub trait Planner: Send + Sync {
     ///
     /// # Errors
     /// When the job cannot be planned.
-    #[doc(hidden)]
     fn replication_slots(&self, _spec: &JobSpec) -> Result<Vec<ReplicationSlot>, PlanError> {
         Ok(Vec::new())
     }
@@ -175,7 +168,6 @@ pub trait Planner: Send + Sync {
     ///
     /// # Errors
     /// When the slot remains.
-    #[doc(hidden)]
     fn drop_slot(&self, _name: &str, _source: &ReplicationSlot) -> Result<(), String> {
         Ok(())
     }
@@ -185,7 +177,6 @@ pub trait Planner: Send + Sync {
     ///
     /// # Errors
     /// When the job cannot be planned, or an input cannot be reached.
-    #[doc(hidden)]
     fn input_gaps(
         &self,
         _spec: &JobSpec,
@@ -198,25 +189,21 @@ pub trait Planner: Send + Sync {
     ///
     /// # Errors
     /// When the job cannot be planned.
-    #[doc(hidden)]
     fn subscriptions(&self, _spec: &JobSpec) -> Result<Vec<SubscriptionRequest>, PlanError> {
         Ok(Vec::new())
     }
 
     /// The statement that declares the source of a copy in the spec of a shared reader.
-    #[doc(hidden)]
     fn declare_copy(&self, _name: &str, _copy: &CopyDefinition, _connection: &Connection) -> String {
         String::new()
     }
 
     /// The materialized tables that a job reads.
-    #[doc(hidden)]
     fn input_tables(&self, _spec: &JobSpec) -> Vec<TableName> {
         Vec::new()
     }
 
     /// Whether two statements that define a materialized table are equal except for their queries.
-    #[doc(hidden)]
     fn differ_only_in_query(&self, _old: &str, _new: &str) -> bool {
         false
     }
@@ -225,7 +212,6 @@ pub trait Planner: Send + Sync {
     ///
     /// # Errors
     /// When the statement is invalid, or fails.
-    #[doc(hidden)]
     fn write(&self, _spec: &JobSpec, _host: &dyn TableHost) -> Result<WriteSummary, String> {
         Err("this cluster runs a compiled program, and has no tables".into())
     }
@@ -234,7 +220,6 @@ pub trait Planner: Send + Sync {
     ///
     /// # Errors
     /// When a table is unavailable, or a row does not fit its new definition.
-    #[doc(hidden)]
     fn copy_rows(
         &self,
         _tables: Vec<(TableName, InheritedRows)>,
@@ -244,7 +229,6 @@ pub trait Planner: Send + Sync {
     }
 
     /// Creates the controller of a pipeline job; `None` if the cluster does not run SQL jobs.
-    #[doc(hidden)]
     fn pipeline_controller(&self) -> Option<Box<dyn PipelineController>> {
         None
     }

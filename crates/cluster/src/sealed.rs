@@ -194,7 +194,6 @@ pub fn opened(statement: &str) -> String {
 }
 
 /// Completes a script from [`shown_script`]. A secret that this process cannot decrypt comes from `supply`.
-#[doc(hidden)]
 pub fn with_supplied_secrets(script: &str, supply: &dyn Fn() -> String) -> String {
     map_secrets(&opened(script), &|value| (value == HIDDEN || is_sealed(value)).then(supply))
 }

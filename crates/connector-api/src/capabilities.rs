@@ -25,12 +25,10 @@ pub type PushdownFn =
 pub type StatisticsFn = fn(&TableDescriptor, &Options<'_>) -> OperatorResult<Option<TableStatistics>>;
 
 /// Reads some consecutive rows of the physical columns with the given indices. Returns `None` if that is not cheap.
-#[doc(hidden)]
 pub type SampleFn = fn(&TableDescriptor, &[usize], &Options<'_>) -> OperatorResult<Option<RecordBatch>>;
 
 /// Reads the columns and keys of a table from the external system. The result's options are those that the table
 /// needs besides its own, such as the delimiter of its files.
-#[doc(hidden)]
 pub type InferSchemaFn = fn(&TableDescriptor, &Options<'_>) -> Result<ExternalTable, ConnectorError>;
 
 /// The optional features and the guarantees of a [`Connector`]. Start with [`Capabilities::new`], and set the
@@ -43,7 +41,6 @@ pub struct Capabilities {
     /// Provides the statistics by which joins are ordered. Default: none.
     pub statistics: Option<StatisticsFn>,
     /// Provides the rows from which the distinct counts of join keys are estimated. Default: none.
-    #[doc(hidden)]
     pub sample: Option<SampleFn>,
     /// The option with which the source reads the table as of a time in epoch milliseconds. Time travel
     /// (`FOR SYSTEM_TIME AS OF`) sets it. Default: none.
@@ -69,7 +66,6 @@ pub struct Capabilities {
     pub contents: Option<ContentsSupport>,
     /// How the sink replaces a changelog, by appending retractions. Unlike `contents`, this is used only for a
     /// requested snapshot, never for a backfill or `TRUNCATE TABLE`.
-    #[doc(hidden)]
     pub changelog_contents: Option<ContentsSupport>,
     /// The options that identify the sink's target in the external system. A resnapshot rejects several sinks
     /// with one target. Default: none, so all tables of the connector count as one target.
@@ -78,64 +74,45 @@ pub struct Capabilities {
     /// keeps the job's state. A leading or trailing `*` matches any text. Default: only credentials.
     pub operational_options: &'static [&'static str],
     /// The option with a URL whose host and credentials are operational, but whose path selects the data.
-    #[doc(hidden)]
     pub url_option: Option<&'static str>,
     /// How a backfill reads the table again. Default: it cannot.
-    #[doc(hidden)]
     pub rereading: Option<Rereading>,
     /// Supplies the columns of a `CREATE TABLE` that declares none. Default: the table has no columns.
-    #[doc(hidden)]
     pub infer_schema: Option<InferSchemaFn>,
     /// How several tables share one reader. Default: they do not.
-    #[doc(hidden)]
     pub sharing: Option<Sharing>,
     /// Queries the current end of the server's change log.
-    #[doc(hidden)]
     pub log_position: Option<fn(&OptionMap) -> OperatorResult<u64>>,
     /// Sets the options with which a verification reads the table without affecting any job. A sink's table is
     /// then scanned once, as a whole.
-    #[doc(hidden)]
     pub read_back: fn(&mut OptionMap),
 
     /// The option and value with which the source reads its table once, instead of following its changes.
-    #[doc(hidden)]
     pub snapshot_option: Option<(&'static str, &'static str)>,
     /// Discards the server's position of an unbounded source before a resnapshot. The flag is set in the
     /// job's first attempt.
-    #[doc(hidden)]
     pub reset_position: fn(&OptionMap, bool) -> OperatorResult<()>,
     /// Whether the source reads the files under the option `path`, in no order across subtasks.
-    #[doc(hidden)]
     pub reads_files: bool,
     /// Whether the source reads a database's log, and verifies the columns that were added since a checkpoint.
-    #[doc(hidden)]
     pub is_cdc: bool,
     /// Whether an upsert source that resumes its snapshot lacks the old values of rows that have changed.
-    #[doc(hidden)]
     pub resumes_without_old_rows: bool,
     /// Whether the producers of the source's change events commonly deliver them more than once.
-    #[doc(hidden)]
     pub redelivers_changes: bool,
     /// Whether the server retains its write-ahead log until a checkpoint of the source completes.
-    #[doc(hidden)]
     pub retains_wal: bool,
     /// Whether an upsert sink stores a row at a location that depends on a column outside the primary key.
-    #[doc(hidden)]
     pub moves_rows: fn(&TableDescriptor) -> bool,
     /// The option that names the table in the external system, if it defaults to the SQL table's name.
-    #[doc(hidden)]
     pub name_option: Option<&'static str>,
     /// The option and value with which `INSERT OVERWRITE` fails after a concurrent write.
-    #[doc(hidden)]
     pub serializable_option: Option<(&'static str, &'static str)>,
     /// The flag with which the connector converts values as 0.2.0 did. Older plan versions set it by default.
-    #[doc(hidden)]
     pub legacy_conversions_option: Option<&'static str>,
     /// The option that defaults to a `;`-separated list of the job's keyed tables, and the option that names each.
-    #[doc(hidden)]
     pub related_tables_option: Option<(&'static str, &'static str)>,
     /// The remedy in the error that rejects a resnapshot into a sink without [`Self::contents`].
-    #[doc(hidden)]
     pub resnapshot_remedy: &'static str,
 }
 
@@ -188,7 +165,6 @@ impl Default for Capabilities {
 
 /// The connector of a table, as the planner sees it.
 #[derive(Clone, Copy)]
-#[doc(hidden)]
 pub struct ResolvedConnector {
     /// The built-in or registered connector that the table names, if there is one.
     pub definition: Option<&'static Connector>,

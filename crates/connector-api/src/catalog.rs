@@ -148,13 +148,11 @@ type OpenResult = Result<Option<Arc<dyn ExternalCatalog>>, ConnectorError>;
 
 /// The function that opens the built-in catalog types. `streamkeeper-connectors` registers it at link time,
 /// because the planner's released `Catalog::create_catalog` has no parameter to receive it through.
-#[doc(hidden)]
 pub struct BuiltInCatalogs(pub fn(&str, &OptionMap, &Path) -> OpenResult);
 
 inventory::collect!(BuiltInCatalogs);
 
 /// Opens a catalog with the [`BuiltInCatalogs`] that are linked into this program.
-#[doc(hidden)]
 pub fn open_linked(name: &str, options: &OptionMap, base_dir: &Path) -> OpenResult {
     if let Some(BuiltInCatalogs(open)) = inventory::iter::<BuiltInCatalogs>.into_iter().next() {
         return open(name, options, base_dir);
@@ -168,7 +166,6 @@ pub fn open_linked(name: &str, options: &OptionMap, base_dir: &Path) -> OpenResu
 }
 
 /// Rejects all options except `known` and those common to all catalogs.
-#[doc(hidden)]
 pub fn only_options(options: &OptionMap, known: &[&str]) -> Result<(), ConnectorError> {
     let is_known = |name: &str| matches!(name, "type" | "property-version") || known.contains(&name);
     match options.keys().find(|name| !is_known(name)) {

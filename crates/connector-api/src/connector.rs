@@ -105,7 +105,6 @@ impl Connector {
     }
 
     /// Whether lookup joins can use the connector.
-    #[doc(hidden)]
     pub fn supports_lookups(&self) -> bool {
         !matches!(self.lookup, Lookup::No)
     }
@@ -126,7 +125,6 @@ impl SinkConnector {
 }
 
 /// Partitions rows by primary key if the format is a changelog format, so a row's changes stay in order.
-#[doc(hidden)]
 pub fn by_primary_key(table: &TableDescriptor) -> Option<Vec<usize>> {
     changes_by_format(&table.options).then(|| table.primary_key.clone())
 }

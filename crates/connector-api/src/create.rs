@@ -8,7 +8,6 @@ use super::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, SinkTa
 
 impl Connector {
     /// Creates the source of a table of this connector.
-    #[doc(hidden)]
     pub fn create_source(
         &self,
         table: &TableDescriptor,
@@ -25,7 +24,6 @@ impl Connector {
     }
 
     /// Like [`Self::create_source`], but uses the given factory function instead of the connector's own.
-    #[doc(hidden)]
     pub fn create_source_with(
         &self,
         table: &TableDescriptor,
@@ -51,7 +49,6 @@ impl Connector {
     }
 
     /// Creates the sink of a table of this connector.
-    #[doc(hidden)]
     pub fn create_sink(
         &self,
         table: &TableDescriptor,
@@ -94,7 +91,6 @@ impl Connector {
     }
 
     /// The connector's sink definition, or an error if it is read-only.
-    #[doc(hidden)]
     pub fn required_sink(&self, table: &TableDescriptor) -> Result<SinkConnector, ConnectorError> {
         self.sink.ok_or_else(|| {
             ConnectorError::invalid(format!(

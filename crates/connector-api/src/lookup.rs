@@ -50,7 +50,6 @@ pub trait KeyLookupTable {
     }
 
     /// Sets the receiver of the table's rows that cannot be decoded.
-    #[doc(hidden)]
     fn set_bad_rows(&mut self, _bad_rows: BadRows) {}
 }
 
@@ -85,7 +84,3 @@ pub trait LookupTable {
     /// Whether a full snapshot of the table, taken since the subtask started, has been delivered.
     fn is_complete(&self) -> bool;
 }
-
-#[deprecated(note = "renamed to `KeyLookupTable`")]
-#[doc(hidden)]
-pub use self::KeyLookupTable as AskedTable;

@@ -67,7 +67,6 @@ pub struct ScanRequest {
 
 impl ScanRequest {
     /// Converts the filters to a [`Pushdown`] whose column indices refer to the projected columns.
-    #[doc(hidden)]
     pub fn pushdown(&self, table: &TableDescriptor) -> Pushdown {
         let position = |column| self.projection.iter().position(|projected| *projected == column);
         let metadata =
@@ -96,7 +95,6 @@ pub struct SinkRequest {
 
 impl SinkRequest {
     /// Warns that omitted columns become NULL in existing rows. Called by sinks that write whole rows.
-    #[doc(hidden)]
     pub fn warn_of_emptied(&self, table: &TableDescriptor, options: &Options<'_>) {
         let names: Vec<String> =
             self.unnamed.iter().map(|at| format!("`{}`", table.columns[*at].name)).collect();

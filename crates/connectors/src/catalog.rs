@@ -15,11 +15,9 @@ use crate::api::connector::OptionMap;
 inventory::submit!(BuiltInCatalogs(open));
 
 /// The built-in catalog types.
-#[doc(hidden)]
 pub const BUILT_IN_TYPES: [&str; 3] = [IN_MEMORY, "iceberg", "jdbc"];
 
 /// Whether the options describe a catalog that only one of Flink's JARs can provide.
-#[doc(hidden)]
 pub fn needs_jar(options: &OptionMap) -> bool {
     match options.get("type").map(|kind| kind.to_ascii_lowercase()).as_deref() {
         None | Some(IN_MEMORY | "iceberg") => false,

@@ -44,7 +44,6 @@ pub fn release(options: &OptionMap) -> Result<(), String> {
 }
 
 /// A replication slot that a source reads.
-#[doc(hidden)]
 pub struct SourceSlot {
     /// The slot's name.
     pub name: String,
@@ -55,7 +54,6 @@ pub struct SourceSlot {
 }
 
 /// The replication slot of a source with these options, if it has one.
-#[doc(hidden)]
 #[cfg_attr(not(feature = "db"), expect(unused_variables))]
 pub fn source_slot(options: &OptionMap) -> Option<SourceSlot> {
     #[cfg(feature = "db")]
@@ -72,7 +70,6 @@ pub fn source_slot(options: &OptionMap) -> Option<SourceSlot> {
 ///
 /// # Errors
 /// When the slot remains: the message names it, and the statement that drops it.
-#[doc(hidden)]
 #[cfg_attr(not(feature = "db"), expect(unused_variables))]
 pub fn drop_slot(name: &str, options: &OptionMap) -> Result<(), String> {
     #[cfg(feature = "db")]
@@ -82,7 +79,6 @@ pub fn drop_slot(name: &str, options: &OptionMap) -> Result<(), String> {
 }
 
 /// Whether materialized tables may read a CDC table with these options from a shared reader's copy.
-#[doc(hidden)]
 #[cfg_attr(not(feature = "db"), expect(unused_variables))]
 pub fn is_copyable(options: &OptionMap, has_key: bool) -> bool {
     #[cfg(feature = "db")]
@@ -92,7 +88,6 @@ pub fn is_copyable(options: &OptionMap, has_key: bool) -> bool {
 }
 
 /// Removes the options that identify a CDC table's reader, and returns those that a shared reader gives all its tables.
-#[doc(hidden)]
 #[cfg_attr(not(feature = "db"), expect(unused_variables))]
 pub fn take_reader_options(options: &mut OptionMap) -> OptionMap {
     #[cfg(feature = "db")]
@@ -102,7 +97,6 @@ pub fn take_reader_options(options: &mut OptionMap) -> OptionMap {
 }
 
 /// Names the user and the server of a CDC table, and its database if a reader is limited to one.
-#[doc(hidden)]
 pub fn describe_login(options: &OptionMap) -> String {
     let option = |name: &str| options.get(name).map_or("", String::as_str);
     let place = match (source_slot(options), options.get("port")) {

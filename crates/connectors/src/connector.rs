@@ -14,13 +14,3 @@ pub use crate::api::connector::{
 };
 pub use crate::api::contents::{ContentsSupport, TableContents};
 pub use crate::registry::{ConnectorDescription, all_names, describe, options, register, register_with};
-
-#[deprecated(note = "renamed to `ConnectorDescription`")]
-#[doc(hidden)]
-pub use self::ConnectorDescription as Described;
-#[deprecated(note = "renamed to `OptionMap`")]
-#[doc(hidden)]
-pub use self::OptionMap as Given;
-#[deprecated(note = "renamed to `TableFactoryFn`")]
-#[doc(hidden)]
-pub use self::TableFactoryFn as Create;

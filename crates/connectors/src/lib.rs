@@ -26,7 +26,6 @@ mod at_least_once;
 mod blackhole;
 mod buffered_rows;
 pub mod catalog;
-#[doc(hidden)]
 pub mod change_logs;
 mod column_types;
 pub mod connector;
@@ -45,9 +44,7 @@ pub mod kafka;
 mod print;
 mod rate_limit;
 mod registry;
-#[doc(hidden)]
 pub mod resnapshot;
-#[doc(hidden)]
 pub mod resolution;
 #[cfg(any(feature = "iceberg", feature = "kafka"))]
 mod sigv4;
@@ -60,11 +57,9 @@ pub mod table;
 mod upsert;
 pub mod zookeeper;
 
-#[doc(hidden)]
 pub use api::{backfill, bad_rows, sharing};
 pub use api::{collect, lookup};
 #[cfg(feature = "db")]
-#[doc(hidden)]
 pub use db::mysql::cdc::offline::decode_binlog;
 #[cfg(feature = "db")]
 pub use db::postgres::cdc::orphaned_slots as slots;
@@ -74,33 +69,3 @@ pub use streamkeeper_formats::{declared, options, warnings};
 #[doc(inline)]
 pub use streamkeeper_openai as openai;
 pub use streamkeeper_types::{ConnectorError, filter, record, schema, zone};
-
-#[doc(hidden)]
-#[deprecated(note = "use `streamkeeper_types::bitmap`")]
-pub mod bitmap {
-    pub use streamkeeper_types::bitmap::*;
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `streamkeeper_types::date_format`")]
-pub mod date_format {
-    pub use streamkeeper_types::date_format::*;
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `streamkeeper_formats::decode`")]
-pub mod decode {
-    pub use streamkeeper_formats::decode::*;
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `streamkeeper_formats::encode`")]
-pub mod encode {
-    pub use streamkeeper_formats::encode::*;
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `streamkeeper_formats::infer`")]
-pub mod infer {
-    pub use streamkeeper_formats::infer::*;
-}

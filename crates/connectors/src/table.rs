@@ -24,7 +24,6 @@ pub use crate::api::table::{
 };
 use crate::full_cache::ReloadingLookupSource;
 use crate::registry::{capabilities, cargo_feature, feature_disabled, find, names};
-#[doc(hidden)]
 pub use crate::upsert::merging_updates;
 use crate::zookeeper;
 
@@ -32,7 +31,6 @@ use crate::zookeeper;
 ///
 /// # Errors
 /// When an option is missing or invalid, or the source is unavailable or empty.
-#[doc(hidden)]
 pub fn infer_schema(table: &TableDescriptor) -> Result<Option<ExternalTable>, ConnectorError> {
     let name = table.options.get("connector").map_or("", String::as_str);
     let inference = find(name).zip(capabilities(name).infer_schema);
@@ -75,14 +73,12 @@ pub fn gives_upserts(options: &BTreeMap<String, String>) -> bool {
 }
 
 /// The option and value with which a connector reads its table once, instead of following its changes.
-#[doc(hidden)]
 pub fn snapshot_option(connector: &str) -> Option<(&'static str, &'static str)> {
     capabilities(connector).snapshot_option
 }
 
 /// Sets the default quorum of a `zookeeper` table that has no quorum. The table does not inherit the
 /// process's credentials, because they would give any query access to the cluster's znodes.
-#[doc(hidden)]
 pub fn default_to_quorum(options: &mut BTreeMap<String, String>, quorum: &str) {
     if options.get("connector").is_some_and(|connector| connector == zookeeper::CONNECTOR.name) {
         options.entry(zookeeper::QUORUM.to_owned()).or_insert_with(|| quorum.to_owned());
@@ -116,7 +112,6 @@ pub fn create_source(table: &TableDescriptor, request: &ScanRequest) -> Result<S
 ///
 /// # Errors
 /// As for [`create_source`].
-#[doc(hidden)]
 pub fn create_source_with_pushdown(
     table: &TableDescriptor,
     request: &ScanRequest,
@@ -131,7 +126,6 @@ pub fn create_source_with_pushdown(
 
 /// Estimates the contents of a table from its metadata, or from a small sample. Returns `None` if the table is
 /// unbounded, its size is unknown, or it cannot be read. The scan reports a read error later.
-#[doc(hidden)]
 pub fn statistics(table: &TableDescriptor) -> Option<TableStatistics> {
     let connector = find(table.options.get("connector")?)?;
     let estimate = capabilities(connector.name).statistics?;
@@ -146,7 +140,6 @@ pub fn statistics(table: &TableDescriptor) -> Option<TableStatistics> {
 
 /// Reads some consecutive rows of the physical `columns`. Returns `None` if the connector cannot do so cheaply,
 /// or the table cannot be read. The scan reports a read error later.
-#[doc(hidden)]
 pub fn sample(table: &TableDescriptor, columns: &[usize]) -> Option<arrow::array::RecordBatch> {
     let connector = find(table.options.get("connector")?)?;
     let read = capabilities(connector.name).sample?;
@@ -216,7 +209,6 @@ pub fn sink_keys(table: &TableDescriptor) -> Option<Vec<usize>> {
 /// Whether an upsert sink stores a row at a location that depends on a column outside the primary key, as
 /// Elasticsearch does with a dynamic index. An update then needs its old row, to delete it from the old
 /// location.
-#[doc(hidden)]
 pub fn sink_moves_rows(table: &TableDescriptor) -> bool {
     table.options.get("connector").is_some_and(|name| (capabilities(name).moves_rows)(table))
 }
@@ -246,16 +238,4 @@ fn find_connector(
             names(|connector, _| is_suitable(connector), str::to_owned)
         ))
     })
-}
-
-/// The lookup connectors of the first release.
-#[deprecated(note = "use `lookup_sources`")]
-#[doc(hidden)]
-pub const LOOKUP_SOURCES: &str = "'zookeeper'";
-
-/// Whether the connector emits a changelog with its default options.
-#[deprecated(note = "use `gives_changes`, which also considers the format")]
-#[doc(hidden)]
-pub fn is_changelog_source(connector: &str) -> bool {
-    gives_changes(&BTreeMap::from([("connector".to_owned(), connector.to_owned())]))
 }

@@ -23,7 +23,6 @@ use crate::api::table::SinkRequest;
 const DEFERRAL_TIMEOUT_MS: i64 = 200;
 
 /// Wraps an upsert sink, so that an update under an unchanged primary key writes no delete.
-#[doc(hidden)]
 pub fn merging_updates(
     sink: Arc<dyn Sink<RecordBatch>>,
     primary_key: &[usize],

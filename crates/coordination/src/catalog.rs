@@ -366,7 +366,6 @@ pub type ObjectName = (String, String);
 
 impl Catalog {
     /// Builds a catalog from its entries, each with its version.
-    #[doc(hidden)]
     pub fn from_entries(
         databases: impl Iterator<Item = (String, DatabaseContent, i32)>,
         objects: impl Iterator<Item = (ObjectName, CatalogObject, i32)>,
@@ -399,7 +398,6 @@ impl Catalog {
     }
 
     /// The objects of one database, with their names.
-    #[doc(hidden)]
     pub fn objects_in<'a>(&'a self, database: &'a str) -> impl Iterator<Item = (&'a str, &'a CatalogObject)> {
         let entries = self.objects.iter_from(&(database.to_owned(), String::new()));
         entries
@@ -408,7 +406,6 @@ impl Catalog {
     }
 
     /// The objects of all databases that have this name, ignoring case.
-    #[doc(hidden)]
     pub fn names_ignoring_case(&self, name: &str) -> Vec<ObjectName> {
         let start = (name.to_lowercase(), ObjectName::default());
         let spellings = self.spellings.iter_from(&start).take_while(|(key, ())| key.0 == start.0);
@@ -416,7 +413,6 @@ impl Catalog {
     }
 
     /// The objects that were created, altered or dropped between `before` and this catalog.
-    #[doc(hidden)]
     pub fn changed_objects<'a>(&'a self, before: &'a Self) -> Vec<&'a ObjectName> {
         self.objects.changed_keys(&before.objects)
     }

@@ -62,7 +62,6 @@ pub(crate) fn encode_large<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8
 
 /// Serializes `value` as a field of another document, in about `max_bytes` at most. A larger value is
 /// compressed into a string. Returns `None` if that is still too large.
-#[doc(hidden)]
 pub fn embed<T: Serialize>(value: &T, max_bytes: usize) -> Option<Value> {
     let text = serde_json::to_vec(value).ok()?;
     if text.len() <= max_bytes {
@@ -77,7 +76,6 @@ pub fn embed<T: Serialize>(value: &T, max_bytes: usize) -> Option<Value> {
 }
 
 /// Reads a field that [`embed`] has written.
-#[doc(hidden)]
 pub fn extract<T: DeserializeOwned>(field: &Value) -> Option<T> {
     match field {
         Value::String(compressed) => {
@@ -104,7 +102,6 @@ fn serialize_with_version<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>
 ///
 /// # Errors
 /// Describes why the content is invalid.
-#[doc(hidden)]
 pub fn decode<T: DeserializeOwned>(text: &[u8]) -> std::result::Result<T, String> {
     let unpacked = packed::unpack(text)?;
     if unpacked.is_none() && text.len() > MAX_BYTES {

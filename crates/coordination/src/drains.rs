@@ -51,7 +51,6 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::ZooKeeper`], [`Error::WatchEnded`].
-    #[doc(hidden)]
     pub async fn watch_drains(&self) -> Result<WatchedSubtree<Drains>> {
         follow(self.zookeeper(), self.layout().drains(), WatchMode::Node, Drains::default()).await
     }
@@ -62,7 +61,6 @@ impl Cluster {
     /// # Errors
     /// [`Error::ZooKeeper`], [`Error::Contended`]; [`Error::InvalidDocument`] when the document gets too
     /// large.
-    #[doc(hidden)]
     pub async fn update_drains(&self, change: impl Fn(&mut Drains)) -> Result<bool> {
         let zookeeper = self.zookeeper();
         let path = self.layout().drains();

@@ -27,7 +27,6 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::InvalidName`] if it does; [`Error::ZooKeeper`].
-    #[doc(hidden)]
     pub async fn check_not_used_by_flink(&self) -> Result<()> {
         let Some(path) = self.find_flink_znode().await? else { return Ok(()) };
         Err(Error::InvalidName {

@@ -28,7 +28,6 @@ impl Cluster {
     ///
     /// # Errors
     /// When ZooKeeper fails.
-    #[doc(hidden)]
     pub async fn intents<T: DeserializeOwned>(
         &self,
         kind: IntentKind,
@@ -59,7 +58,6 @@ impl Cluster {
     ///
     /// # Errors
     /// When ZooKeeper fails, the intent has changed, or the document is too large.
-    #[doc(hidden)]
     pub async fn write_intent<T: Serialize + Sync>(
         &self,
         kind: IntentKind,
@@ -88,7 +86,6 @@ impl Cluster {
     ///
     /// # Errors
     /// When ZooKeeper fails, or the intent has changed.
-    #[doc(hidden)]
     pub async fn delete_intent(&self, kind: IntentKind, name: &str, version: i32) -> Result<()> {
         let path = format!("{}/{name}", self.layout().intents(kind));
         match self.zookeeper().delete(&path, Some(version)).await {

@@ -23,21 +23,18 @@ pub mod catalog;
 mod cluster;
 pub mod config;
 pub mod document;
-#[doc(hidden)]
 pub mod drains;
 pub mod election;
 pub mod error;
 mod flink_znodes;
 mod follow;
 mod guard;
-#[doc(hidden)]
 pub mod intents;
 pub mod jobs;
 pub mod layout;
 pub mod membership;
 mod name;
 mod packed;
-#[doc(hidden)]
 pub mod persistent_map;
 pub mod tree;
 
@@ -45,10 +42,6 @@ pub use cluster::Cluster;
 pub use document::Versioned;
 pub use error::{Error, Result};
 pub use follow::WatchedSubtree;
-
-#[deprecated(note = "renamed to `WatchedSubtree`")]
-#[doc(hidden)]
-pub use self::WatchedSubtree as Followed;
 
 #[cfg(test)]
 mod tests {

@@ -173,7 +173,6 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::ZooKeeper`], [`Error::WatchEnded`].
-    #[doc(hidden)]
     pub async fn watch_job_managers(&self) -> Result<WatchedSubtree<JobManagers>> {
         follow(self.zookeeper(), self.layout().latches(), WatchMode::Recursive, JobManagers::default()).await
     }
@@ -182,7 +181,6 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::ZooKeeper`].
-    #[doc(hidden)]
     pub async fn member_details(&self) -> Result<Vec<Value>> {
         let mut paths = Vec::new();
         for parent in [self.layout().latches(), self.layout().task_managers()] {
@@ -240,7 +238,6 @@ async fn register(
 }
 
 /// The `details` of the live JobManagers, by latch node.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct JobManagers(BTreeMap<String, Value>);
 

@@ -38,34 +38,25 @@ pub mod sql_state;
 pub mod task;
 mod transport;
 
-#[doc(hidden)]
 pub use self::api::bad_rows;
 pub use self::api::{operator, results, side_output, sink, source};
-#[doc(hidden)]
-pub use self::backend::{byte_state, keyed_state, timers};
+pub use self::backend::byte_state;
 pub use self::backend::{queryable, store};
 pub use self::base::error::{Error, OperatorError, OperatorResult};
 pub use self::base::{error, fault, job_id, notice, print, read_ahead, renumbering, time};
-#[doc(hidden)]
 pub use self::base::{monotonic, shared_file};
-#[doc(hidden)]
 pub use self::data::{arrow_batch, codec};
 pub use self::data::{arrow_codec, batch, element, key_group, live_config};
-#[doc(hidden)]
 pub use self::job::max_parallelism;
 pub use self::monitoring::{calls, hot_key, metrics, process, resource_usage, user_metrics};
-#[doc(hidden)]
 pub use self::monitoring::{idle_time, stall, table_status};
 pub use self::processing::interrupt;
-#[doc(hidden)]
 pub use self::snapshot::plan;
 pub use self::snapshot::state;
-#[doc(hidden)]
 pub use self::snapshot::undo_log;
 pub use self::transport::{channel, exchange, in_flight, network};
 
 /// The comparison of two versions of a SQL job, and the state transfer of a backfill.
-#[doc(hidden)]
 pub mod backfill {
     pub use crate::checkpoint::backfill::{
         SourceProgress, graft, has_unpublished_backfill, inheriting_operators, is_caught_up,
@@ -79,7 +70,6 @@ pub mod backfill {
 }
 
 /// Sources that read several tables through one connection.
-#[doc(hidden)]
 pub mod shared_source {
     pub use crate::api::shared_source::{FREQUENT_CUT_ROWS, SharedReader, SharedSource, TableBatch};
     pub use crate::graph::shared_source::ScanChain;
@@ -87,14 +77,9 @@ pub mod shared_source {
 }
 
 /// The pacing of slow operators, for planners and for operators that call user code.
-#[doc(hidden)]
 pub mod pacing {
     pub use crate::graph::pacing::aligned_timeout;
     pub use crate::processing::pacing::{
         PacedOperator, PacingPlan, PacingSettings, has_yielded, overtaken_operator, should_yield,
     };
 }
-
-#[deprecated(note = "renamed to `user_metrics`")]
-#[doc(hidden)]
-pub use self::user_metrics as own_metrics;

@@ -104,10 +104,6 @@ impl RestartTracker {
     }
 }
 
-#[deprecated(note = "renamed to `RestartTracker`")]
-#[doc(hidden)]
-pub use self::RestartTracker as Restarts;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -272,7 +272,6 @@ impl StreamExecutionEnvironment {
     }
 
     /// The savepoint or checkpoint from which the job will be restored.
-    #[doc(hidden)]
     pub fn restore_path(&self) -> Option<PathBuf> {
         self.from_checkpoint.borrow().clone().or_else(|| self.config.borrow().job().recovery_path)
     }

@@ -12,6 +12,5 @@ mod url;
 
 pub use failure::{DatabaseError, ErrorRecovery};
 pub use hosts::TargetServerType;
-#[doc(hidden)]
 pub use socket::AbortHandle;
 use url::JdbcUrl;

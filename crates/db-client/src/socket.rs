@@ -48,7 +48,6 @@ pub(crate) fn abort_on_cancellation(
 }
 
 /// Aborts the current statement of a connection, and closes the connection.
-#[doc(hidden)]
 pub struct AbortHandle(AssertUnwindSafe<Arc<dyn Fn() + Send + Sync>>);
 
 impl AbortHandle {

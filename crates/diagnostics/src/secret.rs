@@ -49,13 +49,11 @@ pub fn shown(key: &str, value: &str) -> String {
 /// Replaces the secrets within the value of a key that is not itself secret: URL passwords, and the secret
 /// entries of a parameter list. `change` computes each replacement, as in [`with_passwords`]. In addition, a
 /// replacement must not contain commas, quotes or spaces.
-#[doc(hidden)]
 pub fn with_secret_parts(key: &str, value: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
     with_passwords(&replace_ranges(value, secret_parameters(key, value), change), change)
 }
 
 /// Whether the value of a key is a list of named parameters, some of which may be secrets.
-#[doc(hidden)]
 pub fn is_parameter_list(key: &str) -> bool {
     parameter_separators(key).is_some()
 }
@@ -310,7 +308,6 @@ pub fn is_secret(key: &str) -> bool {
 }
 
 /// All names that mark secrets, for the web UI, which redacts scripts before the browser stores them.
-#[doc(hidden)]
 pub fn secret_names() -> serde_json::Value {
     let declared = DECLARED_SECRET_OPTIONS.read().unwrap_or_else(PoisonError::into_inner);
     serde_json::json!({

@@ -3,7 +3,6 @@
 use std::io;
 
 /// AWS credentials.
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct AwsKeys {
     pub key_id: String,
@@ -14,7 +13,6 @@ pub struct AwsKeys {
 }
 
 /// An IAM role that the process assumes with its own credentials.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AwsRole {
     pub arn: String,
@@ -24,7 +22,6 @@ pub struct AwsRole {
 }
 
 /// A source of temporary credentials, such as a catalog.
-#[doc(hidden)]
 pub trait CredentialVendor: Send + Sync {
     /// Identifies the vendor. Vendors with the same identity are interchangeable, so the identity must depend
     /// on the vendor's own credentials.

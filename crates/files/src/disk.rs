@@ -7,9 +7,6 @@ use futures_util::TryStreamExt;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 
 use crate::bucket::{native_metadata, remove_native_directory, store, wait};
-#[deprecated(note = "renamed to `PathMetadata`")]
-#[doc(hidden)]
-pub use crate::metadata::PathMetadata as About;
 pub use crate::metadata::{Kind, PathMetadata};
 use crate::path::{Service, is_remote, service, sibling_path};
 
@@ -51,7 +48,6 @@ pub fn is_file(path: &Path) -> bool {
 ///
 /// # Errors
 /// When the object store fails. Such a failure must not be mistaken for a missing object.
-#[doc(hidden)]
 pub fn try_is_file(path: &Path) -> io::Result<bool> {
     if !is_remote(path) {
         return Ok(path.is_file());
@@ -68,7 +64,6 @@ pub fn try_is_file(path: &Path) -> io::Result<bool> {
 ///
 /// # Errors
 /// When a conditional write fails. If the store does not support it, the kind is `InvalidInput`.
-#[doc(hidden)]
 pub fn enforces_write_conditions(probe: &Path) -> io::Result<bool> {
     write_object(probe, Vec::new(), false)?;
 
@@ -185,7 +180,6 @@ pub fn remove_files(paths: &[PathBuf]) -> io::Result<()> {
 ///
 /// # Errors
 /// When the store fails.
-#[doc(hidden)]
 pub async fn list_objects(
     store: &dyn ObjectStore,
     prefix: &object_store::path::Path,
@@ -197,7 +191,6 @@ pub async fn list_objects(
 ///
 /// # Errors
 /// The first failure. The other objects are still deleted.
-#[doc(hidden)]
 pub async fn delete_objects(
     store: &dyn ObjectStore,
     keys: Vec<object_store::path::Path>,
@@ -225,7 +218,6 @@ pub fn remove_directory(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// When a request fails.
-#[doc(hidden)]
 pub fn remove_remote_tree(directory: &Path) -> io::Result<()> {
     if remove_native_directory(directory, true)? {
         return Ok(());

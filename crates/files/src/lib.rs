@@ -27,7 +27,6 @@ mod bucket;
 #[cfg(feature = "s3")]
 mod credentials;
 pub mod disk;
-#[doc(hidden)]
 pub mod durable;
 #[cfg(feature = "s3")]
 mod error_codes;
@@ -49,19 +48,15 @@ mod requests;
 #[cfg(feature = "s3")]
 mod responses;
 pub mod settings;
-#[doc(hidden)]
 pub mod simulated;
-#[doc(hidden)]
 pub mod tag;
 #[cfg(feature = "s3")]
 pub mod upload;
 #[cfg(feature = "s3")]
 mod xml;
 
-#[doc(hidden)]
 pub use bucket::owned_store;
 pub use bucket::{explain, store};
 pub use own_directory::{lazy_own_directory, own_directory};
 #[cfg(feature = "s3")]
-#[doc(hidden)]
 pub use xml::hadoop_properties;

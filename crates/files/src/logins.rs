@@ -10,7 +10,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-#[doc(hidden)]
 pub use crate::aws::{AwsKeys, AwsRole, CredentialVendor};
 use crate::path::{Service, service};
 
@@ -42,7 +41,6 @@ pub fn path(remote: &str, settings: &BTreeMap<String, String>) -> PathBuf {
 }
 
 /// Like [`path`], but the credentials come from the vendor, if there is one.
-#[doc(hidden)]
 pub fn vended_path(
     remote: &str,
     settings: &BTreeMap<String, String>,
@@ -80,7 +78,6 @@ pub fn vended_path(
 ///
 /// # Errors
 /// When the process has no credentials.
-#[doc(hidden)]
 pub fn process_credentials() -> io::Result<AwsKeys> {
     crate::bucket::process_credentials()
 }
@@ -89,7 +86,6 @@ pub fn process_credentials() -> io::Result<AwsKeys> {
 ///
 /// # Errors
 /// When the process has no credentials, or STS is unavailable or rejects the request.
-#[doc(hidden)]
 pub fn role_credentials(role: &AwsRole) -> io::Result<AwsKeys> {
     crate::bucket::role_credentials(role)
 }

@@ -40,7 +40,6 @@ pub fn open(path: &Path) -> io::Result<(Box<dyn SeekableRead>, PathMetadata)> {
 }
 
 /// A local file or an object that supports range reads.
-#[doc(hidden)]
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum RangeFile {
@@ -130,7 +129,6 @@ impl RangeReader {
 ///
 /// # Errors
 /// When the object is too short or cannot be read.
-#[doc(hidden)]
 pub async fn read_into(
     store: &dyn ObjectStore,
     key: &Key,
@@ -272,10 +270,3 @@ impl Seek for ObjectReader {
         Ok(self.position)
     }
 }
-
-#[deprecated(note = "renamed to `RangeReader`")]
-#[doc(hidden)]
-pub use self::RangeReader as Parts;
-#[deprecated(note = "renamed to `SeekableRead`")]
-#[doc(hidden)]
-pub use self::SeekableRead as Reading;

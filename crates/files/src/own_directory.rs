@@ -39,7 +39,6 @@ pub fn own_directory(path: &FilePath, cleans_up: bool) -> std::io::Result<Arc<dy
 }
 
 /// Like [`own_directory`], for a directory that may be inaccessible now. Each request tries to open it.
-#[doc(hidden)]
 pub fn lazy_own_directory(path: &FilePath, cleans_up: bool) -> Arc<dyn ObjectStore> {
     Arc::new(OwnDirectory { path: path.to_owned(), cleans_up, store: OnceLock::new() })
 }

@@ -35,7 +35,6 @@ pub(crate) fn service(path: &Path) -> Option<Service> {
 }
 
 /// Whether a path is in Azure, where unfinished uploads cannot be listed.
-#[doc(hidden)]
 pub fn is_azure(path: impl AsRef<Path>) -> bool {
     service(path.as_ref()) == Some(Service::Azure)
 }

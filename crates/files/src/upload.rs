@@ -278,10 +278,3 @@ fn list_in_gcs(bucket: &GcsBucket, query: &[(String, String)]) -> io::Result<Str
     let bearer = Some(credential.bearer.as_str()).filter(|token| !token.is_empty());
     get_text(&format!("{}?{}", bucket.url, query.join("&")), bearer)
 }
-
-#[deprecated(note = "renamed to `PendingUpload`")]
-#[doc(hidden)]
-pub use self::PendingUpload as Pending;
-#[deprecated(note = "renamed to `UnfinishedUpload`")]
-#[doc(hidden)]
-pub use self::UnfinishedUpload as Unfinished;

@@ -149,7 +149,6 @@ impl Launch {
     }
 
     /// Plans the program's jobs with the settings that their cluster will add.
-    #[doc(hidden)]
     pub fn inherit_settings(&mut self, settings: &[(String, String)]) {
         for (key, value) in settings {
             self.config.inherit(key, value);

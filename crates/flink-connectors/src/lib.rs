@@ -24,14 +24,10 @@ mod sink;
 mod source;
 mod stored;
 mod table;
-#[doc(hidden)]
 #[doc(inline)]
 pub use streamkeeper_jvm::wire;
 mod worker;
 
-#[doc(hidden)]
 pub use self::catalog::{ColumnChange, ColumnSummary, JarCatalog};
-#[doc(hidden)]
 pub use self::runtime::{JarConnectors, JarSettings, is_built_in};
-#[doc(hidden)]
 pub use self::table::{JarTable, LAKE_TARGET_OPTIONS, TableDefinition};

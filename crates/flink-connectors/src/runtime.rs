@@ -182,7 +182,6 @@ impl JarConnectors {
     }
 
     /// Whether a catalog with these options is looked up in the JARs.
-    #[doc(hidden)]
     pub fn provides_catalog(&self, options: &BTreeMap<String, String>) -> bool {
         self.has_jars()
             && catalog::needs_jar(options)
@@ -201,7 +200,6 @@ impl JarConnectors {
     }
 
     /// Adds the built-in alternatives to the error of a catalog that the JARs could not provide.
-    #[doc(hidden)]
     pub fn catalog_error(&self, options: &BTreeMap<String, String>, error: String) -> ConnectorError {
         self.with_alternatives(ExternalFactory::of_catalog(options), error)
     }

@@ -170,18 +170,6 @@ impl std::fmt::Debug for JarTable {
 }
 
 impl JarTable {
-    /// Like [`Self::describe_in_mode`], for streaming mode.
-    ///
-    /// # Errors
-    /// As [`Self::describe_in_mode`].
-    #[deprecated(note = "use `describe_in_mode`")]
-    pub fn describe(
-        connectors: &Arc<JarConnectors>,
-        definition: TableDefinition,
-    ) -> Result<Option<Self>, ConnectorError> {
-        Self::describe_in_mode(connectors, definition, false)
-    }
-
     /// Describes a table by calling Flink's factories. Returns `None` if the table needs no JVM. Some
     /// connectors, such as Paimon's, are bounded only in batch mode.
     ///

@@ -71,14 +71,12 @@ pub const fn needless(name: &'static str) -> OptionSpec {
 
 /// A Flink option that is not implemented, and is accepted only with a value that asks for what happens anyway.
 /// Several such `values` are separated by `|`.
-#[doc(hidden)]
 pub const fn fixed(name: &'static str, values: &'static str) -> OptionSpec {
     OptionSpec { name, kind: Kind::Needless, default: values, help: "" }
 }
 
 impl OptionSpec {
     /// The only values that a [`fixed`] option accepts. Empty for other options.
-    #[doc(hidden)]
     pub fn fixed_values(&self) -> Vec<&'static str> {
         if self.kind != Kind::Needless {
             return Vec::new();
@@ -102,10 +100,6 @@ impl OptionSpec {
         }
     }
 }
-
-#[deprecated(note = "renamed to `OptionSpec`")]
-#[doc(hidden)]
-pub use self::OptionSpec as Declared;
 
 #[cfg(test)]
 mod tests {

@@ -94,7 +94,6 @@ impl RowEncoder {
     ///
     /// # Errors
     /// When the form does not support the type of a column.
-    #[doc(hidden)]
     pub fn for_file(form: TextForm, columns: &[Field]) -> Result<Self, ConnectorError> {
         Self::with_formula_policy(form, columns, FormulaPolicy::Warn)
     }

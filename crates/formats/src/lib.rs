@@ -23,55 +23,38 @@
 //!
 //! `xlsx` (on by default) reads and writes workbooks.
 
-#[doc(hidden)]
 pub mod avro;
-#[doc(hidden)]
 pub mod cells;
-#[doc(hidden)]
 pub mod codec;
-#[doc(hidden)]
 pub mod column;
-#[doc(hidden)]
 pub mod csv;
 pub mod declared;
 pub mod decode;
 #[cfg(test)]
 mod differential;
-#[doc(hidden)]
 pub mod documents;
 pub mod encode;
-#[doc(hidden)]
 pub mod fast_paths;
-#[doc(hidden)]
 pub mod file;
-#[doc(hidden)]
 pub mod format;
 pub mod infer;
-#[doc(hidden)]
 pub mod infinity;
-#[doc(hidden)]
 pub mod ipc;
-#[doc(hidden)]
 pub mod json;
 mod late_charset;
 mod log;
 mod misfits;
 pub mod options;
-#[doc(hidden)]
 pub mod parquet;
-#[doc(hidden)]
 pub mod print;
 mod protobuf;
-#[doc(hidden)]
 pub mod raw;
 mod scalars;
 mod simd;
 mod units;
-#[doc(hidden)]
 pub mod unmatched;
 mod value_types;
 pub mod warnings;
-#[doc(hidden)]
 pub mod widening;
 #[cfg(feature = "xlsx")]
 mod workbook;

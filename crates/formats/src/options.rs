@@ -30,7 +30,6 @@ pub struct Options<'a> {
 
 /// How a statement uses a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum TableUsage {
     Scan,
     Lookup,
@@ -95,19 +94,16 @@ impl<'a> Options<'a> {
     }
 
     /// The options of a model with this provider.
-    #[doc(hidden)]
     pub fn of_model(model: &'a str, provider: &'a str, given: &'a BTreeMap<String, String>) -> Self {
         Self { object_kind: "model", ..Self::new(model, provider, given) }
     }
 
     /// Sends warnings about the options to `warnings`.
-    #[doc(hidden)]
     pub fn with_warnings(self, warnings: Warnings) -> Self {
         Self { warnings, ..self }
     }
 
     /// Resolves relative paths against `base_dir`.
-    #[doc(hidden)]
     pub fn with_base_dir(self, base_dir: &'a Path) -> Self {
         Self { base_dir, ..self }
     }
@@ -127,7 +123,6 @@ impl<'a> Options<'a> {
     }
 
     /// Warns about the ignored options that apply to this usage of the table.
-    #[doc(hidden)]
     pub fn warn_of_ignored(&self, using: TableUsage) {
         let known = self.known_options.borrow();
         let is_ignored = |(name, value): &(&String, &String)| {
@@ -148,7 +143,6 @@ impl<'a> Options<'a> {
 
     /// Declares the valid options, each prefixed with `begin`. A declared option is accepted even if it is
     /// never read, so a source accepts sink options and vice versa.
-    #[doc(hidden)]
     pub fn declare(&self, begin: &str, lists: &'static [&'static [OptionSpec]]) {
         let begin = format!("{}{begin}", self.prefix);
         self.known_options.borrow_mut().declared.extend(lists.iter().map(|list| (begin.clone(), *list)));

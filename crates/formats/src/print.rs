@@ -21,7 +21,6 @@ pub fn spelled(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<Recor
 }
 
 /// Like [`spelled`], but also converts the intervals and bitmaps inside arrays, maps and rows.
-#[doc(hidden)]
 pub fn spelled_recursively(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<RecordBatch> {
     stringify_columns(batch, columns, contains_type_printed_as_text)
 }

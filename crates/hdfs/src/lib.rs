@@ -36,7 +36,6 @@ mod sasl;
 mod striped;
 mod writer;
 
-#[doc(hidden)]
 pub use self::{
     client::{Client, FileStatus},
     config::{Config, Keytab},
@@ -45,7 +44,6 @@ pub use self::{
 };
 
 /// A random number, for unique names and for jitter.
-#[doc(hidden)]
 pub fn random_u64() -> u64 {
     std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), std::process::id())
 }

@@ -27,7 +27,6 @@ impl DefaultKind {
     }
 }
 
-#[doc(hidden)]
 impl Metadata {
     /// A column's default value, or `None` if it is NULL.
     pub fn default_value(

@@ -12,13 +12,11 @@
 //! - [`prune`]: skips files that cannot match a predicate
 
 mod column_properties;
-#[doc(hidden)]
 pub mod defaults;
 pub mod evolution;
 pub mod literal;
 pub mod manifest;
 pub mod metadata;
-#[doc(hidden)]
 pub mod metrics;
 pub mod partition;
 pub mod prune;

@@ -96,7 +96,6 @@ pub struct Entry {
 }
 
 /// The location of a deletion vector in its Puffin file.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlobRange {
     pub offset: i64,
@@ -104,7 +103,6 @@ pub struct BlobRange {
 }
 
 /// An [`Entry`], with the fields that format version 3 adds.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq)]
 pub struct ManifestEntry {
     pub status: Status,
@@ -184,7 +182,6 @@ pub struct Manifest {
     pub partitions: Vec<PartitionFieldSummary>,
     key_metadata: Option<Vec<u8>>,
     /// The first of the row ids that the data files without their own inherit.
-    #[doc(hidden)]
     pub first_row_id: Option<i64>,
 }
 
@@ -268,7 +265,6 @@ impl Manifest {
     }
 
     /// The number of rows in added and existing files, if the manifest list has it.
-    #[doc(hidden)]
     pub fn live_rows(&self) -> Option<i64> {
         Some(self.counts[3]?.saturating_add(self.counts[4]?))
     }
@@ -295,7 +291,6 @@ impl Manifest {
     }
 
     /// Like [`Manifest::read`], with the fields of format version 3.
-    #[doc(hidden)]
     pub fn read_entries(
         &self,
         bytes: &[u8],
@@ -353,7 +348,6 @@ impl Manifest {
     }
 
     /// Like [`Manifest::write`], with the fields of format version 3.
-    #[doc(hidden)]
     pub fn write_entries(
         path: String,
         table: &Metadata,
@@ -464,7 +458,6 @@ pub fn write_list(snapshot: &NewSnapshot, manifests: &[Manifest]) -> Result<Vec<
 
 /// Encodes a snapshot's manifest list in the table's format version. In version 3, it assigns row ids to the
 /// data manifests that have none, and also returns the number of these ids.
-#[doc(hidden)]
 pub fn write_table_list(
     table: &Metadata,
     snapshot: &NewSnapshot,

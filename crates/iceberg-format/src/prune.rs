@@ -20,7 +20,6 @@ const DAY_MICROS: i64 = 24 * HOUR_MICROS;
 const MAX_HASHED_VALUES: usize = 256;
 
 /// Prunes manifests and files by a predicate on the table's columns.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Pruner {
     predicate: Predicate,

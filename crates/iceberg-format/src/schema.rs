@@ -93,10 +93,8 @@ pub(crate) const TIMESTAMP_NS: &str = "timestamp_ns";
 pub(crate) const TIMESTAMPTZ_NS: &str = "timestamptz_ns";
 
 /// The field id of the row lineage column `_row_id`.
-#[doc(hidden)]
 pub const ROW_ID: i32 = 2_147_483_540;
 /// The field id of the row lineage column `_last_updated_sequence_number`.
-#[doc(hidden)]
 pub const LAST_UPDATED_SEQUENCE: i32 = 2_147_483_539;
 
 /// Reads a 32-bit integer member of a JSON object.
@@ -220,7 +218,6 @@ impl Column {
 
     /// Uses the nanosecond types of format version 3 for the timestamps that are declared with a precision
     /// above 6. Fields with ids up to `last_existing_id` retain their types.
-    #[doc(hidden)]
     pub fn use_nanoseconds(&mut self, declared: &DataType, last_existing_id: i32) {
         let is_new = self.id > last_existing_id;
         match (&mut self.data_type, &declared.kind) {
@@ -393,7 +390,6 @@ impl Type {
     }
 
     /// Whether this is `timestamp_ns` or `timestamptz_ns`.
-    #[doc(hidden)]
     pub fn has_nanoseconds(&self) -> bool {
         matches!(self, Self::Other(name) if name == TIMESTAMP_NS || name == TIMESTAMPTZ_NS)
     }
@@ -437,7 +433,6 @@ pub fn position_columns() -> Vec<Column> {
 }
 
 /// The row lineage columns of format version 3. A NULL or missing value is inherited from the manifest entry.
-#[doc(hidden)]
 pub fn lineage_columns() -> [Column; 2] {
     [
         Column::new(ROW_ID, "_row_id", false, Type::Long),

@@ -47,7 +47,6 @@ pub enum Update<'a> {
 }
 
 /// An update, with the changes that format version 3 adds to it.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct TableUpdate<'a> {
     pub update: Update<'a>,

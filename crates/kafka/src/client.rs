@@ -283,7 +283,6 @@ impl Client {
     ///
     /// # Errors
     /// If the client lacks the topic's `DescribeConfigs` permission, or the request times out.
-    #[doc(hidden)]
     pub fn is_compacted(&mut self, topic: &str) -> Result<bool, Error> {
         let policy = self.with_retries(|client| client.topic_config(topic, "cleanup.policy"))?;
         Ok(policy.is_some_and(|policy| policy.contains("compact")))
@@ -491,10 +490,3 @@ impl Client {
         Ok(ids)
     }
 }
-
-#[deprecated(note = "renamed to `CommittedOffset`")]
-#[doc(hidden)]
-pub use self::CommittedOffset as Committed;
-#[deprecated(note = "renamed to `OffsetQuery`")]
-#[doc(hidden)]
-pub use self::OffsetQuery as At;

@@ -68,12 +68,6 @@ impl Error {
         }
     }
 
-    #[deprecated(note = "renamed to `is_transient`")]
-    #[doc(hidden)]
-    pub fn may_pass(&self) -> bool {
-        self.is_transient()
-    }
-
     /// Whether a retry may succeed without a change to the job.
     pub fn is_transient(&self) -> bool {
         self.remedy() == Remedy::Retry
@@ -134,12 +128,6 @@ impl Code {
     pub fn remedy(self) -> Remedy {
         // Restart after an unknown code, because the request's outcome is unknown.
         self.table_entry().map_or(Remedy::Restart, |(_, _, remedy, _)| *remedy)
-    }
-
-    #[deprecated(note = "renamed to `is_transient`")]
-    #[doc(hidden)]
-    pub fn may_pass(self) -> bool {
-        self.is_transient()
     }
 
     /// Whether a retry may succeed, possibly with another broker.

@@ -24,7 +24,6 @@ mod gssapi;
 mod messages;
 #[cfg(test)]
 mod mock;
-#[doc(hidden)]
 pub mod msk;
 mod oauth;
 pub mod producer;

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use self::queue::BatchQueue;
-#[doc(hidden)]
 pub use self::rejections::RecordId;
 use self::rejections::RejectedRecord;
 use self::sender::Pipeline;
@@ -224,7 +223,6 @@ impl Producer {
     ///
     /// # Errors
     /// If a batch or the commit is rejected, or times out.
-    #[doc(hidden)]
     pub fn commit(&mut self) -> Result<(), Error> {
         self.flush()?;
         let Some(transaction) = self.transaction() else { return Ok(()) };
@@ -290,7 +288,6 @@ impl Producer {
     ///
     /// # Errors
     /// As [`Producer::push`].
-    #[doc(hidden)]
     pub fn push_rotating(
         &mut self,
         mut partition: usize,
@@ -398,7 +395,6 @@ impl Producer {
     ///
     /// # Errors
     /// If a batch is rejected, or exceeds the delivery timeout.
-    #[doc(hidden)]
     pub fn try_send(&mut self) -> Result<bool, Error> {
         self.receive_arrived()?;
 

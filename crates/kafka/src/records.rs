@@ -505,10 +505,6 @@ fn put_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
     }
 }
 
-#[deprecated(note = "renamed to `ReadCommittedFilter`")]
-#[doc(hidden)]
-pub use self::ReadCommittedFilter as Committed;
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

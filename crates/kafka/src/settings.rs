@@ -265,21 +265,18 @@ impl Settings {
     }
 
     /// Whether TLS connections accept a trusted certificate for any host name.
-    #[doc(hidden)]
     pub fn skips_hostname_verification(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| !tls.verifies_hostname)
     }
 
     /// Stops a call's retries once `is_cancelled` returns true on its thread. The call then returns its last
     /// error.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_cancellation(self, is_cancelled: fn() -> bool) -> Self {
         Self { is_cancelled, ..self }
     }
 
     /// Supplies the signer that IAM authentication needs.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_presigner(mut self, presigner: Presigner) -> Self {
         if let Some(iam) = self.sasl.as_mut().and_then(|sasl| sasl.iam.as_mut()) {
@@ -289,7 +286,6 @@ impl Settings {
     }
 
     /// Supplies the signer that IAM authentication with `awsRoleArn` needs.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_role_presigner(mut self, presigner: RolePresigner) -> Self {
         if let Some(iam) = self.sasl.as_mut().and_then(|sasl| sasl.iam.as_mut()) {

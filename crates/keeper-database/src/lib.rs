@@ -8,7 +8,6 @@
 pub mod digest;
 pub mod owner;
 pub mod storage;
-#[doc(hidden)]
 pub mod time;
 pub mod tree;
 pub mod txn;

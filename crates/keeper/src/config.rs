@@ -363,19 +363,3 @@ impl Config {
         }
     }
 }
-
-#[deprecated(note = "renamed to `FIXED_FLAGS`")]
-#[doc(hidden)]
-pub use self::FIXED_FLAGS as FIXED;
-#[deprecated(note = "renamed to `IGNORED_KEYS`")]
-#[doc(hidden)]
-pub use self::IGNORED_KEYS as IDLE;
-#[deprecated(note = "renamed to `InvalidValue`")]
-#[doc(hidden)]
-pub use self::InvalidValue as WrongValue;
-#[deprecated(note = "renamed to `KeyDeclaration`")]
-#[doc(hidden)]
-pub use self::KeyDeclaration as Declared;
-#[deprecated(note = "renamed to `ListenAddress`")]
-#[doc(hidden)]
-pub use self::ListenAddress as Listen;

@@ -67,18 +67,4 @@ pub mod watch;
 use streamkeeper_keeper_database::time;
 pub use streamkeeper_keeper_database::{digest, owner, storage, tree, txn, txns};
 
-// These modules are shared with clients. The re-exports preserve their released paths.
-#[doc(hidden)]
 pub use streamkeeper_zk_client::{acl, client, jute, path, proto, sasl};
-
-/// Certificate subject functions, re-exported under the paths of the first release.
-#[doc(hidden)]
-pub mod x509 {
-    pub use streamkeeper_tls::subject::{is_name, subject_name};
-
-    /// The identities of a client with this verified, DER-encoded certificate.
-    #[deprecated(note = "use `tls::identities`")]
-    pub fn identities(certificate: &[u8], super_user: Option<&str>) -> Vec<crate::acl::Id> {
-        crate::tls::identities(Some(&[certificate.into()]), super_user)
-    }
-}

@@ -7,8 +7,6 @@
 //! - `systems`: reads the source's catalog, and creates and alters the targets
 //! - `controller`: compares the source, the job and the targets, and returns the job's next version
 
-#![doc(hidden)]
-
 mod controller;
 mod definition;
 mod error;

@@ -165,7 +165,6 @@ impl Server {
     }
 
     /// The id under which this server's failures are tracked, derived from its URL and credentials.
-    #[doc(hidden)]
     pub fn service(&self) -> ServiceId {
         ServiceId::new((&self.url, &self.authorization))
     }

@@ -16,7 +16,6 @@ pub mod hosts;
 #[cfg(test)]
 mod tests;
 mod verifiers;
-#[doc(hidden)]
 pub mod x509;
 
 use std::io;

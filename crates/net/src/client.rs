@@ -142,19 +142,12 @@ impl RequestError {
         Self { is_sent: true, away: None, reason: reason.into() }
     }
 
-    #[deprecated(note = "renamed to `is_transient`")]
-    #[doc(hidden)]
-    pub fn may_pass(&self) -> bool {
-        self.is_transient()
-    }
-
     /// Whether a retry may succeed. An invalid URL, certificate or response is permanent.
     pub fn is_transient(&self) -> bool {
         !matches!(self.reason.kind(), ErrorKind::InvalidInput | ErrorKind::InvalidData)
     }
 
     /// Whether the TLS handshake failed because this client does not accept the server's certificate.
-    #[doc(hidden)]
     pub fn is_certificate_error(&self) -> bool {
         let cause = self.reason.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
         // Our verifiers report a wrong host name or fingerprint as `General`.
@@ -341,10 +334,6 @@ impl Target {
         })
     }
 }
-
-#[deprecated(note = "renamed to `RequestError`")]
-#[doc(hidden)]
-pub use self::RequestError as Unanswered;
 
 #[cfg(test)]
 mod tests {

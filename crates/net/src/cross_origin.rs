@@ -133,10 +133,6 @@ fn hosts_file_contains(hosts: &str, name: &str) -> bool {
     lines.flat_map(|line| line.split_whitespace().skip(1)).any(|listed| listed.eq_ignore_ascii_case(name))
 }
 
-#[deprecated(note = "renamed to `OriginPolicy`")]
-#[doc(hidden)]
-pub use self::OriginPolicy as Pages;
-
 #[cfg(test)]
 mod tests {
     use super::*;

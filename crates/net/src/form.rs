@@ -13,7 +13,6 @@ pub fn encoded(text: &str) -> String {
 }
 
 /// Appends an encoded form value to `out`.
-#[doc(hidden)]
 pub fn encode_into(text: &str, out: &mut String) {
     out.extend(
         utf8_percent_encode(text, ESCAPED_CHARACTERS).map(|part| if part == "%20" { "+" } else { part }),
@@ -21,25 +20,21 @@ pub fn encode_into(text: &str, out: &mut String) {
 }
 
 /// Decodes a form value. Invalid escapes stay unchanged, and invalid UTF-8 becomes U+FFFD.
-#[doc(hidden)]
 pub fn decoded(text: &str) -> String {
     percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
 }
 
 /// Encodes a URL component, such as a path segment, in which a space becomes `%20`.
-#[doc(hidden)]
 pub fn encode_component(text: &str) -> String {
     utf8_percent_encode(text, ESCAPED_CHARACTERS).to_string()
 }
 
 /// Decodes a URL component. Invalid escapes and `+` stay unchanged.
-#[doc(hidden)]
 pub fn decode_component(text: &str) -> Vec<u8> {
     percent_decode_str(text).collect()
 }
 
 /// Whether two hexadecimal digits follow each `%`.
-#[doc(hidden)]
 pub fn has_valid_escapes(text: &str) -> bool {
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     text.split('%').skip(1).all(is_escape)

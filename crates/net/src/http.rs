@@ -253,7 +253,6 @@ async fn peek_first_byte(stream: &TcpStream) -> Option<u8> {
 
 /// The error for a plaintext request on a TLS-only port. Do not reword: released servers send no error code,
 /// so the CLI recognizes this text.
-#[doc(hidden)]
 pub const TLS_REQUIRED: &str = "This port speaks HTTPS, and the request came without TLS.";
 
 /// The response to a plaintext request on a TLS-only port.
@@ -420,10 +419,6 @@ impl AsyncWrite for IdleTimeoutStream {
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
-
-#[deprecated(note = "renamed to `ListenerTls`")]
-#[doc(hidden)]
-pub use self::ListenerTls as Secured;
 
 #[cfg(test)]
 mod tests {

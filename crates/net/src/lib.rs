@@ -13,31 +13,19 @@
 //! - `reserved_port`: keeps a port free for a child process
 //! - `scram`: SCRAM authentication, for clients and servers
 
-#[doc(hidden)]
 pub mod backoff;
 pub mod blocking;
 pub mod certificates;
 pub mod client;
 mod connection_limit;
 pub mod cross_origin;
-#[doc(hidden)]
 pub mod failure;
 pub mod form;
 pub mod http;
-#[doc(hidden)]
 pub mod liveness;
 pub mod proxy;
-#[doc(hidden)]
 pub mod reserved_port;
 pub mod response;
-#[doc(hidden)]
 pub mod scram;
 pub mod stream;
 pub mod transfer;
-
-#[deprecated(note = "renamed to `cross_origin`")]
-#[doc(hidden)]
-pub use self::cross_origin as pages;
-#[deprecated(note = "renamed to `response`")]
-#[doc(hidden)]
-pub use self::response as answer;

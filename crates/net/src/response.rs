@@ -73,13 +73,6 @@ impl BufferedResponse {
     }
 }
 
-#[deprecated(note = "renamed to `BufferedResponse`")]
-#[doc(hidden)]
-pub use self::BufferedResponse as Answer;
-#[deprecated(note = "renamed to `ResponseClass`")]
-#[doc(hidden)]
-pub use self::ResponseClass as Meaning;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -165,7 +165,6 @@ pub struct ServerExchange {
 
 impl Verifier {
     /// Responds to the client's first message. Returns `None` if that message is malformed.
-    #[doc(hidden)]
     pub fn begin(&self, client_first: &str, nonce: &str) -> Option<ServerExchange> {
         let (header, bare) =
             client_first.split_at_checked(3).filter(|(header, _)| matches!(*header, "n,," | "y,,"))?;
@@ -177,7 +176,6 @@ impl Verifier {
     }
 
     /// Returns the server's final message, or `None` if the client's proof is invalid.
-    #[doc(hidden)]
     pub fn finish(&self, exchange: &ServerExchange, client_final: &str) -> Option<String> {
         let mechanism = Mechanism::Sha256;
         let proof = client_final.strip_prefix(&exchange.without_proof)?.strip_prefix(",p=")?;

@@ -16,7 +16,6 @@
 //! With the `sql-cluster` feature, `sql` adds the SQL planner, SQL Gateway sessions and the PostgreSQL port.
 
 #[cfg(feature = "sql-cluster")]
-#[doc(hidden)]
 pub mod address_space;
 pub mod application;
 #[cfg(feature = "cluster")]
@@ -40,16 +39,13 @@ pub mod roles;
 mod secret_key;
 pub mod signals;
 #[cfg(feature = "sql-cluster")]
-#[doc(hidden)]
 pub mod sql;
 #[cfg(feature = "sql-cluster")]
-#[doc(hidden)]
 pub mod timestamp;
 #[cfg(feature = "cluster")]
 mod znode_acls;
 
 #[cfg(feature = "cluster")]
-#[doc(hidden)]
 pub use exposure_warnings::MAKE_PRIVATE_COMMAND;
 #[cfg(feature = "cluster")]
 pub use secret_key::NO_SECRET_KEY;

@@ -248,7 +248,3 @@ fn build_snapshot(watcher: &Watcher, names: &BTreeMap<String, Scope>) -> ConfigS
     });
     documents.collect()
 }
-
-#[deprecated(note = "renamed to `ConfigSubscription`")]
-#[doc(hidden)]
-pub use self::ConfigSubscription as Following;

@@ -308,7 +308,6 @@ impl ClusterProcess {
     }
 
     /// The URL of a JobManager's REST API.
-    #[doc(hidden)]
     pub fn rest_url(&self) -> Option<String> {
         self.job_manager.as_ref().map(|coordinator| coordinator.rest.url())
     }
@@ -656,7 +655,3 @@ pub fn say(line: &str) {
     let _ = writeln!(out, "{line}");
     let _ = out.flush();
 }
-
-#[deprecated(note = "renamed to `PlannerFactory`")]
-#[doc(hidden)]
-pub use self::PlannerFactory as MakePlanner;

@@ -62,7 +62,6 @@ pub struct Failure {
     /// The minimum delay before a retry, or `None` if the failure is permanent.
     pub again: Option<Duration>,
     /// Whether the model has rejected this text, and may accept others.
-    #[doc(hidden)]
     pub is_caused_by_text: bool,
     /// The HTTP status, if the server responded.
     pub(super) status: Option<u16>,

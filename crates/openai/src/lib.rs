@@ -22,7 +22,6 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 pub use self::client::{Failure, ModelClient, PendingPrediction, Prediction, Reply};
 
-#[doc(hidden)]
 pub const OPTIONS: &[&[OptionSpec]] = &[
     &[
         text("provider", "required", "`openai`"),
@@ -331,10 +330,3 @@ fn headers_array<'a>(failures: impl Iterator<Item = Option<&'a Failure>>) -> Arr
     }
     Arc::new(maps.finish())
 }
-
-#[deprecated(note = "renamed to `ModelClient`")]
-#[doc(hidden)]
-pub use self::ModelClient as Asker;
-#[deprecated(note = "renamed to `PendingPrediction`")]
-#[doc(hidden)]
-pub use self::PendingPrediction as Asked;

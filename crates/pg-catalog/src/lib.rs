@@ -21,14 +21,11 @@ mod time;
 mod types;
 mod value;
 
-#[doc(hidden)]
 pub use activity::Activity;
 pub use catalog::Catalog;
-#[doc(hidden)]
 pub use catalog::QueryInputs;
 pub use names::column_name;
 pub use parse::parse;
-#[doc(hidden)]
 pub use referenced_tables::user_tables;
 pub use referenced_tables::{ReferencedTables, reads};
 pub use relation::{Column, Relation};
@@ -83,18 +80,15 @@ pub trait Session {
     fn size(&self, relation: &Relation) -> Option<(u64, u64)>;
     /// Called regularly with the evaluation steps and the bytes of memory that the query has used so far.
     /// Returning an error aborts the query.
-    #[doc(hidden)]
     fn check(&self, _steps: usize, _bytes: usize) -> Result<(), Error> {
         Ok(())
     }
     /// The rows of `pg_stat_activity`.
-    #[doc(hidden)]
     fn activity(&self) -> Vec<Activity> {
         Vec::new()
     }
     /// Cancels the running statement of a connection, or terminates the connection. Returns whether the
     /// connection exists.
-    #[doc(hidden)]
     fn signal(&self, _process_id: i32, _terminates: bool) -> Result<bool, Error> {
         Ok(false)
     }
@@ -132,7 +126,6 @@ impl PreparedQuery {
     }
 
     /// Like [`Self::run`], but calls `catalog` only if the query needs it.
-    #[doc(hidden)]
     pub fn run_lazily<'c>(
         &self,
         catalog: &dyn Fn() -> &'c Catalog,
@@ -142,10 +135,3 @@ impl PreparedQuery {
         run::run(self, catalog, session, parameters)
     }
 }
-
-#[deprecated(note = "renamed to `PreparedQuery`")]
-#[doc(hidden)]
-pub use self::PreparedQuery as Prepared;
-#[deprecated(note = "renamed to `ReferencedTables`")]
-#[doc(hidden)]
-pub use self::ReferencedTables as Reads;

@@ -32,7 +32,6 @@ pub fn reads(query: &Query) -> ReferencedTables {
 }
 
 /// The schema, if any, and the name of each user table or view in the query's FROM clauses.
-#[doc(hidden)]
 pub fn user_tables(query: &Query) -> Vec<(Option<String>, String)> {
     let mut finder = TableFinder::default();
     let _ = query.visit(&mut finder);

@@ -127,7 +127,6 @@ impl Value {
     }
 
     /// The value's size in bytes, counting shared data in full.
-    #[doc(hidden)]
     pub fn bytes(&self) -> usize {
         size_of::<Value>() + self.str().len() + self.items().iter().map(Value::bytes).sum::<usize>()
     }

@@ -56,13 +56,11 @@ pub trait Cluster: Send + Sync {
     fn open(&self, user: &str, from: SocketAddr) -> Result<Box<dyn Engine>, Error>;
 
     /// The current role of an authenticated user, or `None` if the user has been removed.
-    #[doc(hidden)]
     fn role(&self, _user: &str) -> Option<Role> {
         Some(Role::Administer)
     }
 
     /// Whether clients authenticate. If not, no connections or query permits are reserved for administrators.
-    #[doc(hidden)]
     fn has_users(&self) -> bool {
         false
     }
@@ -108,18 +106,15 @@ pub trait Engine: Send {
     fn size(&self, table: &TableName) -> Option<(u64, u64)>;
 
     /// Writes an action of this client to the audit log.
-    #[doc(hidden)]
     fn audit(&self, _action: &str, _is_denied: bool) {}
 
     /// Takes the write to a plain table (one without a connector) that the last statement planned. The caller
     /// must then call [`Engine::finish_write`].
-    #[doc(hidden)]
     fn take_write(&mut self) -> Option<PlannedWrite> {
         None
     }
 
     /// Plans a write for repeated execution. Returns `None` if each execution needs [`Engine::execute`].
-    #[doc(hidden)]
     fn prepare_write(
         &mut self,
         _statement: &str,
@@ -129,14 +124,12 @@ pub trait Engine: Send {
     }
 
     /// Authorizes an execution of a prepared write. The caller must then call [`Engine::finish_write`].
-    #[doc(hidden)]
     fn begin_prepared_write(&mut self, _write: &PlannedWrite) -> Result<(), Error> {
         Ok(())
     }
 
     /// Plans `COPY … FROM STDIN`, and returns the write and its columns. The caller must then call
     /// [`Engine::finish_write`].
-    #[doc(hidden)]
     fn plan_copy(
         &mut self,
         _table: &ObjectName,
@@ -147,7 +140,6 @@ pub trait Engine: Send {
 
     /// Records a write in the audit log. If a `CREATE TABLE … AS` has failed, drops the table that it
     /// created.
-    #[doc(hidden)]
     fn finish_write(
         &mut self,
         _created: Option<&CreatedTable>,
@@ -157,14 +149,12 @@ pub trait Engine: Send {
     }
 
     /// The transaction's uncommitted DDL, if it has any.
-    #[doc(hidden)]
     fn staged_ddl(&mut self) -> Option<&mut dyn StagedDdl> {
         None
     }
 
     /// The cluster services for a write to a plain table. `check` fails if the statement has been
     /// interrupted.
-    #[doc(hidden)]
     fn table_host<'a>(&self, _check: &'a dyn Fn() -> Result<(), String>) -> Option<Box<dyn TableHost + 'a>> {
         None
     }

@@ -46,13 +46,11 @@ mod wire;
 
 pub use rustls::ServerConfig;
 pub use rustls::pki_types::CertificateDer;
-#[doc(hidden)]
 pub use sqlparser::ast::{Ident, ObjectName};
 #[doc(inline)]
 pub use streamkeeper_net::scram::Verifier;
 
 pub use self::engine::{AuthMethod, Cluster, Engine, StatementOutput};
-#[doc(hidden)]
 pub use self::engine::{Role, StagedDdl};
 pub use self::error::{Error, of_message, of_sql};
 pub use self::server::{Limits, Server};
@@ -61,10 +59,3 @@ pub use self::tables::{RelationCache, Tables};
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
-
-#[deprecated(note = "renamed to `AuthMethod`")]
-#[doc(hidden)]
-pub use self::AuthMethod as Login;
-#[deprecated(note = "renamed to `StatementOutput`")]
-#[doc(hidden)]
-pub use self::StatementOutput as Done;

@@ -49,7 +49,6 @@ struct CachedRelation {
 
 /// The relations of the latest `pg_catalog`. The next one parses only the definitions that have changed.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct RelationCache(Mutex<BTreeMap<ObjectPath, CachedRelation>>);
 
 /// A snapshot of all tables and views, shared between connections.
@@ -74,7 +73,6 @@ impl Tables {
     }
 
     /// Like [`Self::of`], with a cache that successive snapshots share.
-    #[doc(hidden)]
     pub fn with_cache(session: &Session, relations: Arc<RelationCache>) -> Self {
         let session_databases = session.databases();
         // If a database is actually named `public`, it retains that name.

@@ -20,7 +20,6 @@ const STRICT_SUFFIX: &str = " strict";
 
 impl AggregateCall {
     /// The way in which the call can fail, if it has failed results.
-    #[doc(hidden)]
     pub fn failure(&self) -> Option<ResultFailure> {
         if self.of_user.is_some() {
             return self.built_in().is_none().then_some(ResultFailure::Exception);
@@ -36,7 +35,6 @@ impl AggregateCall {
     }
 
     /// What happens to a row on which this call of a logical plan fails.
-    #[doc(hidden)]
     pub fn on_failure(&self) -> OnFailure {
         match self.origin.trim_end_matches(STRICT_SUFFIX) {
             REQUIRED_ORIGIN => OnFailure::FailJob,
@@ -46,7 +44,6 @@ impl AggregateCall {
     }
 
     /// Replaces [`OnFailure::DropRow`] by [`OnFailure::FailJob`]. This changes no uid.
-    #[doc(hidden)]
     pub fn require_result(&mut self) {
         if self.on_failure() == OnFailure::DropRow {
             REQUIRED_ORIGIN.clone_into(&mut self.origin);
@@ -54,7 +51,6 @@ impl AggregateCall {
     }
 
     /// Makes a required or forwarded call [strict](Self::is_strict). This changes no uid.
-    #[doc(hidden)]
     pub fn make_strict(&mut self) {
         if self.on_failure() != OnFailure::DropRow && !self.is_strict() {
             self.origin.push_str(STRICT_SUFFIX);
@@ -62,26 +58,22 @@ impl AggregateCall {
     }
 
     /// Whether an expression that fails on the call's result must fail the job.
-    #[doc(hidden)]
     pub fn is_strict(&self) -> bool {
         self.origin.ends_with(STRICT_SUFFIX)
     }
 
     /// Sets [`OnFailure::Forward`].
-    #[doc(hidden)]
     pub fn forward_failures(&mut self) {
         let suffix = if self.is_strict() { STRICT_SUFFIX } else { "" };
         self.origin = format!("{FORWARDED_ORIGIN}{suffix}");
     }
 
     /// Whether every row changes the result, as for `COUNT(*)`.
-    #[doc(hidden)]
     pub fn counts_rows(&self) -> bool {
         self.of_user.is_none() && self.function == Count && self.args.is_empty() && self.filter.is_none()
     }
 
     /// Whether the result is the same for any order of the rows.
-    #[doc(hidden)]
     pub fn ignores_order(&self) -> bool {
         match self.function {
             Count | Min | Max => true,
@@ -91,7 +83,6 @@ impl AggregateCall {
     }
 
     /// Whether inserts that change the result in one order also change it in any other order.
-    #[doc(hidden)]
     pub fn changes_regardless_of_order(&self) -> bool {
         match self.function {
             _ if self.of_user.is_some() => false,
@@ -102,13 +93,11 @@ impl AggregateCall {
     }
 
     /// Whether inserts move the result in one direction only, so that it never returns to an earlier value.
-    #[doc(hidden)]
     pub fn is_monotonic(&self) -> bool {
         self.of_user.is_none() && matches!(self.function, Count | Min | Max | FirstValue)
     }
 
     /// Whether the accumulator grows with every row.
-    #[doc(hidden)]
     pub fn stores_every_value(&self) -> bool {
         !self.distinct && self.of_user.is_none() && matches!(self.function, ListAgg | ArrayAgg | JsonArrayAgg)
     }

@@ -8,21 +8,15 @@
 //! Programs use this crate through `streamkeeper-sql`. Hidden items are internal to the SQL crates.
 
 mod aggregate_capabilities;
-#[doc(hidden)]
 pub mod batch_size;
 pub mod expr;
-#[doc(hidden)]
 pub mod gather;
-#[doc(hidden)]
 pub mod integer_columns;
-#[doc(hidden)]
 pub mod models;
-#[doc(hidden)]
 pub mod pattern;
 pub mod shape;
 pub mod spec;
 pub mod udf;
-#[doc(hidden)]
 pub mod work;
 
 use streamkeeper_sql_parser::{error, parser, planning};

@@ -62,19 +62,16 @@ pub struct Models {
     /// The models that the current statement references. A job receives only their API keys.
     used: Arc<Mutex<BTreeSet<String>>>,
     /// The default options, which a call can override.
-    #[doc(hidden)]
     pub asking: PredictOptions,
 }
 
 impl Models {
     /// A copy with different default prediction options.
-    #[doc(hidden)]
     pub fn asked(&self, asking: PredictOptions) -> Self {
         Self { asking, ..self.clone() }
     }
 
     /// Executes CREATE MODEL.
-    #[doc(hidden)]
     pub fn create(&mut self, create: &CreateModel) -> Result<(), SqlError> {
         let name = unqualified_name(&create.name);
         let span = create.name.span();
@@ -117,7 +114,6 @@ impl Models {
     }
 
     /// Executes DROP MODEL.
-    #[doc(hidden)]
     pub fn drop(&mut self, drop: &Drop) -> Result<(), SqlError> {
         match Arc::make_mut(&mut self.named).remove(&unqualified_name(&drop.name)) {
             None if !drop.if_exists => Err(not_found_error(&drop.name)),
@@ -126,12 +122,10 @@ impl Models {
     }
 
     /// The sorted model names.
-    #[doc(hidden)]
     pub fn names(&self) -> impl Iterator<Item = &String> {
         self.named.keys()
     }
 
-    #[doc(hidden)]
     pub fn find(&self, name: &ObjectName) -> Result<Arc<Model>, SqlError> {
         let model = self.named.get(&unqualified_name(name)).ok_or_else(|| not_found_error(name))?;
         self.lock_used_models().insert(model.name.clone());
@@ -139,13 +133,11 @@ impl Models {
     }
 
     /// Clears the set of referenced models at the start of a statement.
-    #[doc(hidden)]
     pub fn forget_used(&self) {
         self.lock_used_models().clear();
     }
 
     /// The CREATE statements of the models that were looked up since [`Self::forget_used`].
-    #[doc(hidden)]
     pub fn statements(&self) -> Vec<String> {
         let used = self.lock_used_models();
         let models = used.iter().filter_map(|name| self.named.get(name));

@@ -15,7 +15,6 @@ pub struct Shape {
 
 impl Shape {
     /// The columns that identify a stored row: the upsert key, or all columns if there is none.
-    #[doc(hidden)]
     pub fn kept_by(&self) -> Vec<usize> {
         if self.key.is_empty() { (0..self.columns.len()).collect() } else { self.key.clone() }
     }
@@ -23,7 +22,6 @@ impl Shape {
     /// Whether a reader that was planned for `columns` of the `old` shape can read a table of this shape. The
     /// key must be the same, and those columns must still exist with the same types. A table that had no key
     /// must retain all its columns instead.
-    #[doc(hidden)]
     pub fn serves(&self, old: &Self, columns: &[usize]) -> bool {
         let wanted = old.wanted(columns);
         let available = self.wanted(&Vec::from_iter(0..self.columns.len()));
@@ -34,7 +32,6 @@ impl Shape {
     }
 
     /// The schema that a reader of these columns expects.
-    #[doc(hidden)]
     pub fn wanted(&self, columns: &[usize]) -> ExpectedSchema {
         let text = |at: &usize| format!("`{}` {}", self.columns[*at].name, self.columns[*at].data_type.kind);
         ExpectedSchema {

@@ -108,14 +108,12 @@ pub struct AggregateCall {
 
 impl AggregateCall {
     /// The built-in aggregate that [`Self::of_user`] wraps, or `None` for an actual UDF.
-    #[doc(hidden)]
     pub fn built_in(&self) -> Option<BuiltInAggregate> {
         self.of_user.as_ref()?.evaluation.built_in()
     }
 
     /// Identifies the function regardless of its registered name. For a UDF, this includes the accumulator
     /// layout.
-    #[doc(hidden)]
     pub fn identity(&self) -> String {
         let Some(function) = &self.of_user else { return self.function.sql_name().to_owned() };
         let layout = function.evaluation.accumulation().map(|accumulation| accumulation.layout());
@@ -185,7 +183,6 @@ pub struct Frame {
 
 /// A frame of the PostgreSQL dialect that [`Frame`] cannot describe. It is evaluated on whole partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct ExtendedFrame {
     pub units: FrameUnits,
     pub start: Bound,
@@ -195,7 +192,6 @@ pub struct ExtendedFrame {
 
 /// The unit of an [`ExtendedFrame`]'s offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum FrameUnits {
     Rows,
     /// Peer groups.
@@ -211,7 +207,6 @@ pub enum FrameUnits {
 
 /// The rows that `EXCLUDE` removes from a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum FrameExclusion {
     NoOthers,
     CurrentRow,
@@ -306,7 +301,6 @@ pub enum JoinKind {
 }
 
 /// An input of a join.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoinSide {
     /// The first input.
@@ -478,13 +472,11 @@ pub struct LiveCalc {
 }
 
 /// The mapping between the operation codes of FROM_CHANGELOG or TO_CHANGELOG and row kinds.
-#[doc(hidden)]
 pub type OpMapping = Vec<(String, i8)>;
 
 /// When a window aggregation emits updates before and after a window closes (`table.exec.emit.*`). A delay is
 /// in processing time, and zero means after every row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Firing {
     /// The delay of early firings. With `None`, nothing is emitted before the window closes.
     pub early_delay_ms: Option<i64>,
@@ -496,7 +488,6 @@ pub struct Firing {
 
 /// The columns by which a retraction is matched to stored rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct RowIdentity {
     pub columns: Vec<usize>,
     pub multiplicity: Multiplicity,
@@ -504,7 +495,6 @@ pub struct RowIdentity {
 
 /// How many rows can share a [`RowIdentity`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum Multiplicity {
     /// One: the columns are an upsert key, and a repeated insert replaces the row.
     One,
@@ -515,13 +505,11 @@ pub enum Multiplicity {
 }
 
 /// A call of `COUNT(*)`.
-#[doc(hidden)]
 pub fn count_call() -> AggregateCall {
     AggregateCall { name: "$count".to_owned(), ..number_call(AggregateFunction::Count) }
 }
 
 /// A call of ROW_NUMBER, RANK or DENSE_RANK.
-#[doc(hidden)]
 pub fn number_call(function: AggregateFunction) -> AggregateCall {
     AggregateCall {
         function,

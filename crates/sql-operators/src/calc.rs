@@ -19,7 +19,6 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::schema::Field;
 
-#[doc(hidden)]
 pub use self::failed_rows::FailedRowMatch;
 use super::account::{Footprint, SqlOperator};
 use crate::batch_size::array_bytes;
@@ -30,7 +29,6 @@ use crate::expr::subset::select_rows;
 use crate::expr::watermark::{bind_watermark, reads_watermark};
 use crate::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, fold};
 pub(crate) use crate::row_kinds::changelog_schema;
-#[doc(hidden)]
 pub use crate::row_kinds::missing_row_kind;
 use crate::spec::CalcSpec;
 use crate::udf::task_failure;
@@ -62,7 +60,6 @@ impl Calc {
     }
 
     /// Evaluates `program` instead of the filter and the projection of `spec`.
-    #[doc(hidden)]
     pub fn with_program(spec: CalcSpec, program: FilteredProjection) -> Self {
         let schema = changelog_schema(&spec.output, spec.changelog);
         let live = spec.live.iter();
@@ -85,13 +82,11 @@ impl Calc {
     }
 
     /// Sets how a later change cancels a failed row of `input`. With `None`, any error fails the job.
-    #[doc(hidden)]
     pub fn with_failed_row_match(self, failed_row_match: Option<FailedRowMatch>, input: &[Field]) -> Self {
         Self { failed_row_match, input: input.to_vec(), ..self }
     }
 
     /// The output schema.
-    #[doc(hidden)]
     pub fn schema(&self) -> SchemaRef {
         Arc::clone(&self.schema)
     }

@@ -55,7 +55,6 @@ pub struct ConflictState {
 
 /// How a [`ConflictResolver`] treats retractions. The stored state does not depend on these options.
 #[derive(Debug, Clone, Default)]
-#[doc(hidden)]
 pub struct MaterializerOptions {
     /// The columns that match a retraction to a stored row. With `None`, whole rows are compared.
     pub identity: Option<RowIdentity>,
@@ -88,7 +87,6 @@ impl ConflictResolver {
         self.with_state_ttls([ttl])
     }
 
-    #[doc(hidden)]
     pub fn with_options(mut self, options: MaterializerOptions) -> Self {
         if let Some(identity) = &options.identity {
             self.tiers.state.stored.identify_by(&identity.columns);
@@ -287,10 +285,3 @@ impl KeyedLogic for ConflictState {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `ConflictResolver`")]
-#[doc(hidden)]
-pub use self::ConflictResolver as Conflicts;
-#[deprecated(note = "renamed to `ConflictState`")]
-#[doc(hidden)]
-pub use self::ConflictState as Rivals;

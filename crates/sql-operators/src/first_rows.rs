@@ -324,7 +324,3 @@ impl KeyedLogic for FirstRowsState {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `FirstRowsState`")]
-#[doc(hidden)]
-pub use self::FirstRowsState as Firsts;

@@ -8,31 +8,23 @@
 //! A changelog carries its row kinds in a last column named [`ROW_KIND`] (`Int8`: 0 `+I`, 1 `-U`, 2 `+U`, 3
 //! `-D`, as in Flink's `RowKind`). An insert-only stream has no such column. Column indices never include it.
 
-#[doc(hidden)]
 pub mod account;
 pub mod aggregate;
-#[doc(hidden)]
 pub mod backfill_stage;
-#[doc(hidden)]
 pub mod bad_rows;
 pub mod calc;
 mod change_buffer;
-#[doc(hidden)]
 pub mod changelog_functions;
 mod changelog_sort;
 pub mod conflict;
 mod early_retractions;
-#[doc(hidden)]
 pub mod exact_retractions;
 mod external_sort;
 pub mod first_rows;
 pub mod group_aggregate;
 mod group_rows;
-#[doc(hidden)]
 pub mod harness;
-#[doc(hidden)]
 pub mod input_screen;
-#[doc(hidden)]
 pub mod inserts;
 pub mod join;
 pub mod keyed;
@@ -41,38 +33,29 @@ pub mod match_recognize;
 pub mod materialized;
 pub mod materialized_table;
 pub mod normalize;
-#[doc(hidden)]
 pub mod one_split;
 mod open_windows;
 pub mod over;
 mod packed_rows;
 mod parts;
-#[doc(hidden)]
 pub mod predict;
-#[doc(hidden)]
 pub mod processing_time;
-#[doc(hidden)]
 pub mod project;
 mod quiet_timer;
 pub mod rank;
-#[doc(hidden)]
 pub mod result_screen;
 mod row_kinds;
 pub mod sink_kinds;
 pub mod sort;
 mod sorted_map;
-#[doc(hidden)]
 pub mod temporal_filter;
-#[doc(hidden)]
 pub mod transaction_buffer;
 mod unmatched;
 pub mod unnest;
-#[doc(hidden)]
 pub mod upserts;
 pub mod window;
 pub mod window_rank;
 mod window_rows;
-#[doc(hidden)]
 pub mod write_ahead;
 mod write_times;
 

@@ -66,7 +66,6 @@ impl MaterializedChangelog {
     }
 
     /// The approximate memory of the rows and their index, in bytes.
-    #[doc(hidden)]
     pub fn bytes(&self) -> usize {
         let position_bytes =
             (self.positions.capacity() + self.vacant_positions.capacity()) * size_of::<u64>();
@@ -155,10 +154,6 @@ impl MaterializedChangelog {
         Ok(RecordBatch::try_new(self.schema.clone(), self.store.rows.gather(slots)?)?)
     }
 }
-
-#[deprecated(note = "renamed to `MaterializedChangelog`")]
-#[doc(hidden)]
-pub use self::MaterializedChangelog as Materialized;
 
 #[cfg(test)]
 mod tests {

@@ -93,7 +93,6 @@ impl Normalize {
     }
 
     /// Sets whether the deletions of expired keys are emitted. The consumers must need only their keys.
-    #[doc(hidden)]
     #[must_use]
     pub fn deleting_unknown_keys(mut self, deletes: bool) -> Self {
         self.tiers.state.deletes_unknown_keys = deletes;
@@ -281,10 +280,6 @@ impl KeyedLogic for NormalizeState {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `NormalizeState`")]
-#[doc(hidden)]
-pub use self::NormalizeState as LastRows;
 
 #[cfg(test)]
 mod tests {

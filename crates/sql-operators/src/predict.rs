@@ -116,7 +116,6 @@ impl Predict {
     }
 
     /// Sets the input's columns, for dead letters.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_input_fields(self, input_fields: Vec<Field>) -> Self {
         Self { input_fields, ..self }

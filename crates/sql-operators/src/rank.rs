@@ -126,7 +126,6 @@ impl Rank {
 
     /// Sets whether a batch of insert-only input emits one net change per rank, if the output depends on
     /// ranks.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_mini_batch(mut self, is_enabled: bool) -> Self {
         self.tiers.state.is_mini_batch = is_enabled;
@@ -134,7 +133,6 @@ impl Rank {
     }
 
     /// Emits each partition once, at the end of the input, which must be insert-only.
-    #[doc(hidden)]
     #[must_use]
     pub fn at_end(mut self) -> Self {
         let state = &mut self.tiers.state;
@@ -331,7 +329,3 @@ impl KeyedLogic for RankState {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `RankState`")]
-#[doc(hidden)]
-pub use self::RankState as Ranks;

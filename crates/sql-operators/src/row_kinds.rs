@@ -10,7 +10,6 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use crate::ROW_KIND;
 
-#[doc(hidden)]
 pub fn missing_row_kind(operator: &str) -> OperatorError {
     OperatorError::fatal(format!("the input of {operator} should have a column `{ROW_KIND}`, but has none"))
 }

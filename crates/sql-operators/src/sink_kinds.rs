@@ -48,7 +48,6 @@ pub enum TypeLengthEnforcer {
 
 /// `table.exec.sink.nested-constraint-enforcer`: the nested values that are checked as well.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[doc(hidden)]
 pub enum NestedEnforcer {
     #[default]
     Ignore,
@@ -219,14 +218,12 @@ impl ConstraintEnforcer {
 
     /// Sets which nested values are checked as well.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_nested(self, nested: NestedEnforcer) -> Self {
         Self { nested, ..self }
     }
 
     /// Declares that the input is a changelog, whose consumer applies changes by `key`, or else by whole rows.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_changes(self, key: &[usize], key_only: Option<KeyOnlyRetractions>) -> Self {
         Self { screen: RowScreen::new(&self.columns, key, true).with_key_only_retractions(key_only), ..self }
     }

@@ -95,7 +95,6 @@ impl Unnest {
     }
 
     /// Sets the table function that computes the collection, if there is one.
-    #[doc(hidden)]
     pub fn with_function(self, function: Option<Arc<UserFunction>>) -> Self {
         Self {
             function_to_finish: function.filter(|function| function.evaluation.finisher().is_some()),
@@ -105,13 +104,11 @@ impl Unnest {
 
     /// Sets the columns that identify a row whose evaluation failed, so that its retraction can cancel the
     /// deferred error. With `None`, any error fails the job.
-    #[doc(hidden)]
     pub fn with_failed_row_columns(self, failed_row_columns: Option<Vec<usize>>) -> Self {
         Self { failed_row_columns, ..self }
     }
 
     /// Sets whether the input is a changelog on which a nondeterministic function is called.
-    #[doc(hidden)]
     pub fn with_unrepeatable_rows(self, is_unrepeatable: bool) -> Self {
         Self { is_unrepeatable, ..self }
     }

@@ -94,7 +94,6 @@ impl SqlError {
     }
 
     /// Edits the text of the message, and preserves its SQLSTATE.
-    #[doc(hidden)]
     pub fn edit_message(&mut self, edit: impl FnOnce(&mut String)) {
         let mut text = SqlState::untagged(&self.message).into_owned();
         edit(&mut text);

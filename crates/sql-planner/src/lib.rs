@@ -8,12 +8,9 @@
 //!
 //! Programs use this crate through `streamkeeper-sql`. Hidden items are internal to the SQL crates.
 
-#[doc(hidden)]
 pub mod binder;
 pub mod catalog;
-#[doc(hidden)]
 pub mod optimizer;
-#[doc(hidden)]
 pub mod plan;
 
 use streamkeeper_sql_expr::{expr, integer_columns, models, udf};

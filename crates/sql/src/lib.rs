@@ -15,7 +15,6 @@ pub mod session;
 mod session_rows;
 
 use streamkeeper_sql_expr::models;
-#[doc(hidden)]
 pub use streamkeeper_sql_expr::work;
 pub use streamkeeper_sql_expr::{expr, udf};
 #[doc(inline)]

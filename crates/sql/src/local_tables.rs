@@ -44,7 +44,6 @@ struct OpenTable {
 /// The names in the cluster's catalog that a transaction has created or redefined, but not committed. A plain
 /// table with such a name is a new one, and the session holds its rows until the commit.
 #[derive(Debug, Clone, Default)]
-#[doc(hidden)]
 pub struct StagedNames {
     /// Tables and views, by database and name.
     pub objects: BTreeSet<(String, String)>,

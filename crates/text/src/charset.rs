@@ -36,7 +36,6 @@ impl Charset {
     }
 
     /// Attaches the settings of a CSV reader. They take part in comparisons.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_settings(self, declared: Option<Self>, unwraps_formulas: bool) -> Self {
         let declared = declared.filter(|_| self.0 == UTF_8).map(|charset| charset.0);
@@ -44,20 +43,17 @@ impl Charset {
     }
 
     /// The encoding alone.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_settings(self) -> Self {
         Self::new(self.0)
     }
 
     /// The charset that the user has declared. Any other than UTF-8 counts as declared.
-    #[doc(hidden)]
     pub fn declared(self) -> Option<Self> {
         if self.0 == UTF_8 { self.1.declared.map(Self::new) } else { Some(self.without_settings()) }
     }
 
     /// Whether `="007"` is the quoted value `007`.
-    #[doc(hidden)]
     #[inline]
     pub fn unwraps_formulas(self) -> bool {
         self.1.unwraps_formulas
@@ -78,13 +74,11 @@ impl Charset {
     }
 
     /// Whether a byte is a whole character in every charset. Digits and letters can also continue a character.
-    #[doc(hidden)]
     pub fn is_boundary(byte: u8) -> bool {
         byte < b'0'
     }
 
     /// Appends the decoded bytes, and returns whether they were valid. An invalid sequence becomes U+FFFD.
-    #[doc(hidden)]
     pub fn decode(self, mut bytes: &[u8], out: &mut String) -> bool {
         let mut decoder = self.0.new_decoder_without_bom_handling();
         let mut buffer = [0; 256];
@@ -101,7 +95,6 @@ impl Charset {
     }
 
     /// Whether the bytes are UTF-8, and cannot be meaningful text in this charset.
-    #[doc(hidden)]
     pub fn is_contradicted_by(self, bytes: &[u8]) -> bool {
         let Ok(text) = std::str::from_utf8(bytes) else { return false };
         if text.chars().any(|character| character.len_utf8() > 2) {

@@ -6,7 +6,6 @@ use crate::Charset;
 
 /// An encoder and decoder of one ASCII-compatible charset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Codec {
     charset: Charset,
     /// Whether the bytes from 0x80 to 0x9F are control characters. WHATWG replaces ISO 8859-1 and 8859-9 with

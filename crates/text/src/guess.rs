@@ -22,7 +22,6 @@ const MIN_CERTAIN_LETTERS: usize = 16;
 
 /// The most likely charset of a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct CharsetGuess {
     pub charset: Charset,
     /// Whether the text has enough evidence to rule other charsets out.

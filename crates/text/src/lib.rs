@@ -26,11 +26,8 @@ use std::io::{self, Read};
 use std::path::Path;
 
 pub use charset::{Charset, CharsetReader};
-#[doc(hidden)]
 pub use codec::Codec;
-#[doc(hidden)]
 pub use guess::CharsetGuess;
-#[doc(hidden)]
 pub use spelling::{did_you_mean, nearest};
 pub use utf16::Utf16Reader;
 pub use visible::{Visible, one_line, visible};

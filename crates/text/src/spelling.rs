@@ -2,7 +2,6 @@
 
 /// The candidate with the smallest edit distance to `name`, ignoring case, if that distance is at most
 /// `max_distance`. The first of equally near candidates wins.
-#[doc(hidden)]
 pub fn nearest<'a>(
     name: &str,
     candidates: impl IntoIterator<Item = &'a str>,
@@ -23,7 +22,6 @@ pub fn nearest<'a>(
 }
 
 /// The sentence ` Did you mean 'kafka'?` for an option value that resembles one of `values`.
-#[doc(hidden)]
 pub fn did_you_mean<'a>(value: &str, values: impl IntoIterator<Item = &'a str>) -> Option<String> {
     // Two swapped letters have a distance of 2.
     nearest(value, values, 2).map(|near| format!(" Did you mean '{near}'?"))

@@ -11,9 +11,7 @@
 //! - `client_stores`: the `ssl.*` properties of Kafka and schema registry clients
 //! - [`reload`]: reloading files when they change
 
-#[doc(hidden)]
 pub mod client_settings;
-#[doc(hidden)]
 pub mod client_stores;
 mod ec;
 mod jks;
@@ -271,10 +269,3 @@ fn read_revocation_lists(
         lists => Ok(lists),
     }
 }
-
-#[deprecated(note = "renamed to `SettingNames`")]
-#[doc(hidden)]
-pub use self::SettingNames as Names;
-#[deprecated(note = "renamed to `reload`")]
-#[doc(hidden)]
-pub use self::reload as renewed;

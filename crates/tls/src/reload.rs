@@ -99,10 +99,6 @@ fn file_stamps(files: &[PathBuf]) -> Vec<FileStamp> {
     files.iter().map(stamp).collect()
 }
 
-#[deprecated(note = "renamed to `Reloadable`")]
-#[doc(hidden)]
-pub use self::Reloadable as Renewed;
-
 #[cfg(test)]
 mod tests {
     use super::*;

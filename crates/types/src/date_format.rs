@@ -301,7 +301,6 @@ impl Pattern {
     }
 
     /// Like [`Self::read`], and also returns the nanoseconds below the millisecond.
-    #[doc(hidden)]
     pub fn read_with_nanos(&self, text: &str) -> Option<(i64, i64)> {
         let mut parsed = ParsedDateFields::default();
         let rest = self.read_items(&self.items, text, &mut parsed)?;

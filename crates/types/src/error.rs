@@ -60,7 +60,6 @@ pub enum ConnectorError {
 }
 
 impl ConnectorError {
-    #[doc(hidden)]
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::InvalidTable(message.into())
     }

@@ -19,7 +19,6 @@ pub struct Filter {
 impl Filter {
     /// Whether a value between `min` and `max`, both one-element arrays, can satisfy the filter. A NULL bound
     /// is unknown. Always true for floats, because bounds do not cover NaN.
-    #[doc(hidden)]
     pub fn may_hold(&self, min: &ArrayRef, max: &ArrayRef) -> bool {
         if [min, max].iter().any(|bound| bound.data_type() != self.value.data_type()) {
             return true;

@@ -24,16 +24,12 @@ mod comparison;
 pub mod date_format;
 mod error;
 pub mod filter;
-#[doc(hidden)]
 pub mod map_entries;
-#[doc(hidden)]
 pub mod predicate;
-#[doc(hidden)]
 pub mod pushdown;
 pub mod record;
 pub mod row_kind;
 pub mod schema;
-#[doc(hidden)]
 pub mod text;
 pub mod zone;
 

@@ -36,7 +36,6 @@ impl Id {
     }
 
     /// Whether this is `world:anyone`, which matches every client.
-    #[doc(hidden)]
     pub fn is_anyone(&self) -> bool {
         &*self.scheme == "world" && &*self.id == "anyone"
     }

@@ -13,7 +13,6 @@ pub mod acl;
 pub mod client;
 pub mod config;
 pub mod jute;
-#[doc(hidden)]
 pub mod kerberos;
 pub mod path;
 pub mod proto;

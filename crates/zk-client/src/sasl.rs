@@ -292,7 +292,6 @@ fn escape_quotes(text: &str) -> String {
 }
 
 /// Compares in constant time, which does not reveal the position of the first difference.
-#[doc(hidden)]
 pub fn equal(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len() && left.iter().zip(right).fold(0, |bits, (l, r)| bits | (l ^ r)) == 0
 }
@@ -363,10 +362,6 @@ impl Directives {
         SaslError::Mismatch { key, value }
     }
 }
-
-#[deprecated(note = "renamed to `SaslResponse`")]
-#[doc(hidden)]
-pub use self::SaslResponse as Answer;
 
 #[cfg(test)]
 mod tests {

@@ -62,13 +62,3 @@ pub use streamkeeper_zk_client::client::{Login, Security, Tls};
 pub use streamkeeper_zk_client::config::{ClientSettings, Secret};
 pub use watch::{Watch, WatchEvent, WatchMode};
 pub use zookeeper_client::{Acl, CreateMode, EventType, Stat};
-
-#[deprecated(note = "renamed to `DigestComparison`")]
-#[doc(hidden)]
-pub use self::DigestComparison as Compared;
-#[deprecated(note = "renamed to `SpawnedTask`")]
-#[doc(hidden)]
-pub use self::SpawnedTask as Spawned;
-#[deprecated(note = "renamed to `StaleServer`")]
-#[doc(hidden)]
-pub use self::StaleServer as Behind;

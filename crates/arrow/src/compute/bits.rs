@@ -3,7 +3,6 @@
 use arrow_buffer::{BooleanBuffer, Buffer};
 
 /// Builds a bitmap with one bit per value, which is set if the value passes `test`.
-#[doc(hidden)]
 pub fn pack_bits<T: Copy>(values: &[T], test: impl Fn(T) -> bool) -> BooleanBuffer {
     let words: Vec<u64> =
         values.chunks(64).map(|chunk| pack_word(chunk.iter().map(|value| test(*value)))).collect();

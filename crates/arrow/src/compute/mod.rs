@@ -12,7 +12,6 @@ pub use arrow_select::interleave::{interleave, interleave_record_batch};
 pub use arrow_select::nullif::nullif;
 pub use arrow_select::take::{take, take_record_batch};
 
-#[doc(hidden)]
 pub use self::bits::pack_bits;
 pub use self::cast::cast;
 pub use self::logic::{and_kleene, binary, is_not_null, is_null, not, or_kleene};

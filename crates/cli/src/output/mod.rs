@@ -5,7 +5,6 @@
 //! - `screen`: redraws a live view without mixing it with log lines
 //! - `messages`: standard error as JSON lines
 
-#[doc(hidden)]
 pub mod chart;
 pub(crate) mod messages;
 pub mod numbers;

@@ -19,7 +19,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-#[doc(hidden)]
 pub use self::event::cut;
 pub use self::event::{ClusterEvent, JournalEntry, Kind};
 use self::ring::EventRing;
@@ -50,9 +49,7 @@ pub struct Journal(Arc<JournalState>);
 /// A handle that records events for one job.
 #[derive(Clone)]
 pub struct JobJournal {
-    #[doc(hidden)]
     pub job: JobId,
-    #[doc(hidden)]
     pub journal: Journal,
 }
 
@@ -83,7 +80,6 @@ impl Journal {
     ///
     /// # Errors
     /// When [`Self::open`] fails.
-    #[doc(hidden)]
     pub fn start(jobmanager: &str, options: Option<&JournalOptions>) -> crate::Result<Self> {
         let Some(JournalOptions { path, max_bytes, kept }) = options else {
             return Ok(Self::in_memory(jobmanager));
@@ -93,7 +89,6 @@ impl Journal {
     }
 
     /// Creates a journal that is not persisted.
-    #[doc(hidden)]
     pub fn in_memory(jobmanager: &str) -> Self {
         Self::new(jobmanager, EventRing::default(), None)
     }
@@ -141,7 +136,6 @@ impl Journal {
     }
 
     /// Sets the leader epoch for later events; 0 if the JobManager does not lead.
-    #[doc(hidden)]
     pub fn set_epoch(&self, epoch: u64) {
         self.0.epoch.store(epoch, Ordering::Relaxed);
     }
@@ -199,16 +193,6 @@ impl Journal {
         lock(&self.0.ring)
     }
 }
-
-#[deprecated(note = "renamed to `EventFilter`")]
-#[doc(hidden)]
-pub use self::EventFilter as Query;
-#[deprecated(note = "renamed to `JobJournal`")]
-#[doc(hidden)]
-pub use self::JobJournal as JobNotes;
-#[deprecated(note = "renamed to `JournalEntry`")]
-#[doc(hidden)]
-pub use self::JournalEntry as Note;
 
 #[cfg(test)]
 mod tests {

@@ -17,18 +17,4 @@ pub use printed::{JobOutputFiles, printed_by};
 pub use process_name::LogNameLease;
 pub use read::{LogChunk, LogFile, LogFiles, MAX_CHUNK_BYTES};
 pub use rotating::RotatingFile;
-#[doc(hidden)]
 pub use rotating::generations;
-
-#[deprecated(note = "renamed to `JobOutputFiles`")]
-#[doc(hidden)]
-pub use self::JobOutputFiles as Printed;
-#[deprecated(note = "renamed to `LogChunk`")]
-#[doc(hidden)]
-pub use self::LogChunk as LogPiece;
-#[deprecated(note = "renamed to `LogNameLease`")]
-#[doc(hidden)]
-pub use self::LogNameLease as LogPlace;
-#[deprecated(note = "renamed to `MAX_CHUNK_BYTES`")]
-#[doc(hidden)]
-pub use self::MAX_CHUNK_BYTES as MAX_PIECE_BYTES;

@@ -185,13 +185,3 @@ impl Alerts {
         })
     }
 }
-
-#[deprecated(note = "renamed to `AlertAction`")]
-#[doc(hidden)]
-pub use self::AlertAction as Act;
-#[deprecated(note = "renamed to `AlertsSnapshot`")]
-#[doc(hidden)]
-pub use self::AlertsSnapshot as Shown;
-#[deprecated(note = "renamed to `DeliveryStatus`")]
-#[doc(hidden)]
-pub use self::DeliveryStatus as Delivery;

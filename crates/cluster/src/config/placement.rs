@@ -21,7 +21,6 @@ const LOCAL_RECOVERY_KEY: &str = "execution.state-recovery.from-local";
 const LOCAL_DIRECTORIES_KEY: &str = "taskmanager.state.local.root-dirs";
 
 /// The settings of placement.
-#[doc(hidden)]
 pub const SETTINGS: &[Setting] = &[
     setting(
         DRAIN_TIMEOUT_KEY,
@@ -67,7 +66,6 @@ pub const SETTINGS: &[Setting] = &[
     .otherwise("as for `io.tmp.dirs`"),
 ];
 
-#[doc(hidden)]
 impl ClusterConfig {
     /// A JobManager's settings for load balancing and the blocklist.
     pub fn placement(&self) -> PlacementOptions {

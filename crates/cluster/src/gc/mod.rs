@@ -165,16 +165,3 @@ fn absolute(path: &Path) -> PathBuf {
 fn gc_error(directory: &Path, reason: std::io::Error) -> Error {
     Error::Gc { directory: directory.to_path_buf(), reason }
 }
-
-#[deprecated(note = "renamed to `GcFinding`")]
-#[doc(hidden)]
-pub use self::GcFinding as Finding;
-#[deprecated(note = "renamed to `GcVerdict`")]
-#[doc(hidden)]
-pub use self::GcVerdict as Verdict;
-#[deprecated(note = "renamed to `NeededCheckpoints`")]
-#[doc(hidden)]
-pub use self::NeededCheckpoints as Need;
-#[deprecated(note = "renamed to `RestorePoint`")]
-#[doc(hidden)]
-pub use self::RestorePoint as Restorable;

@@ -209,7 +209,6 @@ impl JobManager {
     ///
     /// # Errors
     /// As [`Self::start`].
-    #[doc(hidden)]
     pub fn start_with(
         options: JobManagerOptions,
         placement: PlacementOptions,
@@ -222,7 +221,6 @@ impl JobManager {
     ///
     /// # Errors
     /// As [`Self::start`].
-    #[doc(hidden)]
     pub fn start_with_format(
         options: JobManagerOptions,
         placement: PlacementOptions,
@@ -374,13 +372,11 @@ impl JobManager {
     }
 
     /// The ZooKeeper client, for testing session loss.
-    #[doc(hidden)]
     pub fn zookeeper(&self) -> &ZooKeeper {
         &self.zookeeper
     }
 
     /// Breaks all TaskManager connections, for testing reconnection.
-    #[doc(hidden)]
     pub fn break_connections(&self) {
         // If the main thread has exited, there are no connections.
         let _ = self.events.send(Event::BreakConnections);
@@ -401,13 +397,3 @@ impl Drop for JobManager {
         self.stop_and_join();
     }
 }
-
-#[deprecated(note = "renamed to `OperationKind`")]
-#[doc(hidden)]
-pub use self::OperationKind as Asked;
-#[deprecated(note = "renamed to `UpgradeRequest`")]
-#[doc(hidden)]
-pub use self::UpgradeRequest as Wanted;
-#[deprecated(note = "renamed to `UpgradeStatus`")]
-#[doc(hidden)]
-pub use self::UpgradeStatus as Upgraded;

@@ -53,7 +53,6 @@ fn object_change(table: &TableName, content: Option<CatalogObject>, version: i32
 
 impl JobManagerHandle {
     /// Returns the cluster services that a write to a plain table needs in this process.
-    #[doc(hidden)]
     pub fn table_host<'a>(&self, check_cancelled: CancellationCheck<'a>) -> Box<dyn TableHost + 'a> {
         Box::new(ClusterHost { handle: self.clone(), check_cancelled })
     }
@@ -78,7 +77,6 @@ impl JobManagerHandle {
 
     /// Drops a table whose `CREATE TABLE … AS` has failed for `reason`. The table stays if the outcome of the
     /// write is unknown. Returns the error for the user.
-    #[doc(hidden)]
     pub fn drop_unfilled_table(&self, table: &TableName, reason: String) -> String {
         if SqlState::of(&reason) == Some(SqlState::StatementCompletionUnknown) {
             return reason;

@@ -40,7 +40,6 @@ pub struct TableStatus {
 }
 
 /// A [`TableStatus`] with the reasons for its state.
-#[doc(hidden)]
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TableReport {
@@ -66,7 +65,6 @@ impl JobManagerHandle {
     }
 
     /// The status of each materialized table, with the reasons for its state.
-    #[doc(hidden)]
     pub fn table_reports(&self) -> Result<Vec<TableReport>> {
         let catalog = self.catalog()?;
         let started = Instant::now();

@@ -71,7 +71,6 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// As [`JobManagerHandle::change_catalog`], and when the rows cannot be loaded.
-    #[doc(hidden)]
     pub fn change_catalog_with_rows(
         &self,
         changes: &[Change],

@@ -88,7 +88,6 @@ impl JobManagerHandle {
 
     /// Changes the catalog like [`JobManagerHandle::change_catalog`]. Returns notices about the tables whose
     /// new jobs do not serve their rows within a few seconds.
-    #[doc(hidden)]
     pub fn change_catalog_with_notices(&self, changes: &[Change]) -> Result<Vec<String>> {
         if super::table_swap::inherited_rows(changes).is_empty() {
             self.change_catalog_and_link(changes, None)

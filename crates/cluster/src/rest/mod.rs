@@ -82,7 +82,6 @@ use crate::error::{Error, Result};
 use crate::jobmanager::JobManagerHandle;
 use crate::lock::lock;
 use crate::peer;
-#[doc(hidden)]
 pub use crate::peer::slow_requests;
 pub use crate::peer::tls::{RestTls, names};
 use crate::process::ProcessMeter;
@@ -144,7 +143,6 @@ impl RestListener {
 
     /// Also serves the metrics on the first of these addresses whose port is free, with the REST API's TLS and
     /// authentication. As in Flink, a reporter that cannot listen does not stop the process.
-    #[doc(hidden)]
     pub fn add_prometheus_reporter(&mut self, addresses: &[String]) {
         match Self::bind_first(addresses) {
             Ok(bound) => {
@@ -314,7 +312,3 @@ impl Drop for RestServer {
         }
     }
 }
-
-#[deprecated(note = "renamed to `SecurityContext`")]
-#[doc(hidden)]
-pub use self::SecurityContext as Security;

@@ -79,7 +79,6 @@ pub struct RefreshRequest {
 
 impl RefreshRequest {
     /// The request that a changed object carries.
-    #[doc(hidden)]
     pub fn of(object: &CatalogObject) -> Option<Self> {
         Self::deserialize(object.details.get(MATERIALIZED_KEY)?).ok()
     }
@@ -181,7 +180,6 @@ pub fn is_materialized(object: &CatalogObject) -> bool {
 }
 
 /// The definition with which a table is being recomputed, if it differs from the one in effect.
-#[doc(hidden)]
 pub fn pending_definition(object: &CatalogObject) -> Option<CatalogObject> {
     let next = TableDetails::from_object(object)?.next?;
     (next.definition.statement != object.statement).then_some(next.definition)

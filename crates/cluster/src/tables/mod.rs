@@ -14,30 +14,16 @@
 
 pub(crate) mod directory;
 mod documents;
-#[doc(hidden)]
 pub mod generation;
-#[doc(hidden)]
 pub mod plain;
 pub(crate) mod reader_registry;
 mod remote;
 pub(crate) mod serve;
 mod staleness;
-#[doc(hidden)]
 pub mod subscriptions;
 mod wire;
 
 pub use self::documents::{RefreshAction, RefreshRequest, TableMarker, job_of};
 pub(crate) use self::documents::{Replacement, Staleness, TableDetails, take_refresh_request};
-#[doc(hidden)]
 pub use self::documents::{is_materialized, pending_definition};
 pub use self::staleness::{stale_reason, stale_tables};
-
-#[deprecated(note = "renamed to `RefreshAction`")]
-#[doc(hidden)]
-pub use self::RefreshAction as Wish;
-#[deprecated(note = "renamed to `RefreshRequest`")]
-#[doc(hidden)]
-pub use self::RefreshRequest as Order;
-#[deprecated(note = "renamed to `TableMarker`")]
-#[doc(hidden)]
-pub use self::TableMarker as Marker;

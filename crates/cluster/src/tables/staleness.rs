@@ -12,7 +12,6 @@ use super::{TableDetails, plain};
 
 /// Returns the stale tables among a catalog's objects, each with the reason. Each item of `objects` is a
 /// database name, an object name and the object.
-#[doc(hidden)]
 pub fn stale_tables<'a>(
     objects: impl Iterator<Item = (&'a str, &'a str, &'a CatalogObject)>,
 ) -> BTreeMap<TableName, String> {
@@ -48,7 +47,6 @@ pub fn stale_tables<'a>(
 }
 
 /// The reason why one table is stale, if it is. Reads only that table, and its direct and indirect inputs.
-#[doc(hidden)]
 pub fn stale_reason(catalog: &Catalog, table: &TableName) -> Option<String> {
     let mut objects = BTreeMap::new();
     let mut pending = vec![table.clone()];

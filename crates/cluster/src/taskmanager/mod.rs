@@ -60,7 +60,6 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const DATA_HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 
 /// The options of a TaskManager that concern its host.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct HostOptions {
@@ -142,7 +141,6 @@ impl TaskManager {
     ///
     /// # Errors
     /// As [`Self::start`].
-    #[doc(hidden)]
     pub fn start_with(
         options: TaskManagerOptions,
         host: HostOptions,
@@ -223,7 +221,6 @@ impl TaskManager {
     }
 
     /// Applies `heartbeat.timeout` to the data exchange, and reports its unreachable peers to the leader.
-    #[doc(hidden)]
     pub fn monitor(&self, exchange: &Arc<NetworkEnvironment>) {
         // The main thread may already have exited.
         let _ = self.events.send(Event::Monitor(exchange.clone()));
@@ -241,7 +238,6 @@ impl TaskManager {
     /// Asks the leader to move all jobs away, and waits until they have moved, `timeout` expires, or
     /// `is_interrupted` returns `true`. Returns whether the drain is complete. The TaskManager accepts no
     /// slots afterwards.
-    #[doc(hidden)]
     pub fn drain(&self, timeout: Duration, is_interrupted: impl Fn() -> bool) -> bool {
         let began = Instant::now();
         let mut timer = DrainTimer::new(timeout);
@@ -269,7 +265,6 @@ impl TaskManager {
     }
 
     /// The ZooKeeper client, for testing session loss.
-    #[doc(hidden)]
     pub fn zookeeper(&self) -> &ZooKeeper {
         &self.zookeeper
     }

@@ -31,7 +31,6 @@ mod typed;
 mod unacknowledged;
 mod withheld;
 
-#[doc(hidden)]
 pub use admin::TopicAdmin;
 pub(crate) use options::{CAPABILITIES, CONNECTOR, UPSERT_CAPABILITIES, UPSERT_CONNECTOR};
 pub use typed::{KafkaSink, KafkaSource};

@@ -117,7 +117,6 @@ pub fn warning_of_stale_rows(table: &TableDescriptor, sink: SinkTable) -> SinkTa
 ///
 /// # Errors
 /// When the external system fails.
-#[doc(hidden)]
 pub fn find_gap(table: &TableDescriptor, progress: &[SourceProgress]) -> OperatorResult<Option<String>> {
     match registry::find(connector_name(&table.options)).zip(capabilities(&table.options).rereading) {
         Some((connector, rereading)) => (rereading.find_gap)(table, &options(table, connector), progress),

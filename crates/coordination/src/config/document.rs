@@ -47,13 +47,11 @@ impl Document {
     /// The data of a tombstone, the revision that deletes a document. The znode stays, so that revisions keep
     /// increasing and running jobs see the deletion at a barrier. Earlier releases read a tombstone as a
     /// document whose keys were all removed.
-    #[doc(hidden)]
     pub fn tombstone() -> Value {
         serde_json::json!({ TOMBSTONE_KEY: true })
     }
 
     /// Whether this revision is a tombstone.
-    #[doc(hidden)]
     pub fn is_deleted(&self) -> bool {
         self.data.as_object().is_some_and(|data| data.len() == 1) && self.data[TOMBSTONE_KEY] == true
     }

@@ -172,13 +172,6 @@ pub fn rollback(old: &Document, author: String, time: String, comment: String) -
     }
 }
 
-#[deprecated(note = "renamed to `StoredRevisions`")]
-#[doc(hidden)]
-pub use self::StoredRevisions as Found;
-#[deprecated(note = "renamed to `WritePlan`")]
-#[doc(hidden)]
-pub use self::WritePlan as Plan;
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;

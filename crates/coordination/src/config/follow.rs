@@ -36,7 +36,6 @@ impl WatchedDocument {
     }
 
     /// The revision in effect, unless it is a tombstone.
-    #[doc(hidden)]
     pub fn existing(&self) -> Option<&Document> {
         self.in_force().filter(|document| !document.is_deleted())
     }
@@ -98,13 +97,6 @@ fn validate_update(current: Option<&Document>, text: &[u8]) -> Result<Option<Doc
         ))
     }
 }
-
-#[deprecated(note = "renamed to `UpdateOutcome`")]
-#[doc(hidden)]
-pub use self::UpdateOutcome as Verdict;
-#[deprecated(note = "renamed to `WatchedDocument`")]
-#[doc(hidden)]
-pub use self::WatchedDocument as Followed;
 
 #[cfg(test)]
 mod tests {

@@ -12,7 +12,6 @@ pub mod diff;
 pub mod document;
 pub mod edit;
 pub mod follow;
-#[doc(hidden)]
 pub mod keys;
 pub mod schema;
 mod scope;

@@ -41,7 +41,3 @@ mod task;
 pub use documents::{CandidateInfo, LeaderDocument};
 pub use leadership::Leadership;
 pub use task::{Election, ElectionEvent, ElectionState};
-
-#[deprecated(note = "renamed to `ElectionState`")]
-#[doc(hidden)]
-pub use self::ElectionState as Office;

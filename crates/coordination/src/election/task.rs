@@ -82,7 +82,6 @@ impl Election {
     ///
     /// # Errors
     /// As [`Self::start`].
-    #[doc(hidden)]
     pub fn start_with_details(cluster: Cluster, candidate: CandidateInfo, details: Value) -> Result<Self> {
         validate_name("JobManager", &candidate.id)?;
         let template = LeaderDocument {
@@ -122,13 +121,6 @@ impl Election {
     /// The candidate's current state.
     pub fn state(&self) -> ElectionState {
         self.state.borrow().clone()
-    }
-
-    /// The candidate's current state.
-    #[deprecated(note = "renamed to `state`")]
-    #[doc(hidden)]
-    pub fn office(&self) -> ElectionState {
-        self.state()
     }
 
     /// Waits for the next leadership event. Superseded changes may be skipped, but the current leadership is

@@ -337,7 +337,6 @@ impl Leadership {
     }
 
     /// Like [`Self::end_job`], with a custom retention limit for tests.
-    #[doc(hidden)]
     pub async fn end_job_keeping(&self, job: &str, result: &JobResult, limit: usize) -> Result<()> {
         validate_name("job id", job)?;
         let layout = self.cluster().layout();

@@ -31,10 +31,3 @@ pub use results::MAX_RESULTS;
 pub(crate) use results::ResultCache;
 pub use store::{JobStore, MAX_JOBS, SubmitOutcome};
 pub use view::{Job, JobsView};
-
-#[deprecated(note = "renamed to `PointerUpdate`")]
-#[doc(hidden)]
-pub use self::PointerUpdate as Moved;
-#[deprecated(note = "renamed to `SubmitOutcome`")]
-#[doc(hidden)]
-pub use self::SubmitOutcome as Submitted;

@@ -103,7 +103,6 @@ impl JobsView {
     }
 
     /// The ids of the jobs that differ from those in `before`, provided that only their checkpoint pointers do.
-    #[doc(hidden)]
     pub fn checkpointed_since<'a>(&'a self, before: &'a Self) -> Option<Vec<&'a String>> {
         let changed = self.jobs.changed_keys(&before.jobs);
         for id in &changed {

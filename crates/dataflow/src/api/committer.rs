@@ -40,7 +40,6 @@ pub trait Committer: Send + Sync {
     ) -> OperatorResult<()>;
 
     /// The name under which the target lists the sink's pending output, whatever the sink's uid.
-    #[doc(hidden)]
     fn output_namespace(&self) -> Option<&str> {
         None
     }
@@ -48,7 +47,6 @@ pub trait Committer: Send + Sync {
     /// Aborts the pending output of earlier attempts in the whole [namespace](Self::output_namespace),
     /// including that of sinks which the job no longer has. Called once all sinks have
     /// [recovered](Self::recover).
-    #[doc(hidden)]
     fn abort_stale_output(&self, _lineage: &str, _attempt: Option<u32>) -> OperatorResult<()> {
         Ok(())
     }

@@ -7,7 +7,6 @@
 //! - [`bad_rows`]: where all of them report rows that they cannot process
 //! - [`node`]: any of them with a uid and a name
 
-#[doc(hidden)]
 pub mod bad_rows;
 pub(crate) mod committer;
 pub(crate) mod kafka_successor;

@@ -46,7 +46,6 @@ pub trait Output<O> {
     ///
     /// # Errors
     /// As for [`Output::emit`], and when the chain is too short.
-    #[doc(hidden)]
     fn emit_past(&mut self, skipped: usize, batch: O) -> OperatorResult<()> {
         if skipped > 0 {
             return Err(OperatorError::fatal("an operator emits past the end of its chain"));
@@ -130,19 +129,16 @@ impl OperatorContext {
 
     /// Whether the task starts without a checkpoint, so that its sources read from the beginning. It is false
     /// for an operator that merely has no state in the restored checkpoint, unless a backfill adds it.
-    #[doc(hidden)]
     pub fn is_fresh_start(&self) -> bool {
         self.restored.is_fresh_start
     }
 
     /// Whether the job is unbounded and takes periodic checkpoints, so that writing state early pays off.
-    #[doc(hidden)]
     pub fn expects_checkpoints(&self) -> bool {
         self.restored.expects_checkpoints
     }
 
     /// Sets the result of [`Self::expects_checkpoints`].
-    #[doc(hidden)]
     #[must_use]
     pub fn with_expected_checkpoints(mut self, expects_checkpoints: bool) -> Self {
         self.restored.expects_checkpoints = expects_checkpoints;
@@ -151,13 +147,11 @@ impl OperatorContext {
 
     /// Whether the first barrier may wait for a snapshot that replaces the contents of any sink, however long
     /// that takes.
-    #[doc(hidden)]
     pub fn awaits_resnapshot(&self) -> bool {
         self.restored.awaits_resnapshot
     }
 
     /// Sets the result of [`Self::awaits_resnapshot`].
-    #[doc(hidden)]
     #[must_use]
     pub fn with_awaited_resnapshot(mut self, awaits_resnapshot: bool) -> Self {
         self.restored.awaits_resnapshot = awaits_resnapshot;
@@ -165,14 +159,12 @@ impl OperatorContext {
     }
 
     /// Registers an operator that can write its changed keys ahead of a barrier.
-    #[doc(hidden)]
     pub fn write_backlog(&self) -> WriteBacklog {
         let waker = Arc::clone(&self.waker);
         WriteBacklog::new(self.memory.backlog(), move || waker.notify())
     }
 
     /// Sets the store of [`Self::open_undo_log`].
-    #[doc(hidden)]
     #[must_use]
     pub fn with_undo_logs(mut self, undo_logs: Arc<dyn UndoLogStore>) -> Self {
         self.restored.undo_logs = Some(undo_logs);
@@ -183,7 +175,6 @@ impl OperatorContext {
     ///
     /// # Errors
     /// When the restored checkpoint cannot be read.
-    #[doc(hidden)]
     pub fn open_undo_log(&self, target: &str) -> OperatorResult<Option<Box<dyn UndoLog>>> {
         let Some(undo_logs) = &self.restored.undo_logs else { return Ok(None) };
         let scope = UndoLogScope {
@@ -196,7 +187,6 @@ impl OperatorContext {
     }
 
     /// The handle through which the operator reports rows that it cannot process.
-    #[doc(hidden)]
     pub fn bad_rows(&self) -> BadRows {
         self.bad_rows_of(&self.uid)
     }
@@ -207,7 +197,6 @@ impl OperatorContext {
     }
 
     /// Makes a detached context collect its bad rows, for [`BadRows::take_collected`].
-    #[doc(hidden)]
     pub fn collect_bad_rows(&mut self) {
         self.side_outputs.errors = super::bad_rows::monitor::ErrorMonitor::collecting(&self.uid);
     }
@@ -275,7 +264,6 @@ pub trait Operator<I, O> {
     ///
     /// # Errors
     /// When a result cannot be computed.
-    #[doc(hidden)]
     fn on_input_end(&mut self, input: usize, out: &mut dyn Output<O>) -> OperatorResult<()> {
         let _ = (input, out);
         Ok(())
@@ -352,7 +340,6 @@ pub trait Operator<I, O> {
 
     /// Whether the operator holds its output until [`Operator::on_consistent_cut`]. The operators that are chained
     /// after it are flushed only at barriers.
-    #[doc(hidden)]
     fn waits_for_cuts(&self) -> bool {
         false
     }
@@ -361,7 +348,6 @@ pub trait Operator<I, O> {
     ///
     /// # Errors
     /// When the held rows cannot be emitted.
-    #[doc(hidden)]
     fn on_consistent_cut(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
         let _ = out;
         Ok(())
@@ -370,7 +356,6 @@ pub trait Operator<I, O> {
     /// Whether the output so far is incomplete, so that the current checkpoint must not complete. Called at
     /// each barrier after `snapshot`. A declined checkpoint is aborted without a restart, so the operator must
     /// bound how long it declines.
-    #[doc(hidden)]
     fn declines_checkpoint(&self) -> bool {
         false
     }

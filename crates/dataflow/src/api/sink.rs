@@ -58,7 +58,6 @@ pub trait SinkWriter<B> {
     }
 
     /// Whether the writer could not resume from a checkpoint now. See [`Operator::declines_checkpoint`].
-    #[doc(hidden)]
     fn declines_checkpoint(&self) -> bool {
         false
     }
@@ -67,7 +66,6 @@ pub trait SinkWriter<B> {
     ///
     /// # Errors
     /// As for `write`.
-    #[doc(hidden)]
     fn before_finish(&mut self) -> OperatorResult<()> {
         Ok(())
     }
@@ -98,7 +96,6 @@ pub trait SinkWriter<B> {
 
 /// Whether [`Committer::recover`] must abort pending output that `writer_attempt` left, given its own
 /// `attempt` argument. Output whose name holds no attempt number is stale.
-#[doc(hidden)]
 pub fn is_stale_output(writer_attempt: Option<u32>, attempt: Option<u32>) -> bool {
     match (writer_attempt, attempt) {
         (Some(writer_attempt), Some(attempt)) => writer_attempt < attempt,

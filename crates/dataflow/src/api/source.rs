@@ -14,27 +14,22 @@ use crate::base::time::Timestamp;
 use crate::snapshot::state::SnapshotFn;
 
 /// The name of the metric that shows [`SourceReader::pending_records`].
-#[doc(hidden)]
 pub const PENDING_RECORDS: &str = "pendingRecords";
 
 /// The metric that is 1 while a reader [defers](SourceReader::defers_checkpoint) a barrier for long.
-#[doc(hidden)]
 pub const CHECKPOINT_DEFERRED: &str = "checkpointDeferred";
 
 /// The metric that is 1 once a reader lets no further barrier pass. The job can then continue only from its last
 /// checkpoint.
-#[doc(hidden)]
 pub const CHECKPOINTS_BLOCKED: &str = "checkpointsBlocked";
 
 /// Whether a subtask's user metrics have [`CHECKPOINTS_BLOCKED`] set.
-#[doc(hidden)]
 pub fn blocks_checkpoints(metrics: &[(String, f64)]) -> bool {
     metrics.iter().any(|(name, value)| name == CHECKPOINTS_BLOCKED && *value > 0.0)
 }
 
 /// The name of the metric that counts a reader's assigned splits. Only readers that know their backlog report
 /// it.
-#[doc(hidden)]
 pub const ASSIGNED_SPLITS: &str = "numAssignedSplits";
 
 /// The name and fingerprint of an enumerator's state in a checkpoint.
@@ -76,7 +71,6 @@ pub trait SplitEnumerator: Send {
 
     /// Identifies the input, if its start position depends on when the job starts, like the end of a log. A job
     /// that restarts before its first checkpoint then reuses the first position, and so skips no record.
-    #[doc(hidden)]
     fn start_position_id(&self) -> Option<String> {
         None
     }
@@ -130,27 +124,23 @@ pub trait SourceReader<B> {
     /// Whether a pending checkpoint must wait for more records, such as the rest of a transaction. The task
     /// keeps polling and asks again. The wait does not count towards the checkpoint's timeout, so the reader
     /// must bound it.
-    #[doc(hidden)]
     fn defers_checkpoint(&mut self) -> bool {
         false
     }
 
     /// Whether the returned records end within a transaction of the external system.
-    #[doc(hidden)]
     fn is_in_transaction(&self) -> bool {
         false
     }
 
     /// The watermark by which the reader is [aligned](Source::watermark_alignment), if other tasks generate
     /// its watermarks. It is the maximum watermark while the reader is idle.
-    #[doc(hidden)]
     fn downstream_watermark(&self) -> Option<Timestamp> {
         None
     }
 
     /// Whether an idle job must take a checkpoint even if the reader's snapshot is unchanged. If not, the task
     /// calls `snapshot` without a checkpoint, to compare it with the previous one.
-    #[doc(hidden)]
     fn needs_idle_checkpoint(&self) -> bool {
         false
     }
@@ -159,13 +149,11 @@ pub trait SourceReader<B> {
     ///
     /// # Errors
     /// When a position cannot be encoded.
-    #[doc(hidden)]
     fn snapshot_tables(&mut self) -> OperatorResult<Vec<(String, Split)>> {
         Ok(Vec::new())
     }
 
     /// Captures the reader's state other than splits, by uid. Called at each barrier, after `snapshot`.
-    #[doc(hidden)]
     fn snapshot_state(&mut self) -> Vec<(String, SnapshotFn)> {
         Vec::new()
     }
@@ -220,13 +208,11 @@ pub trait Source<B>: Send + Sync {
     }
 
     /// The watermark alignment of a source that has no watermark strategy of its own.
-    #[doc(hidden)]
     fn watermark_alignment(&self) -> Option<WatermarkAlignment> {
         None
     }
 
     /// The handler with which a Kafka source resumes from a Flink savepoint. `None` for other sources.
-    #[doc(hidden)]
     fn kafka_successor(&self) -> Option<Box<dyn KafkaSuccessor>> {
         None
     }
@@ -304,12 +290,7 @@ pub trait WatermarkGenerator<B> {
 
     /// Called before each batch. While that batch is read, the reader's watermark is the split's watermark
     /// clamped to `bounds`: it never decreases, and the reader's other splits hold it back.
-    #[doc(hidden)]
     fn set_reader_bounds(&mut self, bounds: RangeInclusive<Timestamp>) {
         let _ = bounds;
     }
 }
-
-#[deprecated(note = "renamed to `WatermarkCut`")]
-#[doc(hidden)]
-pub use self::WatermarkCut as Cut;

@@ -7,9 +7,7 @@
 //! Invariant: a shard exposes the rows of a completed checkpoint, so readers never see rows that a restart
 //! rolls back. Shards with the same [`Version`] form a consistent snapshot.
 
-#[doc(hidden)]
 pub mod versions;
-#[doc(hidden)]
 pub mod writes;
 
 use std::collections::BTreeMap;
@@ -136,7 +134,6 @@ pub trait Shard: Send + Sync {
 
     /// Like [`Shard::ask`], but for an earlier version. If the shard no longer has that version, it serves
     /// its latest version.
-    #[doc(hidden)]
     fn ask_at(
         &self,
         request: &Request<'_>,
@@ -146,11 +143,9 @@ pub trait Shard: Send + Sync {
     }
 
     /// Receives the progress of the shard's job. Must not block.
-    #[doc(hidden)]
     fn on_progress(&self, _progress: JobProgress) {}
 
     /// Opens a session for a write to a [plain table](writes). `schema` lists all columns.
-    #[doc(hidden)]
     fn open_write(
         &self,
         _id: WriteId,
@@ -175,14 +170,12 @@ pub trait ShardResponse: Send {
     fn read(self: Box<Self>, each: &mut dyn FnMut(ShardChunk) -> bool) -> Result<(), ShardError>;
 
     /// The details that follow the header of a `Status` or `Follow` response. Earlier releases send none.
-    #[doc(hidden)]
     fn details(&self) -> Option<&ShardDetails> {
         None
     }
 
     /// Like [`ShardResponse::read`], but passes a table version along with [`ShardChunk::Whole`]. It is the
     /// version that the rows so far represent, or `None` if they represent no consistent version.
-    #[doc(hidden)]
     fn read_versions(
         self: Box<Self>,
         each: &mut dyn FnMut(ShardChunk, Option<&Provenance>) -> bool,
@@ -224,7 +217,6 @@ impl TableLocation {
     }
 
     /// Like [`TableLocation::ask`], but reads the given version. Without a version, it reads the latest.
-    #[doc(hidden)]
     pub fn ask_at(
         &self,
         shard: usize,
@@ -264,7 +256,6 @@ impl TableLocation {
     }
 
     /// Like [`TableLocation::ask_all`], but reads the given version. Without a version, it reads the latest.
-    #[doc(hidden)]
     pub fn ask_all_at(
         &self,
         wanted: &ExpectedSchema,
@@ -351,31 +342,3 @@ impl Drop for ShardRegistration {
         }
     }
 }
-
-#[deprecated(note = "renamed to `ExpectedSchema`")]
-#[doc(hidden)]
-pub use self::ExpectedSchema as Wanted;
-#[deprecated(note = "renamed to `OpenShardResponse`")]
-#[doc(hidden)]
-pub use self::OpenShardResponse as Begun;
-#[deprecated(note = "renamed to `ShardChunk`")]
-#[doc(hidden)]
-pub use self::ShardChunk as Piece;
-#[deprecated(note = "renamed to `ShardError`")]
-#[doc(hidden)]
-pub use self::ShardError as Trouble;
-#[deprecated(note = "renamed to `ShardHeader`")]
-#[doc(hidden)]
-pub use self::ShardHeader as Head;
-#[deprecated(note = "renamed to `ShardQuery`")]
-#[doc(hidden)]
-pub use self::ShardQuery as Question;
-#[deprecated(note = "renamed to `ShardRegistration`")]
-#[doc(hidden)]
-pub use self::ShardRegistration as Served;
-#[deprecated(note = "renamed to `ShardResponse`")]
-#[doc(hidden)]
-pub use self::ShardResponse as Answer;
-#[deprecated(note = "renamed to `TableLocation`")]
-#[doc(hidden)]
-pub use self::TableLocation as Location;

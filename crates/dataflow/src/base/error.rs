@@ -68,13 +68,11 @@ impl OperatorError {
     }
 
     /// A failure of an external service, which its client has classified.
-    #[doc(hidden)]
     pub fn service(message: impl std::fmt::Display, is_transient: bool) -> Self {
         Self { cause: FailureCause::Service, ..Self::new(message, is_transient) }
     }
 
     /// Missing data that may reappear, such as a directory that is not mounted. The job restarts.
-    #[doc(hidden)]
     pub fn missing(message: impl std::fmt::Display) -> Self {
         Self { cause: FailureCause::MissingData, ..Self::recoverable(message) }
     }
@@ -85,13 +83,11 @@ impl OperatorError {
     }
 
     /// Whether the spill directory is full or unusable, so that spilling can be retried.
-    #[doc(hidden)]
     pub fn is_spill_failure(&self) -> bool {
         self.cause == FailureCause::SpillDirectory
     }
 
     /// Returns a copy of this error with a different message.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_message(&self, message: impl std::fmt::Display) -> Self {
         Self { cause: self.cause, ..Self::new(message, self.recoverable) }
@@ -99,21 +95,18 @@ impl OperatorError {
 
     /// Attributes the error to the values of a row, so that the policy for bad rows applies. The failed call
     /// must have had no effect, because it is repeated for the other rows.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_bad_row(self) -> Self {
         Self { cause: FailureCause::BadRow, ..self }
     }
 
     /// Reverts [`Self::of_bad_row`].
-    #[doc(hidden)]
     #[must_use]
     pub fn of_task(self) -> Self {
         if self.is_bad_row() { Self { cause: FailureCause::Unspecified, ..self } } else { self }
     }
 
     /// Whether the error is [attributed to a row](Self::of_bad_row).
-    #[doc(hidden)]
     pub fn is_bad_row(&self) -> bool {
         self.cause == FailureCause::BadRow
     }
@@ -132,10 +125,6 @@ impl OperatorError {
         self.recoverable
     }
 }
-
-#[deprecated(note = "renamed to `is_transient`")]
-#[doc(hidden)]
-pub use self::is_transient as may_pass;
 
 /// Whether a retry can cure this I/O error without a change to the job: a full disk or quota (ENOSPC,
 /// EDQUOT), a failing or read-only device (EIO, EROFS), too many open files (EMFILE, ENFILE), or an

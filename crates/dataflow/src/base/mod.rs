@@ -11,14 +11,12 @@ pub mod error;
 pub mod fault;
 pub(crate) mod ids;
 pub mod job_id;
-#[doc(hidden)]
 pub mod monotonic;
 pub mod notice;
 pub mod print;
 pub(crate) mod random;
 pub mod read_ahead;
 pub mod renumbering;
-#[doc(hidden)]
 pub mod shared_file;
 pub(crate) mod sync;
 pub mod time;

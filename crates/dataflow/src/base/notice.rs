@@ -98,7 +98,6 @@ pub fn warn(text: impl fmt::Display) {
 }
 
 /// Raises a warning for the current thread's job, and counts the rows that it concerns.
-#[doc(hidden)]
 pub fn warn_of_rows(rows: u64, text: &str) {
     Notices::current().raise(Kind::Warning, rows, text);
 }
@@ -155,7 +154,6 @@ static LOG_ONLY_NOTICES: LazyLock<Notices> = LazyLock::new(|| Notices::new(None,
 impl Notices {
     /// Creates the handle of a job with this log label. The listener receives each notice on its first
     /// occurrence, and updated counts periodically.
-    #[doc(hidden)]
     pub fn new(job: Option<String>, listener: Option<NoticeListener>) -> Self {
         Self(Arc::new(JobNotices {
             job,
@@ -300,10 +298,6 @@ fn truncate(text: &str) -> &str {
     let end = (0..=text.len().min(MAX_TEXT_BYTES)).rev().find(|at| text.is_char_boundary(*at));
     &text[..end.unwrap_or_default()]
 }
-
-#[deprecated(note = "renamed to `NoticeListener`")]
-#[doc(hidden)]
-pub use self::NoticeListener as Tell;
 
 #[cfg(test)]
 mod tests {

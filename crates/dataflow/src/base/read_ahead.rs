@@ -42,7 +42,3 @@ pub fn places(ids: &[u32]) -> impl Iterator<Item = usize> {
 pub fn from_here(ids: &[u32], row: usize) -> Option<&[u32]> {
     row.is_multiple_of(PREFETCH_ROWS).then(|| &ids[row..ids.len().min(row + PREFETCH_ROWS)])
 }
-
-#[deprecated(note = "renamed to `PREFETCH_ROWS`")]
-#[doc(hidden)]
-pub use self::PREFETCH_ROWS as ROWS;

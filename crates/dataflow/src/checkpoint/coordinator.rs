@@ -118,7 +118,6 @@ struct Replay {
 }
 
 /// The reason for aborting a checkpoint that a task has declined.
-#[doc(hidden)]
 pub const DECLINED: &str =
     "it was declined by a task that waits for a failed row to be retracted; retry later";
 
@@ -540,13 +539,6 @@ fn push_abort_effects(pending: &InFlightCheckpoint, reason: &str, effects: &mut 
     effects.push(Effect::Aborted(pending.barrier.checkpoint, reason.to_owned()));
     effects.extend(pending.request.map(|request| Effect::Answered(request, Err(reason.to_owned()))));
 }
-
-#[deprecated(note = "renamed to `RECONFIGURE_DEBOUNCE_MS`")]
-#[doc(hidden)]
-pub use self::RECONFIGURE_DEBOUNCE_MS as CHANGE_PAUSE_MS;
-#[deprecated(note = "renamed to `RECONFIGURE_RETRY_DELAY_MS`")]
-#[doc(hidden)]
-pub use self::RECONFIGURE_RETRY_DELAY_MS as CHANGE_RETRY_MS;
 
 #[cfg(test)]
 mod tests;

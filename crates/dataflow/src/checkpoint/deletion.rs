@@ -35,7 +35,6 @@ impl CheckpointStorage {
 
     /// Like [`Self::delete_but_for`], for a lineage in which no job runs. It also deletes all files that no
     /// completed checkpoint has listed.
-    #[doc(hidden)]
     pub fn delete_after_end(&self, expired: &[CheckpointId], retained: &[CheckpointId], with_claimed: bool) {
         self.sweep(expired, retained, 0..CheckpointId::MAX, with_claimed);
     }
@@ -51,30 +50,6 @@ impl CheckpointStorage {
     ) {
         if let Err(error) = self.delete_unreferenced(expired, retained, closed, with_claimed) {
             tracing::warn!("cannot delete old checkpoints; `gc` will find them: {error}");
-        }
-    }
-
-    /// Deletes a checkpoint and the savepoint that it has claimed. Files that other checkpoints share remain.
-    #[deprecated(note = "use `delete_but_for`")]
-    #[doc(hidden)]
-    pub fn delete(&self, checkpoint: CheckpointId) {
-        self.delete_unshared(checkpoint, true);
-    }
-
-    /// Deletes a checkpoint, but not the savepoint that it has claimed or files that other checkpoints share.
-    #[deprecated(note = "use `delete_but_for`")]
-    #[doc(hidden)]
-    pub fn delete_objects(&self, checkpoint: CheckpointId) {
-        self.delete_unshared(checkpoint, false);
-    }
-
-    fn delete_unshared(&self, checkpoint: CheckpointId, with_claimed: bool) {
-        match self.list() {
-            Ok(listing) => {
-                let others = listing.manifests.into_iter().filter(|other| *other != checkpoint);
-                self.delete_but_for(&[checkpoint], others, with_claimed);
-            }
-            Err(error) => tracing::warn!(checkpoint, "cannot delete the checkpoint: {error}"),
         }
     }
 

@@ -14,7 +14,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the manifest cannot be read or written.
-    #[doc(hidden)]
     pub fn reset_event_time(&self, checkpoint: CheckpointId, reset: EventTimeReset) -> Result<(), Error> {
         let mut manifest = self.manifest(checkpoint)?;
         reset.record_in(&mut manifest);
@@ -26,7 +25,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the checkpoint cannot be read.
-    #[doc(hidden)]
     pub fn event_time_warning(
         &self,
         checkpoint: CheckpointId,

@@ -19,9 +19,6 @@ use crate::graph::JobGraph;
 use crate::processing::pacing::stored::{IN_FLIGHT_UID, restoring_operator};
 use crate::snapshot::entry::StateEntry;
 pub use crate::snapshot::entry::StateSemantics;
-#[deprecated(note = "renamed to `StateSemantics`")]
-#[doc(hidden)]
-pub use crate::snapshot::entry::StateSemantics as Meaning;
 use crate::snapshot::manifest::{Manifest, StoredPlan};
 
 /// Maps uids in the manifest to the uids in the graph that inherit their state. Unchanged uids are omitted.
@@ -327,10 +324,6 @@ impl fmt::Display for StateCompatibility {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `StateCompatibility`")]
-#[doc(hidden)]
-pub use self::StateCompatibility as Fit;
 
 #[cfg(test)]
 mod tests {

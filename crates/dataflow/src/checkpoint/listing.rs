@@ -40,7 +40,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the storage fails. A missing directory is empty.
-    #[doc(hidden)]
     pub fn list(&self) -> Result<LineageListing, Error> {
         let lineage = self.path("");
         let objects = self.runtime.block_on(list_objects(&*self.store, &lineage));
@@ -64,7 +63,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the storage fails.
-    #[doc(hidden)]
     pub fn write_marker(&self, checkpoint: CheckpointId, content: Vec<u8>) -> Result<(), Error> {
         let path = self.path(&self.object_name(checkpoint, COMPLETION_MARKER_FILE));
         let written = self.runtime.block_on(self.store.put(&path, content.into()));
@@ -79,7 +77,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the storage fails.
-    #[doc(hidden)]
     pub fn read_marker(&self, checkpoint: CheckpointId) -> Result<Option<Vec<u8>>, Error> {
         self.get(&self.object_name(checkpoint, COMPLETION_MARKER_FILE))
     }

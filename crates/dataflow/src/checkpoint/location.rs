@@ -182,10 +182,3 @@ pub fn without_scheme(text: &str) -> &str {
     let Some(rest) = rest.strip_prefix("//") else { return rest };
     rest.strip_prefix("localhost").filter(|path| path.starts_with('/')).unwrap_or(rest)
 }
-
-#[deprecated(note = "renamed to `CheckpointLocation`")]
-#[doc(hidden)]
-pub use self::CheckpointLocation as Location;
-#[deprecated(note = "renamed to `RestoreSource`")]
-#[doc(hidden)]
-pub use self::RestoreSource as Found;

@@ -22,20 +22,15 @@ mod concurrent;
 pub mod coordinator;
 mod coordinator_events;
 mod deletion;
-#[doc(hidden)]
 pub mod event_time;
-#[doc(hidden)]
 pub mod export;
-#[doc(hidden)]
 pub mod flink;
 pub mod import;
 pub mod inherit;
 mod lease;
-#[doc(hidden)]
 pub mod listing;
 mod local_copy;
 pub mod location;
-#[doc(hidden)]
 pub mod plan;
 mod pointer;
 mod preparation;
@@ -47,7 +42,6 @@ mod state_object;
 pub mod storage;
 mod stored_file;
 pub(crate) mod takeover;
-#[doc(hidden)]
 pub mod undo_log;
 
 pub use crate::snapshot::{increment, manifest};

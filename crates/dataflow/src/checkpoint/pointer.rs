@@ -57,7 +57,6 @@ pub trait CheckpointStore: Send + Sync {
     ///
     /// # Errors
     /// When the write fails. The call can be repeated.
-    #[doc(hidden)]
     fn confirm(&self) -> Result<(), String> {
         Ok(())
     }

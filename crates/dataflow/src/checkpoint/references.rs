@@ -38,7 +38,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the checkpoint is missing, corrupt or unreachable.
-    #[doc(hidden)]
     pub fn check_readable(&self, checkpoint: CheckpointId) -> Result<(), Error> {
         let manifest = self.manifest(checkpoint)?;
         if self.is_remote {

@@ -35,7 +35,6 @@ pub(crate) const MANIFEST_FILE: &str = "_metadata";
 const SHARED_FILE_SUFFIX: &str = ".run";
 
 /// The file, in the directory of a lineage, that names the cluster job that owns the lineage.
-#[doc(hidden)]
 pub const OWNER_FILE: &str = "_owner";
 
 /// The state to restore a job from.
@@ -93,7 +92,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the object store's settings are invalid, or the I/O runtime cannot be started.
-    #[doc(hidden)]
     pub fn unchecked(directory: &FilePath, lineage: &str) -> Result<Self, Error> {
         let location = directory.join(lineage).display().to_string();
         if !is_remote(directory) {
@@ -119,7 +117,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the I/O runtime cannot be started.
-    #[doc(hidden)]
     pub fn simulated(store: &SimulatedObjectStore, lineage: &str, durable: bool) -> Result<Self, Error> {
         let storage = Self::new(Arc::new(store.clone()), "simulated".into(), lineage, durable)?;
         Ok(Self { is_remote: durable, has_threads: false, ..storage })
@@ -193,7 +190,6 @@ impl CheckpointStorage {
 
     /// Enables local recovery: written state is also copied to `directory`, and a restore reads the copy if
     /// it is intact.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_local_copies(self, directory: PathBuf) -> Self {
         Self { local: Some(Arc::new(LocalCopies::new(directory))), ..self }
@@ -427,7 +423,6 @@ pub(super) fn new_shared_file_name(writer: &str) -> String {
 
 /// The name of the shared file that `file_name` is, or becomes when its upload finishes. Until then it is `NAME#N` on a
 /// file system, and `.NAME.ID.staged` or similar in HDFS.
-#[doc(hidden)]
 pub fn shared_file_name(file_name: &str) -> Option<&str> {
     let end = file_name.rfind(SHARED_FILE_SUFFIX)? + SHARED_FILE_SUFFIX.len();
     Some(file_name[..end].trim_start_matches('.'))
@@ -457,10 +452,6 @@ pub(super) fn state_file(path: &FilePath) -> PathBuf {
         || Some(FilePath::new("/").join(encoded(path.as_os_str()))).filter(|file| file.exists());
     with_encoded_name.or_else(with_encoded_path).unwrap_or_else(|| path.to_path_buf())
 }
-
-#[deprecated(note = "renamed to `RestoredCheckpoint`")]
-#[doc(hidden)]
-pub use self::RestoredCheckpoint as Restored;
 
 #[cfg(test)]
 mod tests;

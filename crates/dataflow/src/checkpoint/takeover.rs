@@ -120,7 +120,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the pointer cannot be read.
-    #[doc(hidden)]
     pub fn has_live_owner(&self) -> Result<bool, Error> {
         let failed = |reason: String| self.read_error(POINTER_FILE, reason);
         let Some(seen) = self.read_pointer().map_err(failed)? else { return Ok(false) };

@@ -35,7 +35,6 @@ pub fn read(path: &Path) -> Result<Vec<(String, String)>, String> {
 ///
 /// # Errors
 /// As [`read`].
-#[doc(hidden)]
 pub fn read_for_flink(path: &Path) -> Result<Vec<(String, String)>, String> {
     read_with(path, |text| parse_for(Engine::Flink, text))
 }
@@ -81,7 +80,6 @@ fn check_depth(text: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// When it is not valid YAML, has no JSON equivalent, or has aliases, which can expand without bound.
-#[doc(hidden)]
 pub fn yaml_as_json(text: &str) -> Result<Value, String> {
     check_depth(text)?;
     let mut parser = Parser::new_from_str(text);

@@ -40,7 +40,6 @@ pub const SETTINGS: &[Setting] = &[
 
 impl Config {
     /// The limits on a job's state in each process.
-    #[doc(hidden)]
     pub fn state_limits(&self) -> StateLimits {
         let limit = |key| parse_memory_size(self.get(key)?).ok().filter(|bytes| *bytes > 0);
         StateLimits { memory_bytes: limit(MEMORY_LIMIT_KEY), disk_bytes: limit(DISK_LIMIT_KEY) }

@@ -4,7 +4,6 @@
 //! Invariant: every stored value is valid for its key, so reading never fails.
 
 mod declared;
-mod deprecated;
 mod duration;
 pub mod file;
 mod hadoop;
@@ -24,19 +23,12 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_files::settings;
 
 pub use self::declared::{JOBS, RESTARTS, TASKS, ZOOKEEPER, ZOOKEEPER_CLIENT};
-#[expect(deprecated, reason = "a released path")]
-#[doc(hidden)]
-pub use self::deprecated::Key;
 pub use self::duration::parse_duration;
-#[doc(hidden)]
 pub use self::hadoop::SETTINGS as HADOOP;
 pub use self::memory::{SETTINGS as MEMORY, parse_memory_size, state_memory};
-#[doc(hidden)]
 pub use self::ports::parse_ports;
-#[doc(hidden)]
 pub use self::scaling::{AUTOSCALER, SCHEDULER};
 pub use self::setting::{Kind, Setting, ignored, setting};
-#[doc(hidden)]
 pub use self::stale_sinks::StaleSinkPolicy;
 use crate::base::time::{Clock, SystemClock};
 use crate::checkpoint::event_time::EventTimeReset;
@@ -54,7 +46,6 @@ const INCREMENTAL: &str = "execution.checkpointing.incremental";
 const UNALIGNED: &str = "execution.checkpointing.unaligned.enabled";
 const ALIGNED_TIMEOUT: &str = "execution.checkpointing.aligned-checkpoint-timeout";
 /// Key of Flink's retention policy for the checkpoints of an ended job.
-#[doc(hidden)]
 pub const RETENTION: &str = "execution.checkpointing.externalized-checkpoint-retention";
 const NO_EXTERNALIZED: &str = "NO_EXTERNALIZED_CHECKPOINTS";
 const DELETE_ON_CANCELLATION: &str = "DELETE_ON_CANCELLATION";
@@ -80,30 +71,24 @@ pub const ZOOKEEPER_CONNECTION_TIMEOUT: &str = "high-availability.zookeeper.clie
 pub const ZOOKEEPER_ACL: &str = "high-availability.zookeeper.client.acl";
 
 /// Key of the checkpoint or savepoint from which a job starts.
-#[doc(hidden)]
 pub const RECOVERY_PATH: &str = "execution.state-recovery.path";
 
 /// Key of the checkpoint interval. 0 disables checkpoints.
 pub const CHECKPOINT_INTERVAL: &str = "execution.checkpointing.interval";
 
 /// Key of the checkpoint interval of an unbounded cluster job that sets none.
-#[doc(hidden)]
 pub const DEFAULT_CHECKPOINT_INTERVAL: &str = "execution.checkpointing.default-interval";
 
 /// Key of the time for which a cancelled job's checkpoints are retained.
-#[doc(hidden)]
 pub const RETENTION_AFTER_CANCEL: &str = "execution.checkpointing.retention-after-cancel";
 
 /// Key of the time after which an upgrade or a stop uses the last checkpoint instead of a savepoint.
-#[doc(hidden)]
 pub const SAVEPOINT_FALLBACK_TIMEOUT: &str = "execution.checkpointing.savepoint-fallback-timeout";
 
 /// Key that chooses how a cluster treats the sinks that a restore cannot revert.
-#[doc(hidden)]
 pub const STALE_SINKS: &str = "execution.state-recovery.stale-sinks";
 
 /// Key that makes a restore lower the stored watermarks.
-#[doc(hidden)]
 pub const RESET_EVENT_TIME: &str = "execution.state-recovery.reset-event-time";
 
 /// Minimum interval between warnings about a task that does not stop.
@@ -205,7 +190,6 @@ impl Config {
 
     /// Inherits a value from the cluster. [`Self::get`] returns it unless the key is set, and [`Self::entries`]
     /// omits it. An invalid value, as from another release, is left for the cluster to interpret.
-    #[doc(hidden)]
     pub fn inherit(&mut self, key: &str, value: &str) {
         if self.setting(key).is_some_and(|setting| setting.check(key, value).is_ok()) {
             self.inherited.insert(key.to_owned(), value.to_owned());
@@ -213,20 +197,17 @@ impl Config {
     }
 
     /// How a restore treats the keyed sinks that it cannot revert.
-    #[doc(hidden)]
     pub fn stale_sink_policy(&self) -> StaleSinkPolicy {
         StaleSinkPolicy::of(self.get(STALE_SINKS))
     }
 
     /// The reset of event time that a restore at this moment applies.
-    #[doc(hidden)]
     pub fn event_time_reset(&self) -> Option<EventTimeReset> {
         EventTimeReset::parse(self.get(RESET_EVENT_TIME)?, SystemClock.now_ms()).ok()?
     }
 
     /// The checkpoint interval of an unbounded job, if there is one. That is the configured interval, or else the
     /// default of the cluster that this configuration [inherits](Self::inherit) from.
-    #[doc(hidden)]
     pub fn expected_checkpoint_interval(&self) -> Option<Duration> {
         if self.get(CHECKPOINT_INTERVAL).is_some() {
             return Some(self.duration(CHECKPOINT_INTERVAL));
@@ -262,7 +243,6 @@ impl Config {
 
     /// The entries that a ZooKeeper client reads: the client settings, and the process's Kerberos
     /// credentials.
-    #[doc(hidden)]
     pub fn zookeeper_client_entries(&self) -> impl Iterator<Item = (&str, &str)> {
         let entries = self.entries.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         entries.filter(|(key, _)| {
@@ -312,7 +292,6 @@ impl Config {
     }
 
     /// The settings for unaligned checkpoints, and for feeding slow operators their input in slices.
-    #[doc(hidden)]
     pub fn pacing(&self) -> PacingSettings {
         PacingSettings {
             is_unaligned: self.get(UNALIGNED).map(|value| value.trim().eq_ignore_ascii_case("true")),

@@ -27,7 +27,6 @@ pub(super) fn is_supported(key: &str, value: &str) -> bool {
 
 impl Config {
     /// The `port` value of each enabled Prometheus reporter.
-    #[doc(hidden)]
     pub fn prometheus_ports(&self) -> Vec<&str> {
         let enabled = self.get(ENABLED_REPORTERS);
         let mut names: Vec<&str> =

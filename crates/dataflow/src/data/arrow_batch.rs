@@ -11,7 +11,6 @@ use arrow::ipc::writer::{IpcWriteOptions, StreamWriter};
 
 use super::arrow_codec;
 use super::batch::{Batch, Rows, split_by_slicing};
-#[doc(hidden)]
 pub use super::interleave::interleave_scattered;
 use crate::base::error::OperatorError;
 

@@ -23,7 +23,6 @@ pub trait Rows: 'static {
     ///
     /// # Errors
     /// When the rows do not fit one batch.
-    #[doc(hidden)]
     fn coalesce(batches: Vec<Self>) -> Result<Vec<Self>, OperatorError>
     where
         Self: Sized,
@@ -54,7 +53,6 @@ pub trait Batch: Rows + Clone + Send {
     type Codec: BatchCodec<Self>;
 
     /// Whether the batch is sent without waiting to be coalesced, even if it has no rows.
-    #[doc(hidden)]
     fn is_urgent(&self) -> bool {
         false
     }
@@ -64,14 +62,12 @@ pub trait Batch: Rows + Clone + Send {
 
     /// Removes and returns the first `rows` rows, plus any following rows that must stay in the same batch.
     /// If that would leave no rows, returns `None` and removes nothing.
-    #[doc(hidden)]
     fn split_front(&mut self, rows: usize) -> Option<Self> {
         split_by_slicing(self, rows)
     }
 
     /// Divides a large batch into chunks of `rows` rows. This is for batch types whose [`Batch::split_front`]
     /// has to move all remaining rows.
-    #[doc(hidden)]
     fn into_chunks(self, rows: usize) -> Vec<Self> {
         let _ = rows;
         vec![self]

@@ -6,11 +6,9 @@
 //! - `transaction_marker`: where a channel is between two transactions of a database
 //! - [`key_group`]: assignment of keys to subtasks, stable across rescaling
 
-#[doc(hidden)]
 pub mod arrow_batch;
 pub mod arrow_codec;
 pub mod batch;
-#[doc(hidden)]
 pub mod codec;
 pub mod element;
 mod interleave;

@@ -83,10 +83,3 @@ pub(super) fn has_ended(thread: &JoinHandle<()>, deadline: Option<Instant>) -> b
     }
     true
 }
-
-#[deprecated(note = "renamed to `AbandonedTask`")]
-#[doc(hidden)]
-pub use self::AbandonedTask as LeftBehind;
-#[deprecated(note = "renamed to `CancellationConfig`")]
-#[doc(hidden)]
-pub use self::CancellationConfig as Cancellation;

@@ -35,7 +35,6 @@ mod peer_histories;
 mod reassign;
 mod snapshots;
 mod stall_reports;
-#[doc(hidden)]
 pub mod stepped;
 
 use std::collections::{BTreeMap, HashMap};
@@ -185,14 +184,12 @@ impl TaskExecutor {
     }
 
     /// Calls `listener` at intervals with the tasks that are blocked, for the master's stall detection.
-    #[doc(hidden)]
     pub fn on_blocked(&self, listener: impl FnMut(BlockedTasks) + Send + 'static) {
         self.send(Event::ReportStalls(StallReports::new(Box::new(listener))));
     }
 
     /// Calls `listener` with the completed checkpoint since which the local tasks are idle, and with `None`
     /// when they become active again. Only the job of a materialized table reports idleness.
-    #[doc(hidden)]
     pub fn on_idle(&self, listener: impl FnMut(Option<CheckpointId>) + Send + 'static) {
         self.send(Event::ReportIdle(Box::new(listener)));
     }
@@ -661,7 +658,3 @@ impl ExecutorLoop {
         }
     }
 }
-
-#[deprecated(note = "renamed to `ExecutionPlan`")]
-#[doc(hidden)]
-pub use self::ExecutionPlan as Plan;

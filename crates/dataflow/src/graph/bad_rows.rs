@@ -18,7 +18,6 @@ const RESTORED_BACKLOG_FACTOR: u32 = 120;
 impl JobGraph {
     /// Sets the policies of a vertex's operators, by uid. Returns the port of its dead letters, if it can have
     /// any. The caller must connect that port.
-    #[doc(hidden)]
     pub fn set_bad_row_policies(
         &mut self,
         id: VertexId,

@@ -42,7 +42,6 @@ impl OrderedReader {
 impl JobGraph {
     /// Lets each vertex of `requests` read the given input first, where that cannot deadlock. Such a vertex has
     /// one edge per input, in order. Its upstream vertices must get no further consumers afterwards.
-    #[doc(hidden)]
     pub fn read_inputs_first(&mut self, requests: &[(VertexId, usize)]) {
         // Grant nothing if watermark-ordered reads or watermark alignment add waits that the cycle check does
         // not model.

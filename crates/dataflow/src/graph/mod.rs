@@ -278,7 +278,6 @@ impl Vertex {
     }
 
     /// The [uids](Self::uids_of) of each operator of its chain.
-    #[doc(hidden)]
     pub fn chained_uids(&self) -> Vec<&[String]> {
         let end = self.operators.len();
         let mut uids = self.operators.iter().enumerate();
@@ -482,19 +481,16 @@ impl JobGraph {
 
     /// Marks a vertex that exchanges or stores rows differently than with plan version 1. That changes the
     /// fingerprint, even if the operators are the same.
-    #[doc(hidden)]
     pub fn set_plan_version(&mut self, vertex: VertexId, version: u32) {
         self.vertices[vertex].plan_version = version;
     }
 
     /// Describes how the graph was planned, if it has SQL operators.
-    #[doc(hidden)]
     pub fn plan_info(&self) -> Option<&PlanInfo> {
         self.vertices.first()?.plan_info.as_deref()
     }
 
     /// Sets [`Self::plan_info`] of a graph that has vertices.
-    #[doc(hidden)]
     pub fn set_plan_info(&mut self, info: PlanInfo) {
         if let Some(vertex) = self.vertices.first_mut() {
             vertex.plan_info = Some(Arc::new(info));
@@ -503,13 +499,11 @@ impl JobGraph {
 
     /// Describes which operators are [paced](crate::processing::pacing), that is, get their input from a
     /// queue in slices.
-    #[doc(hidden)]
     pub fn pacing(&self) -> Option<&PacingPlan> {
         self.vertices.first()?.pacing.as_deref()
     }
 
     /// Sets [`Self::pacing`] of a graph that has vertices.
-    #[doc(hidden)]
     pub fn set_pacing(&mut self, plan: PacingPlan) {
         if let Some(vertex) = self.vertices.first_mut() {
             vertex.pacing = Some(Arc::new(plan));
@@ -522,7 +516,6 @@ impl JobGraph {
     }
 
     /// Limits the state of a graph that has vertices.
-    #[doc(hidden)]
     pub fn set_state_limits(&mut self, limits: StateLimits) {
         if let Some(vertex) = self.vertices.first_mut() {
             vertex.state_limits = limits;
@@ -531,7 +524,6 @@ impl JobGraph {
 
     /// Keeps a resource that the operators need, such as temporary files, alive until the graph and its
     /// clones are dropped.
-    #[doc(hidden)]
     pub fn keep_alive(&mut self, resource: Arc<dyn Send + Sync>) {
         if let Some(vertex) = self.vertices.first_mut() {
             vertex.resources.push(resource);
@@ -541,7 +533,6 @@ impl JobGraph {
     /// Makes the parts of keyed state that `filter` selects available to every subtask of the first operator
     /// of a vertex, in [`OperatorContext::segments`](crate::operator::OperatorContext::segments). The
     /// operator can then redistribute state that was stored under other keys.
-    #[doc(hidden)]
     pub fn restore_in_all_subtasks(
         &mut self,
         vertex: VertexId,
@@ -562,13 +553,11 @@ impl JobGraph {
     }
 
     /// Whether any source may never end.
-    #[doc(hidden)]
     pub fn is_unbounded(&self) -> bool {
         self.vertices.iter().any(|vertex| vertex.unbounded)
     }
 
     /// Whether any sink commits at checkpoints.
-    #[doc(hidden)]
     pub fn has_committers(&self) -> bool {
         self.vertices.iter().any(|vertex| !vertex.committers.is_empty())
     }
@@ -656,7 +645,3 @@ impl JobGraph {
         region
     }
 }
-
-#[deprecated(note = "renamed to `ChainedOperator`")]
-#[doc(hidden)]
-pub use self::ChainedOperator as Chained;

@@ -25,7 +25,6 @@ pub struct ScanChain {
 impl JobGraph {
     /// Adds a task that consumes tables of `router`, whose vertex is `source`. There must be at least one chain.
     /// The task's output is the union of theirs.
-    #[doc(hidden)]
     pub fn add_table_scans(
         &mut self,
         source: Port<RecordBatch>,
@@ -57,7 +56,6 @@ impl JobGraph {
     }
 
     /// Sends [transaction markers](crate::data::transaction_marker) along all paths from `readers` to `vertex`.
-    #[doc(hidden)]
     pub fn align_transactions(&mut self, readers: &[VertexId], vertex: VertexId) {
         // A producer has a lower id than its consumers.
         for id in self.with_upstream(vec![vertex]) {
@@ -70,7 +68,6 @@ impl JobGraph {
     /// Limits the rows between two transaction boundaries, all of which a slow operator must process before
     /// a sink gets any result. For the same reason, no barrier skips a boundary that has rows on both sides.
     /// Call it after [`Self::align_transactions`].
-    #[doc(hidden)]
     pub fn cut_frequently(&mut self) {
         for vertex in &mut self.vertices {
             vertex.preserves_cuts = true;

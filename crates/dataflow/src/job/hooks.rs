@@ -32,7 +32,6 @@ impl JobHandle {
     ///
     /// # Errors
     /// The cause, if the job fails first.
-    #[doc(hidden)]
     pub fn restored(self) -> Result<Self, Error> {
         let tasks: usize = self.vertices().iter().map(|vertex| vertex.subtasks.len()).sum();
         loop {
@@ -53,7 +52,6 @@ impl JobHandle {
     }
 
     /// Returns a function that requests a checkpoint from any thread.
-    #[doc(hidden)]
     pub fn checkpoint_requester(&self) -> impl Fn(Reply) + Send + Sync + use<> {
         let events = self.events.clone();
         move |reply| {
@@ -63,7 +61,6 @@ impl JobHandle {
     }
 
     /// Adds a step that runs before each [`JobHandle::stop`].
-    #[doc(hidden)]
     pub fn before_stop(&mut self, hook: BeforeStop) {
         self.hooks.before_stop.push(hook);
     }

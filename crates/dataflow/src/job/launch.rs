@@ -55,7 +55,6 @@ pub fn launch(
 ///
 /// # Errors
 /// As [`launch`].
-#[doc(hidden)]
 pub fn launch_with_reset(
     graph: JobGraph,
     name: &str,

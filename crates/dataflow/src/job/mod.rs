@@ -9,16 +9,12 @@
 
 mod alignment;
 mod flink_import;
-#[doc(hidden)]
 pub mod handover;
-#[doc(hidden)]
 pub mod hooks;
 mod launch;
 mod local;
 mod master;
-#[doc(hidden)]
 pub mod master_snapshot;
-#[doc(hidden)]
 pub mod max_parallelism;
 pub mod running;
 mod savepoints;
@@ -31,16 +27,13 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-#[doc(hidden)]
 pub use self::launch::launch_with_reset;
 pub use self::launch::{job_config, launch};
 pub use self::local::start;
-#[doc(hidden)]
 pub use self::master::stepped;
 use self::master::{Master, MasterEnvironment, MasterEvent, spawn_on_thread};
 use self::trigger::{Reply, Trigger};
 pub use self::version::{check_next_version, commit_checkpoint, fit_next_version};
-#[doc(hidden)]
 pub use self::version::{check_switch, commit_pending_output, has_pending_output, loses_in_flight_rows};
 use self::workers::{Adoption, Workers};
 use crate::base::error::Error;
@@ -149,7 +142,6 @@ pub struct JobHandle {
 
 impl JobHandle {
     /// Holds a resource of the job until the handle is dropped or [`JobHandle::wait`] returns.
-    #[doc(hidden)]
     pub fn keep(&mut self, guard: Box<dyn Send + Sync>) {
         self.resource_guards.push(guard);
     }
@@ -186,14 +178,12 @@ impl JobHandle {
 
     /// Requests a checkpoint, a savepoint, or a stop with savepoint. `reply` is called later, on another
     /// thread.
-    #[doc(hidden)]
     pub fn trigger(&self, trigger: Trigger, reply: Reply) {
         self.send(MasterEvent::Trigger(trigger, reply));
     }
 
     /// Requests an aligned checkpoint. It has no in-flight rows, so another version of the job can restore
     /// it.
-    #[doc(hidden)]
     pub fn trigger_aligned_checkpoint(&self, reply: Reply) {
         self.send(MasterEvent::AlignedCheckpoint(reply));
     }
@@ -204,37 +194,31 @@ impl JobHandle {
     }
 
     /// Forwards a worker's report to the master.
-    #[doc(hidden)]
     pub fn report(&self, worker: &WorkerId, report: Report) {
         self.send(MasterEvent::Report(worker.clone(), report));
     }
 
     /// Forwards a worker's blocked tasks to the master, for stall detection.
-    #[doc(hidden)]
     pub fn report_blocked(&self, worker: &WorkerId, blocked: BlockedTasks) {
         self.send(MasterEvent::Blocked(worker.clone(), blocked));
     }
 
     /// Reports the checkpoint since which a worker's tasks are idle, or `None` when they are active again.
-    #[doc(hidden)]
     pub fn report_idle(&self, worker: &WorkerId, since: Option<CheckpointId>) {
         self.send(MasterEvent::Idle(worker.clone(), since));
     }
 
     /// Notifies the master that a worker and all its tasks are lost.
-    #[doc(hidden)]
     pub fn worker_lost(&self, worker: &WorkerId) {
         self.send(MasterEvent::WorkerLost(worker.clone()));
     }
 
     /// Notifies the master that more slots may be available.
-    #[doc(hidden)]
     pub fn resources_changed(&self) {
         self.send(MasterEvent::ResourcesChanged);
     }
 
     /// Stops the master but not the tasks, so that another master can adopt them.
-    #[doc(hidden)]
     pub fn abandon(&self) {
         lock(&self.observed).is_stopping = true;
         self.send(MasterEvent::Abandon);
@@ -465,7 +449,6 @@ pub fn fit(graph: &JobGraph, path: &Path) -> Result<StateCompatibility, Error> {
 ///
 /// # Errors
 /// When an object store fails. The restore might succeed a moment later, and would then use the wrong plan.
-#[doc(hidden)]
 pub fn choose_plan(
     path: &Path,
     newest: u32,
@@ -518,7 +501,6 @@ pub fn check_adoptable_from(
 ///
 /// # Errors
 /// When a file is missing or truncated. The error names the file.
-#[doc(hidden)]
 pub fn check_state_files(
     graph: &JobGraph,
     storage: &CheckpointStorage,
@@ -620,7 +602,3 @@ fn mismatch_cause(graph: &JobGraph, manifest: &Manifest) -> String {
     }
     format!("the job has plan version {planned}, but the state needs 'table.plan.version' = '{stored}'")
 }
-
-#[deprecated(note = "renamed to `StartMode`")]
-#[doc(hidden)]
-pub use self::StartMode as Begin;

@@ -40,7 +40,6 @@ pub fn check_next_version(
 ///
 /// # Errors
 /// When the checkpoint is missing or incompatible.
-#[doc(hidden)]
 pub fn check_switch(
     graph: &JobGraph,
     storage: &CheckpointStorage,
@@ -53,7 +52,6 @@ pub fn check_switch(
 }
 
 /// Whether a checkpoint has in-flight rows that `graph` cannot restore.
-#[doc(hidden)]
 pub fn loses_in_flight_rows(graph: &JobGraph, manifest: &Manifest) -> bool {
     !lost_in_flight_rows(graph, manifest).is_empty()
 }
@@ -101,7 +99,6 @@ pub fn commit_checkpoint(
 ///
 /// # Errors
 /// As [`commit_checkpoint`]. The other sinks are committed even if one fails.
-#[doc(hidden)]
 pub fn commit_pending_output(
     graph: &JobGraph,
     storage: &CheckpointStorage,
@@ -129,7 +126,6 @@ pub fn commit_pending_output(
 }
 
 /// Whether a checkpoint has output that may not be committed yet.
-#[doc(hidden)]
 pub fn has_pending_output(manifest: &Manifest) -> bool {
     manifest.states.iter().any(|state| state.name == COMMITTABLES.0)
 }

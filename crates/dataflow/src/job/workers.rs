@@ -53,20 +53,17 @@ pub trait Workers: Send {
     }
 
     /// The state that this master shares with the job's previous and next masters.
-    #[doc(hidden)]
     fn handover(&self) -> Handover {
         Handover::default()
     }
 
     /// Sends the master's part of the latest checkpoint to a worker, which stores it for the next leader.
-    #[doc(hidden)]
     fn send_snapshot(&mut self, worker: &WorkerId, snapshot: &MasterSnapshot) {
         let _ = (worker, snapshot);
     }
 
     /// The maximum delay between the deployment and this master's first checkpoint, regardless of the
     /// checkpoint interval.
-    #[doc(hidden)]
     fn max_first_checkpoint_delay_ms(&self) -> Option<i64> {
         None
     }
@@ -76,26 +73,22 @@ pub trait Workers: Send {
     ///
     /// # Errors
     /// When this process has lost leadership.
-    #[doc(hidden)]
     fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> Result<Vec<u8>, LeadershipLost> {
         let _ = id;
         Ok(state)
     }
 
     /// Whether every process that may restore the job can read checkpoints with shared files.
-    #[doc(hidden)]
     fn supports_shared_files(&self) -> bool {
         true
     }
 
     /// Whether the job runs without a cluster, so that nothing restarts its master after a failure.
-    #[doc(hidden)]
     fn is_in_process(&self) -> bool {
         false
     }
 
     /// The job's id in the log, if the process has several jobs and the id may differ from the lineage.
-    #[doc(hidden)]
     fn job_id(&self) -> Option<String> {
         None
     }
@@ -137,7 +130,3 @@ impl Adoption {
         vertices.iter().all(|v| (0..graph.vertices[*v].parallelism).all(|s| runs(*v, s)))
     }
 }
-
-#[deprecated(note = "renamed to `LeadershipLost`")]
-#[doc(hidden)]
-pub use self::LeadershipLost as Deposed;

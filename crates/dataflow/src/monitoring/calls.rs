@@ -182,19 +182,6 @@ impl CallTracker {
     }
 }
 
-#[deprecated(note = "renamed to `CallPurpose`")]
-#[doc(hidden)]
-pub use self::CallPurpose as Purpose;
-#[deprecated(note = "renamed to `CallSite`")]
-#[doc(hidden)]
-pub use self::CallSite as Place;
-#[deprecated(note = "renamed to `CallTracker`")]
-#[doc(hidden)]
-pub use self::CallTracker as Calls;
-#[deprecated(note = "renamed to `LongRunningCall`")]
-#[doc(hidden)]
-pub use self::LongRunningCall as LastingCall;
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

@@ -119,18 +119,6 @@ pub struct TaskMetrics {
     /// The time per activity, from which `busyTimeMsPerSecond`, `idleTimeMsPerSecond`,
     /// `backPressuredTimeMsPerSecond` and `isBackPressured` are derived.
     pub time: TimeSpent,
-    #[deprecated(since = "0.2.0", note = "use `time`, which includes the current activity")]
-    #[doc(hidden)]
-    pub busy_ns: Counter,
-    #[deprecated(since = "0.2.0", note = "use `time`, which includes the current activity")]
-    #[doc(hidden)]
-    pub idle_ns: Counter,
-    #[deprecated(since = "0.2.0", note = "use `time`, which includes the current activity")]
-    #[doc(hidden)]
-    pub back_pressured_ns: Counter,
-    #[deprecated(since = "0.2.0", note = "use `time`, which includes the current activity")]
-    #[doc(hidden)]
-    pub is_back_pressured: Gauge,
     /// Tracks which operator the task is executing.
     pub calls: CallTracker,
     /// The most frequent keys in the task's input.
@@ -141,7 +129,6 @@ pub struct TaskMetrics {
 }
 
 impl Default for TaskMetrics {
-    #[expect(deprecated, reason = "released programs read these fields")]
     fn default() -> Self {
         Self {
             num_records_in: Counter::default(),
@@ -154,10 +141,6 @@ impl Default for TaskMetrics {
             current_input_watermark: Gauge::new(MIN_WATERMARK),
             current_output_watermark: Gauge::new(MIN_WATERMARK),
             time: TimeSpent::default(),
-            busy_ns: Counter::default(),
-            idle_ns: Counter::default(),
-            back_pressured_ns: Counter::default(),
-            is_back_pressured: Gauge::default(),
             calls: CallTracker::default(),
             keys: HotKeys::default(),
             own: UserMetrics::default(),
@@ -203,18 +186,6 @@ impl TaskMetrics {
             self.calls.pause()
         }
         self.time.turn_to(activity);
-        self.update_deprecated_fields(activity);
-    }
-
-    #[expect(deprecated, reason = "released programs read these fields")]
-    fn update_deprecated_fields(&self, activity: Option<TaskActivity>) {
-        let totals = lock(&self.time.0).total;
-        for (counter, total) in
-            [&self.busy_ns, &self.idle_ns, &self.back_pressured_ns].into_iter().zip(totals)
-        {
-            counter.set(u64::try_from(total.as_nanos()).unwrap_or(u64::MAX));
-        }
-        self.is_back_pressured.set((activity == Some(TaskActivity::BackPressured)).into());
     }
 
     /// The index of the operator `uid` in the chain. Returns 0 for the first operator, or an unknown uid.
@@ -283,29 +254,9 @@ impl TaskMetrics {
     }
 }
 
-#[deprecated(note = "renamed to `OperatorStats`")]
-#[doc(hidden)]
-pub use self::OperatorStats as OperatorUse;
-#[deprecated(note = "renamed to `TaskActivity`")]
-#[doc(hidden)]
-pub use self::TaskActivity as Doing;
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    #[expect(deprecated, reason = "released programs read these fields")]
-    fn deprecated_fields_are_updated_when_the_task_activity_changes() {
-        let metrics = TaskMetrics::default();
-        metrics.turn_to(Some(TaskActivity::Busy));
-        std::thread::sleep(Duration::from_millis(1));
-        metrics.turn_to(Some(TaskActivity::BackPressured));
-
-        assert!(metrics.busy_ns.get() >= 1_000_000);
-        assert_eq!(metrics.idle_ns.get(), 0);
-        assert_eq!(metrics.is_back_pressured.get(), 1);
-    }
 
     #[test]
     fn activity_time_includes_the_current_activity_and_stops_when_the_task_ends() {

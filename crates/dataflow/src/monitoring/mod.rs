@@ -7,13 +7,10 @@
 pub mod calls;
 pub(crate) mod counter;
 pub mod hot_key;
-#[doc(hidden)]
 pub mod idle_time;
 pub mod metrics;
 pub mod process;
 pub mod resource_usage;
-#[doc(hidden)]
 pub mod stall;
-#[doc(hidden)]
 pub mod table_status;
 pub mod user_metrics;

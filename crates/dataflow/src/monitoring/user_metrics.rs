@@ -169,10 +169,6 @@ impl UserMetrics {
     }
 }
 
-#[deprecated(note = "renamed to `UserMetrics`")]
-#[doc(hidden)]
-pub use self::UserMetrics as OwnMetrics;
-
 #[cfg(test)]
 mod tests {
     use super::*;

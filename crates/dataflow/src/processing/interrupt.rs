@@ -11,7 +11,6 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-#[doc(hidden)]
 pub use super::abort::AbortHook;
 use super::control::TaskControl;
 use super::wait_tracker::WaitTracker;
@@ -46,7 +45,6 @@ pub(crate) fn was_interrupted() -> bool {
 
 /// Registers how to abort the blocking calls of a resource, such as a database connection, that the task on this
 /// thread uses. `abort` runs on another thread, if the result still exists a second after the task's cancellation.
-#[doc(hidden)]
 #[must_use]
 pub fn abort_on_cancellation(abort: impl Fn() + Send + Sync + 'static) -> Option<AbortHook> {
     let control = CURRENT.with_borrow(|task| Some(task.as_ref()?.control.clone()))?;
@@ -77,7 +75,6 @@ pub fn check() -> OperatorResult<()> {
 ///
 /// # Errors
 /// As [`check`].
-#[doc(hidden)]
 pub fn sleep(duration: Duration) -> OperatorResult<()> {
     let begun = Instant::now();
     loop {

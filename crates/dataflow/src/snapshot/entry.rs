@@ -72,13 +72,11 @@ pub(crate) const FILE_LAYER: CheckpointId = CheckpointId::MAX;
 
 impl StateEntry {
     /// The name of the state as users know it. A `#` in the stored name starts the name of a part, such as a pane.
-    #[doc(hidden)]
     pub fn state_name(&self) -> &str {
         self.name.split_once('#').map_or(&self.name, |(name, _)| name)
     }
 
     /// Whether the entry is a shared file instead of frames. `keys` then holds the file's attributes.
-    #[doc(hidden)]
     pub fn is_file(&self) -> bool {
         self.layer == FILE_LAYER
     }

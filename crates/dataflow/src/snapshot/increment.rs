@@ -37,7 +37,6 @@ const TOMBSTONES_STATE: &str = "gone-keys";
 
 /// The prefix of the notice that reports missing checkpoint files. Notices have no error code in the released
 /// protocol, so alerts match this text.
-#[doc(hidden)]
 pub const FILES_LOST: &str = "checkpoint files are missing or truncated";
 
 /// Whether the checkpoint after `manifest` must be a full one, to bound the retained bytes. `stored_bytes` is
@@ -210,19 +209,6 @@ impl IncrementHistory {
         all
     }
 }
-
-#[deprecated(note = "renamed to `CheckpointParts`")]
-#[doc(hidden)]
-pub use self::CheckpointParts as Parts;
-#[deprecated(note = "renamed to `DeltaScope`")]
-#[doc(hidden)]
-pub use self::DeltaScope as Begun;
-#[deprecated(note = "renamed to `IncrementHistory`")]
-#[doc(hidden)]
-pub use self::IncrementHistory as History;
-#[deprecated(note = "renamed to `IncrementTracker`")]
-#[doc(hidden)]
-pub use self::IncrementTracker as Increments;
 
 #[cfg(test)]
 mod tests {

@@ -180,10 +180,6 @@ impl StoredPlan {
     }
 }
 
-#[deprecated(note = "renamed to `StateOrigin`")]
-#[doc(hidden)]
-pub use self::StateOrigin as Origin;
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;

@@ -15,10 +15,8 @@ pub(crate) mod generations;
 pub mod increment;
 pub mod manifest;
 pub(crate) mod parts;
-#[doc(hidden)]
 pub mod plan;
 pub(crate) mod reservations;
 pub(crate) mod sink_results;
 pub mod state;
-#[doc(hidden)]
 pub mod undo_log;

@@ -45,7 +45,6 @@ impl PlanRecord {
 
     /// The record of a job that moves to `version`. It retains the decisions, because the job's state fits
     /// only those, unless `version` predates decisions.
-    #[doc(hidden)]
     #[must_use]
     pub fn moved_to(&self, version: u32) -> Self {
         if version != self.version && version <= LAST_UNRECORDED_VERSION {
@@ -98,27 +97,20 @@ pub struct PlanInfo {
     /// Whether a source reads a database, so that a new snapshot can rebuild the state.
     pub has_cdc_source: bool,
     /// Describes the rows of each sink table.
-    #[doc(hidden)]
     pub results: Vec<SinkResult>,
     /// Identifies the state of operators across equivalent queries, by uid.
-    #[doc(hidden)]
     pub canonical_states: BTreeMap<String, CanonicalState>,
     /// The uids of the generation that is being backfilled.
-    #[doc(hidden)]
     pub backfill_operators: BTreeSet<String>,
     /// Those `backfill_operators` that hold the rows for a sink.
-    #[doc(hidden)]
     pub backfill_stages: BTreeSet<String>,
     /// The name of the table that each source reads, by uid.
-    #[doc(hidden)]
     pub source_tables: BTreeMap<String, String>,
     /// The uids of the sources whose snapshot replaces the contents of a sink, if they start without state.
-    #[doc(hidden)]
     pub replacing_sources: BTreeSet<String>,
 }
 
 /// Identifies an operator's state independently of the query's spelling.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CanonicalState {
     /// Operators with the same id have the same state, apart from the ids of their functions.

@@ -40,7 +40,6 @@ impl Manifest {
     }
 
     /// The objects that the checkpoint lists or reserves. A reserved object need not exist.
-    #[doc(hidden)]
     pub fn protected_objects(&self) -> BTreeSet<&str> {
         let reserved = self.names.get(RESERVED).into_iter().flat_map(|objects| objects.lines());
         self.states.iter().map(|entry| entry.object.as_str()).chain(reserved).collect()

@@ -141,13 +141,11 @@ impl<'a> StateWriter<'a> {
     }
 
     /// Declares that the operator writes this list or union state, even if it has no items.
-    #[doc(hidden)]
     pub fn declare(&mut self, name: &str, kind: StateKind) {
         self.declared.push((name.to_owned(), kind));
     }
 
     /// Whether the operator has declared this list or union state, or added an item to it.
-    #[doc(hidden)]
     pub fn is_declared(&self, name: &str, kind: StateKind) -> bool {
         self.declared.iter().any(|declared| declared.0 == name && declared.1 == kind)
             || self.segments.iter().any(|segment| segment.name == name && segment.kind == kind)
@@ -174,7 +172,6 @@ impl<'a> StateWriter<'a> {
     /// # Errors
     /// When an incremental snapshot has list or union state. A restore would read that state from the base
     /// checkpoint, and ignore its later versions.
-    #[doc(hidden)]
     pub fn take_checked_history(&mut self) -> OperatorResult<Option<IncrementHistory>> {
         let Some(history) = self.history.take() else { return Ok(None) };
         match self.segments.iter().find(|segment| segment.kind != StateKind::Keyed) {
@@ -442,7 +439,6 @@ impl RestoredState {
     }
 
     /// The watermark at which to resume. It is lower than the stored one if the restore resets event time.
-    #[doc(hidden)]
     pub fn resumed_watermark(&self, stored: Timestamp) -> Timestamp {
         resumed_watermark(self.event_time_reset, stored)
     }
@@ -494,7 +490,6 @@ impl RestoredState {
     }
 
     /// The name, kind and fingerprint of each non-empty restored state that the operator has not requested.
-    #[doc(hidden)]
     pub fn unclaimed(&self) -> Vec<(&str, StateKind, &str)> {
         let unclaimed = self.states.iter().filter(|(_, share)| {
             let is_empty = share.files.is_empty() && share.pieces().next().is_none();

@@ -72,10 +72,6 @@ pub fn kib(text: &str, name: &str) -> u64 {
     number(text, name) << 10
 }
 
-#[deprecated(note = "renamed to `MemoryLimit`")]
-#[doc(hidden)]
-pub use self::MemoryLimit as Limit;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -97,7 +97,6 @@ impl StateMemory {
     }
 
     /// The budget and the threads of one job, whose state also counts towards this budget of its process.
-    #[doc(hidden)]
     pub fn for_job(self: &Arc<Self>, limits: StateLimits) -> Arc<Self> {
         Arc::new(Self {
             process: self.process.clone(),
@@ -109,7 +108,6 @@ impl StateMemory {
     }
 
     /// The changed keys that the job's operators have not written yet.
-    #[doc(hidden)]
     pub fn backlog(&self) -> &Arc<JobBacklog> {
         &self.backlog
     }
@@ -195,7 +193,6 @@ impl StateMemory {
     }
 
     /// Advice on how to raise [the budget](Self::limit).
-    #[doc(hidden)]
     pub fn remedy_for_spilling(&self) -> String {
         if self.limit() < self.process.limit {
             return format!("raise {MEMORY_LIMIT_KEY}");
@@ -212,7 +209,6 @@ impl StateMemory {
     ///
     /// # Errors
     /// When the directory is not writable.
-    #[doc(hidden)]
     pub fn temporary_file(&self) -> std::io::Result<std::fs::File> {
         std::fs::create_dir_all(&self.directory)?;
         tempfile::tempfile_in(&self.directory)
@@ -395,7 +391,6 @@ impl MemoryShare {
     }
 
     /// The lower bound of [`MemoryShare::part`], for an allocation that cannot shrink when other holders grow.
-    #[doc(hidden)]
     pub fn guaranteed_part(&self) -> usize {
         self.memory.tightest(|ledger| ledger.limit / ledger.holder_count()) / self.part_count()
     }

@@ -32,25 +32,21 @@
 //!   `background`: merge threads
 
 mod background;
-#[doc(hidden)]
 pub mod backlog;
 mod cgroup;
 pub(crate) mod directory;
 mod failure;
 mod filter;
 mod ledger;
-#[doc(hidden)]
 pub mod limits;
 mod live_run;
 pub mod machine;
 pub mod memory;
 mod merge;
 mod pool;
-#[doc(hidden)]
 pub mod reservation;
 mod row_bytes;
 mod run;
-#[doc(hidden)]
 pub mod runs;
 pub mod wide;
 
@@ -64,7 +60,6 @@ use std::time::{Duration, Instant};
 
 use self::background::{BackgroundWork, spawn};
 use self::failure::spill_failure;
-#[doc(hidden)]
 pub use self::failure::{RETRY_INTERVAL, is_spill_failure};
 use self::filter::BloomFilter;
 use self::live_run::{LiveRun, read_page};
@@ -211,7 +206,6 @@ impl SpilledRows {
     }
 
     /// The number of rows in the runs that were written after the [turn](self) `since`.
-    #[doc(hidden)]
     pub fn rows_since(&self, since: u32) -> u64 {
         self.runs.iter().filter(|live| live.turn > since).map(LiveRun::live_row_count).sum()
     }
@@ -689,13 +683,6 @@ impl Snapshot {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `SpillWriter`")]
-#[doc(hidden)]
-pub use self::SpillWriter as Rows;
-#[deprecated(note = "renamed to `SpilledRows`")]
-#[doc(hidden)]
-pub use self::SpilledRows as Spilled;
 
 #[cfg(test)]
 mod tests;

@@ -20,10 +20,8 @@ use std::sync::{Mutex, Weak};
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
 
-#[doc(hidden)]
 pub use self::adoption::AdoptedEntry;
 use self::chunks::{Chunk, entry_of};
-#[doc(hidden)]
 pub use self::chunks::{ChunkBatch, ChunkId, ChunkPiece, ChunkSnapshot, SeriesDelta, SeriesVersion};
 use super::{RowBytes, Snapshot, SpillWriter, SpilledRows};
 use crate::base::error::{OperatorError, OperatorResult};
@@ -402,16 +400,6 @@ impl WideSnapshot {
         if batch.is_empty() { Ok(()) } else { each(&owners, &batch) }
     }
 }
-
-#[deprecated(note = "renamed to `DetachedEntries`")]
-#[doc(hidden)]
-pub use self::DetachedEntries as Detached;
-#[deprecated(note = "renamed to `WideKeyBudget`")]
-#[doc(hidden)]
-pub use self::WideKeyBudget as Room;
-#[deprecated(note = "renamed to `WideKeyStore`")]
-#[doc(hidden)]
-pub use self::WideKeyStore as Wide;
 
 #[cfg(test)]
 mod tests {

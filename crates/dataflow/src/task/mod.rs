@@ -271,7 +271,3 @@ pub(crate) enum Step {
     /// The task continues as another subtask, reusing its operators.
     Reassign(Box<Reassignment>),
 }
-
-#[deprecated(note = "renamed to `BarrierTimings`")]
-#[doc(hidden)]
-pub use self::BarrierTimings as Passage;

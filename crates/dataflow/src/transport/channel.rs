@@ -79,7 +79,6 @@ pub trait Sender<B>: Send {
     fn has_room(&self) -> bool;
 
     /// Backpressures the producer until the consumer has received everything that was sent.
-    #[doc(hidden)]
     fn block_until_empty(&mut self) {}
 
     /// Checks that the sent elements can still be delivered. Called by a producer that has finished sending.

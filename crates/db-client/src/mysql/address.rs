@@ -154,7 +154,6 @@ pub struct Address {
 impl Address {
     /// The name and value of the parameter that sets the time zone, in a URL for [`Self::of_url`]. A connection
     /// does not apply it, so it is among the [ignored](Self::ignored) parameters.
-    #[doc(hidden)]
     pub fn time_zone_parameter(rest: &str) -> Option<(String, String)> {
         let mut parameters = JdbcUrl::parse(rest, 0).ok()?.parameters.into_iter();
         parameters

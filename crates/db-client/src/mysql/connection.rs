@@ -273,7 +273,6 @@ impl Connection {
     }
 
     /// Runs a statement, and returns its rows as text.
-    #[doc(hidden)]
     pub fn query(&mut self, statement: &str) -> Result<Vec<Vec<Option<String>>>, DatabaseError> {
         let text = |value: Value<'_>| match value {
             Value::Text(text) => String::from_utf8_lossy(text).into_owned(),
@@ -326,7 +325,6 @@ impl Connection {
 
     /// Lets the connection outlive the cancellation of the task that opened it. Each task that uses the
     /// connection must then register the handle.
-    #[doc(hidden)]
     pub fn detach_from_task(&mut self) -> Option<socket::AbortHandle> {
         self.0.abort_hook.take().map(|(handle, _)| handle)
     }

@@ -388,7 +388,6 @@ impl Connection {
     }
 
     /// Ends a statement that the server has rejected, and its transaction.
-    #[doc(hidden)]
     pub fn roll_back(&mut self) -> Result<(), DatabaseError> {
         if self.is_unsettled {
             self.settle()?;
@@ -499,7 +498,6 @@ impl Connection {
 
     /// Lets the connection outlive the cancellation of the task that opened it. Each task that uses the
     /// connection must then register the handle.
-    #[doc(hidden)]
     pub fn detach_from_task(&mut self) -> Option<socket::AbortHandle> {
         self.abort_hook.take().map(|(handle, _)| handle)
     }

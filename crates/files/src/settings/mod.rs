@@ -20,7 +20,6 @@ pub(crate) use self::values::Settings;
 pub(crate) use self::values::current;
 #[cfg(all(test, feature = "s3"))]
 pub(crate) use self::values::tests;
-#[doc(hidden)]
 pub use self::values::{GCS_AND_AZURE_SETTINGS, HADOOP_CONF_DIR};
 pub use self::values::{S3_SETTINGS, S3Setting, check, is_setting};
 
@@ -36,10 +35,3 @@ pub fn configure<'a>(entries: impl IntoIterator<Item = (&'a String, &'a String)>
         crate::bucket::clear_client_cache();
     }
 }
-
-#[deprecated(note = "renamed to `S3_SETTINGS`")]
-#[doc(hidden)]
-pub use self::S3_SETTINGS as KNOWN;
-#[deprecated(note = "renamed to `S3Setting`")]
-#[doc(hidden)]
-pub use self::S3Setting as Known;

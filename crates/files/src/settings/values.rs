@@ -8,7 +8,6 @@ use std::sync::{Arc, RwLock};
 use streamkeeper_kerberos::settings as kerberos;
 
 /// The keys of the directory with Hadoop's `core-site.xml` and `hdfs-site.xml`.
-#[doc(hidden)]
 pub const HADOOP_CONF_DIR: [&str; 2] = ["env.hadoop.conf.dir", "fs.hdfs.hadoopconf"];
 
 /// The prefix of keys that override a property of Hadoop's configuration.
@@ -93,7 +92,6 @@ pub const S3_SETTINGS: &[S3Setting] = &[
 ];
 
 /// The settings for Google Cloud Storage and Azure, with their complete names.
-#[doc(hidden)]
 pub const GCS_AND_AZURE_SETTINGS: &[S3Setting] = &[
     setting(
         "gs.auth.type",

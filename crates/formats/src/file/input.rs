@@ -41,7 +41,6 @@ pub enum Compression {
 ///
 /// # Errors
 /// When the decoder cannot be allocated.
-#[doc(hidden)]
 pub fn zstd_reader(frames: &[u8]) -> io::Result<impl Read> {
     zstd::stream::read::Decoder::with_buffer(frames)
 }

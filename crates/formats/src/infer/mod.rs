@@ -24,10 +24,8 @@ use streamkeeper_text::{Charset, CharsetGuess};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
-#[doc(hidden)]
 pub use self::messages::{MessageSchema, infer_messages};
 use self::scan::ScanSource;
-#[doc(hidden)]
 pub use self::scan::scan_size;
 use crate::csv::{CsvOptions, TAIL_BYTES};
 use crate::file::content::Content;
@@ -152,7 +150,6 @@ pub fn infer_table(
 ///
 /// # Errors
 /// As [`infer_table`].
-#[doc(hidden)]
 pub fn infer_table_with_warnings(
     path: &str,
     base_dir: &Path,

@@ -27,7 +27,6 @@ const MAX_RECORD_BYTES: usize = 16 << 20;
 ///
 /// # Errors
 /// When the value is neither a size nor `all`.
-#[doc(hidden)]
 pub fn scan_size(options: &Options<'_>) -> Result<Option<u64>, ConnectorError> {
     match options.get(SCAN_SIZE_OPTION) {
         None => Ok(None),

@@ -102,13 +102,11 @@ impl ParquetEncoder {
 
     /// Limits the output of each call to one block of 512 KiB, so that a row group is not in memory twice.
     /// The caller must fetch the remaining blocks with [`ParquetEncoder::next_block`].
-    #[doc(hidden)]
     pub fn emit_blocks(&mut self) {
         self.emits_blocks = true;
     }
 
     /// Appends the next block of output to `out`. Returns false if there is none.
-    #[doc(hidden)]
     pub fn next_block(&mut self, out: &mut Vec<u8>) -> bool {
         self.output.take_block(out)
     }

@@ -41,12 +41,10 @@ use crate::declared::{OptionSpec, choice, flag, ignored, text};
 use crate::options::Options;
 pub use coerce::held;
 pub(crate) use coerce::to_stored_type;
-#[doc(hidden)]
 pub use dictionary::without_useless_dictionaries;
 pub(crate) use encode::ParquetEncoder;
 pub use file::{ParquetFile, ParquetScanConfig};
 pub use rows::ParquetRows;
-#[doc(hidden)]
 pub use statistics::ChunkStatistics;
 pub(crate) use types::{columns_of, sql_type};
 

@@ -28,7 +28,6 @@ pub struct ChunkStatistics {
 
 impl ParquetFile {
     /// The number of rows in the file.
-    #[doc(hidden)]
     pub fn row_count(&self) -> u64 {
         (0..self.metadata.num_row_groups())
             .map(|group| self.group_row_count(group))
@@ -37,7 +36,6 @@ impl ParquetFile {
 
     /// The statistics of a column of a primitive type in each of `groups`. Empty if the file has no such
     /// column, or its statistics are corrupt.
-    #[doc(hidden)]
     pub fn statistics(&self, column: &Field, groups: &[usize]) -> Vec<ChunkStatistics> {
         catch_panic(|| self.read_statistics(column, groups)).unwrap_or_default()
     }

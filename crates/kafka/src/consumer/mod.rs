@@ -252,7 +252,6 @@ impl Consumer {
     }
 
     /// Like [`go_on`](Self::go_on), and detects whether the log was truncated since the leader epoch `epoch`.
-    #[doc(hidden)]
     pub fn resume(
         &self,
         partition: TopicPartition,
@@ -288,13 +287,11 @@ impl Consumer {
     }
 
     /// The leader epoch to [resume](Self::resume) with at `offset`, if nothing was fetched beyond it.
-    #[doc(hidden)]
     pub fn epoch_at(&self, partition: &TopicPartition, offset: i64) -> Option<i32> {
         self.shared.state().partitions.get(partition).filter(|position| position.next == offset)?.epoch
     }
 
     /// The total lag of partitions, each given with the offset that the caller reads next.
-    #[doc(hidden)]
     pub fn lag<'a>(&self, offsets: impl Iterator<Item = (&'a TopicPartition, i64)>) -> u64 {
         let mut state = self.shared.state();
         let mut lag = 0;
@@ -374,10 +371,3 @@ impl Shared {
         is_sent
     }
 }
-
-#[deprecated(note = "renamed to `FetchedBatches`")]
-#[doc(hidden)]
-pub use self::FetchedBatches as Fetched;
-#[deprecated(note = "renamed to `ResponseSlice`")]
-#[doc(hidden)]
-pub use self::ResponseSlice as Part;

@@ -24,26 +24,22 @@ pub(super) struct RejectedRecord {
 
 impl Producer {
     /// Makes the producer continue after a rejected record. The caller must [take](Self::take_rejected) them.
-    #[doc(hidden)]
     pub fn skip_rejected_records(&mut self) {
         self.rejected.get_or_insert_default();
     }
 
     /// Takes the skipped records with their errors. Those of one partition are in order.
-    #[doc(hidden)]
     pub fn take_rejected(&mut self) -> Vec<(RecordId, Error)> {
         let records = self.rejected.iter_mut().flat_map(std::mem::take);
         records.map(|RejectedRecord { id, action, code }| (id, Error::rejected(action, code))).collect()
     }
 
     /// The id of the record that was just pushed to `partition`.
-    #[doc(hidden)]
     pub fn last_record(&self, partition: usize) -> RecordId {
         RecordId { partition, index: self.partitions[partition].pushed_records - 1 }
     }
 
     /// Whether a record was acknowledged or skipped.
-    #[doc(hidden)]
     pub fn has_settled(&self, record: RecordId) -> bool {
         record.index < self.partitions[record.partition].queue.settled_records()
     }

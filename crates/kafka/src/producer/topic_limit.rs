@@ -28,7 +28,6 @@ pub(super) struct TopicLimits([Option<(i64, Instant)>; 4]);
 
 impl Producer {
     /// Fails if a record is too large for the client or for the topic.
-    #[doc(hidden)]
     pub fn check_record_size(
         &mut self,
         (key, value): (Option<&[u8]>, Option<&[u8]>),
@@ -55,7 +54,6 @@ impl Producer {
     }
 
     /// Fails if a compacted topic would get no key, or the topic excludes a record of this age.
-    #[doc(hidden)]
     pub fn check_key_and_age(&mut self, key: Option<&[u8]>, age_ms: i64) -> Result<(), Error> {
         if key.is_none() && !self.is_within(Limit::MissingKeys, 1) {
             let action = format!("write a record without a key to the compacted topic '{}'", self.topic);

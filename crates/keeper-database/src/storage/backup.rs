@@ -391,10 +391,3 @@ fn read_with_retries<T>(
     }
     read()
 }
-
-#[deprecated(note = "renamed to `BackupManifest`")]
-#[doc(hidden)]
-pub use self::BackupManifest as Contents;
-#[deprecated(note = "renamed to `RestorePoint`")]
-#[doc(hidden)]
-pub use self::RestorePoint as Moment;

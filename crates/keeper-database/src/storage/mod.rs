@@ -53,7 +53,3 @@ pub use purge::purge;
 pub use recover::{RecoverOptions, RecoveredState, recover};
 pub use snapshot::Compression;
 pub use truncate::truncate;
-
-#[deprecated(note = "renamed to `RecoveredState`")]
-#[doc(hidden)]
-pub use self::RecoveredState as Recovered;

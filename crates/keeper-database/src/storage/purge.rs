@@ -77,7 +77,3 @@ fn appears_complete(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
         && read_range(0, magic.len() as u64)? == magic
         && (compression != Compression::None || read_range(length - 5, 5)? == b"\0\0\0\x01/"))
 }
-
-#[deprecated(note = "renamed to `MIN_RETAINED_SNAPSHOTS`")]
-#[doc(hidden)]
-pub use self::MIN_RETAINED_SNAPSHOTS as MIN_KEPT;

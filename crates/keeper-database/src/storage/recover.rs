@@ -399,10 +399,6 @@ impl DigestCheck {
     }
 }
 
-#[deprecated(note = "renamed to `RecoveredState`")]
-#[doc(hidden)]
-pub use self::RecoveredState as Recovered;
-
 #[cfg(test)]
 mod tests {
     use crate::storage::sim::SimDisk;

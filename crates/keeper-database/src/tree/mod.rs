@@ -319,12 +319,5 @@ impl<'a> NodeRef<'a> {
     }
 }
 
-#[deprecated(note = "renamed to `FrozenTree`")]
-#[doc(hidden)]
-pub use self::FrozenTree as Frozen;
-#[deprecated(note = "renamed to `TxnResult`")]
-#[doc(hidden)]
-pub use self::TxnResult as Applied;
-
 #[cfg(test)]
 mod tests;

@@ -587,12 +587,5 @@ impl Core {
     }
 }
 
-#[deprecated(note = "renamed to `MemberStatus`")]
-#[doc(hidden)]
-pub use self::MemberStatus as Standing;
-#[deprecated(note = "renamed to `WriteRole`")]
-#[doc(hidden)]
-pub use self::WriteRole as Part;
-
 #[cfg(test)]
 mod tests;

@@ -269,10 +269,3 @@ pub enum Role {
     /// The server forwards writes over this link, and does not vote.
     Observing(LinkId),
 }
-
-#[deprecated(note = "renamed to `ForwardedRequest`")]
-#[doc(hidden)]
-pub use self::ForwardedRequest as Forwarded;
-#[deprecated(note = "renamed to `MembersParseError`")]
-#[doc(hidden)]
-pub use self::MembersParseError as BadMembers;

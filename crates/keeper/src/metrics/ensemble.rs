@@ -176,13 +176,6 @@ impl super::measurements::CoreMetrics {
     }
 }
 
-#[deprecated(note = "renamed to `EnsembleMetrics`")]
-#[doc(hidden)]
-pub use self::EnsembleMetrics as EnsembleFigures;
-#[deprecated(note = "renamed to `RoleTracker`")]
-#[doc(hidden)]
-pub use self::RoleTracker as Roles;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -292,10 +292,3 @@ impl DigestLog {
         self.0.clear();
     }
 }
-
-#[deprecated(note = "renamed to `CoreMetrics`")]
-#[doc(hidden)]
-pub use self::CoreMetrics as Figures;
-#[deprecated(note = "renamed to `StorageMetrics`")]
-#[doc(hidden)]
-pub use self::StorageMetrics as StorageFigures;

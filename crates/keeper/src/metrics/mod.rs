@@ -308,10 +308,6 @@ fn file_descriptor_counts() -> (i64, i64) {
     (open, limit)
 }
 
-#[deprecated(note = "renamed to `measurements`")]
-#[doc(hidden)]
-pub use self::measurements as figures;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -108,10 +108,6 @@ impl SummarySnapshot {
     }
 }
 
-#[deprecated(note = "renamed to `SummarySnapshot`")]
-#[doc(hidden)]
-pub use self::SummarySnapshot as SummaryFigures;
-
 #[cfg(test)]
 mod tests {
     use super::*;

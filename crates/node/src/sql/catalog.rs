@@ -150,7 +150,6 @@ impl LoadedCatalog {
     ///
     /// # Errors
     /// When `prepare` fails.
-    #[doc(hidden)]
     pub fn prepared_changes_in<E>(
         &self,
         session: &Session,

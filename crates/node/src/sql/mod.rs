@@ -16,10 +16,8 @@ pub mod catalog;
 mod catalog_validation;
 pub mod completion;
 mod gateway_rows;
-#[doc(hidden)]
 pub mod job_files;
 pub mod job_spec;
-#[doc(hidden)]
 pub mod pipelines;
 mod planner;
 pub mod postgres;

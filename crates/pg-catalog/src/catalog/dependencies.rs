@@ -10,7 +10,6 @@ use crate::store::Store;
 
 /// The relations that a view or materialized table reads, by schema and name.
 #[derive(Debug, Clone)]
-#[doc(hidden)]
 pub struct QueryInputs {
     pub relation: (String, String),
     pub inputs: BTreeSet<(String, String)>,
@@ -20,7 +19,6 @@ pub struct QueryInputs {
 
 impl Catalog {
     /// Adds the dependencies of views and materialized tables.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_inputs(self, inputs: Vec<QueryInputs>) -> Self {
         Self { inputs, ..self }

@@ -55,7 +55,6 @@ impl TableConstraint {
 
 impl Catalog {
     /// Adds the rules of plain tables, by schema and name.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_rules(mut self, tables: BTreeMap<(String, String), TableRules>) -> Self {
         for (name, rules) in tables {

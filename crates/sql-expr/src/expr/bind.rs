@@ -17,7 +17,6 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
-#[doc(hidden)]
 pub use self::json::is_json;
 use super::functions::lookup;
 use super::parameter::Parameters;

@@ -14,7 +14,6 @@ use super::{ScalarExpr, infallible, postgres};
 impl ScalarExpr {
     /// The operands of this node that make it NULL if any of them is NULL, as far as `plan_version` relies on
     /// that.
-    #[doc(hidden)]
     pub fn strict_operands(&self, plan_version: u32) -> &[Self] {
         match self {
             Self::Cast { .. } => self.children(),

@@ -250,7 +250,6 @@ fn parse_lenient_timestamp(text: &str) -> Option<NaiveDateTime> {
 }
 
 /// Parses a number such as `-12.5e3` into an unscaled decimal at `scale`, rounded half up.
-#[doc(hidden)]
 pub fn parse_decimal(text: &str, scale: u32) -> Option<i128> {
     let text = text.trim();
     let (mantissa, exponent) = match text.find(['e', 'E']) {

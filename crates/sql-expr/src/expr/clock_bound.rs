@@ -40,13 +40,11 @@ fn is_clock(expr: &ScalarExpr) -> bool {
 
 impl ScalarExpr {
     /// Whether the expression calls a function that returns the current time.
-    #[doc(hidden)]
     pub fn reads_clock(&self) -> bool {
         is_clock(self) || self.children().iter().rev().any(Self::reads_clock)
     }
 
     /// Whether the expression depends on the clock and on nothing else.
-    #[doc(hidden)]
     pub fn is_of_clock_alone(&self) -> bool {
         let without_clock =
             |expr: Self| if is_clock(&expr) { literal_null(expr.data_type().clone()) } else { expr };

@@ -50,13 +50,11 @@ pub struct EvalContext {
 
 impl EvalContext {
     /// Adds a warning to the statement that is being planned.
-    #[doc(hidden)]
     pub fn warn(&self, message: String) {
         self.functions.warnings.add(message);
     }
 
     /// Records that the statement that is being planned depends on the session time zone.
-    #[doc(hidden)]
     pub fn record_zone_use(&self) {
         self.functions.uses_zone.store(true, std::sync::atomic::Ordering::Relaxed);
     }
@@ -77,7 +75,6 @@ impl EvalContext {
         }
     }
 
-    #[doc(hidden)]
     pub fn now_ms(&self) -> i64 {
         if self.streaming { clock::now_ms() } else { self.query_start_ms }
     }
@@ -132,7 +129,6 @@ impl From<arrow::error::ArrowError> for EvalError {
 }
 
 /// The evaluated arguments of one call on one batch.
-#[doc(hidden)]
 pub struct Args<'a> {
     pub values: &'a [ColumnarValue],
     pub types: &'a [DataType],
@@ -144,7 +140,6 @@ pub struct Args<'a> {
 }
 
 /// One argument of a call, array or scalar, with uniform access through `get(row)`.
-#[doc(hidden)]
 pub struct ArgColumn<'a, A> {
     pub array: &'a A,
     scalar: bool,

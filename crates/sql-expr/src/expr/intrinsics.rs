@@ -24,25 +24,21 @@ pub fn had_integer_arguments(function: &str) -> bool {
 
 impl ScalarExpr {
     /// Whether this is a call that reads the processing time.
-    #[doc(hidden)]
     pub fn is_proctime(&self) -> bool {
         matches!(self, Self::Call { function: PROCTIME, .. })
     }
 
     /// Whether this is a call that reads the watermark.
-    #[doc(hidden)]
     pub fn is_watermark(&self) -> bool {
         matches!(self, Self::Call { function: CURRENT_WATERMARK, .. })
     }
 
     /// Whether this is an array that is unnested only to repeat a row, as in EXCEPT ALL.
-    #[doc(hidden)]
     pub fn is_row_repetition(&self) -> bool {
         matches!(self, Self::Call { function: "$REPEATED", .. })
     }
 
     /// The name of a function in this expression whose value the evaluating operator must supply.
-    #[doc(hidden)]
     pub fn operator_supplied_function(&self) -> Option<&'static str> {
         if watermark::reads_watermark(self) {
             return Some(CURRENT_WATERMARK);

@@ -1,67 +1,46 @@
 //! Scalar expressions: the bound tree that the planner analyzes ([`ScalarExpr`]), and its compiled form,
 //! which is evaluated on batches ([`Expr`]).
 
-#[doc(hidden)]
 pub mod aggregate;
 pub mod bind;
-#[doc(hidden)]
 pub mod budget;
-#[doc(hidden)]
 pub mod call_site;
 mod capabilities;
 mod cast;
 mod cast_text;
 mod choice;
-#[doc(hidden)]
 pub mod clock;
-#[doc(hidden)]
 pub mod clock_bound;
 mod coercion;
 mod columns;
 mod conditional;
-#[doc(hidden)]
 pub mod decimal;
-#[doc(hidden)]
 pub mod equality;
-#[doc(hidden)]
 pub mod equivalents;
-#[doc(hidden)]
 pub mod error_rows;
-#[doc(hidden)]
 pub mod error_values;
 mod eval;
-#[doc(hidden)]
 pub mod failed_results;
 #[cfg(test)]
 mod fast_path_tests;
-#[doc(hidden)]
 pub mod float_keys;
 pub mod functions;
-#[doc(hidden)]
 pub mod infallible;
 mod infer;
-#[doc(hidden)]
 pub mod intrinsics;
 mod like;
 mod literal;
-#[doc(hidden)]
 pub mod live_config;
 mod membership;
 mod operators;
-#[doc(hidden)]
 pub mod ordinals;
 pub mod parameter;
-#[doc(hidden)]
 pub mod postgres;
-#[doc(hidden)]
 pub mod projection;
-#[doc(hidden)]
 pub mod subset;
-#[doc(hidden)]
 pub mod temporal;
 mod tree;
 pub mod types;
-#[doc(hidden)]
 pub mod watermark;
 mod zone_use;
 
@@ -71,7 +50,6 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_types::schema::DataType;
 
-#[doc(hidden)]
 pub use self::cast_text::parse_decimal;
 pub use self::cast_text::shown;
 pub use self::eval::{EvalContext, compile};
@@ -81,7 +59,6 @@ pub use self::literal::{
     literal_interval_year_month, literal_null, literal_string,
 };
 pub use self::tree::{and_all, conjuncts, evaluate_constant, fold};
-#[doc(hidden)]
 pub use self::tree::{operands, or_all};
 pub use self::types::common_type;
 use crate::planning::spend;
@@ -211,13 +188,11 @@ pub trait Expr: fmt::Debug + Send + Sync {
     fn data_type(&self) -> &DataType;
 
     /// The input columns that the expression reads, in ascending order, if they are known.
-    #[doc(hidden)]
     fn columns(&self) -> Option<&[usize]> {
         None
     }
 
     /// The expression that this one was compiled from, if it is known.
-    #[doc(hidden)]
     fn source(&self) -> Option<&ScalarExpr> {
         None
     }
@@ -230,21 +205,6 @@ pub type ExprRef = Arc<dyn Expr>;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct EvalError(pub String);
-
-/// Some of the functions that [`call`] accepts.
-#[deprecated(note = "this list is incomplete")]
-#[doc(hidden)]
-pub const FUNCTIONS: &[&str] =
-    &["CHARACTER_LENGTH", "CHAR_LENGTH", "COALESCE", "IF", "IFNULL", "LOWER", "MOD", "NULLIF", "UPPER"];
-
-/// The sorted names of the built-in scalar functions.
-#[deprecated(note = "use the statement `SHOW FUNCTIONS`")]
-#[doc(hidden)]
-pub fn function_names() -> Vec<&'static str> {
-    let mut names: Vec<_> = functions::named().map(|function| function.name).collect();
-    names.sort_unstable();
-    names
-}
 
 #[cfg(test)]
 mod tests;

@@ -20,7 +20,6 @@ const PREFIX: &str = "$parameter ";
 const ARGUMENT: &str = "$argument";
 
 /// The zero-based index of a parameter, if the expression stands for its value.
-#[doc(hidden)]
 pub fn argument_index(expr: &ScalarExpr) -> Option<usize> {
     let ScalarExpr::Call { function: ARGUMENT, args, .. } = expr else { return None };
     let [ScalarExpr::Literal { value, .. }] = &args[..] else { return None };
@@ -42,7 +41,6 @@ pub struct Parameters {
 
 impl Parameters {
     /// Binds `$1`, `$2` and so on as [arguments](argument_index) of these types.
-    #[doc(hidden)]
     pub fn with_arguments(types: &[DataType]) -> Self {
         Self { arguments: types.into(), ..Self::default() }
     }
@@ -52,7 +50,6 @@ impl Parameters {
         Some(ScalarExpr::Call { function: ARGUMENT, args: vec![literal_int(index.into())], data_type })
     }
 
-    #[doc(hidden)]
     pub fn types(&self) -> BTreeMap<usize, DataType> {
         self.inferred.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -64,7 +61,6 @@ impl Parameters {
     }
 
     /// The parameter's number, if the expression is a parameter placeholder.
-    #[doc(hidden)]
     pub fn number(expr: &Ast) -> Option<usize> {
         match expr {
             Ast::Identifier(name) => name.value.strip_prefix(PREFIX)?.parse().ok(),

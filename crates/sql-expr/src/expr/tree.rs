@@ -18,7 +18,6 @@ use super::{ColumnarValue, EvalContext, ScalarExpr, cast_text, compile, literal_
 use crate::planning::spend;
 
 impl ScalarExpr {
-    #[doc(hidden)]
     pub fn children(&self) -> &[ScalarExpr] {
         match self {
             Self::Column { .. } | Self::Outer { .. } | Self::Literal { .. } => &[],
@@ -114,14 +113,12 @@ impl ScalarExpr {
     }
 
     /// Whether the expression reads a column of an enclosing query.
-    #[doc(hidden)]
     pub fn reads_outer(&self) -> bool {
         matches!(self, Self::Outer { .. }) || self.children().iter().rev().any(Self::reads_outer)
     }
 
     /// The recursion depth of the evaluation. A chain of AND or OR is evaluated iteratively, and counts as
     /// one level.
-    #[doc(hidden)]
     pub fn depth(&self) -> usize {
         match self {
             Self::Call { function: function @ ("AND" | "OR"), .. } => {
@@ -133,7 +130,6 @@ impl ScalarExpr {
 
     /// Whether evaluation can fail for some row. Such an expression must run only on the rows that the query
     /// requires.
-    #[doc(hidden)]
     pub fn can_fail(&self) -> bool {
         if let Some(operand) = marked_operand(self) {
             return !never_fails(operand);
@@ -143,7 +139,6 @@ impl ScalarExpr {
 
     /// Like [`can_fail`](Self::can_fail), but also true for any expression that contains a CASE. The result
     /// must not change between releases, because it determines the keys of stored join state.
-    #[doc(hidden)]
     pub fn is_guarded_as_join_key(&self) -> bool {
         if let Some(operand) = marked_operand(self) {
             return !never_fails(operand);
@@ -175,7 +170,6 @@ pub fn conjuncts(expr: &ScalarExpr) -> Vec<ScalarExpr> {
 
 /// Flattens a chain of `function` calls into its operands, in order. Any other expression is its own only
 /// operand.
-#[doc(hidden)]
 pub fn operands<'a>(function: &str, expr: &'a ScalarExpr) -> Vec<&'a ScalarExpr> {
     let mut pending = vec![expr];
     let mut found = Vec::new();
@@ -218,7 +212,6 @@ pub fn and_all(conditions: Vec<ScalarExpr>) -> ScalarExpr {
 }
 
 /// Joins the conditions with OR. Returns FALSE if there are none.
-#[doc(hidden)]
 pub fn or_all(conditions: Vec<ScalarExpr>) -> ScalarExpr {
     join_conditions("OR", conditions).unwrap_or_else(|| literal_boolean(false))
 }
@@ -269,7 +262,6 @@ fn positive_zero(value: ArrayRef) -> ArrayRef {
 }
 
 /// Evaluates an expression that reads no column. It may read the clock.
-#[doc(hidden)]
 pub fn evaluate_constant(expr: &ScalarExpr, ctx: &EvalContext) -> Option<arrow::array::ArrayRef> {
     let compiled = compile(expr, ctx).ok()?;
     let options = RecordBatchOptions::new().with_row_count(Some(1));

@@ -21,7 +21,6 @@ pub(crate) fn adjust_decimal(precision: u32, scale: u32) -> TypeKind {
 }
 
 /// Precision and scale of an exact number.
-#[doc(hidden)]
 pub fn exact_digits(kind: &TypeKind) -> Option<(u32, u32)> {
     Some(match kind {
         TypeKind::TinyInt => (3, 0),
@@ -55,25 +54,21 @@ pub(crate) fn decimal_result(operator: &str, left: (u32, u32), right: (u32, u32)
 }
 
 /// Whether values of the type are numbers.
-#[doc(hidden)]
 pub fn is_numeric(kind: &TypeKind) -> bool {
     is_approximate(kind) || exact_digits(kind).is_some()
 }
 
 /// Whether the type is FLOAT or DOUBLE.
-#[doc(hidden)]
 pub fn is_approximate(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::Float | TypeKind::Double)
 }
 
 /// Whether the type is TINYINT, SMALLINT, INT or BIGINT.
-#[doc(hidden)]
 pub fn is_integer(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt)
 }
 
 /// Whether the type is CHAR or VARCHAR.
-#[doc(hidden)]
 pub fn is_string(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::Char(_) | TypeKind::Varchar(_))
 }

@@ -11,12 +11,9 @@
 //! rows: the binder rewrites `f(x)` to `f(ARRAY_AGG(ROW(x)))`. It may also provide accumulators
 //! (`Accumulate`).
 
-#[doc(hidden)]
 pub mod built_in;
 pub mod closure;
-#[doc(hidden)]
 pub mod java;
-#[doc(hidden)]
 pub mod python;
 mod registry;
 mod scratch;
@@ -30,21 +27,16 @@ use arrow::array::ArrayRef;
 use sqlparser::ast::Spanned;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-#[doc(hidden)]
 pub use self::java::write_java_column;
-#[doc(hidden)]
 pub use self::registry::LanguageRuntimes;
 pub use self::registry::UserFunctions;
-#[doc(hidden)]
 pub use self::scratch::ScratchDirectory;
-#[doc(hidden)]
 pub use self::task::{TaskWorkers, take_bad_row_error, task_failure};
 use crate::expr::{EvalError, FunctionError, ScalarExpr, cast, common_type};
 use crate::parser::{data_type, parse_expression};
 
 /// The kind of a UDF.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum UdfKind {
     /// Returns one value per row.
     Scalar,
@@ -55,7 +47,6 @@ pub enum UdfKind {
 }
 
 /// Evaluates a UDF.
-#[doc(hidden)]
 pub trait Evaluate: Send + Sync {
     /// Returns one value of type `result` per row. Each argument has `rows` values.
     fn evaluate(&self, args: &[ArrayRef], rows: usize, result: &DataType) -> Result<ArrayRef, EvalError>;
@@ -83,7 +74,6 @@ pub trait Evaluate: Send + Sync {
 }
 
 /// A table function that may emit rows at the end of its input.
-#[doc(hidden)]
 pub trait Finish {
     /// Returns the rows to emit at the end of the input, as one array.
     fn finish(&self) -> Result<ArrayRef, EvalError>;
@@ -91,7 +81,6 @@ pub trait Finish {
 
 /// An aggregate UDF with accumulators. The caller stores them as a binary column, in which NULL is a new
 /// accumulator.
-#[doc(hidden)]
 pub trait Accumulate {
     /// Whether the function supports retraction.
     fn retracts(&self) -> bool;
@@ -109,7 +98,6 @@ pub trait Accumulate {
 
 /// Input rows to accumulate or retract.
 #[derive(Clone, Copy)]
-#[doc(hidden)]
 pub struct AccumulatorInput<'a> {
     /// A ROW of the arguments.
     pub args: &'a ArrayRef,
@@ -120,7 +108,6 @@ pub struct AccumulatorInput<'a> {
 }
 
 /// The argument and result types of a function.
-#[doc(hidden)]
 pub struct Signature {
     /// The argument types, or `None` if any are accepted. A NULL for a NOT NULL argument makes the result
     /// NULL.
@@ -131,20 +118,14 @@ pub struct Signature {
 /// A user-defined function.
 pub struct UserFunction {
     /// The SQL name, in lower case.
-    #[doc(hidden)]
     pub name: String,
     /// Identifies the implementation regardless of its SQL name. A change of the identity changes the meaning
     /// of downstream state.
-    #[doc(hidden)]
     pub identity: String,
-    #[doc(hidden)]
     pub shape: UdfKind,
-    #[doc(hidden)]
     pub deterministic: bool,
     /// The fixed signature, or `None` if it depends on the arguments.
-    #[doc(hidden)]
     pub signature: Option<Signature>,
-    #[doc(hidden)]
     pub evaluation: Box<dyn Evaluate>,
 }
 
@@ -164,7 +145,6 @@ impl Eq for UserFunction {}
 
 impl UserFunction {
     /// Checks and coerces the arguments, and builds the call.
-    #[doc(hidden)]
     pub fn call(self: Arc<Self>, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
         let Some(signature) = &self.signature else { return self.call_with_inferred_types(args) };
         let mut data_type = signature.result.clone();
@@ -228,7 +208,6 @@ fn coerce_losslessly(arg: ScalarExpr, expected: &DataType) -> Option<Result<Scal
 }
 
 /// The row type of `group`, the array of argument rows that an aggregate UDF receives.
-#[doc(hidden)]
 pub fn row_of_group(group: &DataType) -> Option<&DataType> {
     if let TypeKind::Array(row) = &group.kind { Some(row) } else { None }
 }
@@ -239,7 +218,6 @@ fn fields_of_group(group: &DataType) -> Option<&[Field]> {
 }
 
 /// Parses a type in SQL syntax.
-#[doc(hidden)]
 pub fn type_of(text: &str) -> Result<DataType, String> {
     let invalid = |reason: String| format!("'{text}' is not a valid SQL type: {reason}");
     let (bare, is_not_null) = match text.trim().strip_suffix("NOT NULL") {

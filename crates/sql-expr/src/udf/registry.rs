@@ -19,7 +19,6 @@ use crate::parser::{CreateFunction, Drop, Statement};
 
 /// The runtimes for Python and Java UDFs.
 #[derive(Debug, Clone, Default)]
-#[doc(hidden)]
 pub struct LanguageRuntimes {
     pub python: Arc<PythonRuntime>,
     pub java: Arc<JavaRuntime>,
@@ -33,24 +32,18 @@ pub struct UserFunctions {
     jars: Arc<Vec<String>>,
     languages: LanguageRuntimes,
     /// Whether the plan version limits `TO_TIMESTAMP_LTZ` to millisecond precision when it parses a string.
-    #[doc(hidden)]
     pub parses_only_millis: bool,
     /// Whether the job's plan version predates the fixes to PostgreSQL expressions, and keeps the earlier
     /// results.
-    #[doc(hidden)]
     pub has_earlier_postgres_results: bool,
     /// Whether the job's plan version predates PostgreSQL's equality of floats, and distinguishes `-0` from `0`.
-    #[doc(hidden)]
     pub has_signed_zero_keys: bool,
     /// Whether the job's plan version treats `uuid` and `json` as `text`, and pads a `numeric`.
-    #[doc(hidden)]
     pub has_earlier_postgres_types: bool,
     /// The session's warnings. They are stored here because user code constructs `EvalContext`, so adding a
     /// field to it would be a breaking change.
-    #[doc(hidden)]
     pub warnings: Warnings,
     /// Whether a statement of the session has depended on its time zone.
-    #[doc(hidden)]
     pub uses_zone: Arc<std::sync::atomic::AtomicBool>,
 }
 
@@ -71,13 +64,11 @@ enum Source {
 
 impl UserFunctions {
     /// A copy whose functions run in the given runtimes.
-    #[doc(hidden)]
     pub fn running_in(&self, languages: LanguageRuntimes) -> Self {
         Self { languages, ..self.clone() }
     }
 
     /// Executes ADD JAR.
-    #[doc(hidden)]
     pub fn add_jar(&mut self, jar: &str, base_dir: &Path) -> Result<(), SqlError> {
         let jar = absolute_jar_path(jar, base_dir)?;
         if let Err(error) = std::fs::File::open(&jar) {
@@ -91,7 +82,6 @@ impl UserFunctions {
     }
 
     /// Executes REMOVE JAR.
-    #[doc(hidden)]
     pub fn remove_jar(&mut self, jar: &str, base_dir: &Path) -> Result<(), SqlError> {
         let jar = absolute_jar_path(jar, base_dir)?;
         if !self.jars.contains(&jar) {
@@ -104,13 +94,11 @@ impl UserFunctions {
     }
 
     /// The jars that ADD JAR has added.
-    #[doc(hidden)]
     pub fn jars(&self) -> &[String] {
         &self.jars
     }
 
     /// Registers a Rust closure as a UDF.
-    #[doc(hidden)]
     pub fn add<Args: 'static>(
         &mut self,
         name: &str,
@@ -122,7 +110,6 @@ impl UserFunctions {
     }
 
     /// Executes CREATE FUNCTION.
-    #[doc(hidden)]
     pub fn create(&mut self, create: &CreateFunction, base_dir: &Path) -> Result<(), SqlError> {
         let span = create.name.span();
         if !create.options.is_empty() {
@@ -168,7 +155,6 @@ impl UserFunctions {
     }
 
     /// Executes ALTER FUNCTION, which replaces the definition.
-    #[doc(hidden)]
     pub fn alter(&mut self, alter: &CreateFunction, base_dir: &Path) -> Result<(), SqlError> {
         let Some(previous) = Arc::make_mut(&mut self.named).remove(&unqualified_name(&alter.name)) else {
             return if alter.if_condition { Ok(()) } else { Err(not_found_error(&alter.name)) };
@@ -181,7 +167,6 @@ impl UserFunctions {
     }
 
     /// Executes DROP FUNCTION.
-    #[doc(hidden)]
     pub fn drop(&mut self, drop: &Drop) -> Result<(), SqlError> {
         match Arc::make_mut(&mut self.named).remove(&unqualified_name(&drop.name)) {
             None if !drop.if_exists => Err(not_found_error(&drop.name)),
@@ -190,7 +175,6 @@ impl UserFunctions {
     }
 
     /// The sorted function names.
-    #[doc(hidden)]
     pub fn names(&self) -> impl Iterator<Item = &String> {
         self.named.keys()
     }
@@ -198,7 +182,6 @@ impl UserFunctions {
     /// The statements that recreate a job's functions: ADD JAR for the jars that the functions or a connector
     /// need, then CREATE FUNCTION for each function called so far. `connector_jars` is `None` if the job uses
     /// no connector from a JAR.
-    #[doc(hidden)]
     pub fn statements(&self, connector_jars: Option<&[String]>) -> Vec<String> {
         let LanguageRuntimes { python, java } = &self.languages;
         let mut has_java = false;
@@ -224,7 +207,6 @@ impl UserFunctions {
     }
 
     /// Resolves a name to a UDF. Returns `None` if there is none, or a built-in function takes precedence.
-    #[doc(hidden)]
     pub fn find(&self, name: &ObjectName) -> Result<Option<Arc<UserFunction>>, SqlError> {
         if self.named.is_empty() {
             return Ok(None);
@@ -244,7 +226,6 @@ impl UserFunctions {
     }
 
     /// Looks up a UDF, even if a built-in function has the same name.
-    #[doc(hidden)]
     pub fn find_own(&self, name: &ObjectName) -> Result<Option<Arc<UserFunction>>, SqlError> {
         let last = unqualified_name(name);
         let Some(named) = self.named.get(&last) else { return Ok(None) };
@@ -262,7 +243,6 @@ impl UserFunctions {
     }
 
     /// The human-readable properties of a function, as names and values. Returns `None` if it does not exist.
-    #[doc(hidden)]
     pub fn describe(&self, name: &ObjectName) -> Option<Vec<(&'static str, String)>> {
         let (system, class, language) = match self.named.get(&unqualified_name(name))? {
             RegisteredFunction { system, source: Source::Python(create) | Source::Java(create) } => {

@@ -39,7 +39,6 @@ pub(super) fn new_call_site() -> [u8; 8] {
 
 /// The task failure for a failed evaluation. A Python or Java UDF may depend on the outside world, so the
 /// restart strategy applies to it, as in Flink. Any other expression would fail again on the same row.
-#[doc(hidden)]
 pub fn task_failure(error: impl std::fmt::Display) -> OperatorError {
     match ERROR_ORIGIN.replace(ErrorOrigin::Expression) {
         ErrorOrigin::Expression if budget::has_stopped() => OperatorError::fatal(error),
@@ -50,7 +49,6 @@ pub fn task_failure(error: impl std::fmt::Display) -> OperatorError {
 }
 
 /// Whether the values of a row have caused the failed evaluation. If so, the caller must discard the error.
-#[doc(hidden)]
 pub fn take_bad_row_error() -> bool {
     !is_worker_lost() && task_failure("").is_bad_row()
 }
@@ -80,7 +78,6 @@ struct Subtask {
 }
 
 /// The workers that a task has leased. Each of its SQL operators holds a reference.
-#[doc(hidden)]
 pub struct TaskWorkers {
     name: String,
     subtask: Subtask,

@@ -22,7 +22,6 @@ use super::{Accumulator, BOX_OVERHEAD_BYTES, variance};
 use crate::spec::{AggregateCall, AggregateFunction as F};
 
 /// The prefix of [`AggregateCall::origin`] that selects this accumulator's state layout. The planner sets it.
-#[doc(hidden)]
 pub const EXACT_ORIGIN_PREFIX: &str = "exact-";
 
 /// The infinity count that is assigned to a restored plain sum that is not finite. The finite values in such
@@ -34,7 +33,6 @@ fn is_variance(function: F) -> bool {
 }
 
 /// Whether a call accumulates floating-point numbers.
-#[doc(hidden)]
 pub fn sums_floats(call: &AggregateCall) -> bool {
     let has_float_argument = call.arg_types.first().is_some_and(|argument| argument.to_arrow().is_floating());
     is_variance(call.function) || (has_float_argument && matches!(call.function, F::Sum | F::Sum0 | F::Avg))

@@ -29,7 +29,6 @@ fn accumulates_values(call: &AggregateCall, retract: bool) -> bool {
 }
 
 /// Whether a call stores values that can expire individually.
-#[doc(hidden)]
 pub fn has_expiring_values(call: &AggregateCall, retract: bool) -> bool {
     if call.of_user.is_some() {
         return false;
@@ -42,7 +41,6 @@ pub fn has_expiring_values(call: &AggregateCall, retract: bool) -> bool {
 }
 
 /// Whether a call stores values that expire only with their group.
-#[doc(hidden)]
 pub fn retains_all_values(call: &AggregateCall, retract: bool) -> bool {
     let stores_values = call.distinct
         || call.built_in().is_some_and(|function| function.stores_values())

@@ -32,7 +32,6 @@ const EXPIRY_COLUMN_PREFIX: &str = "$expiry";
 pub(crate) type Batches<'a> = Box<dyn Iterator<Item = OperatorResult<RecordBatch>> + 'a>;
 
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct Layout {
     /// The part of the fingerprint that describes the grouping, without the functions.
     grouping_fingerprint: String,

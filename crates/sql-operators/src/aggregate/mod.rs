@@ -73,9 +73,7 @@ use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 pub(crate) use self::accumulator::Accumulator;
 use self::accumulator::running_row_by_row;
 use self::distinct::DistinctValues;
-#[doc(hidden)]
 pub use self::exact_float::{EXACT_ORIGIN_PREFIX, sums_floats};
-#[doc(hidden)]
 pub use self::expiry::{has_expiring_values, retains_all_values};
 use self::journals::ValueJournals;
 pub(crate) use self::layout::{Batches, Layout};
@@ -84,7 +82,6 @@ use self::selection::Selection;
 pub(crate) use self::selection::{ResultIndices, distinct_groups};
 pub(crate) use self::sliding::{SliceState, SlidingAggregates};
 use crate::batch_size::is_variable;
-#[doc(hidden)]
 pub use crate::expr::failed_results::{ResultFailure, TOLERANT_ORIGIN_PREFIX};
 use crate::gather::retain_branchless;
 use crate::spec::{AggregateCall, AggregateFunction};

@@ -21,7 +21,6 @@ use crate::keys::key_columns;
 
 /// How a Calc recognizes the change that cancels a failed row.
 #[derive(Debug, Clone)]
-#[doc(hidden)]
 pub enum FailedRowMatch {
     /// Nothing cancels a failed row, because the input is append-only.
     Never,

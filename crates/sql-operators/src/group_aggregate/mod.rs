@@ -23,7 +23,6 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
-#[doc(hidden)]
 pub use self::local::LocalGroupAggregate;
 use super::ROW_KIND;
 use super::aggregate::{
@@ -83,7 +82,6 @@ impl GroupAggregate {
     }
 
     /// Sets whether each batch emits one net change per group, instead of a change per row.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_mini_batch(mut self, is_enabled: bool) -> Self {
         self.tiers.state.is_mini_batch = is_enabled;
@@ -91,7 +89,6 @@ impl GroupAggregate {
     }
 
     /// Sets whether a group's result is emitted even if its rows have left it unchanged. A TTL implies this.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_unchanged_results(mut self, is_enabled: bool) -> Self {
         self.tiers.state.emits_unchanged |= is_enabled;
@@ -622,7 +619,3 @@ impl KeyedLogic for GroupAggregateState {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `GroupAggregateState`")]
-#[doc(hidden)]
-pub use self::GroupAggregateState as Groups;

@@ -22,7 +22,6 @@ use crate::account::{Footprint, SqlOperator};
 use crate::spec::TemporalJoinSpec;
 
 /// The operator of a processing-time temporal join whose right input is bounded and insert-only.
-#[doc(hidden)]
 pub struct FinalVersionJoin {
     join: TemporalJoin,
     /// The processing-time column of the left input.

@@ -480,7 +480,3 @@ impl KeyedLogic for IntervalJoinState {
         self.expire(1, access, out)
     }
 }
-
-#[deprecated(note = "renamed to `IntervalJoinState`")]
-#[doc(hidden)]
-pub use self::IntervalJoinState as Intervals;

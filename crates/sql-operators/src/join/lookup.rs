@@ -77,7 +77,6 @@ impl LookupJoin {
     }
 
     /// Makes a row of the table on which a filter or a projection fails a bad row. It has the columns `scanned`.
-    #[doc(hidden)]
     #[must_use]
     pub fn withholding_table_rows(mut self, scanned: &[Field]) -> Self {
         let inputs =

@@ -19,7 +19,6 @@ use crate::spec::{Multiplicity, RowIdentity};
 
 /// How a regular join prepares its input batches. By default, batches are joined unchanged.
 #[derive(Debug, Clone, Default)]
-#[doc(hidden)]
 pub struct ChangeHandling {
     /// How each input identifies its rows. `None`: by all columns.
     pub identities: [Option<RowIdentity>; 2],

@@ -21,7 +21,6 @@
 pub(crate) mod content;
 mod content_index;
 mod final_versions;
-#[doc(hidden)]
 pub mod hash;
 pub mod interval;
 pub(crate) mod keyed_rows;
@@ -29,13 +28,11 @@ pub mod lookup;
 mod lookup_cache;
 mod match_counts;
 mod matching;
-#[doc(hidden)]
 pub mod multi;
 mod netting;
 mod not_in;
 mod output;
 mod pair_monitor;
-#[doc(hidden)]
 pub mod range;
 mod range_trees;
 pub mod regular;
@@ -49,20 +46,15 @@ mod versions;
 mod wide;
 pub mod window;
 
-#[doc(hidden)]
 pub use final_versions::FinalVersionJoin;
 pub use interval::IntervalJoin;
 pub use lookup::LookupJoin;
-#[doc(hidden)]
 pub use matching::ChangeHandling;
-#[doc(hidden)]
 pub use netting::Netting;
 pub(crate) use output::{key_types, placeholder_key_table};
-#[doc(hidden)]
 pub use range_trees::IndexedRanges;
 pub use regular::RegularJoin;
 pub use rekey::StoredKeys;
-#[doc(hidden)]
 pub use state::{EventTime, captured, fingerprint, millis, retain_rows};
 pub use temporal::TemporalJoin;
 pub use window::WindowJoin;

@@ -23,7 +23,6 @@ use crate::keys::{hash_columns, key_columns};
 
 /// Which changes cancel each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum Netting {
     /// Cancels only rows that the batch adds and then retracts. A no-op update is retained, because it must
     /// renew the TTL.

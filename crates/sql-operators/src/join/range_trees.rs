@@ -25,7 +25,6 @@ use crate::expr::subset::batch_of;
 use crate::keys::NO_GROUP;
 
 /// How a regular join indexes the rows of one input.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct IndexedRanges {
     /// The range conditions, whose bounds come from the other input's rows. The first two are indexed.

@@ -34,7 +34,6 @@ use crate::write_times::{WRITE_TIME_COLUMN, untimed_fingerprint};
 const STATES: [&str; 2] = state_names::JOIN_ROWS;
 
 /// How the rows of a join are keyed in checkpoints.
-#[doc(hidden)]
 pub struct StoredKeys {
     sides: [StoredSide; 2],
     /// Whether rows with a NULL key are skipped on restore, because the operator does not store them.

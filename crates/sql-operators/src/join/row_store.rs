@@ -547,7 +547,6 @@ impl From<RecordBatch> for CapturedChunk {
 
 impl CapturedChunk {
     /// The same rows with some of their columns.
-    #[doc(hidden)]
     pub fn project(self, columns: &[usize]) -> OperatorResult<Self> {
         Ok(Self { batch: self.batch.project(columns)?, ..self })
     }

@@ -17,14 +17,12 @@ use crate::keys::HashKeys;
 use crate::zone::Zone;
 
 /// Describes the column types and keys of checkpointed rows, so that a restore can detect a change.
-#[doc(hidden)]
 pub fn fingerprint(columns: &[Field], keys: &[usize]) -> String {
     let types = columns.iter().map(|c| c.data_type.clone().with_nullable(true).to_string());
     format!("rows({}) by {keys:?}", types.collect::<Vec<_>>().join(", "))
 }
 
 /// Captures rows for a checkpoint, partitioned by the columns `keys`.
-#[doc(hidden)]
 pub fn captured<C: Into<CapturedChunk>>(
     name: &'static str,
     fingerprint: String,
@@ -37,7 +35,6 @@ pub fn captured<C: Into<CapturedChunk>>(
 }
 
 /// Drops the rows outside the `kept` key groups.
-#[doc(hidden)]
 pub fn retain_rows(
     batches: &mut Vec<RecordBatch>,
     keys: &[usize],
@@ -59,7 +56,6 @@ pub fn retain_rows(
 }
 
 /// Reads an event-time column as milliseconds. NULL is an error, since such a row belongs to no window.
-#[doc(hidden)]
 pub fn millis(column: &ArrayRef, what: &str) -> OperatorResult<Vec<i64>> {
     if column.null_count() > 0 {
         return Err(OperatorError::fatal(format!(
@@ -91,7 +87,6 @@ pub fn millis(column: &ArrayRef, what: &str) -> OperatorResult<Vec<i64>> {
 
 /// Converts the local times of window bounds to event time.
 #[derive(Debug, Clone, Copy)]
-#[doc(hidden)]
 pub struct EventTime(Zone);
 
 impl Default for EventTime {

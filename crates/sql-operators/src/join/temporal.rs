@@ -525,7 +525,3 @@ impl KeyedLogic for TemporalJoinState {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `TemporalJoinState`")]
-#[doc(hidden)]
-pub use self::TemporalJoinState as Temporal;

@@ -105,7 +105,6 @@ impl WindowJoin {
 
     /// Sets how checkpoints describe the join keys, so that rows that were stored under other keys can be
     /// restored.
-    #[doc(hidden)]
     pub fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
         for (input, side) in self.sides.iter_mut().enumerate() {
             side.fingerprint = keys.fingerprint(input);

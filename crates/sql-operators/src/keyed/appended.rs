@@ -278,7 +278,6 @@ impl Log {
 }
 
 /// The stored form of the rows that an operator has buffered.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct AppendedRows {
     context: Option<LogContext>,

@@ -8,7 +8,6 @@ use arrow::array::ArrayRef;
 use streamkeeper_dataflow::OperatorResult;
 
 /// The journals of an operator, by key id.
-#[doc(hidden)]
 pub trait Journals {
     /// Starts an empty journal for a key whose current state is stored. The operator may decline.
     fn start(&mut self, id: u32, stored: &StoredEntries);
@@ -27,7 +26,6 @@ pub trait Journals {
 }
 
 /// Describes the stored form of a key.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct StoredEntries {
     /// The number of rows and list elements, including superseded ones.
@@ -39,7 +37,6 @@ pub struct StoredEntries {
 }
 
 /// Estimates that decide between a patch and a rewrite.
-#[doc(hidden)]
 #[derive(Clone, Copy, Default)]
 pub struct JournalSize {
     /// The current entries. Zero exactly if the key has no rows in this state.
@@ -62,7 +59,6 @@ pub(crate) enum PatchKind {
 }
 
 /// The changes to one state of some keys.
-#[doc(hidden)]
 pub struct Patches {
     pub(crate) kind: PatchKind,
     /// The new rows in the stored schema, grouped by key.

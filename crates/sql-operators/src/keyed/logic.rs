@@ -31,18 +31,13 @@ pub(crate) type DeferredColumns = Box<dyn FnOnce() -> OperatorResult<Vec<ArrayRe
 /// Describes one of the states that an operator writes to checkpoints.
 pub struct KeyedStateDescriptor {
     /// The state's name in checkpoints.
-    #[doc(hidden)]
     pub name: &'static str,
     /// Describes the row format. A restore rejects rows that were written with another fingerprint.
-    #[doc(hidden)]
     pub fingerprint: String,
     /// The indices of the key columns.
-    #[doc(hidden)]
     pub keys: Vec<usize>,
-    #[doc(hidden)]
     pub schema: SchemaRef,
     /// Migrates state that was written with a different list of aggregate functions.
-    #[doc(hidden)]
     pub layout: Option<Layout>,
 }
 
@@ -105,7 +100,6 @@ pub trait KeyedLogic {
     fn clear(&mut self) -> OperatorResult<()>;
 
     /// Allows the operator to record the errors of rows in `errors` instead of failing.
-    #[doc(hidden)]
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         let _ = bad_rows;
     }
@@ -125,7 +119,6 @@ pub trait KeyedLogic {
     }
 
     /// The number of rows in memory that are not indexed by key, so that exporting any key scans them all.
-    #[doc(hidden)]
     fn unindexed_rows(&self) -> usize {
         0
     }
@@ -147,17 +140,9 @@ pub trait KeyedLogic {
         None
     }
 
-    /// Like [`KeyedLogic::captured`], but only for the given keys.
-    #[deprecated(note = "no longer called: checkpoints export changed keys with `rows`")]
-    fn captured_keys(&self, state: usize, ids: &[u32]) -> Option<Vec<CapturedChunk>> {
-        let _ = (state, ids);
-        None
-    }
-
     /// Captures the rows of the keys that `ids` returns, as a reader that another thread runs. Returns `None`
     /// if the operator does not support this. The reader should yield the rows in the order of their key
     /// groups.
-    #[doc(hidden)]
     fn captured_reader(
         &mut self,
         state: usize,
@@ -173,14 +158,12 @@ pub trait KeyedLogic {
     ///
     /// # Errors
     /// When a value cannot be read.
-    #[doc(hidden)]
     fn deferred_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Option<DeferredColumns>> {
         let _ = (state, ids);
         Ok(None)
     }
 
     /// The journals of large keys, with all changes to the keys `ids`. Returns `None` if the operator has none.
-    #[doc(hidden)]
     fn journals(&mut self, ids: &[u32]) -> Option<&mut dyn Journals> {
         let _ = ids;
         None
@@ -218,7 +201,6 @@ pub trait KeyedLogic {
     }
 
     /// Whether [`KeyedLogic::compact`] must be repeated, even if it has freed no memory yet.
-    #[doc(hidden)]
     fn is_compacting(&self) -> bool {
         false
     }
@@ -307,7 +289,6 @@ pub trait KeyedLogic {
     ///
     /// # Errors
     /// When a key cannot be read.
-    #[doc(hidden)]
     fn wide_sources(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
         let _ = (state, ids);
         Ok(Vec::new())
@@ -318,7 +299,6 @@ pub trait KeyedLogic {
     ///
     /// # Errors
     /// When the rows are corrupt, or the spill file cannot be written.
-    #[doc(hidden)]
     fn add_chunks(&mut self, state: usize, chunks: RestoredChunks<'_>) -> OperatorResult<()> {
         self.add(state, chunks.rows)
     }

@@ -49,14 +49,11 @@ mod ttl;
 mod wide_source;
 mod write_through;
 
-#[doc(hidden)]
 pub use self::appended::AppendedRows;
 pub(crate) use self::appended::{BufferedState, Placement};
 pub(crate) use self::cold::warn_about_spilling;
-#[doc(hidden)]
 pub use self::edits::{EDITS_STATE, EditedKeys};
 pub(crate) use self::journal::PatchKind;
-#[doc(hidden)]
 pub use self::journal::{JournalSize, Journals, Patches, StoredEntries};
 pub use self::last_access::LastAccess;
 pub(crate) use self::logic::DeferredColumns;
@@ -66,12 +63,10 @@ pub use self::operator::KeyedOperator;
 pub(crate) use self::panes::{PaneId, Panes};
 pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
 pub(crate) use self::row_journals::{ChangedRows, RowJournals};
-#[doc(hidden)]
 pub use self::runs::StoredRuns;
 pub(crate) use self::runs::{EncodedKeys, RowDecoder, RowEncoder};
 pub(crate) use self::tiered::TieredState;
 pub(crate) use self::wide_source::EntryRun;
-#[doc(hidden)]
 pub use self::wide_source::{RestoredChunks, WideSource};
 pub(crate) use self::write_through::AppendedRow;
 
@@ -80,19 +75,6 @@ const CHUNK_ROWS: usize = 1 << 16;
 
 /// Name of the state that lists the deleted keys in a delta of release 0.2.0.
 pub(super) const DELETED_KEYS_STATE: &str = "gone-keys";
-
-#[deprecated(note = "renamed to `KeyedLogic`")]
-#[doc(hidden)]
-pub use self::KeyedLogic as ByKey;
-#[deprecated(note = "renamed to `KeyedOperator`")]
-#[doc(hidden)]
-pub use self::KeyedOperator as Keyed;
-#[deprecated(note = "renamed to `KeyedStateDescriptor`")]
-#[doc(hidden)]
-pub use self::KeyedStateDescriptor as Declared;
-#[deprecated(note = "renamed to `LastAccess`")]
-#[doc(hidden)]
-pub use self::LastAccess as Used;
 
 #[cfg(test)]
 mod tests;

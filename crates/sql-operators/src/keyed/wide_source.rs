@@ -21,7 +21,6 @@ pub(crate) struct EntryRun {
 pub(crate) type EntryDecoder = Box<dyn Fn(&[EntryRun], &RowBytes) -> OperatorResult<RecordBatch> + Send>;
 
 /// A store of spilled entries, with a decoder for the entries of selected keys.
-#[doc(hidden)]
 pub struct WideSource<'a> {
     pub(crate) store: &'a WideKeyStore,
     pub(crate) decode: EntryDecoder,
@@ -30,7 +29,6 @@ pub struct WideSource<'a> {
 }
 
 /// Rows that a [`WideSource`] has decoded for a checkpoint, on their way back into its store.
-#[doc(hidden)]
 pub struct RestoredChunks<'a> {
     pub(crate) rows: RecordBatch,
     /// The piece of a chunk from which each row was read.

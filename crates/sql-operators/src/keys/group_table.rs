@@ -205,7 +205,6 @@ impl GroupTable {
     }
 
     /// The memory usage after adding `extra_keys` keys.
-    #[doc(hidden)]
     pub fn bytes(&self, extra_keys: usize) -> usize {
         let ids = self.capacity_with(extra_keys);
         let store_bytes = match &self.store {

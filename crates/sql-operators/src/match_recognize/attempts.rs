@@ -98,7 +98,3 @@ impl FromIterator<PartialMatch> for PartialMatchQueue {
         queue
     }
 }
-
-#[deprecated(note = "renamed to `PartialMatchQueue`")]
-#[doc(hidden)]
-pub use self::PartialMatchQueue as Attempts;

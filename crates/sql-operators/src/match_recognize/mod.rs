@@ -13,7 +13,6 @@ pub mod attempts;
 mod matching;
 pub mod pattern;
 mod prefetch;
-#[doc(hidden)]
 pub mod row_condition;
 mod stored;
 #[cfg(test)]
@@ -486,7 +485,3 @@ impl KeyedLogic for MatchRecognizeState {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `MatchRecognizeState`")]
-#[doc(hidden)]
-pub use self::MatchRecognizeState as Partitions;

@@ -371,22 +371,6 @@ impl NfaState {
     }
 }
 
-#[deprecated(note = "renamed to `Nfa`")]
-#[doc(hidden)]
-pub use self::Nfa as Graph;
-#[deprecated(note = "renamed to `NfaState`")]
-#[doc(hidden)]
-pub use self::NfaState as Search;
-#[deprecated(note = "renamed to `PartialMatch`")]
-#[doc(hidden)]
-pub use self::PartialMatch as Partial;
-#[deprecated(note = "renamed to `PatternElement`")]
-#[doc(hidden)]
-pub use self::PatternElement as Element;
-#[deprecated(note = "renamed to `SkipStrategy`")]
-#[doc(hidden)]
-pub use self::SkipStrategy as Skip;
-
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;

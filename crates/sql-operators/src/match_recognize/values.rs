@@ -116,13 +116,3 @@ fn read_reference(
         }
     }
 }
-
-#[deprecated(note = "renamed to `MatchExpr`")]
-#[doc(hidden)]
-pub use self::MatchExpr as Computed;
-#[deprecated(note = "renamed to `MatchReference`")]
-#[doc(hidden)]
-pub use self::MatchReference as Reference;
-#[deprecated(note = "renamed to `MatchValue`")]
-#[doc(hidden)]
-pub use self::MatchValue as Read;

@@ -45,7 +45,6 @@ pub(super) fn marker_batch(schema: &SchemaRef, marker: i64) -> OperatorResult<Re
 }
 
 /// Operator that turns rows with counts into a changelog. Keys must be unique within a batch.
-#[doc(hidden)]
 pub struct TableChangelogOperator {
     columns: Vec<Field>,
     key: Vec<usize>,

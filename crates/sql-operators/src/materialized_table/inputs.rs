@@ -12,7 +12,6 @@ use streamkeeper_dataflow::queryable::versions::InputVersions;
 
 /// The materialized tables whose changes a job reads, one entry per source.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct FollowedTables(Mutex<Vec<FollowedTable>>);
 
 #[derive(Debug)]

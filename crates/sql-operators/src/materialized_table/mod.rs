@@ -33,27 +33,18 @@ mod writer;
 
 pub use streamkeeper_sql_expr::shape::Shape;
 
-#[doc(hidden)]
 pub use self::follow::TableChangelogOperator;
-#[doc(hidden)]
 pub use self::inputs::FollowedTables;
-#[doc(hidden)]
 pub use self::plain::{
     CommitSource, KeySet, LocalTable, RenewingHost, SequencePositions, TableTransaction, Uncommitted,
     complete_keys, key_text,
 };
-#[doc(hidden)]
 pub use self::reader::MaterializedLookupTable;
 pub use self::reader::Reader;
-#[doc(hidden)]
 pub use self::snapshot::QuerySnapshot;
-#[doc(hidden)]
 pub use self::source::{ReadMode, TableSource};
-#[doc(hidden)]
 pub use self::source_copy::{SourceCopies, SourceCopy};
-#[doc(hidden)]
 pub use self::subscription::Subscription;
-#[doc(hidden)]
 pub use self::writer::ShardWriter;
 
 /// Number of rows per batch that is sent to readers.

@@ -92,14 +92,12 @@ impl Reader {
     }
 
     /// Makes the reader read a plain table: `local` if it is given, and otherwise the table in the cluster.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_plain_table(self, local: Option<Arc<LocalTable>>) -> Self {
         Self { is_plain: true, local, ..self }
     }
 
     /// Makes scans and lookups see the changes of a transaction.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_uncommitted(self, shape: &Shape, changes: Uncommitted) -> Self {
         let all = shape.wanted(&Vec::from_iter(0..shape.columns.len()));
@@ -159,14 +157,12 @@ impl Reader {
     }
 
     /// Makes all readers of one query execution read mutually consistent versions.
-    #[doc(hidden)]
     pub fn share_snapshot(readers: &mut [Self]) {
         let snapshot = Arc::default();
         readers.iter_mut().for_each(|reader| reader.join_snapshot(&snapshot));
     }
 
     /// Reads the version that `snapshot` chooses for this table.
-    #[doc(hidden)]
     pub fn join_snapshot(&mut self, snapshot: &Arc<QuerySnapshot>) {
         snapshot.add(Self { snapshot: None, ..self.clone() });
         self.snapshot = Some(snapshot.clone());
@@ -205,7 +201,6 @@ impl Reader {
             .and_then(|all| all.into_iter().reduce(retain_common)))
     }
 
-    #[doc(hidden)]
     pub fn name(&self) -> &TableName {
         &self.name
     }
@@ -459,7 +454,6 @@ pub(super) fn expand_counts(
 
 /// A materialized table as the right input of a lookup join.
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct MaterializedLookupTable {
     pub reader: Reader,
     /// The position of each of the table's key columns among the join's lookup keys.

@@ -26,7 +26,6 @@ type ChosenVersions = Vec<(TableName, TableVersion)>;
 
 /// The tables that a query reads, and their versions once these are chosen.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct QuerySnapshot(Mutex<SnapshotState>);
 
 #[derive(Debug, Default)]

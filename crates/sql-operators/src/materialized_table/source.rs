@@ -44,7 +44,6 @@ const MAX_MIXED_VERSIONS: usize = 2;
 
 /// What the source reads: all rows, specific keys, or the changelog.
 #[derive(Debug, Clone)]
-#[doc(hidden)]
 pub enum ReadMode {
     /// A snapshot of all rows.
     All,
@@ -60,7 +59,6 @@ pub enum ReadMode {
 
 /// A source that reads a materialized table.
 #[derive(Debug, Clone)]
-#[doc(hidden)]
 pub struct TableSource {
     pub reader: Reader,
     pub reads: ReadMode,

@@ -12,7 +12,6 @@ use streamkeeper_dataflow::queryable::{Request, Shard, ShardError, ShardResponse
 use super::inputs::FollowedTables;
 
 /// What the reader of a database reports about one copy. The reader and the copy run in the same process.
-#[doc(hidden)]
 pub struct SourceCopy {
     /// The shard number under which the copy is served.
     pub(super) number: usize,
@@ -30,7 +29,6 @@ impl SourceCopy {
 }
 
 /// The copy of each table of a reader.
-#[doc(hidden)]
 pub struct SourceCopies(pub Vec<Arc<SourceCopy>>);
 
 impl ReaderObserver for SourceCopies {

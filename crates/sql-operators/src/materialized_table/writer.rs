@@ -50,7 +50,6 @@ const TORN_FINGERPRINT: &str = "marker v1";
 const ROWS_PER_LOCK: usize = 512;
 
 /// Operator that maintains and serves one shard of a materialized table.
-#[doc(hidden)]
 pub struct ShardWriter {
     shape: Shape,
     /// The schema of rows with their counts.

@@ -49,7 +49,6 @@ pub struct OverSpec {
 }
 
 /// Whether a change to a partition affects only the results of nearby rows.
-#[doc(hidden)]
 pub fn has_bounded_reach(frame: Frame, calls: &[AggregateCall]) -> bool {
     neighborhood::DependencyRange::for_calls(frame, calls).is_some()
 }

@@ -131,7 +131,6 @@ impl SortedOver {
     /// Sets the extended frame of a [recomputing](Self::recomputing) operator. The frame in its [`OverSpec`]
     /// must cover whole partitions.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_extended_frame(mut self, frame: Option<ExtendedFrame>) -> Self {
         if let Some(window) = &mut self.tiers.state.recomputed_window {
             window.extended_frame = frame;
@@ -625,7 +624,3 @@ impl KeyedLogic for SortedOverState {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `SortedOverState`")]
-#[doc(hidden)]
-pub use self::SortedOverState as Partitions;

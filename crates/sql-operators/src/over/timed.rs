@@ -688,10 +688,6 @@ impl KeyedLogic for TimedOverState {
     }
 }
 
-#[deprecated(note = "renamed to `TimedOverState`")]
-#[doc(hidden)]
-pub use self::TimedOverState as Frames;
-
 #[cfg(test)]
 mod tests {
     use super::FrameExtent;

@@ -67,14 +67,12 @@ impl BatchOver {
 
     /// Sets the number of decimal places in the offsets of a RANGE frame.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_frame_scale(self, frame_scale: u8) -> Self {
         Self { frame_scale, ..self }
     }
 
     /// Sets a frame that overrides the frame in the [`OverSpec`].
     #[must_use]
-    #[doc(hidden)]
     pub fn with_extended_frame(self, extended_frame: Option<ExtendedFrame>) -> Self {
         Self { extended_frame, ..self }
     }
@@ -283,7 +281,3 @@ impl Operator<RecordBatch, RecordBatch> for BatchOver {
         KeyedShare::snapshot(self)
     }
 }
-
-#[deprecated(note = "renamed to `BatchOver`")]
-#[doc(hidden)]
-pub use self::BatchOver as WholeOver;

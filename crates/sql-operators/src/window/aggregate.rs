@@ -69,7 +69,6 @@ impl WindowAggregate {
 
     /// Sets the time zone of attached windows that were derived from a TIMESTAMP_LTZ column.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_time_zone(self, time_zone: Option<String>) -> Self {
         Self { time_zone, ..self }
     }

@@ -49,7 +49,6 @@ const TIMER_BYTES: usize = 24;
 
 /// Specification of a [`FiringWindowAggregate`].
 #[derive(Debug, Clone)]
-#[doc(hidden)]
 pub struct FiringSpec {
     /// The aggregation. Its input may be a changelog, but even then its calls do not end with the hidden
     /// `COUNT(*)` that [`WindowAggregateSpec::changelog`] describes.
@@ -63,11 +62,9 @@ pub struct FiringSpec {
 }
 
 /// Aggregates by key and window, and updates a window's results before or after it closes.
-#[doc(hidden)]
 pub type FiringWindowAggregate = KeyedOperator<FiringState>;
 
 /// State and logic of a [`FiringWindowAggregate`].
-#[doc(hidden)]
 pub struct FiringState {
     spec: FiringSpec,
     /// The input columns that identify a group: the keys, then the window's bounds.
@@ -140,7 +137,6 @@ impl Output<RecordBatch> for WindowOutput<'_> {
 }
 
 impl FiringWindowAggregate {
-    #[doc(hidden)]
     pub fn new(spec: FiringSpec) -> Self {
         let WindowAggregateSpec { input, keys, aggregates, changelog, output, .. } = &spec.aggregate;
         let keys = [keys.as_slice(), &spec.bounds].concat();

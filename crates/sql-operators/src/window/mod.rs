@@ -20,7 +20,6 @@ mod two_phase;
 mod window_columns;
 
 pub use aggregate::WindowAggregate;
-#[doc(hidden)]
 pub use firing::{FiringSpec, FiringWindowAggregate};
 pub use table_function::WindowTableFunction;
 pub use two_phase::LocalWindowAggregate;

@@ -37,7 +37,6 @@ pub struct WriteAheadSpec {
 
 impl WriteAheadSpec {
     /// The names and types of the primary key's columns. Checkpoints store this text.
-    #[doc(hidden)]
     pub fn key_text(&self) -> String {
         let describe = |column: &usize| {
             let Field { name, data_type } = &self.columns[*column];

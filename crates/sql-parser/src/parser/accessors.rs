@@ -68,7 +68,6 @@ pub fn clauses(expr: &Expr) -> (&Expr, Vec<(&str, &Expr)>) {
 
 /// Rewrites the unit of `TIMESTAMPDIFF(SECOND, a, b)` to a string literal, so that it is not resolved as a
 /// column.
-#[doc(hidden)]
 pub fn quote_time_unit(expr: &mut Expr) {
     let Expr::Function(function) = expr else { return };
     let name = function.name.to_string().to_ascii_uppercase();

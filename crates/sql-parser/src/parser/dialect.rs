@@ -191,9 +191,7 @@ const NON_EXPRESSION_KEYWORDS: &[Keyword] = &[
 
 /// The custom operators that represent `[NOT] BETWEEN SYMMETRIC`. The right operand is the two bounds, joined
 /// by AND.
-#[doc(hidden)]
 pub const BETWEEN_SYMMETRIC: &str = "BETWEEN SYMMETRIC";
-#[doc(hidden)]
 pub const NOT_BETWEEN_SYMMETRIC: &str = "NOT BETWEEN SYMMETRIC";
 
 /// Parses `a AND b`, the bounds of a BETWEEN.
@@ -207,7 +205,6 @@ fn parse_bounds(parser: &mut Parser, precedence: u8) -> Result<(Expr, Expr), Par
 pub(super) const OR_VALUE: &str = ",";
 
 /// The values in `CASE x WHEN 1, 2 THEN …`.
-#[doc(hidden)]
 pub fn values_of_branch(condition: &Expr) -> Vec<&Expr> {
     match condition {
         Expr::BinaryOp { left, op: BinaryOperator::Custom(word), right } if word == OR_VALUE => {
@@ -313,7 +310,6 @@ fn clause(left: Expr, words: &str, right: Expr) -> Expr {
     }
 }
 
-#[doc(hidden)]
 pub fn is_json_function(name: &str) -> bool {
     [
         "JSON_VALUE",
@@ -344,7 +340,6 @@ fn parse_json_function(parser: &mut Parser) -> Result<Expr, ParserError> {
 }
 
 /// Builds the call `name(args)`, without clauses such as FILTER or OVER.
-#[doc(hidden)]
 pub fn plain_call(name: ObjectName, args: Vec<FunctionArg>) -> Function {
     let list = FunctionArgumentList { duplicate_treatment: None, args, clauses: Vec::new() };
     Function {

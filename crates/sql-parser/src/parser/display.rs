@@ -292,7 +292,6 @@ impl Display for CreateMaterializedTable {
 
 impl CreateFunction {
     /// The text of the CREATE FUNCTION statement.
-    #[doc(hidden)]
     pub fn create_text(&self) -> String {
         self.text("CREATE", "IF NOT EXISTS ")
     }

@@ -39,14 +39,12 @@ fn with_step(root: Expr, step: AccessExpr) -> Expr {
 }
 
 /// Builds the expression that accesses the field `name` of `row`.
-#[doc(hidden)]
 pub fn field_access(row: Expr, name: &Ident) -> Expr {
     let field = Expr::Value(Value::Placeholder(name.to_string()).with_span(name.span));
     Expr::CompoundFieldAccess { root: Box::new(row), access_chain: vec![AccessExpr::Dot(field)] }
 }
 
 /// The field name, if this step of an access chain is a field access.
-#[doc(hidden)]
 pub fn field_name(step: &AccessExpr) -> Option<String> {
     match step {
         AccessExpr::Dot(Expr::Identifier(name)) => Some(name.value.clone()),

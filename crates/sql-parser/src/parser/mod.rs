@@ -53,7 +53,6 @@ mod short_queries;
 mod statement;
 mod tokens;
 mod types;
-#[doc(hidden)]
 pub mod walk;
 
 use sqlparser::ast::{DataType as AstType, Expr, Query, Spanned as _};
@@ -61,37 +60,27 @@ use streamkeeper_types::schema::DataType;
 
 use crate::error::{ErrorKind, SqlError};
 use crate::planning::bounded;
-#[doc(hidden)]
 pub use accessors::quote_time_unit;
 pub use accessors::{TableArgument, clauses, map_elements, model_argument, table_argument};
 pub use ast::*;
-#[doc(hidden)]
 pub use dialect::{BETWEEN_SYMMETRIC, NOT_BETWEEN_SYMMETRIC, is_json_function, plain_call, values_of_branch};
 pub use display::to_sql;
-#[doc(hidden)]
 pub use effect::Effect;
-#[doc(hidden)]
 pub use field_access::{field_access, field_name};
-#[doc(hidden)]
 pub use parameters::ParameterValues;
-#[doc(hidden)]
 pub use postgres::{
     AlterRelation, ColumnChange, ColumnChanges, Ddl, DropBehavior, DropObjects, QueryText, RelationChange,
     TableAction, check_supported, double_quoted,
 };
-#[doc(hidden)]
 pub use postgres::{
     CreateIndex, TextType, TokenKind, clause_marker, column_name, folded, rules, scan_tokens, using_alias,
 };
-#[doc(hidden)]
 pub use postgres::{
     DIALECT_KEY, Dialect, canonical_query, canonical_statement, canonical_statement_in, postgres_source,
 };
 pub use quoting::quote;
 pub use script::parse_script;
-#[doc(hidden)]
 pub use script::{parse_script_in, parse_script_with, portable_text};
-#[doc(hidden)]
 pub use tokens::{WITHIN, is_word, tokenize};
 
 type Result<T> = std::result::Result<T, SqlError>;
@@ -148,7 +137,6 @@ pub fn parse_query(text: &str) -> Result<Box<Query>> {
 ///
 /// # Errors
 /// When the statement is nested too deeply. Syntax errors are left to that parser.
-#[doc(hidden)]
 pub fn check_nesting(text: &str) -> Result<()> {
     use sqlparser::tokenizer::{Token, Tokenizer};
     let dialect = sqlparser::dialect::PostgreSqlDialect {};

@@ -14,7 +14,6 @@ use super::types::parse_type;
 use crate::error::{ErrorKind, SqlError};
 
 /// The values for the placeholders of a script.
-#[doc(hidden)]
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
 pub struct ParameterValues(Values);

@@ -16,7 +16,6 @@ const FLUSH: &str = "FLUSH";
 
 impl Statement {
     /// Whether this is `FLUSH`, which is short for `CALL FLUSH`.
-    #[doc(hidden)]
     pub fn is_flush(&self) -> bool {
         matches!(self, Self::Call(Expr::Identifier(name)) if name.value == FLUSH)
     }

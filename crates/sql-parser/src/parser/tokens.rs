@@ -15,11 +15,9 @@ use super::{keywords, match_subquery, short_queries};
 use crate::error::{ErrorKind, SqlError};
 
 /// Prefix of the pattern symbol that encodes the WITHIN clause.
-#[doc(hidden)]
 pub const WITHIN: &str = "WITHIN ";
 
 /// Tokenizes the text, and drops white space and comments. Hints are retained as comment tokens.
-#[doc(hidden)]
 pub fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
     let tokens = raw_tokens(text)?;
     let mut out = Vec::with_capacity(tokens.len());
@@ -100,7 +98,6 @@ pub(crate) fn rewrite(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, 
     rewrite_hints(tokens)
 }
 
-#[doc(hidden)]
 pub fn is_word(token: &TokenWithSpan, word: &str) -> bool {
     matches!(&token.token, Token::Word(Word { value, quote_style: None, .. }) if value.eq_ignore_ascii_case(word))
 }

@@ -39,7 +39,6 @@ static SPARE_STACK: SpareStack = SpareStack::new();
 
 /// Reserves address space for one planner thread's stack. A server needs this if its address space is
 /// limited.
-#[doc(hidden)]
 pub fn reserve_stack() {
     SPARE_STACK.reserve(STACK_BYTES);
 }
@@ -91,7 +90,6 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
 
 /// Charges the step budget for nodes that planning creates. Unwinds the planner thread if the limit is
 /// exceeded.
-#[doc(hidden)]
 pub fn spend(steps: usize) {
     let Some(remaining) = REMAINING_STEPS.get() else { return };
     match remaining.checked_sub(steps) {
@@ -106,7 +104,6 @@ pub fn spend(steps: usize) {
 
 /// Charges the step budget for a visit to a plan node. This bounds a traversal that revisits the shared
 /// inputs of a plan.
-#[doc(hidden)]
 pub fn spend_visit() {
     let visits = UNCHARGED_VISITS.get() + 1;
     UNCHARGED_VISITS.set(visits % VISITS_PER_STEP);
@@ -114,13 +111,11 @@ pub fn spend_visit() {
 }
 
 /// Whether this thread is planning a statement, and so counts steps.
-#[doc(hidden)]
 pub fn counts() -> bool {
     REMAINING_STEPS.get().is_some()
 }
 
 /// Charges for the size of a computed constant: one step per 16 bytes, which is less than the size of a node.
-#[doc(hidden)]
 pub fn spend_bytes(bytes: usize) {
     spend(bytes / 16);
 }

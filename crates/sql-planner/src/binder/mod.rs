@@ -49,7 +49,6 @@ mod time_travel;
 mod user_functions;
 mod using;
 mod window;
-#[doc(hidden)]
 pub mod write;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -120,19 +119,16 @@ pub trait RelationResolver {
     fn respell(&self, _database: Option<&DatabasePath>, _name: &mut ast::ObjectName) {}
 
     /// Like [`Self::respell`], for the table that a statement changes.
-    #[doc(hidden)]
     fn respell_target(&self, name: &mut ast::ObjectName) {
         self.respell(None, name);
     }
 
     /// The defaults and constraints of a plain table.
-    #[doc(hidden)]
     fn table_rules(&self, _table: &Table) -> Result<TableRules, SqlError> {
         Ok(TableRules::default())
     }
 
     /// The names of the tables that have a foreign key to a plain table. They are in its database.
-    #[doc(hidden)]
     fn referencing_tables(&self, _table: &Table) -> Vec<String> {
         Vec::new()
     }
@@ -153,7 +149,6 @@ pub trait RelationResolver {
     }
 
     /// Whether all tables that the plan reads are known to be bounded.
-    #[doc(hidden)]
     fn is_bounded(&self, _plan: &Plan) -> bool {
         false
     }
@@ -164,7 +159,6 @@ pub trait RelationResolver {
     }
 
     /// Whether the session has a dead-letter table.
-    #[doc(hidden)]
     fn has_dead_letters(&self) -> bool {
         false
     }

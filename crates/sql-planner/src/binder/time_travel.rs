@@ -65,7 +65,6 @@ impl Binder<'_> {
     }
 
     /// Evaluates a timestamp that may depend on the current time, in milliseconds since 1970.
-    #[doc(hidden)]
     pub fn evaluate_time(&self, time: &Expr) -> Option<i64> {
         let bound = self.scalar(time, &Scope::default()).ok()?;
         if !matches!(bound.data_type().kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)) {

@@ -96,7 +96,6 @@ impl Catalog {
     }
 
     /// The path of an object after `RENAME TO new`, which must be in the same database.
-    #[doc(hidden)]
     pub fn renamed_path(&self, path: &ObjectPath, new: &ObjectName) -> Result<ObjectPath> {
         let mut new_path = self.path(new)?;
         if new.0.len() == 1 {
@@ -117,7 +116,6 @@ impl Catalog {
     }
 
     /// Gives a table or view another path, in an existing database.
-    #[doc(hidden)]
     pub fn move_object(&mut self, path: &ObjectPath, new_path: &ObjectPath) -> Result<()> {
         let is_taken =
             if self.is_temporary(path) { self.is_temporary(new_path) } else { self.has_permanent(new_path) };

@@ -69,7 +69,6 @@ impl DatabasePath {
     }
 
     /// The full name, with each part in backquotes.
-    #[doc(hidden)]
     pub fn quoted(&self) -> String {
         format!("{}.{}", show::quoted_name(&self.catalog), show::quoted_name(&self.database))
     }
@@ -95,7 +94,6 @@ fn open_built_in(
 
 /// A registered catalog.
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
 pub struct CatalogEntry {
     pub comment: Option<String>,
     pub options: Vec<(String, String)>,
@@ -154,19 +152,11 @@ impl Catalog {
         &self.current
     }
 
-    /// The name of the current database, without its catalog.
-    #[deprecated(note = "use `current`")]
-    #[doc(hidden)]
-    pub fn current_database(&self) -> &str {
-        &self.current.database
-    }
-
     /// The names of all catalogs, sorted.
     pub fn catalogs(&self) -> Vec<&str> {
         self.catalogs.keys().map(String::as_str).collect()
     }
 
-    #[doc(hidden)]
     pub fn entry(&self, catalog: &str, span: Span) -> Result<&CatalogEntry> {
         self.catalogs.get(catalog).ok_or_else(|| {
             let known = self.catalogs().join("`, `");
@@ -207,7 +197,6 @@ impl Catalog {
     }
 
     /// Like [`Self::create_catalog`], but the catalog may come from a JAR.
-    #[doc(hidden)]
     pub fn create_catalog_from(
         &mut self,
         (name, if_not_exists): (&Ident, bool),
@@ -237,7 +226,6 @@ impl Catalog {
     }
 
     /// Like [`Self::alter_catalog`], but the catalog may come from a JAR.
-    #[doc(hidden)]
     pub fn alter_catalog_from(
         &mut self,
         name: &Ident,
@@ -299,7 +287,6 @@ impl Catalog {
 }
 
 /// The statement that creates an empty in-memory catalog with this name.
-#[doc(hidden)]
 pub fn stand_in(catalog: &str) -> String {
     format!("CREATE CATALOG {} WITH ('type' = '{IN_MEMORY}')", show::quoted_name(catalog))
 }

@@ -38,7 +38,6 @@ impl Catalog {
     }
 
     /// The names of all databases of a catalog, sorted.
-    #[doc(hidden)]
     pub fn all_databases(&self, catalog: &str, span: Span) -> Result<Vec<String>> {
         let entry = self.entry(catalog, span)?;
         let mut names = match &entry.external {
@@ -49,7 +48,6 @@ impl Catalog {
         Ok(names)
     }
 
-    #[doc(hidden)]
     pub fn set_client_database(&mut self, database: &str) {
         self.client_database = Some(database.to_owned());
     }
@@ -175,7 +173,6 @@ impl Catalog {
         Ok(())
     }
 
-    #[doc(hidden)]
     pub fn database_path(&self, name: &ObjectName) -> Result<DatabasePath> {
         let (catalog, database) = match name_parts(name)?.as_slice() {
             [database] => (self.current.catalog.clone(), database.clone()),

@@ -34,7 +34,6 @@ type TableCache = BTreeMap<ObjectPath, Option<CatalogObject>>;
 
 /// The implementation of an external catalog.
 #[derive(Clone)]
-#[doc(hidden)]
 pub enum Backend {
     BuiltIn(Arc<dyn ExternalCatalog>),
     Jar(Arc<dyn HostedCatalog>),
@@ -248,13 +247,11 @@ impl Catalog {
     }
 
     /// How statements that modify external systems are handled.
-    #[doc(hidden)]
     pub fn external_changes(&self) -> ExternalChanges {
         self.external_changes
     }
 
     /// The procedures in a namespace of a catalog, each with the names of its parameters.
-    #[doc(hidden)]
     pub fn procedures(
         &self,
         catalog: &str,
@@ -264,7 +261,6 @@ impl Catalog {
     }
 
     /// Runs one of the [procedures](Self::procedures).
-    #[doc(hidden)]
     pub fn call(
         &self,
         path: &ObjectPath,
@@ -292,13 +288,11 @@ impl Catalog {
     }
 
     /// Whether the catalog is stored in an external system.
-    #[doc(hidden)]
     pub fn is_external(&self, catalog: &str) -> bool {
         self.external(catalog).is_some()
     }
 
     /// Clears the cached external tables, so that the next statement reloads them.
-    #[doc(hidden)]
     pub fn forget_seen(&self) {
         self.catalogs
             .values()

@@ -66,7 +66,6 @@ pub fn with_schema(create: &CreateTable, declared: &CatalogTable, schema: Extern
 
 impl CatalogTable {
     /// Removes and returns the inferred parts of the definition, if it has any.
-    #[doc(hidden)]
     pub fn take_inferred(&mut self) -> Option<ExternalTable> {
         let (_, parts) =
             self.options.remove(self.options.iter().position(|(name, _)| name == INFERRED_OPTION)?);

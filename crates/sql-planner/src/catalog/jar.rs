@@ -112,14 +112,12 @@ impl Catalog {
     }
 
     /// Whether the catalog comes from a JAR.
-    #[doc(hidden)]
     pub fn is_from_jar(&self, catalog: &str) -> bool {
         self.jar_backed(catalog).is_some()
     }
 
     /// Executes `ALTER TABLE` in a JAR catalog. Returns false if `name` is not a table in such a catalog.
     /// `set_types` derives the types of the computed columns, because the catalog stores them.
-    #[doc(hidden)]
     pub fn alter_jar_table(
         &self,
         name: &ObjectName,
@@ -163,7 +161,6 @@ impl Catalog {
 
 impl CatalogTable {
     /// Removes the options that link a table to its JAR catalog.
-    #[doc(hidden)]
     pub fn remove_catalog_options(&mut self) {
         self.options.retain(|(key, _)| !key.starts_with(CATALOG_OPTION_PREFIX));
     }

@@ -33,7 +33,6 @@ impl Definition {
 
 /// The catalog object that results from parsing a definition.
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
 pub struct ParsedDefinition {
     pub object: CatalogObject,
     /// The binding error of a view that references a missing or invalid object.
@@ -43,7 +42,6 @@ pub struct ParsedDefinition {
 }
 
 /// Parses stored definitions into catalog objects.
-#[doc(hidden)]
 pub trait DefinitionParser: Send + Sync {
     fn define(
         &self,

@@ -56,7 +56,6 @@ pub fn key_positions(value: &str, columns: usize) -> Option<Vec<usize>> {
 
 impl CatalogTable {
     /// Returns the table's definition without its defining query, for the jobs that read the table.
-    #[doc(hidden)]
     pub fn for_readers(&self) -> Self {
         let mut table = self.clone();
         if table.materialized.take().is_some() {
@@ -95,7 +94,6 @@ impl Catalog {
     }
 
     /// Whether the catalog has a materialized table, or a table through which a job reads one.
-    #[doc(hidden)]
     pub fn has_materialized(&self) -> bool {
         let databases =
             self.catalogs.get(DEFAULT_CATALOG).into_iter().flat_map(|entry| entry.databases.values());
@@ -106,7 +104,6 @@ impl Catalog {
     }
 
     /// Looks up a materialized table by name.
-    #[doc(hidden)]
     pub fn materialized(
         &self,
         name: &ObjectName,
@@ -124,7 +121,6 @@ impl Catalog {
     }
 
     /// Resolves the path of a new materialized table, which must be in the default catalog.
-    #[doc(hidden)]
     pub fn place_for_materialized(&self, name: &ObjectName) -> Result<ObjectPath> {
         let path = self.path(name)?;
         if path.catalog != DEFAULT_CATALOG {
@@ -138,7 +134,6 @@ impl Catalog {
     }
 
     /// Adds or replaces a materialized table.
-    #[doc(hidden)]
     pub fn put_materialized(&mut self, name: &ObjectName, table: CatalogTable) -> Result<()> {
         let path = self.path(name)?;
         if self.is_materialized(&path) {
@@ -171,7 +166,6 @@ impl Catalog {
     }
 
     /// Sets the current database, and returns the previous one.
-    #[doc(hidden)]
     pub fn enter(&mut self, database: DatabasePath) -> DatabasePath {
         std::mem::replace(&mut self.current, database)
     }

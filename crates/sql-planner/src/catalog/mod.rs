@@ -17,23 +17,19 @@
 //! ([`CatalogTable::set_type`]), calls [`CatalogTable::check_watermark`] and adds the table with
 //! [`Catalog::add_table`].
 mod alter;
-#[doc(hidden)]
 pub mod altered_table;
 mod built_in;
 mod catalogs;
 mod databases;
 mod external;
-#[doc(hidden)]
 pub mod inferred;
 mod jar;
 mod lazy_entry;
 mod like;
-#[doc(hidden)]
 pub mod materialized;
 mod objects;
 mod partitions;
 mod permanent;
-#[doc(hidden)]
 pub mod plain;
 mod show;
 mod table;
@@ -51,22 +47,17 @@ use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::Field;
 
 use self::catalogs::CatalogEntry;
-#[doc(hidden)]
 pub use self::catalogs::stand_in;
 pub use self::catalogs::{DatabasePath, ToDatabasePath};
 pub use self::databases::Database;
-#[doc(hidden)]
 pub use self::external::Backend;
 pub use self::external::ExternalChanges;
 pub use self::lazy_entry::Definition;
 use self::lazy_entry::LazyEntry;
-#[doc(hidden)]
 pub use self::lazy_entry::{DefinitionParser, ParsedDefinition};
 pub use self::materialized::MaterializedTableDefinition;
 use self::objects::AttachedSnapshot;
-#[doc(hidden)]
 pub use self::objects::{CatalogSnapshot, ListedObject};
-#[doc(hidden)]
 pub use self::permanent::permanent_path;
 use crate::error::SqlError;
 use crate::parser::{CreateTable, CreateView, Drop, DropKind};
@@ -214,7 +205,6 @@ impl Catalog {
     }
 
     /// Like [`Self::path`], but relative to the database `current`.
-    #[doc(hidden)]
     pub fn path_in(&self, current: &DatabasePath, name: &ObjectName) -> Result<ObjectPath> {
         let parts = name_parts(name)?;
         let (catalog, database, object) = match &parts[..] {
@@ -252,7 +242,6 @@ impl Catalog {
     }
 
     /// The parsed definition of a permanent table or view, or the error from parsing it.
-    #[doc(hidden)]
     pub fn read(&self, path: &ObjectPath) -> Option<&Result<ParsedDefinition>> {
         self.permanent_entry(path)?.read(self, path)
     }
@@ -282,7 +271,6 @@ impl Catalog {
     }
 
     /// Like [`Self::resolve`], but takes a full path.
-    #[doc(hidden)]
     pub fn find(&self, path: &ObjectPath, span: Span) -> Result<Cow<'_, CatalogObject>> {
         if let Some(object) = self.object(path) {
             return Ok(Cow::Borrowed(object));
@@ -300,7 +288,6 @@ impl Catalog {
 
     /// Advice for a missing table, if its name looks like a file name or differs from an existing name only
     /// in case.
-    #[doc(hidden)]
     pub fn spelling_hint(&self, path: &ObjectPath) -> Option<String> {
         let wanted = path.object.to_lowercase();
         let similar = self.names(&path.parent()).into_iter().find(|(name, _)| name.to_lowercase() == wanted);
@@ -337,7 +324,6 @@ impl Catalog {
     }
 
     /// Like [`Self::names`], but includes the tables of an external catalog.
-    #[doc(hidden)]
     pub fn all_names(&self, database: &DatabasePath, span: Span) -> Result<Vec<(String, bool)>> {
         let mut names = BTreeMap::new();
         if let Some(external) = self.external(&database.catalog) {
@@ -348,7 +334,6 @@ impl Catalog {
     }
 
     /// The sorted names of a database's views, including those of an external catalog.
-    #[doc(hidden)]
     pub fn view_names(&self, database: &DatabasePath, span: Span) -> Result<Vec<String>> {
         let own_views = self.names(database).into_iter().filter(|(_, is_view)| *is_view);
         let mut names: BTreeSet<String> = own_views.map(|(name, _)| name).collect();
@@ -413,7 +398,6 @@ impl Catalog {
     }
 
     /// Like [`Self::create_view`], but takes a view that is already built.
-    #[doc(hidden)]
     pub fn add_view(&mut self, create: &CreateView, view: CatalogView) -> Result<CreateOutcome> {
         if create.or_replace {
             let path = self.path(&create.name)?;
@@ -535,10 +519,3 @@ fn name_parts(name: &ObjectName) -> Result<Vec<String>> {
     let parts: Option<Vec<String>> = name.0.iter().map(part).collect();
     parts.ok_or_else(|| SqlError::validation(format!("{name} is not a valid identifier"), name.span()))
 }
-
-#[deprecated(note = "renamed to `CreateOutcome`")]
-#[doc(hidden)]
-pub use self::CreateOutcome as Created;
-#[deprecated(note = "renamed to `MaterializedTableDefinition`")]
-#[doc(hidden)]
-pub use self::MaterializedTableDefinition as Materialized;

@@ -13,7 +13,6 @@ use streamkeeper_dataflow::queryable::TableName;
 use super::lazy_entry::{Definition, DefinitionParser, LazyEntry};
 
 /// One version of a cluster's catalog, which any number of sessions share.
-#[doc(hidden)]
 pub trait CatalogSnapshot: Send + Sync {
     fn definition(&self, database: &str, name: &str) -> Option<Definition>;
 
@@ -35,7 +34,6 @@ pub trait CatalogSnapshot: Send + Sync {
 
 /// The properties of a table or view that are known without parsing its definition.
 #[derive(Debug, Clone, Copy)]
-#[doc(hidden)]
 pub struct ListedObject<'a> {
     pub name: &'a str,
     pub is_view: bool,

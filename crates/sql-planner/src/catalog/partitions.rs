@@ -88,7 +88,6 @@ impl Catalog {
     }
 
     /// The names of a table's partitions that have the given values.
-    #[doc(hidden)]
     pub fn partitions(&self, name: &ObjectName, given: &[PartitionValue]) -> Result<Vec<String>> {
         let spec = self.partition_spec(name, given)?;
         if let Some(jar) = self.jar_backed(&spec.table.catalog)
@@ -112,7 +111,6 @@ impl Catalog {
     }
 
     /// Validates `ANALYZE TABLE`, which stores nothing: the planner gets its statistics from the connectors.
-    #[doc(hidden)]
     pub fn check_analyze(
         &self,
         name: &ObjectName,

@@ -18,7 +18,6 @@ use crate::parser::{CreateView, to_sql};
 
 impl ObjectPath {
     /// The name of a database in backquotes.
-    #[doc(hidden)]
     pub fn quoted_database(database: &str) -> String {
         show::quoted_name(database)
     }
@@ -26,7 +25,6 @@ impl ObjectPath {
 
 impl CatalogObject {
     /// The query of a view or materialized table, and the database of its unqualified names.
-    #[doc(hidden)]
     pub fn query(&self) -> Option<(&Query, &DatabasePath)> {
         match self {
             Self::View(view) => Some((&view.query, &view.database)),
@@ -48,7 +46,6 @@ impl CatalogObject {
 impl CatalogView {
     /// The view that `create` declares in `database`. `schema` has its columns, if the binder has resolved
     /// them.
-    #[doc(hidden)]
     pub fn new(create: &CreateView, database: &DatabasePath, schema: Option<Vec<Field>>) -> Self {
         Self {
             text: to_sql(&*create.query),
@@ -93,7 +90,6 @@ impl Catalog {
 
     /// Removes the databases and permanent objects of the default catalog, except for views that depend on
     /// this session.
-    #[doc(hidden)]
     pub fn forget(&mut self) {
         self.attached = None;
         let databases = self.default_databases_mut();
@@ -103,7 +99,6 @@ impl Catalog {
     }
 
     /// Adds the tables and views of a snapshot to the existing databases, without copying them.
-    #[doc(hidden)]
     pub fn attach(&mut self, snapshot: Arc<dyn CatalogSnapshot>, parser: Arc<dyn DefinitionParser>) {
         let attached = AttachedSnapshot { snapshot, parser };
         for (name, database) in self.default_databases_mut() {
@@ -113,18 +108,15 @@ impl Catalog {
     }
 
     /// The [attached](Self::attach) snapshot, without the session's changes.
-    #[doc(hidden)]
     pub fn snapshot(&self) -> Option<&dyn CatalogSnapshot> {
         self.attached.as_ref().map(|attached| &*attached.snapshot)
     }
 
-    #[doc(hidden)]
     pub fn set_stale_tables(&mut self, tables: BTreeMap<TableName, String>) {
         self.stale_tables = tables;
     }
 
     /// The warning for a read of this table, if it is a stale materialized table.
-    #[doc(hidden)]
     pub fn stale_notice(&self, table: &TableName) -> Option<String> {
         let reason =
             self.stale_tables.get(table).cloned().or_else(|| self.snapshot()?.stale_reason(table))?;
@@ -133,19 +125,16 @@ impl Catalog {
 
     /// The objects of a database that the session may have created, altered or dropped since it attached a snapshot.
     /// `None` if it has created or dropped the database itself.
-    #[doc(hidden)]
     pub fn changed_names(&self, database: &str) -> Option<&BTreeSet<String>> {
         self.database(&DatabasePath::of_default(database))?.objects.changed_names()
     }
 
     /// Whether a permanent table or view exists, valid or not.
-    #[doc(hidden)]
     pub fn has_permanent(&self, path: &ObjectPath) -> bool {
         self.permanent_entry(path).is_some()
     }
 
     /// The permanent tables and views of all databases that have this name, ignoring case.
-    #[doc(hidden)]
     pub fn permanent_ignoring_case(&self, name: &str) -> BTreeSet<ObjectPath> {
         let stored = self.snapshot().map(|snapshot| snapshot.names_ignoring_case(name)).unwrap_or_default();
         let mut paths: BTreeSet<_> =
@@ -166,7 +155,6 @@ impl Catalog {
     }
 
     /// Like [`Self::permanent`], for the selected objects.
-    #[doc(hidden)]
     pub fn permanent_where(
         &self,
         is_selected: fn(&ListedObject<'_>) -> bool,
@@ -180,7 +168,6 @@ impl Catalog {
     }
 
     /// The definition of a permanent table or view, unless a cluster cannot store it.
-    #[doc(hidden)]
     pub fn definition(&self, path: &ObjectPath) -> Option<Definition> {
         let entry = self.permanent_entry(path)?;
         if let Some(definition) = entry.definition() {
@@ -208,7 +195,6 @@ impl Catalog {
 
     /// Registers the stored definition of a permanent table or view, which `parser` parses on first access.
     /// Returns false if the database does not exist.
-    #[doc(hidden)]
     pub fn tell(
         &mut self,
         (database, object): (&str, &str),
@@ -221,7 +207,6 @@ impl Catalog {
     }
 
     /// Removes a permanent table or view.
-    #[doc(hidden)]
     pub fn forget_object(&mut self, path: &ObjectPath) {
         if let Some(database) = self.database_mut(&path.parent()) {
             database.objects.remove(&path.object);
@@ -230,7 +215,6 @@ impl Catalog {
 }
 
 /// The full path of a permanent object in the default catalog.
-#[doc(hidden)]
 pub fn permanent_path(database: &str, object: &str) -> ObjectPath {
     ObjectPath { catalog: DEFAULT_CATALOG.into(), database: database.into(), object: object.into() }
 }

@@ -42,7 +42,6 @@ impl Storage {
 impl CatalogTable {
     /// Whether this defines a plain table. That requires a definition without any option or clause that needs a
     /// connector.
-    #[doc(hidden)]
     pub fn is_plain(&self) -> bool {
         let has_metadata =
             self.columns.iter().any(|column| matches!(column.source, ColumnSource::Metadata { .. }));
@@ -55,7 +54,6 @@ impl CatalogTable {
     }
 
     /// The definition of a plain table for the jobs that read it from `storage`.
-    #[doc(hidden)]
     pub fn stored_in(&self, storage: Storage) -> Self {
         let options = [("connector", CONNECTOR), (STORAGE, storage.name())];
         let mut table = self.clone();
@@ -66,7 +64,6 @@ impl CatalogTable {
 
 impl Catalog {
     /// Whether the catalog may have a plain table.
-    #[doc(hidden)]
     pub fn may_have_plain(&self) -> bool {
         let databases = self.catalogs.values().flat_map(|entry| entry.databases.values());
         let is_plain =
@@ -79,7 +76,6 @@ impl Catalog {
     }
 
     /// The paths of the objects that are not in an external catalog, each with whether it is temporary.
-    #[doc(hidden)]
     pub fn own_objects(&self) -> Vec<(ObjectPath, bool)> {
         let mut paths: Vec<_> = self.temporary.keys().map(|path| (path.clone(), true)).collect();
         for (catalog, entry) in &self.catalogs {
@@ -96,7 +92,6 @@ impl Catalog {
     }
 
     /// Removes a temporary table or view.
-    #[doc(hidden)]
     pub fn forget_temporary(&mut self, path: &ObjectPath) {
         self.temporary.remove(path);
     }

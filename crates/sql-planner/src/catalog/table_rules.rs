@@ -38,7 +38,6 @@ fn renamed_in(condition: &str, old: &str, new: &str) -> Result<Option<String>> {
     Ok(is_read.then(|| condition.to_string()))
 }
 
-#[doc(hidden)]
 #[allow(clippy::missing_errors_doc, reason = "each fails if the option of a rule is invalid")]
 impl CatalogTable {
     pub fn rules(&self) -> Result<TableRules> {
@@ -142,7 +141,6 @@ impl CatalogTable {
     }
 }
 
-#[doc(hidden)]
 impl Catalog {
     /// Validates the names and types in the rules of the table at `path`, and rewrites them to their stored form.
     ///

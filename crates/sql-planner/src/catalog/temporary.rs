@@ -9,7 +9,6 @@ use crate::parser::to_sql;
 
 impl Catalog {
     /// The session's temporary tables and views.
-    #[doc(hidden)]
     pub fn temporary_objects(&self) -> impl Iterator<Item = (&super::ObjectPath, &CatalogObject)> {
         self.temporary.iter()
     }

@@ -65,7 +65,6 @@ fn fnv_hash(bytes: impl Iterator<Item = u8>) -> String {
 }
 
 /// The canonical text of a node without its inputs.
-#[doc(hidden)]
 pub fn node_text(node: &Node) -> String {
     match node {
         Node::Scan { table, columns: read } => format!("Scan {} {}", table_text(table), columns(read)),

@@ -37,7 +37,6 @@ pub(crate) fn is_append_join(plan: &Plan) -> bool {
 
 /// Whether a join is an *assertion*: an anti join whose condition either fails or is false. It raises the errors
 /// of the right rows that its left rows meet. It is insert-only if its inputs are.
-#[doc(hidden)]
 pub fn is_assertion(kind: JoinKind, condition: &[ScalarExpr]) -> bool {
     let mut checks = condition.iter().filter_map(split_checked);
     kind == JoinKind::Anti && checks.any(|(_, value)| *value == literal_boolean(false))

@@ -8,37 +8,29 @@
 
 pub mod batch;
 pub mod changelog;
-#[doc(hidden)]
 pub mod clock_series;
 pub mod columns;
 pub mod correlated;
 pub mod dag;
 pub mod describe;
 pub mod digest;
-#[doc(hidden)]
 pub mod exists_extremes;
 pub mod features;
-#[doc(hidden)]
 pub mod hash_join;
 pub mod join;
-#[doc(hidden)]
 pub mod join_indexes;
 pub mod join_keys;
 pub mod keys;
-#[doc(hidden)]
 pub mod ordinal_index;
 pub mod replay;
 pub mod retractions;
 pub mod sink;
-#[doc(hidden)]
 pub mod star_join;
 pub(crate) mod subquery_errors;
-#[doc(hidden)]
 pub mod subquery_summaries;
 pub mod table;
 pub mod temporal_filter;
 pub mod truncation;
-#[doc(hidden)]
 pub mod updating_forms;
 pub mod versions;
 pub mod volatile;
@@ -443,7 +435,6 @@ impl Plan {
     }
 
     /// The calls of an aggregating node, and the output column of the first.
-    #[doc(hidden)]
     pub fn aggregate_calls(&self) -> (&[AggregateCall], usize) {
         match &self.node {
             Node::Aggregate { keys, calls, .. } | Node::WindowAggregate { keys, calls, .. } => {

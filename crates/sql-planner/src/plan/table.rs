@@ -197,7 +197,6 @@ impl Table {
     }
 
     /// Where the rows are stored, if this is a plain table. Such a table is read like a materialized table.
-    #[doc(hidden)]
     pub fn storage(&self) -> Option<plain::Storage> {
         if self.is_materialized() { plain::Storage::named(self.options.get(plain::STORAGE)?) } else { None }
     }

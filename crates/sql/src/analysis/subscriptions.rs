@@ -25,7 +25,6 @@ use crate::zone::Zone;
 const DECISION_KEY: &str = "subscribes";
 
 /// Whether a job that was planned with this record subscribes to shared readers.
-#[doc(hidden)]
 pub fn has_subscriptions(mut record: PlanRecord) -> bool {
     take_decision(&mut record) == Some(true)
 }

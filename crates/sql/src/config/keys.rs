@@ -64,7 +64,6 @@ pub(super) const COLUMN_EXPANSION: &str = "table.column-expansion-strategy";
 pub(super) const EXCLUDE_DEFAULT_METADATA: &str = "EXCLUDE_DEFAULT_VIRTUAL_METADATA_COLUMNS";
 pub(super) const EXCLUDE_ALIASED_METADATA: &str = "EXCLUDE_ALIASED_VIRTUAL_METADATA_COLUMNS";
 /// The key that selects the version of the planner's rules.
-#[doc(hidden)]
 pub const PLAN_VERSION: &str = "table.plan.version";
 /// [`LATEST_VERSION`] as text.
 const DEFAULT_PLAN_VERSION: &str = "4";

@@ -9,7 +9,6 @@ use std::time::Duration;
 use streamkeeper_dataflow::config::parse_memory_size;
 pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
 
-#[doc(hidden)]
 pub use self::keys::PLAN_VERSION;
 use self::keys::{
     AGGREGATE_PHASES, ALLOW_LATENESS, COLUMN_EXPANSION, DEFERRED_ERRORS_TIMEOUT, DISABLED_RULES,
@@ -26,7 +25,6 @@ pub(crate) use self::runtimes::{
     python_settings, temporary_directory,
 };
 pub use self::zone::time_zone;
-#[doc(hidden)]
 pub use self::zone::{TIME_ZONE, jvm_zone, pin_time_zone};
 pub(crate) use self::zone::{has_time_zone, unset_zone_warning};
 use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
@@ -92,7 +90,6 @@ pub(crate) fn aggregate_phases(config: &Config) -> AggregatePhases {
 }
 
 /// The SQL dialect in which a session's statements are parsed.
-#[doc(hidden)]
 pub fn dialect(config: &Config) -> crate::parser::Dialect {
     config.get(crate::parser::DIALECT_KEY).map(crate::parser::Dialect::named).unwrap_or_default()
 }
@@ -111,7 +108,6 @@ pub fn state_ttl(config: &Config) -> Duration {
 }
 
 /// Splits a list at each `separator` outside quotes, and removes the quotes.
-#[doc(hidden)]
 pub fn separated(list: &str, separator: char) -> Vec<String> {
     let mut parts = Vec::new();
     let mut part = String::new();
@@ -240,7 +236,6 @@ pub(crate) fn explicit_plan_version(config: &Config) -> Option<u32> {
 }
 
 /// The value of `table.plan.version`, or its default.
-#[doc(hidden)]
 pub fn plan_version(config: &Config) -> i64 {
     config.integer(PLAN_VERSION)
 }

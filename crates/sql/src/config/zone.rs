@@ -9,7 +9,6 @@ use streamkeeper_dataflow::config::Config;
 use crate::zone::Zone;
 
 /// The key of the session time zone.
-#[doc(hidden)]
 pub const TIME_ZONE: &str = "table.local-time-zone";
 /// The value of [`TIME_ZONE`] that selects the zone that Flink's JVM would have.
 pub(super) const HOST_ZONE: &str = "default";
@@ -42,7 +41,6 @@ pub(crate) fn has_time_zone(config: &Config) -> bool {
 }
 
 /// Replaces `default` by the zone's name in the settings of a job, whose processes may run on other hosts.
-#[doc(hidden)]
 pub fn pin_time_zone(settings: &mut BTreeMap<String, String>) {
     if settings.get(TIME_ZONE).is_some_and(|zone| zone == HOST_ZONE) {
         let zone = jvm_zone(|key| settings.get(key).map(String::as_str)).unwrap_or_else(host_zone);
@@ -51,7 +49,6 @@ pub fn pin_time_zone(settings: &mut BTreeMap<String, String>) {
 }
 
 /// The zone that these settings would give to Flink's JVM.
-#[doc(hidden)]
 pub fn jvm_zone<'a>(setting: impl Fn(&str) -> Option<&'a str>) -> Option<Zone> {
     let in_options = || JVM_OPTION_KEYS.iter().find_map(|key| zone_in_jvm_options(setting(key)?));
     setting(JVM_ZONE).map(Zone::of_any).or_else(in_options)

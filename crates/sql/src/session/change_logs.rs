@@ -16,7 +16,6 @@ const MAX_TABLE_NAME_CHARS: usize = 24;
 impl Session {
     /// Plans the following statements as the refresh job of the materialized table `table`. A job with a
     /// `generation` reads through replication slots of its own.
-    #[doc(hidden)]
     pub fn set_refresh_job(&mut self, table: &str, generation: Option<&str>) {
         let slot_suffix = generation.map(|generation| {
             let name = table.chars().take(MAX_TABLE_NAME_CHARS).chain(['_']).chain(generation.chars());
@@ -28,7 +27,6 @@ impl Session {
 
     /// Drops the replication slots of the planned refresh job, which must have ended. Returns a message for each
     /// slot that remains.
-    #[doc(hidden)]
     pub fn release_sources(&self) -> Vec<String> {
         let Some(job) = &self.refresh_job else { return Vec::new() };
         let sources = std::mem::take(&mut *job.planned.lock().unwrap_or_else(PoisonError::into_inner));

@@ -26,7 +26,6 @@ impl Session {
     }
 
     /// The statements that recreate the session's dead-letter table, if it has a valid one.
-    #[doc(hidden)]
     pub fn dead_letter_definitions(&self) -> Vec<String> {
         let Ok(Some(resolved)) = self.configured_dead_letter_table() else { return Vec::new() };
         let [catalog, database, object] = resolved.path.clone();

@@ -63,7 +63,6 @@ impl Session {
     }
 
     /// Like [`Self::declare`], for all tables and views of a snapshot. The cost does not depend on their number.
-    #[doc(hidden)]
     pub fn attach_catalog(&mut self, snapshot: Arc<dyn CatalogSnapshot>) {
         self.catalog.attach(snapshot, self.definition_parser());
     }

@@ -45,7 +45,6 @@ pub(super) fn is_materialized_view(query: &Query) -> bool {
 }
 
 /// The materialized tables that a job reads, given the statements of its spec.
-#[doc(hidden)]
 pub fn materialized_inputs(statements: &[String]) -> Vec<TableName> {
     let input_name = |statement: &String| {
         let Statement::CreateTable(create) = parse_statement(statement).ok()?.node else { return None };
@@ -57,19 +56,6 @@ pub fn materialized_inputs(statements: &[String]) -> Vec<TableName> {
 }
 
 impl Session {
-    /// Sets the materialized tables that are stale, each with the reason.
-    #[deprecated(note = "an attached catalog reports its stale tables")]
-    #[doc(hidden)]
-    pub fn set_stale_tables(&mut self, tables: BTreeMap<TableName, String>) {
-        self.catalog.set_stale_tables(tables);
-    }
-
-    #[deprecated(note = "moved to `Catalog::stale_notice`")]
-    #[doc(hidden)]
-    pub fn stale_notice(&self, table: &TableName) -> Option<String> {
-        self.catalog.stale_notice(table)
-    }
-
     /// Warns of the stale tables that the current statement reads.
     pub(super) fn warn_of_stale_tables(&mut self) {
         let lookups = super::lock_lookups(&self.lookups);

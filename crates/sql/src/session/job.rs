@@ -82,13 +82,11 @@ impl PlannedJob {
     }
 
     /// The planned write, if the statement writes to a plain table. The caller runs it instead of the graph.
-    #[doc(hidden)]
     pub fn write(&self) -> Option<&PlannedWrite> {
         self.write.as_ref()
     }
 
     /// Removes and returns the [planned write](PlannedJob::write), so that the caller can run it.
-    #[doc(hidden)]
     pub fn take_write(&mut self) -> Option<PlannedWrite> {
         self.write.take()
     }
@@ -100,19 +98,16 @@ impl PlannedJob {
     }
 
     /// The scanned tables of built-in connectors, with the options that their sources get.
-    #[doc(hidden)]
     pub fn sources(&self) -> &[TableDescriptor] {
         &self.sources
     }
 
     /// The CDC tables that the job reads from shared readers, by the key of their database.
-    #[doc(hidden)]
     pub fn subscriptions(&self) -> &BTreeMap<String, Vec<TableDescriptor>> {
         &self.subscriptions
     }
 
     /// The files, directories and globs that the job reads.
-    #[doc(hidden)]
     pub fn input_paths(&self) -> &[PathBuf] {
         &self.input_paths
     }

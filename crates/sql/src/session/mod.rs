@@ -66,15 +66,12 @@ use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_formats::warnings::Warnings;
 
 pub use self::dependents::materialized_inputs;
-#[doc(hidden)]
 pub use self::dialect_hint::DialectHint;
 pub use self::functions::function_names;
 pub use self::job::{PlannedJob, QueryRows};
-#[doc(hidden)]
 pub use self::materialized::differ_only_in_query;
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::plain::PlainTables;
-#[doc(hidden)]
 pub use self::plain::{
     CopyError, CreatedTable, DdlMode, PlannedWrite, PreparedWrite, RowsRequest, SessionObjects, StagedNames,
     TableRewrite, Transaction, WriteArguments, WriteOutcome, write_summary,
@@ -84,9 +81,7 @@ use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 use self::tables::CatalogResolver;
 pub use self::tables::DENIED;
-#[doc(hidden)]
 pub use self::verification::{CopiedTable, JobCopies, TableCopy};
-#[doc(hidden)]
 pub use crate::analysis::subscriptions::has_subscriptions;
 use crate::binder::Binder;
 pub use crate::binder::file_stem;
@@ -235,7 +230,6 @@ impl Session {
     }
 
     /// The directory that was given to [`Session::set_script_directory`].
-    #[doc(hidden)]
     pub fn script_directory(&self) -> Option<&std::path::Path> {
         self.script_dir.as_deref()
     }
@@ -286,7 +280,6 @@ impl Session {
     }
 
     /// Plans with the settings that a cluster will add to this session's jobs. They survive `RESET`.
-    #[doc(hidden)]
     pub fn inherit_settings(&mut self, settings: &[(String, String)]) {
         for (key, value) in settings {
             self.is_zone_known |= key == config::TIME_ZONE;
@@ -370,7 +363,6 @@ impl Session {
     }
 
     /// The connectors in the session's JARs. They are reused until their settings change.
-    #[doc(hidden)]
     pub fn jar_connectors(&self) -> Arc<JarConnectors> {
         let java = config::java_settings(&self.config, &self.base_dir);
         let settings = config::jar_connectors(&self.config, &java, self.functions.jars());
@@ -492,10 +484,3 @@ impl Session {
 fn lock_lookups(lookups: &Mutex<StatementLookups>) -> MutexGuard<'_, StatementLookups> {
     lookups.lock().unwrap_or_else(PoisonError::into_inner)
 }
-
-#[deprecated(note = "renamed to `MaterializedTableMode`")]
-#[doc(hidden)]
-pub use self::MaterializedTableMode as Materializing;
-#[deprecated(note = "renamed to `TableJobAction`")]
-#[doc(hidden)]
-pub use self::TableJobAction as Wish;

@@ -83,7 +83,6 @@ impl Session {
     ///
     /// # Errors
     /// If the record is from a later release.
-    #[doc(hidden)]
     pub fn fix_plan(&mut self, record: PlanRecord) -> Result<()> {
         self.plan_choice.default = check_supported(record)?;
         self.plan_choice.is_fixed = true;
@@ -91,20 +90,17 @@ impl Session {
     }
 
     /// Declares that the session's jobs are submitted to a cluster, which chooses their plans again.
-    #[doc(hidden)]
     pub fn plan_provisionally(&mut self) {
         self.plan_choice.is_provisional = true;
     }
 
     /// Converts values as a job of this plan version does, so that its output can be verified.
-    #[doc(hidden)]
     pub fn convert_values_as(&mut self, version: u32) {
         self.plan_choice.value_version = Some(version);
     }
 
     /// Sets the checkpoint or savepoint that the session's jobs restore. For choosing the plan version, it
     /// overrides `execution.state-recovery.path`.
-    #[doc(hidden)]
     pub fn set_restore_path(&mut self, path: Option<PathBuf>) {
         self.plan_choice.restore_path = path;
     }

@@ -87,13 +87,11 @@ pub(super) fn stored_query(statement: &Statement) -> Option<&Query> {
 impl Session {
     /// Declares that the client speaks PostgreSQL's protocol. Queries in the PostgreSQL dialect then return
     /// ROW values in the text form of a `record`.
-    #[doc(hidden)]
     pub fn serve_postgres_client(&mut self) {
         self.has_postgres_client = true;
     }
 
     /// Sets the database that a PostgreSQL client is connected to. Its name can stand for the current catalog.
-    #[doc(hidden)]
     pub fn set_client_database(&mut self, database: &str) {
         self.client_database = Some(database.to_owned());
         self.catalog.set_client_database(database);
@@ -115,7 +113,6 @@ impl Session {
     ///
     /// # Errors
     /// When the query is invalid.
-    #[doc(hidden)]
     pub fn describe_parameters(&mut self, statement: &Statement) -> Result<BTreeMap<usize, DataType>> {
         bounded(|| {
             self.reset_statement_state();
@@ -140,7 +137,6 @@ impl Session {
     /// Returns a notice for a PostgreSQL client whose statement stores or inserts a query as Flink SQL, if
     /// that query could return different results as a PostgreSQL SELECT. An invalid query gets no notice,
     /// because executing the statement reports the error.
-    #[doc(hidden)]
     pub fn dialect_notice(&mut self, statement: &Statement) -> Option<String> {
         let query = stored_query(statement).filter(|query| postgres_source(query).is_none())?;
         self.reset_statement_state();

@@ -28,7 +28,6 @@ use crate::planning::bounded;
 impl PlannedJob {
     /// The LIMIT of a query that only filters and projects a changelog source, such as a CDC table. At any
     /// time, the current rows of such a query are a valid sample of the table.
-    #[doc(hidden)]
     pub fn changelog_sample(&self) -> Option<u64> {
         self.changelog_sample
     }
@@ -91,7 +90,6 @@ pub(super) fn result_sink(plan: Plan, span: Span, collect: Option<ResultDestinat
 
 impl Session {
     /// Sets whether queries read materialized tables as changelogs or as snapshots.
-    #[doc(hidden)]
     pub fn follow_tables(&mut self, reads_changelogs: bool) {
         self.follows_tables = reads_changelogs;
     }

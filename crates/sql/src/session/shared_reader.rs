@@ -23,7 +23,6 @@ const COPY_OPTION: &str = "copy";
 impl Session {
     /// Lets the [refresh job](Session::set_refresh_job) follow shared readers. The name of each subscription is
     /// `prefix`, followed by its key in [`PlannedJob::subscriptions`].
-    #[doc(hidden)]
     pub fn allow_subscriptions(&mut self, prefix: TableName) {
         self.set_reader_role(ReaderRole::Subscriber(prefix));
     }
@@ -38,7 +37,6 @@ impl Session {
     ///
     /// # Errors
     /// When a table is missing or invalid.
-    #[doc(hidden)]
     pub fn shared_reader_job(
         &mut self,
         copies: &BTreeMap<String, usize>,

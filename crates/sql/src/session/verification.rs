@@ -77,7 +77,6 @@ impl Session {
     ///
     /// # Errors
     /// When an INSERT is invalid.
-    #[doc(hidden)]
     pub fn bind_copies(&mut self, inserts: &[Insert]) -> Result<JobCopies> {
         bounded(|| {
             self.reset_statement_state();
@@ -144,7 +143,6 @@ impl Session {
     ///
     /// # Errors
     /// When a source has invalid options.
-    #[doc(hidden)]
     pub fn expected_rows_job(&mut self, copies: &[(&TableCopy, Arc<dyn RowConsumer>)]) -> Result<PlannedJob> {
         self.config.reset(Some(CDC_EVENTS_DUPLICATE));
         bounded(|| {
@@ -163,7 +161,6 @@ impl Session {
     ///
     /// # Errors
     /// When the target cannot be read.
-    #[doc(hidden)]
     pub fn target_rows_job(
         &mut self,
         copy: &TableCopy,

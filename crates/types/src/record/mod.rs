@@ -166,7 +166,6 @@ pub trait Record: Sized {
 }
 
 /// Helpers with which derived code writes and validates columns.
-#[doc(hidden)]
 pub mod derive {
     pub use arrow::array::ArrayRef;
 

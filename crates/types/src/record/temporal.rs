@@ -37,7 +37,6 @@ pub trait EventTime: NotNull {
 }
 
 /// The data type of a timestamp field, with this precision.
-#[doc(hidden)]
 pub fn with_precision<T: EventTimeOrOption>(precision: u8) -> DataType {
     let data_type = T::data_type();
     let kind = match data_type.kind {

@@ -428,13 +428,3 @@ fn negotiate_session(wire: &mut Wire, options: &Options) -> Result<NegotiatedSes
         _ => Err(Error::SessionExpired),
     }
 }
-
-#[deprecated(note = "renamed to `MultiResult`")]
-#[doc(hidden)]
-pub use self::MultiResult as Part;
-#[deprecated(note = "renamed to `OldestPendingRequest`")]
-#[doc(hidden)]
-pub use self::OldestPendingRequest as Unanswered;
-#[deprecated(note = "renamed to `ResponseBody`")]
-#[doc(hidden)]
-pub use self::ResponseBody as Answer;

@@ -105,7 +105,6 @@ impl Tls {
 }
 
 /// Builds a rustls client configuration from ZooKeeper's client settings.
-#[doc(hidden)]
 pub fn tls_config(settings: &TlsSettings) -> std::result::Result<Arc<ClientConfig>, streamkeeper_tls::Error> {
     streamkeeper_tls::client(CLIENT_SIDE_NAMES, settings)
 }
@@ -180,7 +179,6 @@ impl<'a> Exchange<'a> {
     ///
     /// # Errors
     /// [`Error::Login`], if there is no Kerberos ticket for the server.
-    #[doc(hidden)]
     pub fn begin_with_server(login: &Login, server: &str) -> Result<(Self, Vec<u8>)> {
         let Some(kerberos) = Kerberos::resolve(&login.password) else { return Ok(Self::digest_md5(login)) };
         let (client, token) = kerberos

@@ -170,7 +170,6 @@ impl Wire {
     }
 
     /// Returns the socket of a plaintext connection. All received data must have been consumed.
-    #[doc(hidden)]
     pub fn into_stream(self) -> TcpStream {
         self.stream
     }

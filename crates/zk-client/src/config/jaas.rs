@@ -14,10 +14,6 @@ pub fn users(modules: &[Module]) -> BTreeMap<String, Secret> {
         .collect()
 }
 
-#[deprecated(note = "renamed to `JaasSyntaxError`")]
-#[doc(hidden)]
-pub use self::JaasSyntaxError as Problem;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,9 +11,7 @@ mod client;
 mod error;
 pub mod jaas;
 pub mod properties;
-#[doc(hidden)]
 pub mod security;
-#[doc(hidden)]
 pub mod settings;
 
 use std::path::Path;
@@ -25,7 +23,6 @@ pub use self::error::{ConfigError, InvalidValue, Result, Warning};
 pub use self::settings::Origin;
 
 /// Reads a configuration file as UTF-8. `what` names the file in the error.
-#[doc(hidden)]
 pub fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>> {
     let bytes =
         std::fs::read(path).map_err(|source| ConfigError::Read { what, path: path.to_owned(), source })?;

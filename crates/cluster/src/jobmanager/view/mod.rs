@@ -333,34 +333,3 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
         vertices: Vec::new(),
     }
 }
-
-#[deprecated(note = "renamed to `BarrierPassage`")]
-#[doc(hidden)]
-pub use self::BarrierPassage as Passed;
-#[deprecated(note = "renamed to `CheckpointAck`")]
-#[doc(hidden)]
-pub use self::CheckpointAck as Acknowledged;
-#[deprecated(note = "renamed to `CheckpointOutcome`")]
-#[doc(hidden)]
-pub use self::CheckpointOutcome as Outcome;
-#[deprecated(note = "renamed to `CheckpointSettingsView`")]
-#[doc(hidden)]
-pub use self::CheckpointSettingsView as Checkpointing;
-#[deprecated(note = "renamed to `CheckpointTimings`")]
-#[doc(hidden)]
-pub use self::CheckpointTimings as Times;
-#[deprecated(note = "renamed to `CheckpointedSize`")]
-#[doc(hidden)]
-pub use self::CheckpointedSize as Handed;
-#[deprecated(note = "renamed to `OperatorDescription`")]
-#[doc(hidden)]
-pub use self::OperatorDescription as OperatorShape;
-#[deprecated(note = "renamed to `RestoredCheckpoint`")]
-#[doc(hidden)]
-pub use self::RestoredCheckpoint as Restored;
-#[deprecated(note = "renamed to `UpgradeStatus`")]
-#[doc(hidden)]
-pub use self::UpgradeStatus as Upgraded;
-#[deprecated(note = "renamed to `VertexDescription`")]
-#[doc(hidden)]
-pub use self::VertexDescription as VertexShape;

@@ -26,7 +26,6 @@ use crate::snapshot::state::{RestoredState, SnapshotFn, StateWriter};
 use crate::spill::{RowBytes, Snapshot, key_group_of};
 
 /// The name of the state that holds the watermark of each key group.
-#[doc(hidden)]
 pub const WATERMARK_STATE: &str = "watermark";
 /// The two type names of the watermark state that a restore accepts. Snapshots write the first.
 const WATERMARK_TYPES: [&str; 2] = ["i64", "BIGINT"];
@@ -71,7 +70,6 @@ pub trait KeyedStore {
 
     /// Whether the store uses a key's [`KeyedShare::restored_watermark`] when that is ahead of the store's
     /// own watermark.
-    #[doc(hidden)]
     fn uses_restored_watermarks(&self) -> bool {
         false
     }
@@ -212,14 +210,12 @@ impl KeyedShare {
     }
 
     /// Whether some key groups may be ahead of the store's watermark.
-    #[doc(hidden)]
     #[inline]
     pub fn has_watermarks_ahead(&self) -> bool {
         !self.watermarks_ahead.is_empty()
     }
 
     /// The watermark that the previous owner of a key had processed, if it may be ahead of the store's.
-    #[doc(hidden)]
     pub fn restored_watermark(&self, hash: u64) -> Option<Timestamp> {
         self.watermarks_ahead.get(&key_group(hash, self.max_parallelism)).copied()
     }
@@ -331,19 +327,6 @@ pub fn watermarks(restored: &RestoredState) -> OperatorResult<BTreeMap<u16, Time
     }
     Ok(by_group)
 }
-
-#[deprecated(note = "renamed to `CapturedState`")]
-#[doc(hidden)]
-pub use self::CapturedState as Captured;
-#[deprecated(note = "renamed to `ChunkReader`")]
-#[doc(hidden)]
-pub use self::ChunkReader as Parts;
-#[deprecated(note = "renamed to `RowSelection`")]
-#[doc(hidden)]
-pub use self::RowSelection as Picked;
-#[deprecated(note = "renamed to `SpillDecoder`")]
-#[doc(hidden)]
-pub use self::SpillDecoder as Spill;
 
 #[cfg(test)]
 mod tests {

@@ -68,7 +68,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When a small entry is missing or corrupt.
-    #[doc(hidden)]
     pub fn open_where(
         &self,
         checkpoint: CheckpointId,

@@ -274,8 +274,7 @@ fn files_of_earlier_checkpoints_are_retained_while_referenced() {
     storage.delete_but_for(&[3], [4].into_iter(), true);
     assert_eq!(files(), ["chk-4/_metadata", "chk-4/state-w"], "unreferenced files are deleted");
     take_checkpoint(5, 4, 10);
-    #[expect(deprecated, reason = "released programs call it")]
-    storage.delete(5);
+    storage.delete_one(5).expect("the checkpoint is deleted");
     assert_eq!(files(), ["chk-4/_metadata", "chk-4/state-w"], "the shared file remains");
     storage.delete_one(4).expect("the checkpoint is deleted");
     assert!(!directory.path().join("l").exists());

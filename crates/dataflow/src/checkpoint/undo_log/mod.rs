@@ -152,7 +152,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the storage fails.
-    #[doc(hidden)]
     pub fn last_logged_barrier(&self) -> Result<CheckpointId, Error> {
         let segments = self.list_segments(&self.path(LOG_DIRECTORY))?;
         Ok(segments.iter().map(|segment| segment.name.barrier).max().unwrap_or(0))
@@ -163,7 +162,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When either storage fails.
-    #[doc(hidden)]
     pub fn copy_undo_log(&self, checkpoint: CheckpointId, target: &Self) -> Result<(), Error> {
         target.import_undo_log(FilePath::new(&self.location), checkpoint)
     }

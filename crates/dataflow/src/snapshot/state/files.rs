@@ -8,20 +8,17 @@ use crate::base::shared_file::{ListedFile, Uploader};
 
 impl StateWriter<'_> {
     /// Lets the snapshot list files.
-    #[doc(hidden)]
     pub fn permit_files(&mut self) {
         self.takes_files = true;
     }
 
     /// Whether the snapshot may list files. At the barrier, a call of
     /// [`Operator::builds_on`](crate::operator::Operator::builds_on) says the same.
-    #[doc(hidden)]
     pub fn takes_files(&self) -> bool {
         self.takes_files
     }
 
     /// Adds a file to a keyed state. Each snapshot lists all live files.
-    #[doc(hidden)]
     pub fn file(&mut self, name: &str, fingerprint: &str, file: ListedFile) {
         if self.takes_keyed() && !file.key_groups.is_empty() {
             self.segment(name, fingerprint, StateKind::Keyed).files.push(file);
@@ -31,7 +28,6 @@ impl StateWriter<'_> {
 
 impl StateSegment {
     /// The shared files of this state.
-    #[doc(hidden)]
     pub fn files(&self) -> &[ListedFile] {
         &self.files
     }
@@ -42,32 +38,27 @@ impl RestoredState {
     ///
     /// # Errors
     /// When the state was written under another fingerprint.
-    #[doc(hidden)]
     pub fn files(&self, name: &str, fingerprint: &str) -> OperatorResult<&[ListedFile]> {
         Ok(self.get(name, StateKind::Keyed, fingerprint)?.map_or(&[], |share| &share.files))
     }
 
     /// The name and fingerprint of each state that has files.
-    #[doc(hidden)]
     pub fn file_states(&self) -> impl Iterator<Item = (&str, &str)> {
         let states = self.states.iter().filter(|(_, share)| !share.files.is_empty());
         states.map(|((name, _), share)| (name.as_str(), share.fingerprint.as_str()))
     }
 
     /// The total size of all states' files.
-    #[doc(hidden)]
     pub fn file_bytes(&self) -> u64 {
         self.states.values().flat_map(|share| &share.files).map(|listed| listed.file.size()).sum()
     }
 
     /// Whether any state has files.
-    #[doc(hidden)]
     pub fn has_files(&self) -> bool {
         self.file_states().next().is_some()
     }
 
     /// The uploader for the files that the operator's next snapshots will list.
-    #[doc(hidden)]
     pub fn uploader(&self) -> Uploader {
         self.uploader.clone()
     }

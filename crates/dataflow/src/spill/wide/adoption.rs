@@ -29,7 +29,6 @@ impl WideKeyStore {
     ///
     /// # Errors
     /// When the disk is full. The store is unusable afterwards.
-    #[doc(hidden)]
     pub fn adopt(
         &mut self,
         budget: &WideKeyBudget<'_>,

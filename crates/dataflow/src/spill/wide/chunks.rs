@@ -157,7 +157,6 @@ impl WideKeyStore {
     /// Captures the deltas of the wide keys among `keys`, in that order. Returns `None` if no key is wide.
     /// `base` returns the version of a series in the base checkpoint. A series that has no such version is
     /// captured whole.
-    #[doc(hidden)]
     pub fn deltas<'a>(
         &self,
         keys: &[u32],

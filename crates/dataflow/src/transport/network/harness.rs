@@ -155,7 +155,3 @@ impl<B: Batch> Consumer<B> {
         }
     }
 }
-
-#[deprecated(note = "renamed to `LocalEdgeEnds`")]
-#[doc(hidden)]
-pub use self::LocalEdgeEnds as Ends;

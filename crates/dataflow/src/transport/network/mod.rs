@@ -102,7 +102,6 @@ pub trait FrameSender: Send {
     fn has_room(&self) -> bool;
 
     /// Backpressures the producer until the consumer has received everything that was sent.
-    #[doc(hidden)]
     fn block_until_empty(&mut self) {}
 
     /// Checks that the frames that were sent can still arrive.

@@ -256,13 +256,6 @@ impl F {
         self.table_entry().names[0]
     }
 
-    /// The function's name in SQL.
-    #[deprecated(note = "renamed to `sql_name`")]
-    #[doc(hidden)]
-    pub fn name(self) -> &'static str {
-        self.sql_name()
-    }
-
     /// The result type for these argument types. A NOT NULL result becomes nullable with FILTER and in an
     /// aggregation without keys, except for COUNT.
     ///

@@ -26,7 +26,6 @@ pub(super) fn is_json_function(name: &str) -> bool {
 }
 
 /// Whether a value is already JSON text, which is embedded in an object or array without quoting.
-#[doc(hidden)]
 pub fn is_json(value: &ScalarExpr) -> bool {
     matches!(value, ScalarExpr::Call { function: "JSON_OBJECT" | "JSON_ARRAY" | "JSON", .. })
 }

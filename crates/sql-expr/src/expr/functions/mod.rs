@@ -4,7 +4,6 @@
 //! Invariant: a kernel receives arguments of exactly the types that [`call`](super::call) coerced them to.
 
 mod address;
-#[doc(hidden)]
 pub mod bitmap;
 mod collection;
 mod conditional;
@@ -23,7 +22,6 @@ mod math;
 pub(super) mod pattern;
 mod printf;
 pub(super) mod regexp;
-#[doc(hidden)]
 pub mod signature;
 mod simple_pattern;
 pub(super) mod string;
@@ -70,7 +68,6 @@ const TABLES: [&[Function]; 21] = [
 ];
 
 /// Looks up a built-in function by its upper-case name.
-#[doc(hidden)]
 pub fn lookup(name: &str) -> Option<&'static Function> {
     static BY_NAME: LazyLock<HashMap<&str, &Function>> =
         LazyLock::new(|| TABLES.into_iter().flatten().map(|function| (function.name, function)).collect());
@@ -78,7 +75,6 @@ pub fn lookup(name: &str) -> Option<&'static Function> {
 }
 
 /// The functions that users call by name, as opposed to operators.
-#[doc(hidden)]
 pub fn named() -> impl Iterator<Item = &'static Function> {
     TABLES.into_iter().flatten().filter(|function| function.is_named())
 }

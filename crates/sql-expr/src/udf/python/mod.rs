@@ -16,11 +16,9 @@ use streamkeeper_dataflow::arrow_codec::ArrowCodec;
 use streamkeeper_dataflow::batch::BatchCodec;
 use streamkeeper_types::schema::DataType;
 
-#[doc(hidden)]
 pub use self::archives::Archive;
 use self::archives::WorkingDirectory;
 use self::requirements::Installation;
-#[doc(hidden)]
 pub use self::requirements::Requirements;
 use super::worker::{Language, RequestPurpose, Worker, WorkerPool, length_prefix, lock_ignoring_poison};
 use super::{Evaluate, Signature, UdfKind, UserFunction, task, type_of};
@@ -58,7 +56,6 @@ impl Default for Settings {
 pub struct PythonRuntime {
     pub settings: Settings,
     /// Whether a `Row` behaves as a tuple where PyFlink's `Row` differs, as before plan version 3.
-    #[doc(hidden)]
     pub has_tuple_rows: bool,
     workers: WorkerPool,
     /// The workers' working directory. The field follows `workers`, so that the workers exit before the
@@ -84,23 +81,19 @@ impl PythonRuntime {
 
     /// Creates a runtime that unpacks `archives` into the workers' working directory. That directory is
     /// created below `parent`.
-    #[doc(hidden)]
     pub fn with_archives(settings: Settings, archives: Vec<Archive>, parent: PathBuf) -> Self {
         Self { working_directory: WorkingDirectory::new(archives, parent), ..Self::new(settings) }
     }
 
-    #[doc(hidden)]
     pub fn archives(&self) -> &[Archive] {
         self.working_directory.archives()
     }
 
     /// Installs `requirements` for the workers, in a directory that is created below `parent`.
-    #[doc(hidden)]
     pub fn require(&mut self, requirements: Requirements, parent: PathBuf) {
         self.installation = Some(Installation::new(requirements, parent));
     }
 
-    #[doc(hidden)]
     pub fn requirements(&self) -> Option<&Requirements> {
         self.installation.as_ref().map(|installation| &installation.requirements)
     }

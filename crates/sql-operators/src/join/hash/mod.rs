@@ -125,7 +125,6 @@ impl HashJoin {
     }
 
     /// Sets the text of the condition, with which the join warns if it tests far more pairs than it has rows.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_condition_text(mut self, text: Arc<str>) -> Self {
         self.joiner.condition.monitor.condition = Some(text);

@@ -203,7 +203,6 @@ impl RuntimeFilter {
     }
 
     /// Adds a channel with a superset of the keys, which the filter uses until it has the exact ones.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_superset(mut self, channel: Option<Arc<KeyChannel>>) -> Self {
         self.channels.extend(channel);

@@ -132,7 +132,6 @@ impl RegularJoin {
     /// Sets the inequalities by which the rows of each side are indexed. The join's condition must not be
     /// able to raise an error, because the index changes which pairs it is evaluated for. The state format is
     /// unaffected.
-    #[doc(hidden)]
     pub fn with_range_indexes(mut self, ranges: [IndexedRanges; 2]) -> Self {
         let state = &mut self.tiers.state;
         let [left, right] = ranges;
@@ -142,14 +141,12 @@ impl RegularJoin {
 
     /// Emits only these output columns. The others are placeholders of Arrow's null type,
     /// which the consumer must not read. The state format is unaffected.
-    #[doc(hidden)]
     pub fn with_read_columns(mut self, columns: &BTreeSet<usize>) -> Self {
         self.tiers.state.rules.retain_columns(columns);
         self
     }
 
     /// Sets the text of the condition, with which the join warns if it tests far more pairs than it has rows.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_condition_text(mut self, text: Arc<str>) -> Self {
         self.tiers.state.rules.monitor().condition = Some(text);
@@ -644,7 +641,3 @@ impl KeyedLogic for RegularJoinState {
         Ok(())
     }
 }
-
-#[deprecated(note = "renamed to `RegularJoinState`")]
-#[doc(hidden)]
-pub use self::RegularJoinState as Sides;

@@ -31,7 +31,6 @@ use crate::keys::{GroupTable, NO_GROUP, key_columns};
 const KEY_STATES: [&str; 2] = [EDITS_STATE, WIDE_KEYS_STATE];
 
 /// The keys that have an edit or spilled chunks in any part of a checkpoint.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct EditedKeys {
     states: Vec<EditedState>,

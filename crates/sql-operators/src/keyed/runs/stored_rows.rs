@@ -55,7 +55,6 @@ pub(in crate::keyed) fn captured_runs(
 }
 
 /// The runs of an operator or of a pane, in a checkpoint.
-#[doc(hidden)]
 pub struct StoredRuns<'a> {
     pub(crate) owner: &'a str,
     pub(in crate::keyed) fingerprint: &'a str,

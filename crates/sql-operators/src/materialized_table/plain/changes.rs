@@ -77,7 +77,6 @@ pub(super) fn duplicate_key_message(shape: &Shape, rows: &RecordBatch, row: usiz
 }
 
 /// Some columns of a row, for an error message: `(a, b)=(1, 2)`.
-#[doc(hidden)]
 pub fn key_text(shape: &Shape, columns: &[usize], rows: &RecordBatch, row: usize) -> String {
     let value = |at: &usize| {
         let text = shown(rows.column(*at), &shape.columns[*at].data_type, row, Zone::UTC).unwrap_or_default();
@@ -301,7 +300,6 @@ pub(super) fn lock(changes: &SharedChanges) -> MutexGuard<'_, TableChanges> {
 
 /// A transaction's changes as one of its queries sees them.
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct Uncommitted {
     changes: SharedChanges,
     revision: u64,

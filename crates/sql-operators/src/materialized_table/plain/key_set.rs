@@ -9,13 +9,11 @@ use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::materialized_table::Shape;
 
 /// Whether each key is free of NULLs. Any other key conflicts with no row, and references none.
-#[doc(hidden)]
 pub fn complete_keys(keys: &[ArrayRef]) -> BooleanBuffer {
     let all = BooleanBuffer::new_set(keys.first().map_or(0, Array::len));
     keys.iter().filter_map(Array::logical_nulls).fold(all, |complete, nulls| &complete & nulls.inner())
 }
 
-#[doc(hidden)]
 pub struct KeySet {
     columns: Vec<usize>,
     /// Maps keys to ids. No key is ever removed, so the ids are dense.

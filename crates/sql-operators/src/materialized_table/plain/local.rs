@@ -18,7 +18,6 @@ use crate::materialized_table::shard::{Committer, Shard, ShardHandle, ShardState
 
 /// The rows of a plain table in this process. They are charged to the process's state memory, and spill like
 /// other state.
-#[doc(hidden)]
 pub struct LocalTable {
     shard: Arc<Shard>,
     location: Arc<TableLocation>,

@@ -14,7 +14,6 @@ use crate::materialized_table::rows::Epoch;
 const POSITIONS_AHEAD: u64 = 32;
 
 /// The next unused position of each sequence, by the position of its column.
-#[doc(hidden)]
 pub type SequencePositions = BTreeMap<u32, u64>;
 
 #[derive(Default)]

@@ -18,7 +18,6 @@ use crate::one_split::one_split;
 
 /// The source that is chained to the [`ShardWriter`] of a plain table.
 #[derive(Debug, Clone)]
-#[doc(hidden)]
 pub struct CommitSource {
     shape: Shape,
     schema: SchemaRef,

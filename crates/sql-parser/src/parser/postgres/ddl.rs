@@ -17,7 +17,6 @@ use crate::parser::{DropKind, Result, Statement};
 
 /// A DDL statement in the PostgreSQL dialect. A schema has the kind [`DropKind::Database`].
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
 pub enum Ddl {
     CreateSchema {
         if_not_exists: bool,
@@ -41,7 +40,6 @@ pub enum Ddl {
 
 /// `DROP` of one or more tables, views, materialized views or schemas.
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
 pub struct DropObjects {
     pub kind: DropKind,
     pub if_exists: bool,
@@ -51,7 +49,6 @@ pub struct DropObjects {
 
 /// Whether a drop includes the dependent objects, or fails if there are any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum DropBehavior {
     Cascade,
     Restrict,
@@ -59,7 +56,6 @@ pub enum DropBehavior {
 
 /// `ALTER TABLE`, `ALTER VIEW` or `ALTER MATERIALIZED VIEW`.
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
 pub struct AlterRelation {
     pub kind: DropKind,
     pub if_exists: bool,
@@ -71,7 +67,6 @@ pub struct AlterRelation {
 
 /// What an `ALTER` statement changes.
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
 pub enum RelationChange {
     RenameTo(Ident),
     SetSchema(Ident),
@@ -85,7 +80,6 @@ impl Statement {
     }
 
     /// The text and the source location of a DDL statement in the PostgreSQL dialect.
-    #[doc(hidden)]
     pub fn postgres_ddl(&self) -> Option<(&str, Span)> {
         let Self::Call(Expr::Prefixed { prefix, value }) = self else { return None };
         let Expr::Value(literal) = &**value else { return None };

@@ -68,7 +68,6 @@ const UNSUPPORTED_ADD_CLAUSES: &[&str] = &["NOT VALID", "USING INDEX", "EXCLUDE 
 
 /// An action of `ALTER TABLE`.
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
 pub enum TableAction {
     /// Adds a column or a constraint, which is the only element of `element`. Without `is_named`, the names of
     /// its constraints are generated.
@@ -98,7 +97,6 @@ pub enum TableAction {
 
 /// A change of an existing column. Expressions are in the PostgreSQL dialect.
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
 pub enum ColumnChange {
     Rename(Ident),
     Default(Option<String>),

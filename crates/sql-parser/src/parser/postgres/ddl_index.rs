@@ -9,7 +9,6 @@ use crate::parser::Result;
 
 /// `CREATE [UNIQUE] INDEX`.
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
 pub struct CreateIndex {
     pub if_not_exists: bool,
     pub name: Option<Ident>,

@@ -25,7 +25,6 @@ mod ddl_index;
 mod lexer;
 mod names;
 mod rewrite;
-#[doc(hidden)]
 pub mod rules;
 mod scanner;
 pub(super) mod script;

@@ -22,14 +22,12 @@ pub fn double_quoted(name: &str) -> String {
 }
 
 /// The text of a stored query, and an AST whose source locations refer to that text.
-#[doc(hidden)]
 pub struct QueryText {
     text: String,
     pub query: Box<Query>,
 }
 
 /// How the columns of a table have changed.
-#[doc(hidden)]
 pub struct ColumnChanges {
     /// Each previous column in order, with its new name unless it was dropped.
     pub previous: Vec<(String, Option<String>)>,

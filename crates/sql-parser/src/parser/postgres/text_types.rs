@@ -8,7 +8,6 @@ use streamkeeper_types::schema::TypeKind;
 
 /// A type whose values are validated or normalized strings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum TextType {
     Uuid,
     Json,

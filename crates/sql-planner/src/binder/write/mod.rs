@@ -351,7 +351,6 @@ impl Binder<'_> {
 
 impl Plan {
     /// The rows of a `VALUES` list whose values are all literals.
-    #[doc(hidden)]
     pub fn literal_rows(&self) -> Option<&[Vec<ScalarExpr>]> {
         let Node::Values { rows } = &self.node else { return None };
         let is_literal = |value: &ScalarExpr| matches!(value, ScalarExpr::Literal { .. });

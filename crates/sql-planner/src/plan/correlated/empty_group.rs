@@ -101,7 +101,6 @@ pub(crate) fn with_seed_rows(plan: Plan) -> Plan {
 
 /// Applies [`with_seed_rows`] to the aggregations that can fail. The join of [`with_empty_group_rows`] would take a
 /// failed result for that of empty input.
-#[doc(hidden)]
 pub fn with_fallible_seed_rows(plan: Plan) -> Plan {
     plan.rewrite_up(&mut |plan| {
         let can_fail = plan.aggregate_calls().0.iter().any(|call| call.failure().is_some());

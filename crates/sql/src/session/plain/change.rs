@@ -29,7 +29,6 @@ pub(super) enum Conflict {
 
 /// The result of a write.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct WriteOutcome {
     /// The number of inserted, updated or deleted rows.
     pub row_count: u64,
@@ -39,7 +38,6 @@ pub struct WriteOutcome {
 
 /// The error for a rejected batch of COPY rows.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct CopyError {
     /// The position of the first invalid row, if a single row is the cause.
     pub row: Option<usize>,

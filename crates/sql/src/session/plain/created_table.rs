@@ -8,7 +8,6 @@ use crate::local_tables::TableKey;
 
 /// A table that `CREATE TABLE … AS` has created but not yet populated.
 #[derive(Debug, Clone)]
-#[doc(hidden)]
 pub struct CreatedTable(pub(super) TableKey);
 
 impl CreatedTable {

@@ -10,20 +10,17 @@ use crate::session::Session;
 impl Session {
     /// Persists the rows of the session's plain tables in a directory, so that later processes can continue
     /// the session.
-    #[doc(hidden)]
     pub fn store_rows_in(&mut self, directory: PathBuf) {
         self.plain.rows.local.store_in(directory);
     }
 
     /// Makes the writes of other processes visible to the next statement.
-    #[doc(hidden)]
     pub fn refresh_stored_rows(&mut self) {
         self.plain.rows.local.evict_changed();
     }
 
     /// Rejects the use of each plain table that is defined differently in `latest`, which has the DDL of all
     /// processes. Its file may have other columns than this session expects.
-    #[doc(hidden)]
     pub fn fence_outdated_tables(&mut self, latest: &Session) {
         let own = self.plain_definitions();
         let latest = latest.plain_definitions();

@@ -76,7 +76,6 @@ const MIN_PLAN_VERSION: u32 = 3;
 /// An action on the rows of a plain table in a cluster. A statement requests it in addition to its catalog
 /// change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum RowsRequest {
     /// The table was dropped. Its rows are discarded, so that a new table of the same name starts empty.
     Discard,
@@ -156,19 +155,16 @@ fn to_validation_error(message: impl ToString) -> SqlError {
 impl Session {
     /// Disables plain tables, so that a table without a connector stores no rows. This is for a session that
     /// only analyzes a script for another engine, such as Flink.
-    #[doc(hidden)]
     pub fn disable_plain_tables(&mut self) {
         self.plain.is_disabled = true;
     }
 
     /// Makes [`Session::execute`] return writes to plain tables instead of running them.
-    #[doc(hidden)]
     pub fn defer_writes(&mut self) {
         self.plain.defers_writes = true;
     }
 
     /// Sets the flag that cancels a write to a plain table.
-    #[doc(hidden)]
     pub fn set_interrupt(&mut self, interrupt: Arc<AtomicBool>) {
         self.plain.interrupt = interrupt;
     }
@@ -188,13 +184,11 @@ impl Session {
 
     /// The row actions requested since the definitions were last [cleared](Session::forget_definitions), by
     /// database and table name.
-    #[doc(hidden)]
     pub fn rows_requests(&self) -> &BTreeMap<(String, String), RowsRequest> {
         &self.plain.requests
     }
 
     /// Makes the transaction's current uncommitted changes visible to the following statements.
-    #[doc(hidden)]
     pub fn read_within(&mut self, transaction: &Transaction) {
         self.plain.rows.uncommitted = transaction.uncommitted();
         self.plain.dropped_written_tables.clear();
@@ -204,7 +198,6 @@ impl Session {
     ///
     /// # Errors
     /// When the session has no such table, or the plan version is too old.
-    #[doc(hidden)]
     pub fn plain_table_job(&self, name: &TableName) -> Result<PlannedJob> {
         if self.plan_record().version < MIN_PLAN_VERSION {
             return Err(to_validation_error(

@@ -112,7 +112,6 @@ impl Session {
     ///
     /// # Errors
     /// When the table has a connector, or lacks a column.
-    #[doc(hidden)]
     pub fn plan_copy(&mut self, table: &ObjectName, columns: &[Ident]) -> Result<(PlannedWrite, Vec<Field>)> {
         bounded(|| {
             self.reset_statement_state();
@@ -247,7 +246,6 @@ impl Session {
     ///
     /// # Errors
     /// When the statement is invalid.
-    #[doc(hidden)]
     pub fn describe_write(&mut self, statement: &Statement) -> Result<Option<Vec<Field>>> {
         self.reset_statement_state();
         self.in_batch_or_streaming_mode(|session| {

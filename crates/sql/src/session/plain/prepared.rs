@@ -43,7 +43,6 @@ const MAX_EXPRESSION_DEPTH: usize = 16;
 const MAX_EXPRESSION_NODES: usize = 4_000;
 
 /// The parameter values of one execution.
-#[doc(hidden)]
 pub struct WriteArguments {
     types: Vec<DataType>,
     /// An array of length 1 for each value, or `None` for NULL.
@@ -98,7 +97,6 @@ fn parse_as_literal(text: Option<&str>, kind: &TypeKind, zone: Zone) -> Option<(
 }
 
 /// The plan of a write for arguments of certain types.
-#[doc(hidden)]
 pub struct PreparedWrite {
     types: Vec<DataType>,
     schema: SchemaRef,
@@ -133,7 +131,6 @@ impl Session {
     /// Plans an `INSERT … VALUES`, or an UPDATE or DELETE by primary key, whose parameters have the types of
     /// `arguments`. Returns `None` for any other statement, and for an invalid one, whose error
     /// [`Session::execute`] reports.
-    #[doc(hidden)]
     pub fn prepare_write(
         &mut self,
         statement: &Statement,

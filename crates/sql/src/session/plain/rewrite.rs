@@ -27,7 +27,6 @@ use crate::session::{Result, Session};
 
 /// How a table of the cluster gets its rows from the table that it was before a catalog change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct TableRewrite {
     source: TableName,
     source_definition: String,
@@ -163,7 +162,6 @@ impl Session {
     }
 
     /// Whether the last statement needs [`Session::copy_altered_rows`].
-    #[doc(hidden)]
     pub fn has_pending_copies(&self) -> bool {
         !self.plain.pending_copies.is_empty()
     }
@@ -172,7 +170,6 @@ impl Session {
     ///
     /// # Errors
     /// When a table is unavailable, or a row does not fit the new definition. The caller must undo the statement.
-    #[doc(hidden)]
     pub fn copy_altered_rows(&mut self, transaction: &mut Transaction, host: &dyn TableHost) -> Result<()> {
         std::mem::take(&mut self.plain.pending_copies)
             .iter()
@@ -184,7 +181,6 @@ impl Session {
     ///
     /// # Errors
     /// As [`Session::copy_altered_rows`].
-    #[doc(hidden)]
     pub fn rewrite_table(
         &mut self,
         table: &TableName,

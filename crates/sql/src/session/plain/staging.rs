@@ -17,7 +17,6 @@ use crate::session::{Session, lock_lookups};
 
 /// How the caller applies the catalog changes of the next statement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum DdlMode {
     /// The caller has no transactions.
     #[default]
@@ -50,14 +49,12 @@ impl fmt::Debug for TableLock {
 
 /// The catalogs, temporary objects and plain tables that a session had between two statements.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct SessionObjects {
     catalog: Catalog,
     tables: TableSet,
     locks: Vec<TableLock>,
 }
 
-#[doc(hidden)]
 impl Session {
     pub fn ddl_mode(&self) -> DdlMode {
         self.plain.ddl_mode

@@ -124,7 +124,6 @@ impl Session {
     ///
     /// # Errors
     /// When its rows cannot be deleted.
-    #[doc(hidden)]
     pub fn drop_created(&mut self, CreatedTable(key): &CreatedTable) -> Result<()> {
         let path = object_path(key);
         match key.1 {

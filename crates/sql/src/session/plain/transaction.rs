@@ -13,7 +13,6 @@ use crate::operators::materialized_table::{TableTransaction, Uncommitted};
 /// The uncommitted writes of a session. Dropping the transaction discards them. After a failed statement, the
 /// caller must drop the transaction unless its [revision](Transaction::revision) is unchanged.
 #[derive(Default)]
-#[doc(hidden)]
 pub struct Transaction {
     pub(super) tables: OpenTables,
     /// The rows of the current COPY.

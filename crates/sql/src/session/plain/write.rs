@@ -14,7 +14,6 @@ use crate::session::StatementResult;
 use crate::zone::Zone;
 
 /// A planned statement that writes to a plain table, or a FLUSH.
-#[doc(hidden)]
 pub struct PlannedWrite {
     /// `None` for a FLUSH.
     pub(super) change: Option<Arc<Change>>,
@@ -115,7 +114,6 @@ impl PlannedWrite {
 }
 
 /// The message for a completed write, such as `2 rows updated`.
-#[doc(hidden)]
 pub fn write_summary(verb: &str, rows: u64) -> String {
     let participle = match verb {
         "INSERT" => "inserted",

@@ -59,7 +59,6 @@ pub fn slot_of(table: &BTreeMap<String, String>) -> Option<Slot> {
 }
 
 /// Describes the slot `name` in the database at `place`.
-#[doc(hidden)]
 pub fn slot(name: &str, place: &str) -> Slot {
     let drop = format!("SELECT pg_drop_replication_slot({});", literal(name).trim_start());
     Slot { name: name.to_owned(), place: place.to_owned(), drop }
@@ -91,10 +90,6 @@ pub fn unread(table: &BTreeMap<String, String>) -> Result<Vec<OrphanedSlot>, Str
     };
     Ok(rows.into_iter().filter_map(to_orphaned_slot).collect())
 }
-
-#[deprecated(note = "renamed to `OrphanedSlot`")]
-#[doc(hidden)]
-pub use self::OrphanedSlot as Unread;
 
 #[cfg(test)]
 mod tests {

@@ -206,7 +206,6 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the storage fails.
-    #[doc(hidden)]
     pub fn complete_history(&self, lineage: &str, latest: Option<CheckpointId>) -> Result<(), Error> {
         let mut record = match (self.read_history(lineage, latest)?, latest) {
             (Some(record), _) => record,

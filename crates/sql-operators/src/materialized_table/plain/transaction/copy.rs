@@ -12,7 +12,6 @@ use super::{Interruption, TableTransaction};
 use crate::materialized_table::plain::{LocalTable, SequencePositions};
 
 /// A host that renews locks whenever a long operation checks for cancellation.
-#[doc(hidden)]
 pub struct RenewingHost<'a> {
     pub host: &'a dyn TableHost,
     pub renew: Box<dyn Fn() -> OperatorResult<()> + 'a>,
