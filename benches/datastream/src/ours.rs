@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_datastream::state::ValueState;
 use streamkeeper_datastream::{
     AggregateFunction, Collector, Key, KeyedContext, KeyedProcessFunction, OpenContext, Result,

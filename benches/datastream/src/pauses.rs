@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_datastream::state::ValueState;
 use streamkeeper_datastream::window::{EventTimeSessionWindows, TumblingEventTimeWindows};
 use streamkeeper_datastream::{

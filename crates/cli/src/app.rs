@@ -152,7 +152,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
     allocator::purge_sooner_when_memory_is_low();
 
     let outcome = match command {
-        Command::Sql(args) => sql::sql(&args).inspect(|()| streamkeeper_sql::work::log()),
+        Command::Sql(args) => sql::sql(&args).inspect(|()| streamkeeper_sql_expr::work::log()),
         Command::Mirror(args) => mirror::mirror(&args),
         Command::Example => example::run(),
         Command::Standalone(args) => cluster::standalone(&args),

@@ -1,9 +1,9 @@
 //! Loads a command's configuration from `streamkeeper.yaml` and `--set`.
 
 use streamkeeper_cluster::config::is_of_processes;
-use streamkeeper_dataflow::config::file;
+use streamkeeper_dataflow::config::{Config, file};
 use streamkeeper_kerberos::settings::Settings as KerberosSettings;
-use streamkeeper_sql::config::{self, Config};
+use streamkeeper_sql::config;
 
 use crate::{Failure, krb5_conf};
 

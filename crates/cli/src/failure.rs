@@ -3,8 +3,9 @@
 use std::io::Write;
 
 use streamkeeper_coordination::Error as CoordinationError;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_node::live_config;
-use streamkeeper_sql::error::{SqlError, SqlState};
+use streamkeeper_sql_parser::error::SqlError;
 
 use crate::output::messages::{self, Message, Position};
 use crate::output::screen::visible;
@@ -31,8 +32,8 @@ pub(crate) struct SqlDetails {
     position: Option<Position>,
 }
 
-impl From<streamkeeper_cluster::Error> for Failure {
-    fn from(error: streamkeeper_cluster::Error) -> Self {
+impl From<streamkeeper_cluster_common::error::Error> for Failure {
+    fn from(error: streamkeeper_cluster_common::error::Error) -> Self {
         Self::job(error)
     }
 }

@@ -32,8 +32,6 @@ pub mod zookeeper_probe;
 
 /// The allocator of all but the largest blocks. [`main`] tunes it.
 pub use mimalloc::MiMalloc as Allocator;
-#[doc(inline)]
-pub use streamkeeper_dataflow::resource_usage;
 
 pub use self::allocator::RemappingAllocator;
 pub use self::app::{ExtraCommands, command_line, main};

@@ -3,14 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use streamkeeper_dataflow::config::state_memory;
-use streamkeeper_dataflow::job::{JobHandle, launch_with_reset};
-use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_dataflow::config::{Config, state_memory};
+use streamkeeper_dataflow::job::{JobHandle, launch_with_reset, max_parallelism};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_node::live_config::LiveConfig;
-use streamkeeper_sql::config::Config;
 use streamkeeper_sql::session::PlannedJob;
 
 use crate::Failure;

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_mirror::{Controller, Definition, Error, ErrorKind};
-use streamkeeper_sql::config::Config;
 use streamkeeper_sql::session::Session;
 
 use crate::Failure;

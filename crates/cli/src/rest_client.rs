@@ -11,7 +11,7 @@ use std::time::Duration;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION};
 use serde_json::Value;
 use streamkeeper_cluster::config::{ClusterConfig, LOGIN};
-use streamkeeper_cluster::rest::slow_requests;
+use streamkeeper_cluster::peer::slow_requests;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_net::blocking::{Body, Client, Method, Request};
 use streamkeeper_net::client::{ClientSettings, RequestError, Tls, trusting};
@@ -63,7 +63,7 @@ impl RestClient {
             cluster.rest_is_secure() || address.is_some_and(|address| address.starts_with("https://"));
         let tls: Tls = if is_secure {
             let settings = cluster.rest_certificates();
-            let tls = streamkeeper_tls::client(streamkeeper_cluster::rest::names(&settings), &settings);
+            let tls = streamkeeper_tls::client(streamkeeper_cluster::peer::tls::names(&settings), &settings);
             let tls = tls
                 .map_err(|error| Failure::usage(format!("cannot configure TLS for the REST API: {error}")))?;
             Arc::new(move || Ok(tls.clone()))

@@ -2,10 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use streamkeeper_sql::config::Config;
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{DIALECT_KEY, Dialect, ParameterValues, Spanned, Statement, portable_text};
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_sql::session::{DialectHint, Session};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{
+    DIALECT_KEY, Dialect, ParameterValues, Spanned, Statement, portable_text,
+};
 
 use crate::Failure;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use streamkeeper_coordination::catalog::Change;
-use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_files::private;
 use streamkeeper_text::one_line;
 

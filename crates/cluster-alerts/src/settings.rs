@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use streamkeeper_coordination::config::secret::{Key, Secret};
 use streamkeeper_dataflow::config::parse_duration;
-use streamkeeper_dataflow::config::secret::{HIDDEN, is_secret};
+use streamkeeper_diagnostics::secret::{HIDDEN, is_secret};
 
 use super::rules::{Rule, Severity, rule};
 

@@ -35,7 +35,7 @@ pub enum Error {
     },
     /// A rerun was requested for a job that has not ended.
     #[error("job {0} has not ended, so it cannot be rerun")]
-    StillRuns(crate::JobId),
+    StillRuns(streamkeeper_dataflow::base::job_id::JobId),
     /// A table or view is invalid, so it is not written to the catalog.
     #[error("{object} is not valid: {reason}")]
     InvalidObject {

@@ -13,5 +13,3 @@ pub mod logs;
 pub mod time;
 
 pub use error::{Error, Result};
-pub use job_id::JobId;
-pub use streamkeeper_dataflow::{job_id, process};

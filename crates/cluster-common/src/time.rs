@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::OnceLock;
 use std::time::Instant;
 
-use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 
 thread_local! {
     static SIMULATED_NOW_MS: Cell<Option<i64>> = const { Cell::new(None) };

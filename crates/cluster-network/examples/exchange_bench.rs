@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 use arrow::array::{ArrayRef, Int64Array, RecordBatch, StringArray, TimestampMillisecondArray};
 use rustix::time::{ClockId, clock_gettime};
 use streamkeeper_cluster_network::{NetworkEnvironment, NetworkSettings};
-use streamkeeper_dataflow::batch::Rows;
-use streamkeeper_dataflow::element::{Control, Element};
-use streamkeeper_dataflow::exchange::Exchange;
-use streamkeeper_dataflow::network::EdgeId;
-use streamkeeper_dataflow::network::harness::Edge;
+use streamkeeper_dataflow::data::batch::Rows;
+use streamkeeper_dataflow::data::element::{Control, Element};
+use streamkeeper_dataflow::transport::exchange::Exchange;
+use streamkeeper_dataflow::transport::network::EdgeId;
+use streamkeeper_dataflow::transport::network::harness::Edge;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

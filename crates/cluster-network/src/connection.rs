@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use arrow::buffer::Buffer;
 use bytes::{BufMut, Bytes, BytesMut};
-use streamkeeper_dataflow::network::FrameKind;
+use streamkeeper_dataflow::transport::network::FrameKind;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Counters;

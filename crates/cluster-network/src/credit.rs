@@ -10,7 +10,7 @@
 //! Invariant: a receiver buffers at most its window, or a quarter of it plus one batch, besides a bounded
 //! number of control messages. A peer that sends more violates the protocol.
 
-use streamkeeper_dataflow::network::FrameKind;
+use streamkeeper_dataflow::transport::network::FrameKind;
 
 use super::frame::ProtocolViolation;
 

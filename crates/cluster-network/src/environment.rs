@@ -9,9 +9,10 @@ use std::io;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::network::{ChannelId, FrameReceiver, FrameSender, Network};
+use streamkeeper_dataflow::transport::channel::Signal;
+use streamkeeper_dataflow::transport::network::{ChannelId, FrameReceiver, FrameSender, Network};
 use streamkeeper_net::liveness::set_ack_timeout;
+use streamkeeper_tls::Settings as TlsSettings;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -22,7 +23,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::handshake::{self, MAX_ADDRESS_BYTES, invalid_data};
 use super::link::Link;
-use super::tls::{InternalTls, TlsSettings, server_name};
+use super::tls::{InternalTls, server_name};
 use super::{Counters, NetworkStats, connection};
 use crate::table_socket::{self, TableSocket};
 use crate::tls_mismatch;

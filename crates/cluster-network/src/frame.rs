@@ -6,7 +6,7 @@
 //!
 //! Invariant: a length is checked against the limit for its kind before any memory is allocated.
 
-use streamkeeper_dataflow::network::ChannelId;
+use streamkeeper_dataflow::transport::network::ChannelId;
 
 /// Size of a frame header.
 pub(super) const HEADER_BYTES: usize = 16;

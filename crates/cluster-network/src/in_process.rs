@@ -9,13 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::network::{ChannelId, FrameReceiver, FrameSender, Network};
-
 use super::Counters;
 use super::connection::{self, ConnectionError};
 use super::link::Link;
 use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::transport::channel::Signal;
+use streamkeeper_dataflow::transport::network::{ChannelId, FrameReceiver, FrameSender, Network};
 
 /// One simulated process's endpoint of the exchange.
 pub struct Endpoint {

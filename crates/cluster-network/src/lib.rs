@@ -35,8 +35,9 @@ pub mod tls_mismatch;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+pub use streamkeeper_tls::Settings as TlsSettings;
+
 pub use self::environment::{NetworkEnvironment, NetworkSettings};
-pub use self::tls::TlsSettings;
 
 /// A process's data exchange counters since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arrow::buffer::Buffer;
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::network::{ChannelId, FrameKind, FrameReceiver, FrameSender};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, monotonic};
+use streamkeeper_dataflow::base::monotonic;
+use streamkeeper_dataflow::transport::channel::Signal;
+use streamkeeper_dataflow::transport::network::{ChannelId, FrameKind, FrameReceiver, FrameSender};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 

@@ -9,8 +9,8 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
 
 use arrow::buffer::Buffer;
-use streamkeeper_dataflow::in_flight::InFlight;
-use streamkeeper_dataflow::network::{ChannelId, FrameKind};
+use streamkeeper_dataflow::transport::in_flight::InFlight;
+use streamkeeper_dataflow::transport::network::{ChannelId, FrameKind};
 
 use super::credit::{SendWindow, cost};
 use super::frame::{Header, Kind, ProtocolViolation, encode_open};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use arrow::buffer::Buffer;
 use proptest::prelude::*;
-use streamkeeper_dataflow::network::{ChannelId, FrameKind};
+use streamkeeper_dataflow::transport::network::{ChannelId, FrameKind};
 
 use super::credit::{CONTROL_COST, ReceiveWindow};
 use super::frame::{Kind, decode_grant, decode_open};

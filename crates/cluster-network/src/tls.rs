@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
-use streamkeeper_tls::SettingNames;
-pub use streamkeeper_tls::Settings as TlsSettings;
 use streamkeeper_tls::reload::Reloadable;
+use streamkeeper_tls::{SettingNames, Settings as TlsSettings};
 
 use super::handshake::invalid_data;
 use streamkeeper_cluster_common::Error;

@@ -21,8 +21,8 @@ pub mod zones;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::executor::order::WorkerId;
-use streamkeeper_dataflow::key_group::range_of;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::data::key_group::range_of;
 
 /// A TaskManager on which slots can be placed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -8,24 +8,25 @@ mod security;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::journal::JournalOptions;
+use streamkeeper_cluster_scheduler::scaling::settings::STABILIZATION;
 use streamkeeper_coordination::config::secret::Secret;
 use streamkeeper_coordination::layout::Layout;
+use streamkeeper_dataflow::checkpoint::location::without_scheme;
 use streamkeeper_dataflow::config::{
     CLUSTER_ID, Config, Kind, Setting, ZOOKEEPER_ACL, ZOOKEEPER_CONNECTION_TIMEOUT, ZOOKEEPER_DIGEST,
     ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, ZOOKEEPER_SASL, ZOOKEEPER_SESSION_TIMEOUT, parse_ports, setting,
-    without_scheme,
 };
-use streamkeeper_zookeeper::{
-    Access, ClientSettings, Login as ZooKeeperLogin, Options, Secret as Password, Security,
-};
+use streamkeeper_tls::Secret as Password;
+use streamkeeper_zk_client::client::{Login as ZooKeeperLogin, Security};
+use streamkeeper_zk_client::config::ClientSettings;
+use streamkeeper_zookeeper::{Access, Options};
 
 pub use self::placement::SETTINGS as PLACEMENT;
 pub(crate) use self::placement::ZONE;
 pub use self::security::{HOSTS_SECRET, LOGIN, RestCredentials, SETTINGS as SECURITY, hosts_secret, is_own};
-use crate::error::{Error, Result};
-use crate::journal::JournalOptions;
 use crate::rpc::Heartbeat;
-use crate::scaling::settings::STABILIZATION;
 
 const GC_INTERVAL_KEY: &str = "streamkeeper.checkpoint-gc.interval";
 

@@ -7,13 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
+use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::config::edit::{Edit, SchemaEdit, WritePlan, now, rollback};
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::config::{Document, Scope, keys};
 use streamkeeper_coordination::{Error, Result};
 use streamkeeper_zookeeper::block_on;
-
-use crate::alerts::settings::Settings;
 
 /// A requested update of a document. A null field differs from an omitted one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -14,16 +14,16 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use streamkeeper_cluster_common::journal::JobJournal;
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::backfill::SourceProgress;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_dataflow::job::Reconfigurer;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
 
 use crate::job_files::PackedFile;
-use crate::journal::JobJournal;
-use crate::lock::lock;
 use crate::pipeline::PipelineController;
 use crate::planner::{JobPlan, PlanError, Planner, ReplicationSlot};
 use crate::sealed;

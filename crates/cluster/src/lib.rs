@@ -2,7 +2,7 @@
 //!
 //! A [`JobManager`] takes part in leader election and, while it leads, runs a job master per job. A
 //! [`TaskManager`] runs tasks for the current leader. They discover each other in ZooKeeper through
-//! `coordination`, and communicate over `rpc`; TaskManagers exchange batches over [`network`]. No single
+//! `coordination`, and communicate over `rpc`; TaskManagers exchange batches directly. No single
 //! process failure stops the others: a new leader adopts the running tasks, and the tasks of a dead
 //! TaskManager restart elsewhere from the latest checkpoint. A [`Planner`] turns a job's spec into its graph.
 //!
@@ -22,10 +22,10 @@
 //!
 //! These parts are in crates of their own:
 //!
-//! - [`network`]: the exchange of batches, watermarks and barriers
+//! - [`streamkeeper_cluster_network`]: the exchange of batches, watermarks and barriers
 //! - [`streamkeeper_cluster_scheduler`]: slot placement, the adaptive scheduler and the autoscaler
-//! - [`access`]: authentication, authorization and the audit log of the REST API
-//! - [`journal`]: the event journal; [`logs`]: a process's log files
+//! - [`streamkeeper_cluster_access`]: authentication, authorization and the audit log of the REST API
+//! - [`streamkeeper_cluster_common`]: errors, the event journal and a process's log files
 
 pub mod alerts;
 mod cluster_key;
@@ -38,7 +38,7 @@ pub mod job_files;
 pub mod jobmanager;
 mod leader_report;
 mod lineage_owner;
-mod peer;
+pub mod peer;
 mod pending_output;
 pub mod pipeline;
 mod plan_version;
@@ -53,20 +53,10 @@ pub mod tables;
 pub mod taskmanager;
 mod trends;
 
-pub use streamkeeper_cluster_access as access;
-use streamkeeper_cluster_common::{error, job_id, lock, process, time};
-pub use streamkeeper_cluster_common::{journal, logs};
-pub use streamkeeper_cluster_network as network;
-use streamkeeper_cluster_network::tls_mismatch;
-use streamkeeper_cluster_scheduler::{placement, scaling};
-
-pub use error::{Error, Result};
-pub use job_id::JobId;
 pub use jobmanager::{
     JobManager, JobManagerHandle, JobManagerOptions, TableReport, TableStatus, UpgradeRequest, UpgradeState,
     UpgradeStatus,
 };
-pub use placement::options::PlacementOptions;
 pub use plan_version::plan_record;
 pub use planner::{JobPlan, PlanError, Planner, QUERY};
 pub use planner::{PLAN_VERSION, ReplicationSlot, SHADOW_SUFFIX};

@@ -3,8 +3,8 @@
 //! Only the current version knows a sink that the next one has removed, and only the next one may have valid
 //! credentials. Each sink is committed by whichever version succeeds.
 
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{commit_checkpoint, commit_pending_output, has_pending_output};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::table_status::TableStatus;
+use streamkeeper_dataflow::monitoring::table_status::TableStatus;
 
 /// The key of a pipeline's definition in its spec's details. The secrets in it are encrypted.
 pub const PIPELINE: &str = "pipeline";

@@ -6,17 +6,17 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
+use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::backfill::Generations;
-use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::checkpoint::plan::choose;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::choose_plan;
-use streamkeeper_dataflow::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord, READERS};
+use streamkeeper_dataflow::snapshot::generations::Generations;
+use streamkeeper_dataflow::snapshot::manifest::Manifest;
+use streamkeeper_dataflow::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord, READERS};
 use streamkeeper_zookeeper::block_on;
 
-use crate::error::Result;
 use crate::planner::{PLAN_VERSION, Planner};
 use crate::spec_details::set_detail;
 

@@ -5,20 +5,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde_json::Value;
+use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::backfill::SourceProgress;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_dataflow::config::JobSettings;
-use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::Reconfigurer;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_diagnostics::secret::hidden;
 
 use crate::console::SqlConsole;
 use crate::job_files::content::PackedFile;
-use crate::journal::JobJournal;
 use crate::pipeline::PipelineController;
 use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
 use crate::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};

@@ -16,9 +16,7 @@ use serde_json::Value;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::config::secret::{KEY_ENV, Key, Plain};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
-use streamkeeper_dataflow::config::secret::{
-    self, HIDDEN, hidden, is_secret, names_secret, with_secret_parts,
-};
+use streamkeeper_diagnostics::secret::{self, HIDDEN, hidden, is_secret, names_secret, with_secret_parts};
 
 use crate::job_files::{FILES, SCRIPT_DIRECTORY, STORE};
 use crate::pipeline::PIPELINE;

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::checkpoint::event_time::EventTimeReset;
 use streamkeeper_dataflow::config::{Config, RESET_EVENT_TIME, parse_duration};
-
-use crate::time::now_ms;
+use streamkeeper_dataflow::snapshot::event_time::EventTimeReset;
 
 /// Sets a key in the details of a spec, which a client may have sent as any JSON value.
 pub(crate) fn set_detail(spec: &mut JobSpec, key: &str, value: Value) {

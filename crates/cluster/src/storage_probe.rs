@@ -11,11 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::monitoring::process::incarnation;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{disk, private};
-
-use crate::process::incarnation;
 
 /// How long the leader waits for the TaskManagers' responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,8 +1,8 @@
 //! What a connector declares so that an upgrade can compare its tables, and read them again.
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::backfill::SourceProgress;
-use streamkeeper_dataflow::config::secret::names_secret;
+use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
+use streamkeeper_diagnostics::secret::names_secret;
 use streamkeeper_formats::options::Options;
 
 use crate::capabilities::ResolvedConnector;

@@ -1,4 +1,4 @@
-//! Applies the policy for [bad rows](streamkeeper_dataflow::bad_rows) to rows of SQL tables: identifies them,
+//! Applies the policy for [bad rows](streamkeeper_dataflow::api::bad_rows) to rows of SQL tables: identifies them,
 //! describes them for their dead letters, and isolates them in the input of a sink.
 
 use std::collections::HashSet;
@@ -9,9 +9,10 @@ use arrow::array::{
 };
 use arrow::datatypes::{DataType as ArrowType, Int8Type};
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
-use streamkeeper_dataflow::key_group::hash_bytes;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::data::key_group::hash_bytes;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_formats::json::{JsonEncoder, JsonOptions};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
 
 /// Receives the rows of a query, concurrently from all sink subtasks.
 pub trait RowConsumer: Send + Sync {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::OperatorFactory;
-use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_dataflow::api::operator::OperatorFactory;
+use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_formats::declared::OptionSpec;
 use streamkeeper_formats::format::is_change_log;
 use streamkeeper_formats::options::Options;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 

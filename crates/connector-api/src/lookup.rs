@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use arrow::array::{RecordBatch, UInt32Array};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::OperatorContext;
 
 /// A table that can be used in a lookup join.
 pub trait LookupSource: Send + Sync {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::shared_source::SharedSource;
+use streamkeeper_dataflow::api::shared_source::SharedSource;
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_types::ConnectorError;
 
 use crate::capabilities::ResolvedConnector;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::OperatorFactory;
-use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_dataflow::source::Source;
+use streamkeeper_dataflow::api::operator::OperatorFactory;
+use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_dataflow::api::source::Source;
 use streamkeeper_formats::options::Options;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::filter::Filter;

@@ -5,9 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Assignment, Poll};
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_connectors::table::create_source;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Assignment, Poll};
 use streamkeeper_formats::infer::infer_table;
 
 /// This thread's CPU time, or the wall time since `start` if the OS does not report it.

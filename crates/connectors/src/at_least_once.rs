@@ -1,7 +1,7 @@
 //! Reports that a sink without transactions or keys may write rows twice.
 
-use streamkeeper_dataflow::notice;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::notice;
 
 /// Warns of possible duplicates if this writer was restarted: the previous attempt's last rows may be
 /// replayed.

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::{Connector, SinkConnector};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
-
-use crate::api::capabilities::Capabilities;
-use crate::api::connector::{Connector, SinkConnector};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     sink: Some(SinkConnector::new(|_, _, _| Ok((Arc::new(Blackhole), "blackhole".into())))),

@@ -3,14 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use streamkeeper_connector_api::catalog::{BuiltInCatalogs, ExternalCatalog, IN_MEMORY, only_options};
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_types::ConnectorError;
-
-pub use crate::api::catalog::{
-    ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, IN_MEMORY, ProcedureArgument,
-    ProcedureArguments, ProcedureResult, added_columns,
-};
-use crate::api::catalog::{BuiltInCatalogs, only_options};
-use crate::api::connector::OptionMap;
 
 inventory::submit!(BuiltInCatalogs(open));
 

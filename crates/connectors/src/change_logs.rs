@@ -1,7 +1,8 @@
 //! Adapts CDC tables to the refresh job of a materialized table: the job publishes only whole
 //! transactions, and uses its own replication slot.
 
-use crate::api::connector::OptionMap;
+use streamkeeper_connector_api::connector::OptionMap;
+
 #[cfg(feature = "db")]
 use crate::db::{self, postgres};
 

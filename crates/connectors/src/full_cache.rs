@@ -18,22 +18,21 @@ use arrow::array::{AsArray, Int8Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema, SchemaRef};
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_dataflow::bad_rows::{BadRows, CollectedLetter};
-use streamkeeper_dataflow::batch::Rows;
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Assignment, Poll, Source};
+use streamkeeper_connector_api::connector::Connector;
+use streamkeeper_connector_api::lookup::{LookupSource, LookupTable};
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::api::bad_rows::{BadRows, CollectedLetter};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Assignment, Poll, Source};
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
+use streamkeeper_dataflow::data::batch::Rows;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory, table_bytes};
-use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, ignored, needless, only, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::row_kind::{DELETE, INSERT, ROW_KIND_COLUMN, UPDATE_AFTER};
-
-use crate::api::connector::Connector;
-use crate::api::lookup::{LookupSource, LookupTable};
-use crate::api::table::{ScanRequest, TableDescriptor};
 
 pub(crate) const RELOAD_INTERVAL_OPTION: &str = "lookup.full-cache.periodic-reload.interval";
 
@@ -46,7 +45,7 @@ const ROW_OVERHEAD_BYTES: usize = 16;
 /// Maximum number of bad rows that are remembered. Further ones have a dead letter at each reload.
 const MAX_REPORTED_ROWS: usize = 100_000;
 
-/// Options of connectors with [`Lookup::Reads`](crate::api::connector::Lookup::Reads). The full cache
+/// Options of connectors with [`Lookup::Reads`](streamkeeper_connector_api::connector::Lookup::Reads). The full cache
 /// makes the ignored options unnecessary.
 pub(crate) const OPTIONS: &[OptionSpec] = &[
     text(RELOAD_INTERVAL_OPTION, "10 s", "how often a lookup table is reloaded"),

@@ -1,4 +1,4 @@
-//! Streamkeeper's sources and sinks, and the interface for writing new ones.
+//! Streamkeeper's sources and sinks.
 //!
 //! | connectors | Cargo feature |
 //! |---|---|
@@ -11,16 +11,12 @@
 //!
 //! All features are on by default. A table that needs a disabled feature fails with an error that names it.
 //!
-//! - [`table`]: the planner's entry point. Creates a source, a sink or a [`lookup`] source from a table
-//!   definition
-//! - [`connector`]: defines and registers a connector
-//! - [`catalog`]: external catalogs
-//! - [`collect`]: a sink that passes the rows of a query to its caller
-//! - [`openai`]: the client for model inference
+//! - [`table`]: the planner's entry point. Creates a source, a sink or a lookup source from a table definition
+//! - [`registry`]: the list of connectors; [`catalog`]: external catalogs
 //! - [`FileSource`], [`zookeeper`], `kafka`: typed sources and sinks for the DataStream API
 //!
-//! Data types are in [`streamkeeper_types`] and formats in [`streamkeeper_formats`]. Their modules that a
-//! connector needs are re-exported here.
+//! The interface of connectors is in [`streamkeeper_connector_api`], data types are in [`streamkeeper_types`],
+//! and formats in [`streamkeeper_formats`].
 
 mod at_least_once;
 mod blackhole;
@@ -28,10 +24,9 @@ mod buffered_rows;
 pub mod catalog;
 pub mod change_logs;
 mod column_types;
-pub mod connector;
 mod datagen;
 #[cfg(feature = "db")]
-mod db;
+pub mod db;
 mod elasticsearch;
 mod faker;
 mod filesystem;
@@ -43,7 +38,7 @@ mod iceberg;
 pub mod kafka;
 mod print;
 mod rate_limit;
-mod registry;
+pub mod registry;
 pub mod resnapshot;
 pub mod resolution;
 #[cfg(any(feature = "iceberg", feature = "kafka"))]
@@ -54,18 +49,9 @@ mod split_queue;
 mod spool;
 mod statistics;
 pub mod table;
-mod upsert;
+pub mod upsert;
 pub mod zookeeper;
 
-pub use api::{backfill, bad_rows, sharing};
-pub use api::{collect, lookup};
 #[cfg(feature = "db")]
 pub use db::mysql::cdc::offline::decode_binlog;
-#[cfg(feature = "db")]
-pub use db::postgres::cdc::orphaned_slots as slots;
 pub use filesystem::lines::FileSource;
-use streamkeeper_connector_api as api;
-pub use streamkeeper_formats::{declared, options, warnings};
-#[doc(inline)]
-pub use streamkeeper_openai as openai;
-pub use streamkeeper_types::{ConnectorError, filter, record, schema, zone};

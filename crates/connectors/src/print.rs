@@ -7,19 +7,18 @@ use std::io::Write;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::{Connector, SinkConnector};
+use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, flag, ignored, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_formats::print::{print_batch, spelled_recursively};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
-
-use crate::api::capabilities::Capabilities;
-use crate::api::connector::{Connector, SinkConnector};
-use crate::api::table::{SinkRequest, TableDescriptor};
 
 pub(crate) const CONNECTOR: Connector =
     Connector { options: &[OPTIONS], sink: Some(SinkConnector::new(table_sink)), ..Connector::new("print") };
@@ -100,7 +99,7 @@ impl SinkWriter<RecordBatch> for PrintWriter {
         let written = if self.standard_error {
             std::io::stderr().lock().write_all(&self.buffer)
         } else {
-            streamkeeper_dataflow::print::print(&self.buffer)
+            streamkeeper_dataflow::base::print::print(&self.buffer)
         };
         let stream = if self.standard_error { "standard error" } else { "standard output" };
         written.map_err(|e| OperatorError::fatal(format!("cannot print to {stream}: {e}")))

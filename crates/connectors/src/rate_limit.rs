@@ -1,7 +1,7 @@
 //! Rate limiting for sources: at most a given number of rows per second, emitted in at least ten batches per
 //! second.
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 /// Batches per second, if the rate allows that many rows.
 const BATCHES_PER_SECOND: f64 = 20.0;

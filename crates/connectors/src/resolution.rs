@@ -1,7 +1,8 @@
 //! Resolves a table's `'connector'` option for the planner, which cannot see the registry.
 
-use crate::api::capabilities::{Capabilities, ResolvedConnector};
-use crate::api::connector::Connector;
+use streamkeeper_connector_api::capabilities::{Capabilities, ResolvedConnector};
+use streamkeeper_connector_api::connector::Connector;
+
 use crate::{elasticsearch, registry};
 
 /// Resolves the connector of a table that needs no JAR.

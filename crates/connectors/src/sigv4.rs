@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use chrono::{DateTime, Utc};
 use ring::{digest, hmac};
-use streamkeeper_files::logins::AwsKeys;
+use streamkeeper_files::aws::AwsKeys;
 use streamkeeper_net::form;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";

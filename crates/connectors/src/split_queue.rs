@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
+use streamkeeper_dataflow::api::source::{Assignment, Split, SplitEnumerator};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 pub(crate) struct SplitQueue(pub(crate) VecDeque<Split>);

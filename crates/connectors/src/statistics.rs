@@ -5,9 +5,8 @@ use arrow::datatypes::{
     DataType, Date32Type, Decimal128Type, Float32Type, Float64Type, Int8Type, Int16Type, Int32Type,
     Int64Type, TimeUnit, TimestampMicrosecondType, TimestampMillisecondType, TimestampNanosecondType,
 };
+use streamkeeper_connector_api::statistics::ColumnStatistics;
 use streamkeeper_formats::parquet::ChunkStatistics;
-
-use crate::api::statistics::ColumnStatistics;
 
 /// The indices of an evenly spaced sample of at most `max_count` out of `count` items. The sample includes
 /// the first and the last item, because they hold the extremes of a sorted column.

@@ -4,27 +4,24 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::config::secret;
+use streamkeeper_connector_api::catalog::ExternalTable;
+use streamkeeper_connector_api::connector::{Connector, Lookup};
+use streamkeeper_connector_api::create::{check_projection, options};
+use streamkeeper_connector_api::lookup::LookupSource;
+use streamkeeper_connector_api::statistics::TableStatistics;
+use streamkeeper_connector_api::table::{
+    ChangelogSupport, ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor,
+};
+use streamkeeper_diagnostics::secret;
 use streamkeeper_formats::declared::Kind;
 use streamkeeper_formats::options::TableUsage;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
-pub use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::DataType;
-pub use streamkeeper_types::schema::MetadataColumn;
 
-use crate::api::catalog::ExternalTable;
-use crate::api::connector::{Connector, Lookup};
-use crate::api::create::{check_projection, options};
-use crate::api::lookup::LookupSource;
-pub use crate::api::statistics::{ColumnStatistics, TableStatistics};
-pub use crate::api::table::{
-    ChangelogSupport, ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor, UNCHANGED_COLUMN,
-};
 use crate::full_cache::ReloadingLookupSource;
 use crate::registry::{capabilities, cargo_feature, feature_disabled, find, names};
-pub use crate::upsert::merging_updates;
 use crate::zookeeper;
 
 /// Reads the columns of a table from its source. Returns `None` if the connector cannot.

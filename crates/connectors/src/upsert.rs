@@ -10,14 +10,13 @@ use arrow::array::{AsArray, BooleanArray, RecordBatch};
 use arrow::compute::{concat_batches, filter_record_batch};
 use arrow::datatypes::Int8Type;
 use arrow::row::{RowConverter, SortField};
+use streamkeeper_connector_api::table::SinkRequest;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
-use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
-
-use crate::api::table::SinkRequest;
 
 /// How long a `-U` at the end of a batch waits for its `+U`.
 const DEFERRAL_TIMEOUT_MS: i64 = 200;

@@ -6,7 +6,7 @@
 use crate::config::Scope;
 use crate::error::{Error, Result};
 use crate::intents::IntentKind;
-pub use crate::name::check_name;
+use crate::name::check_name;
 
 /// Default of `high-availability.zookeeper.path.root`.
 pub const DEFAULT_ROOT: &str = "/streamkeeper";

@@ -4,7 +4,7 @@
 ///
 /// # Errors
 /// Describes why the name is invalid.
-pub fn check_name(name: &str) -> Result<(), String> {
+pub(crate) fn check_name(name: &str) -> Result<(), String> {
     if name.is_empty() {
         return Err("a name is empty".into());
     }

@@ -6,8 +6,10 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port};
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::graph::{Input, JobGraph, Port};
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use crate::Data;
 use crate::chain::{OperatorMeta, Push};

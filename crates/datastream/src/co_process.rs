@@ -2,8 +2,8 @@
 //!
 //! [`Co`] adapts such a function to a single input of [`Either`] records.
 
-use streamkeeper_dataflow::batch::Either;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Either;
 
 use crate::Data;
 use crate::collector::Collector;

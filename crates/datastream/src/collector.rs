@@ -1,7 +1,7 @@
 //! The collector through which a function emits records.
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use crate::chain::Push;
 

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::job::Reconfigurer;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
 
 use crate::error::Result;
 

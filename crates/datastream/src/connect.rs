@@ -5,9 +5,9 @@
 use std::rc::Rc;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Either;
-use streamkeeper_dataflow::graph::Exchange;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Either;
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use crate::Data;
 use crate::chain::{Logic, Push, Stage};

@@ -195,10 +195,12 @@
 //! # Ok::<(), streamkeeper_datastream::Error>(())
 //! ```
 
-pub use streamkeeper_dataflow::batch::Records;
-pub use streamkeeper_dataflow::element::CheckpointId;
-pub use streamkeeper_dataflow::operator::OperatorContext;
-pub use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
-pub use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
-pub use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+pub use streamkeeper_dataflow::api::operator::OperatorContext;
+pub use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
+pub use streamkeeper_dataflow::api::source::{
+    Assignment, Poll, Source, SourceReader, Split, SplitEnumerator,
+};
+pub use streamkeeper_dataflow::base::ids::CheckpointId;
+pub use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+pub use streamkeeper_dataflow::data::batch::Records;
 pub use streamkeeper_dataflow::{OperatorError, OperatorResult};

@@ -1,7 +1,7 @@
 //! Finds the state slot of a record's key, for operators with one or two inputs.
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Either;
+use streamkeeper_dataflow::data::batch::Either;
 
 use crate::key::{Key, KeyHash, KeySelector};
 use crate::state::{KeySlot, Keys};

@@ -7,15 +7,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_core::Stream;
-use streamkeeper_dataflow::batch::Records;
+use streamkeeper_dataflow::api::node::SourceNode;
+use streamkeeper_dataflow::api::source::Source;
 use streamkeeper_dataflow::config::{Config, RECOVERY_PATH, file, state_memory};
-use streamkeeper_dataflow::graph::{JobGraph, SourceNode};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch_with_reset};
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::max_parallelism;
-use streamkeeper_dataflow::pacing::PacedOperator;
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch_with_reset, max_parallelism};
+use streamkeeper_dataflow::processing::pacing::PacedOperator;
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::source::Source;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use xxhash_rust::xxh3::xxh3_64;
 

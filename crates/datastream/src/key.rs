@@ -8,8 +8,8 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorError;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::key_group::{self, fold, hash_bytes, hash_i64, hash_i128};
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::data::key_group::{self, fold, hash_bytes, hash_i64, hash_i128};
 
 use crate::Data;
 

@@ -51,6 +51,8 @@
 //! - [`connector`]: custom sources and sinks
 //! - [`OperatorHarness`]: unit tests of operators
 //! - [`chain`]: how operators are chained
+#![warn(missing_docs)]
+
 mod aggregate;
 mod aggregations;
 pub mod async_io;
@@ -113,10 +115,10 @@ pub use process::{
 pub use side_output::{OutputTag, Sides};
 pub use sink::Collected;
 pub use stream::{DataStream, DataStreamSink};
-pub use streamkeeper_dataflow::batch::{Either, Records};
+pub use streamkeeper_dataflow::data::batch::{Either, Records};
 #[doc(hidden)]
-pub use streamkeeper_dataflow::key_group::fold as __fold_key_hash;
-pub use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
+pub use streamkeeper_dataflow::data::key_group::fold as __fold_key_hash;
+pub use streamkeeper_dataflow::data::live_config::{ConfigDocument, ConfigSnapshot};
 /// ```
 /// use serde::{Deserialize, Serialize};
 /// use streamkeeper_datastream::{KeyHash, StreamExecutionEnvironment};

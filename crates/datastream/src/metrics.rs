@@ -25,8 +25,8 @@ use std::cell::RefCell;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use streamkeeper_dataflow::metrics::{self, TaskMetrics};
-use streamkeeper_dataflow::user_metrics;
+use streamkeeper_dataflow::monitoring::metrics::{self, TaskMetrics};
+use streamkeeper_dataflow::monitoring::user_metrics;
 
 thread_local! {
     /// The metrics of the task that runs on this thread.

@@ -2,7 +2,8 @@
 //!
 //! Invariant: an explicit parallelism is preserved when the job is rescaled.
 
-use streamkeeper_dataflow::graph::{JobGraph, Scaling, VertexId};
+use streamkeeper_dataflow::base::ids::VertexId;
+use streamkeeper_dataflow::graph::{JobGraph, Scaling};
 
 /// How many subtasks a task has.
 #[derive(Debug, Clone, Copy)]

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::exchange::Partitioner;
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::transport::exchange::Partitioner;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -4,8 +4,9 @@
 
 use std::marker::PhantomData;
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::graph::{JobGraph, OperatorNode, Port};
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::graph::{JobGraph, Port};
 
 use crate::Data;
 use crate::chain::{Feed, Linked, OperatorMeta, Push, Stage};

@@ -5,9 +5,10 @@
 
 use std::rc::Rc;
 
-use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, Port};
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::graph::{Input, JobGraph, Port};
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use crate::parallelism::Parallelism;
 use crate::pipeline::Pipeline;

@@ -4,9 +4,9 @@ use std::any::Any;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::side_output::{SideOutput, SideOutputs};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::side_output::{SideOutput, SideOutputs};
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Records;
 
 use crate::Data;
 

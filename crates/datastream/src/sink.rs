@@ -4,10 +4,10 @@ use std::fmt::Display;
 use std::io::Write;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::error::{Result, operator_error};
@@ -36,7 +36,7 @@ impl<T: Display> SinkWriter<Records<T>> for PrintWriter {
         for value in &batch.values {
             writeln!(self.buffer, "{}{value}", self.prefix).map_err(fail)?;
         }
-        streamkeeper_dataflow::print::print(&self.buffer).map_err(fail)
+        streamkeeper_dataflow::base::print::print(&self.buffer).map_err(fail)
     }
 
     fn prepare_commit(&mut self, _: CheckpointId) -> OperatorResult<Vec<Committable>> {

@@ -3,7 +3,7 @@
 use std::marker::PhantomData;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use crate::Data;
 use crate::chain::{Logic, Push, Stage};

@@ -7,10 +7,10 @@ use std::marker::PhantomData;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::exchange::Partitioner;
-use streamkeeper_dataflow::graph::{Exchange, OperatorNode};
-use streamkeeper_dataflow::sink::{Sink, node};
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::sink::{Sink, node};
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::transport::exchange::{Exchange, Partitioner};
 
 use crate::Data;
 use crate::chain::{OperatorMeta, Stage};

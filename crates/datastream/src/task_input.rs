@@ -3,9 +3,11 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::batch::{Either, Records, Rows};
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port, SourceNode};
-use streamkeeper_dataflow::operator::OperatorFactory;
+use streamkeeper_dataflow::api::node::{OperatorNode, SourceNode};
+use streamkeeper_dataflow::api::operator::OperatorFactory;
+use streamkeeper_dataflow::data::batch::{Either, Records, Rows};
+use streamkeeper_dataflow::graph::{Input, JobGraph, Port};
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use crate::Data;
 use crate::chain::{Emit, Fused, OperatorMeta, Push};
@@ -94,7 +96,7 @@ where
     B: Rows,
     P: Pipeline,
     P::Begin: Begin<Batch = B>,
-    Fused<P::Running<Emit<P::Out>>>: streamkeeper_dataflow::operator::Operator<B, Records<P::Out>>,
+    Fused<P::Running<Emit<P::Out>>>: streamkeeper_dataflow::api::operator::Operator<B, Records<P::Out>>,
 {
     let mut operators: Vec<OperatorMeta> = Vec::new();
     pipeline.visit(&mut |operator| operators.push(operator.clone()));

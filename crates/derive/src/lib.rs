@@ -1,5 +1,7 @@
 //! Derive macros: `Record` maps a struct's fields to table columns, and `KeyHash` makes a type a stream key.
 
+#![warn(missing_docs)]
+
 mod attributes;
 mod key_hash;
 mod record;

@@ -24,8 +24,7 @@ use crate::logins;
 use crate::metadata::PathMetadata;
 use crate::path::{Service, parse, service};
 use crate::requests::{Connector, Signer};
-use crate::responses::RETRY_POLICY;
-pub use crate::responses::explain;
+use crate::responses::{RETRY_POLICY, explain};
 pub(crate) use crate::responses::{await_result, wait};
 use crate::settings::{self, Settings};
 

@@ -7,7 +7,7 @@ use futures_util::TryStreamExt;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 
 use crate::bucket::{native_metadata, remove_native_directory, store, wait};
-pub use crate::metadata::{Kind, PathMetadata};
+use crate::metadata::PathMetadata;
 use crate::path::{Service, is_remote, service, sibling_path};
 
 /// Returns the metadata of a path.

@@ -19,7 +19,7 @@
 //! All object stores need the `s3` feature, and HDFS also needs `hdfs`. Both are on by default. Without them,
 //! opening such a path is an error.
 
-mod aws;
+pub mod aws;
 #[cfg(feature = "s3")]
 mod azure;
 #[cfg_attr(not(feature = "s3"), path = "bucket_disabled.rs")]
@@ -36,7 +36,7 @@ mod gcs;
 #[cfg_attr(not(feature = "hdfs"), path = "hdfs_disabled.rs")]
 mod hdfs;
 pub mod logins;
-mod metadata;
+pub mod metadata;
 #[cfg(all(test, feature = "s3"))]
 mod mock;
 pub mod object;
@@ -55,8 +55,9 @@ pub mod upload;
 #[cfg(feature = "s3")]
 mod xml;
 
+pub use crate::responses::explain;
 pub use bucket::owned_store;
-pub use bucket::{explain, store};
+pub use bucket::store;
 pub use own_directory::{lazy_own_directory, own_directory};
 #[cfg(feature = "s3")]
 pub use xml::hadoop_properties;

@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-pub use crate::aws::{AwsKeys, AwsRole, CredentialVendor};
+use crate::aws::{AwsKeys, AwsRole, CredentialVendor};
 use crate::path::{Service, service};
 
 /// Maximum number of cached logins. An evicted login is registered again when a path is requested for it.

@@ -11,9 +11,10 @@ use futures_util::TryStreamExt;
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt};
 
-use crate::bucket::{S3Bucket, await_result, begin, explain, s3_bucket, store, wait};
-use crate::disk::PathMetadata;
+use crate::bucket::{S3Bucket, await_result, begin, s3_bucket, store, wait};
+use crate::metadata::PathMetadata;
 use crate::path::is_remote;
+use crate::responses::explain;
 
 /// The size of the first range request. It is small for readers that only sample the start of a file. Later
 /// requests grow up to [`MAX_RANGE_BYTES`].

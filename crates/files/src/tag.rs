@@ -1,4 +1,4 @@
-//! Compares the [tags](crate::disk::PathMetadata::tag) of remote files.
+//! Compares the [tags](crate::metadata::PathMetadata::tag) of remote files.
 //!
 //! An object's tag is its ETag. A file in HDFS can grow, so its tag also names its inode:
 //! `MODIFIED-LENGTH@INODE` in hexadecimal, followed by `+` if a reader has found it open for writing.

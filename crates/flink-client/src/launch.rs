@@ -11,8 +11,8 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_jvm::{Flink, OPEN_PACKAGES, bundled_jar, java_executable};
-use streamkeeper_sql::config::Config;
 use streamkeeper_sql::session::Session;
 use tempfile::TempDir;
 

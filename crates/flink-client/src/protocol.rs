@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use streamkeeper_sql::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 
 use crate::SavepointKind;
 

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 
 use arrow::array::RecordBatch;
 use serde_json::json;
-use streamkeeper_sql::udf::write_java_column;
+use streamkeeper_sql_expr::udf::write_java_column;
 
 use crate::RowFetcher;
 use crate::protocol::Response;

@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use sqlparser::ast::{Ident, ObjectName};
-use streamkeeper_sql::catalog::CatalogObject;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql::config::dialect;
-use streamkeeper_sql::error::SqlState;
-use streamkeeper_sql::error::{ErrorKind, SqlError};
-use streamkeeper_sql::parser::{
+use streamkeeper_sql::session::{QueryRows, Session, StatementResult};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{
     CreateView, DescribeObject, Drop, DropKind, ExplainDetail, Statement, parse_script_in, portable_text,
 };
-use streamkeeper_sql::session::{QueryRows, Session, StatementResult};
+use streamkeeper_sql_planner::catalog::CatalogObject;
 
 use crate::protocol::RequestError;
 

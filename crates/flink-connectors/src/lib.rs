@@ -24,8 +24,6 @@ mod sink;
 mod source;
 mod stored;
 mod table;
-#[doc(inline)]
-pub use streamkeeper_jvm::wire;
 mod worker;
 
 pub use self::catalog::{ColumnChange, ColumnSummary, JarCatalog};

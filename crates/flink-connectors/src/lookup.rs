@@ -3,9 +3,9 @@
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::{Int32Type, SchemaRef};
-use streamkeeper_connectors::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable, Matches};
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable, Matches};
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::protocol::{Payload, tag};

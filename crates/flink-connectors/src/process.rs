@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use streamkeeper_dataflow::channel::Signal;
+use streamkeeper_dataflow::transport::channel::Signal;
 
 use crate::protocol::{Frame, tag};
 use crate::secrets::Secrets;

@@ -7,9 +7,8 @@ use arrow::array::{RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_jvm::wire;
 use streamkeeper_types::schema::Field;
-
-use crate::wire;
 
 /// Maximum size of a frame, in either direction.
 pub(crate) const MAX_FRAME_BYTES: usize = 1 << 30;

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_connector_api::jar::CATALOG_OPTION_PREFIX;
 use streamkeeper_connectors::catalog;
-use streamkeeper_connectors::connector::all_names;
-use streamkeeper_dataflow::channel::Signal;
+use streamkeeper_connectors::registry::all_names;
+use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_jvm::{Flink, OPEN_PACKAGES, bundled_jar, java_executable};
 use streamkeeper_text::did_you_mean;

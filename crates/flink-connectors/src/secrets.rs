@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use streamkeeper_connectors::table::is_secret;
-use streamkeeper_dataflow::config::secret::{HIDDEN, hidden, with_passwords};
+use streamkeeper_diagnostics::secret::{HIDDEN, hidden, with_passwords};
 
 use crate::worker::locked;
 

@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
 use streamkeeper_connector_api::bad_rows::RowScreen;
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::map_entries::reject_null_keys;
 

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, Int32Array, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::protocol::{Frame, Payload, tag};

@@ -13,11 +13,12 @@ use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_connector_api::jar::{
     CATALOG_DATABASE_OPTION, CATALOG_TABLE_OPTION, HostedSink, HostedSinkRequest, HostedTable,
 };
-use streamkeeper_connectors::lookup::LookupSource;
-use streamkeeper_connectors::table::{
-    ChangelogSupport, ScanTable, SinkRequest, SinkTable, TableDescriptor, merging_updates,
+use streamkeeper_connector_api::lookup::LookupSource;
+use streamkeeper_connector_api::table::{
+    ChangelogSupport, ScanTable, SinkRequest, SinkTable, TableDescriptor,
 };
-use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_connectors::upsert::merging_updates;
+use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;

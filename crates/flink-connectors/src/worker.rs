@@ -11,8 +11,9 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::transport::channel::Signal;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::process::{CANCEL_POLL_INTERVAL, Inbox, Process};
 use crate::protocol::{Frame, MAX_FRAME_BYTES, Payload, tag};

@@ -3,9 +3,10 @@
 //!
 //! Without a defined mapping, any such value would fail the job.
 
-use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_text::calendar::days_from_civil;
 use streamkeeper_types::ConnectorError;
-use streamkeeper_types::text::time::{days_from_civil, parse_time, to_epoch};
+use streamkeeper_types::text::time::{parse_time, to_epoch};
 
 use super::column::Column;
 use crate::declared::{OptionSpec, choice};

@@ -261,7 +261,7 @@ impl LogDecoder {
             schema: projected_schema(columns, projection),
             rows: 0,
             skipped: 0,
-            year: streamkeeper_types::text::time::civil_from_days(days).0,
+            year: streamkeeper_text::calendar::civil_from_days(days).0,
         }
     }
 
@@ -445,7 +445,7 @@ mod tests {
         );
         let (days, nanos, _) = parse_syslog_time(b"Dec  2 10:00:00", 2020).unwrap();
         assert_eq!(
-            (streamkeeper_types::text::time::civil_from_days(days), nanos),
+            (streamkeeper_text::calendar::civil_from_days(days), nanos),
             ((2020, 12, 2), Some(36_000_000_000_000))
         );
     }

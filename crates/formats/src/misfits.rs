@@ -8,7 +8,7 @@ use std::path::Path;
 use arrow::array::{Array, ArrayRef, RecordBatch, UInt32Array};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::take;
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{DataType, Field};
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use streamkeeper_dataflow::config::parse_memory_size;
-use streamkeeper_dataflow::config::secret::shown;
+use streamkeeper_diagnostics::secret::shown;
 use streamkeeper_types::ConnectorError;
 
 use crate::declared::{Kind, OptionSpec};

@@ -4,10 +4,11 @@
 //! leading zero or twenty digits, February 30, and a fraction with more digits than a double holds are
 //! neither numbers nor dates.
 
+use streamkeeper_text::calendar::civil_from_days;
 use streamkeeper_types::schema::{DataType, TypeKind};
 use streamkeeper_types::text::notation::{self, DateOrder, Notation, Unit};
 use streamkeeper_types::text::number::trim;
-use streamkeeper_types::text::time::{TimestampFormat, civil_from_days, parse_date, parse_timestamp};
+use streamkeeper_types::text::time::{TimestampFormat, parse_date, parse_timestamp};
 
 use crate::codec::shorten;
 use crate::column::Column;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use streamkeeper_cluster::reencode_frame;
-use streamkeeper_dataflow::checkpoint::manifest::{Manifest, decode_frames};
+use streamkeeper_dataflow::snapshot::manifest::{Manifest, decode_frames};
 
 /// Decodes the input as a manifest, both unchanged and with a valid checksum appended. Also decodes it as the
 /// frames of a state object.

@@ -7,17 +7,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_keeper::authentication::{Authentication, SaslSettings};
-use streamkeeper_keeper::config::{Config, Secret, properties};
+use streamkeeper_keeper::config::Config;
 use streamkeeper_keeper::core::{Core, CoreOptions, Now};
-use streamkeeper_keeper::jute::{Reader, Write};
-use streamkeeper_keeper::proto::{ConnectRequest, Request};
-use streamkeeper_keeper::sasl::{SaslClient, SaslServer};
 use streamkeeper_keeper::server::framing::{Input, Item};
-use streamkeeper_keeper::storage::sim::SimDisk;
-use streamkeeper_keeper::storage::snapshot::write_stream;
-use streamkeeper_keeper::storage::{DataDirs, LogRange, LogReader, snapshot_reader};
-use streamkeeper_keeper::tree::Tree;
-use streamkeeper_keeper::txn::LoggedTxn;
+use streamkeeper_keeper_database::storage::sim::SimDisk;
+use streamkeeper_keeper_database::storage::snapshot::write_stream;
+use streamkeeper_keeper_database::storage::{DataDirs, LogRange, LogReader, snapshot_reader};
+use streamkeeper_keeper_database::tree::Tree;
+use streamkeeper_keeper_database::txn::LoggedTxn;
+use streamkeeper_tls::Secret;
+use streamkeeper_zk_client::config::properties;
+use streamkeeper_zk_client::jute::{Reader, Write};
+use streamkeeper_zk_client::proto::{ConnectRequest, Request};
+use streamkeeper_zk_client::sasl::{SaslClient, SaslServer};
 
 /// Creates an in-memory server with SASL and quotas enabled.
 fn in_memory_server() -> Core {
@@ -237,8 +239,14 @@ pub(crate) fn snapshot(data: &[u8]) {
         let sessions: Vec<_> = snapshot.sessions.into_iter().collect();
         let frozen = snapshot.tree.freeze();
         let dir = Path::new("/");
-        streamkeeper_keeper::storage::snapshot::write(&disk, dir, &frozen, &sessions, Default::default())
-            .expect("a decoded snapshot can be encoded");
+        streamkeeper_keeper_database::storage::snapshot::write(
+            &disk,
+            dir,
+            &frozen,
+            &sessions,
+            Default::default(),
+        )
+        .expect("a decoded snapshot can be encoded");
     }
 }
 
@@ -301,5 +309,5 @@ pub(crate) fn sasl(data: &[u8]) {
 /// Parses the input as a client certificate and as a distinguished name.
 pub(crate) fn certificate(data: &[u8]) {
     let _ = streamkeeper_keeper::tls::identities(Some(&[data.to_vec().into()]), Some("CN=super"));
-    let _ = streamkeeper_keeper::tls::is_name(&String::from_utf8_lossy(data));
+    let _ = streamkeeper_tls::subject::is_name(&String::from_utf8_lossy(data));
 }

@@ -1,7 +1,8 @@
 //! Fuzz targets for Kafka's record batches and MySQL's binlog.
 
 use streamkeeper_connectors::decode_binlog;
-use streamkeeper_kafka::records::{self, Batch, Builder, Compression, ProducerId, ReadCommittedFilter};
+use streamkeeper_kafka::compression::Compression;
+use streamkeeper_kafka::records::{self, Batch, Builder, ProducerId, ReadCommittedFilter};
 use streamkeeper_types::schema::TypeKind;
 
 use crate::columns::{BYTES, STRING, array, fields};

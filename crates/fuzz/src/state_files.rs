@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::shared_file::{ListedFile, SharedFile, Uploader};
+use streamkeeper_dataflow::base::shared_file::{ListedFile, SharedFile, Uploader};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::spill::runs::{KeyRange, OwnedKey, RunStore};
 

@@ -295,7 +295,7 @@ mod tests {
     use std::sync::Arc;
 
     use arrow::array::TimestampMillisecondArray;
-    use streamkeeper_types::filter::Comparison;
+    use streamkeeper_types::comparison::Comparison;
 
     use super::super::partition::PartitionField;
     use super::*;

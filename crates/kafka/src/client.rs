@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::api::{Request, Response};
 use crate::connection::Connection;
-pub use crate::messages::CommittedOffset;
-use crate::messages::{self, CoordinatorType, Topic};
+use crate::messages::{self, CommittedOffset, CoordinatorType, Topic};
 use crate::records::ProducerId;
 use crate::settings::Settings;
 use crate::{Code, Error, TopicId, TopicPartition, unresponsive};

@@ -16,12 +16,12 @@
 mod api;
 pub mod client;
 mod codes;
-mod compression;
+pub mod compression;
 mod connection;
 pub mod consumer;
 pub mod error;
 mod gssapi;
-mod messages;
+pub mod messages;
 #[cfg(test)]
 mod mock;
 pub mod msk;

@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-pub use crate::compression::Compression;
+use crate::compression::Compression;
 use crate::wire::{Reader, Writer, put_varint, varint_len};
 use crate::{Code, Error};
 

@@ -5,7 +5,7 @@
 
 use streamkeeper_zk_client::acl::{Acls, read_acls, write_acls};
 use streamkeeper_zk_client::jute::{JuteError, Reader, Result, Write, length_as_int};
-use streamkeeper_zk_client::proto::op;
+use streamkeeper_zk_client::proto::numbers::op;
 
 /// The session, cxid, zxid and time of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,7 +16,8 @@ use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE, perms};
 use streamkeeper_zk_client::client::{Client, Notification, Options, Reply, ResponseBody};
 use streamkeeper_zk_client::jute::Write;
-use streamkeeper_zk_client::proto::{CreateRequest, Request, SetWatches, Stat, op};
+use streamkeeper_zk_client::proto::numbers::op;
+use streamkeeper_zk_client::proto::{CreateRequest, Request, SetWatches, Stat};
 
 const SESSIONS: usize = 4;
 const DATA: [Option<&[u8]>; 4] = [None, Some(b""), Some(b"x"), Some(b"yyyyyyyyyy")];

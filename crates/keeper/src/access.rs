@@ -4,8 +4,8 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use crate::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE};
-use crate::proto::Code;
+use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE};
+use streamkeeper_zk_client::proto::Code;
 
 /// Maximum number of bytes by which expanding `auth` entries may grow an ACL.
 const MAX_AUTH_EXPANSION_BYTES: usize = 1 << 20;
@@ -235,8 +235,9 @@ impl Network {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_zk_client::acl::perms;
+
     use super::*;
-    use crate::acl::perms;
 
     fn acls(list: &[(i32, &str, &str)]) -> Acls {
         list.iter().map(|(perms, scheme, id)| Acl { perms: *perms, id: Id::new(scheme, id) }).collect()

@@ -7,9 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use sha1::{Digest, Sha1};
 use sha2::{Sha224, Sha256, Sha384, Sha512, Sha512_224, Sha512_256};
 use streamkeeper_tls::Secret;
-
-use crate::acl::Id;
-use crate::proto::Code;
+use streamkeeper_zk_client::acl::Id;
+use streamkeeper_zk_client::proto::Code;
 
 /// The server's client authentication settings.
 #[derive(Debug, Clone, Default)]

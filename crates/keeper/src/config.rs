@@ -27,21 +27,18 @@ pub use listen::{ListenAddress, Server};
 pub use quorum::{QuorumSasl, QuorumTls};
 pub(crate) use read::redact;
 pub use security::Security;
-pub use streamkeeper_tls::{ClientAuth, Secret, Settings as TlsSettings, Store, StoreKind};
-pub use streamkeeper_zk_client::config::{
-    ClientSettings, ConfigError, InvalidValue, Origin, Result, Warning, jaas, properties,
-};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use streamkeeper_zk_client::config::read_file;
+use streamkeeper_keeper_database::storage::Compression;
+use streamkeeper_tls::Settings as TlsSettings;
+use streamkeeper_zk_client::config::{Origin, Result, Warning, read_file};
 
 use crate::access::Access;
 use crate::authentication::{Authentication, SaslSettings};
 use crate::core::{self, CoreOptions, PrepOptions};
-pub use crate::storage::Compression;
 
 /// The configuration of a server. Unset keys have ZooKeeper's defaults, unless a field says otherwise.
 #[derive(Debug, Clone)]

@@ -8,11 +8,13 @@ use std::fmt::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use streamkeeper_zk_client::proto::numbers::op;
+
 use crate::config::FourLetterWords;
-use crate::core::{Connection, Core, MemberStatus, Traffic};
+use crate::core::{Connection, Core, Traffic};
 use crate::ensemble::{Address, State};
+use crate::member_status::MemberStatus;
 use crate::metrics::{self, measurements::ResponseSizes};
-use crate::proto::op;
 use crate::watch::ConnectionId;
 
 /// The version that clients and tools see: the compatible ZooKeeper release, followed by Streamkeeper's
@@ -28,7 +30,10 @@ const VERSION_AND_RELEASE_TIME: (&str, i64) = ("0.3.0", 1_798_675_200);
 pub fn full_version() -> &'static str {
     static FULL_VERSION: LazyLock<String> = LazyLock::new(|| {
         let packaged = option_env!("SOURCE_DATE_EPOCH").and_then(|seconds| seconds.parse().ok());
-        format!("{VERSION}, built on {}", crate::time::minute(packaged.unwrap_or(VERSION_AND_RELEASE_TIME.1)))
+        format!(
+            "{VERSION}, built on {}",
+            streamkeeper_keeper_database::time::minute(packaged.unwrap_or(VERSION_AND_RELEASE_TIME.1))
+        )
     });
     &FULL_VERSION
 }
@@ -460,10 +465,11 @@ pub(crate) fn watches_by_session(core: &Core) -> BTreeMap<i64, Vec<&str>> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use streamkeeper_keeper_database::tree::Tree;
+
     use super::*;
     use crate::core::{CoreOptions, Now};
     use crate::ensemble::{Members, Settings};
-    use crate::tree::Tree;
 
     /// The recorded responses of Apache's members, with numbers substituted for the port placeholders.
     pub(crate) fn recorded() -> serde_json::Value {

@@ -1,7 +1,7 @@
 //! The keeper: a ZooKeeper-compatible server.
 //!
-//! A client's write request ([`proto`], encoded as [`jute`]) becomes a transaction ([`txn`]), is
-//! logged, and is applied to the [`tree`] of znodes.
+//! A client's write request ([`streamkeeper_zk_client::proto`]) becomes a transaction, is logged, and is
+//! applied to the tree of znodes ([`streamkeeper_keeper_database`]).
 //!
 //! To embed the server in another process, in memory and on a free local port:
 //!
@@ -63,8 +63,3 @@ pub mod session;
 pub mod shell;
 pub mod tls;
 pub mod watch;
-
-use streamkeeper_keeper_database::time;
-pub use streamkeeper_keeper_database::{digest, owner, storage, tree, txn, txns};
-
-pub use streamkeeper_zk_client::{acl, client, jute, path, proto, sasl};

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use streamkeeper_kerberos::sasl::{Server as GssapiServer, ServerStep};
 use streamkeeper_tls::Secret;
 use streamkeeper_zk_client::kerberos::Kerberos;
-
-use crate::sasl::{SaslServer, Service};
+use streamkeeper_zk_client::sasl::{SaslServer, Service};
 
 /// The state of one exchange. A failed or completed exchange rejects further tokens.
 #[derive(Debug, Default)]

@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use crate::proto::Code;
+use streamkeeper_zk_client::proto::Code;
+
 use crate::watch::ConnectionId;
 
 /// A client session's timeout, connection and state.

@@ -11,11 +11,9 @@ use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use streamkeeper_net::http::ListenerTls;
 use streamkeeper_tls::reload::Reloadable;
-pub use streamkeeper_tls::subject::is_name;
 use streamkeeper_tls::subject::subject_name;
 use streamkeeper_tls::{Error, SettingNames, Settings};
-
-use crate::acl::Id;
+use streamkeeper_zk_client::acl::Id;
 
 /// The names of the server's TLS settings for client connections.
 const CLIENT_SETTING_NAMES: SettingNames = SettingNames {

@@ -9,7 +9,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use crate::proto::{EventType, WatcherType};
+use streamkeeper_zk_client::proto::{EventType, WatcherType};
 
 /// The server's id for a client connection.
 pub type ConnectionId = u64;

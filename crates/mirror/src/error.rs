@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_diagnostics::secret::hidden;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 

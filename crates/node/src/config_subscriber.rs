@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use streamkeeper_cluster::journal::JobJournal;
+use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::job::Reconfigurer;
 

@@ -12,8 +12,9 @@ use std::time::Duration;
 use streamkeeper_coordination::config::secret::Plain;
 use streamkeeper_files::private;
 use streamkeeper_keeper::authentication::DigestAlgorithm;
-use streamkeeper_keeper::config::{Config, Ensemble, QuorumSasl, QuorumTls, Secret, TlsSettings};
+use streamkeeper_keeper::config::{Config, Ensemble, QuorumSasl, QuorumTls};
 use streamkeeper_keeper::server::Keeper;
+use streamkeeper_tls::{Secret, Settings as TlsSettings};
 use streamkeeper_zk_client::client::{Client, Error as ClientError, Options};
 
 use crate::hosts::Hosts;

@@ -26,8 +26,8 @@ use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::config::watch::Watcher;
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_dataflow::config::{CLUSTER_ID, Config, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT};
+use streamkeeper_dataflow::data::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_dataflow::job::Reconfigurer;
-use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_datastream::{ConfigSource, Follow};
 use streamkeeper_zookeeper::{ZooKeeper, block_on};
 

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use serde_json::{Map, Value};
-use streamkeeper_cluster::logs::RotatingFile;
-use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_cluster_common::logs::RotatingFile;
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_text::one_line;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};

@@ -7,21 +7,22 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-use streamkeeper_cluster::Error as ClusterError;
-use streamkeeper_cluster::access::Authenticator;
 use streamkeeper_cluster::alerts::{AlertOptions, Alerts};
 use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, hosts_secret};
-use streamkeeper_cluster::logs::{JobOutputFiles, LogFiles, LogNameLease, RotatingFile};
-use streamkeeper_cluster::network::{NetworkEnvironment, NetworkSettings};
+use streamkeeper_cluster::peer::tls::RestTls;
 use streamkeeper_cluster::rest::{
-    GatewayLimits, KeeperMetrics, RestListener, RestOptions, RestServer, RestTls, SecurityContext,
+    GatewayLimits, KeeperMetrics, RestListener, RestOptions, RestServer, SecurityContext,
 };
 use streamkeeper_cluster::{
     JobManager, JobManagerHandle, JobManagerOptions, Planner, TaskManager, TaskManagerOptions,
 };
+use streamkeeper_cluster_access::Authenticator;
+use streamkeeper_cluster_common::error::Error as ClusterError;
+use streamkeeper_cluster_common::logs::{JobOutputFiles, LogFiles, LogNameLease, RotatingFile};
+use streamkeeper_cluster_network::{NetworkEnvironment, NetworkSettings};
 use streamkeeper_coordination::config::secret::Plain;
+use streamkeeper_dataflow::base::print;
 use streamkeeper_dataflow::config::{Config, ZOOKEEPER_QUORUM, is_of_jvm, state_memory};
-use streamkeeper_dataflow::print;
 use streamkeeper_files::private;
 use streamkeeper_keeper::metrics::{self, prometheus};
 use streamkeeper_keeper::server::Keeper;

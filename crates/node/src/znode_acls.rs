@@ -101,7 +101,8 @@ pub(crate) struct ZnodeOwner {
 impl ZnodeOwner {
     /// Derives the owner and ACL from the configuration.
     pub(crate) fn new(config: &Config, server: String, superuser_credentials: String) -> Result<Self, Error> {
-        let invalid = |error: streamkeeper_cluster::Error| Error::Configuration(error.to_string());
+        let invalid =
+            |error: streamkeeper_cluster_common::error::Error| Error::Configuration(error.to_string());
         let cluster = ClusterConfig::new(config.clone());
         let base = cluster.layout().map_err(invalid)?.base().to_owned();
         let options = cluster.zookeeper().map_err(invalid)?;

@@ -21,10 +21,11 @@ mod time;
 mod types;
 mod value;
 
+pub use streamkeeper_sql_parser::parser::column_name;
+
 pub use activity::Activity;
 pub use catalog::Catalog;
 pub use catalog::QueryInputs;
-pub use names::column_name;
 pub use parse::parse;
 pub use referenced_tables::user_tables;
 pub use referenced_tables::{ReferencedTables, reads};

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use sqlparser::ast::{Ident, ObjectName};
-pub use streamkeeper_sql_parser::parser::column_name;
 
 use crate::{Result, error};
 

@@ -7,7 +7,7 @@ use std::net::{Shutdown, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_pg_catalog::Activity;
 
 use crate::engine::Role;

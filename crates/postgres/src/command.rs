@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use streamkeeper_sql::parser::check_supported;
+use streamkeeper_pg_catalog::Error;
+use streamkeeper_sql_parser::parser::check_supported;
 
-use crate::error::{Error, Result, of_sql, syntax_error, unsupported};
+use crate::error::{Result, of_sql, syntax_error, unsupported};
 use crate::lexer::{Cursor, TokenKind};
 use crate::settings;
 

@@ -6,16 +6,17 @@ use std::sync::Arc;
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use sqlparser::ast::{Ident, ObjectName};
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::job::JobHandle;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_net::scram::Verifier;
+use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql::session::{
     CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session, WriteArguments,
 };
 use streamkeeper_types::schema::Field;
 
-use crate::error::{Error, unsupported};
+use crate::error::unsupported;
 use crate::tables::Tables;
 
 /// How a client is authenticated.

@@ -1,8 +1,8 @@
 //! Maps errors to PostgreSQL's wording and to the SQLSTATE codes that client programs depend on.
 
-use streamkeeper_dataflow::sql_state::SqlState;
-pub use streamkeeper_pg_catalog::Error;
-use streamkeeper_sql::error::SqlError;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_pg_catalog::Error;
+use streamkeeper_sql_parser::error::SqlError;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -62,7 +62,7 @@ fn postgres_wording(state: SqlState, text: &str) -> Option<String> {
 
 /// Converts the engine's error for a rejected statement to a PostgreSQL error.
 pub fn of_sql(cause: &SqlError) -> Error {
-    use streamkeeper_sql::error::ErrorKind::{Catalog, Configuration, Parse, Unsupported, Validation};
+    use streamkeeper_sql_parser::error::ErrorKind::{Catalog, Configuration, Parse, Unsupported, Validation};
     let code = match cause.kind {
         Parse => "42601",
         Validation => "42000",
@@ -70,5 +70,5 @@ pub fn of_sql(cause: &SqlError) -> Error {
         Catalog => "42704",
         Configuration => "22023",
     };
-    of_message(code, &streamkeeper_dataflow::config::secret::hidden(&cause.message))
+    of_message(code, &streamkeeper_diagnostics::secret::hidden(&cause.message))
 }

@@ -3,10 +3,11 @@
 
 use std::borrow::Cow;
 
-pub(crate) use streamkeeper_sql::parser::TokenKind;
-use streamkeeper_sql::parser::scan_tokens;
+use streamkeeper_pg_catalog::Error;
+pub(crate) use streamkeeper_sql_parser::parser::TokenKind;
+use streamkeeper_sql_parser::parser::scan_tokens;
 
-use crate::error::{Error, syntax_error};
+use crate::error::syntax_error;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Token<'a> {

@@ -47,12 +47,11 @@ mod wire;
 pub use rustls::ServerConfig;
 pub use rustls::pki_types::CertificateDer;
 pub use sqlparser::ast::{Ident, ObjectName};
-#[doc(inline)]
-pub use streamkeeper_net::scram::Verifier;
+pub use streamkeeper_pg_catalog::Error;
 
 pub use self::engine::{AuthMethod, Cluster, Engine, StatementOutput};
 pub use self::engine::{Role, StagedDdl};
-pub use self::error::{Error, of_message, of_sql};
+pub use self::error::{of_message, of_sql};
 pub use self::server::{Limits, Server};
 pub use self::tables::{RelationCache, Tables};
 

@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int8Array, Int16Array, Int32Array, Int64Array, RecordBatch, StringArray};
 use streamkeeper_pg_catalog::Type;
-use streamkeeper_sql::expr::postgres::normalized;
-use streamkeeper_sql::operators::materialized_table::{Reader, Shape};
-use streamkeeper_sql::parser::TextType;
+use streamkeeper_sql_expr::expr::postgres::normalized;
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_operators::materialized_table::Reader;
+use streamkeeper_sql_parser::parser::TextType;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::error::{Result, of_message};

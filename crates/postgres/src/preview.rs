@@ -10,9 +10,9 @@ use arrow::array::{AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::Int8Type;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
-use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
 use streamkeeper_types::schema::Field;
+use streamkeeper_types::zone::Zone;
 
 use crate::error::{Result, error};
 use crate::query::{Poll, RunningQuery};

@@ -8,15 +8,15 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
-use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql::config::RUNTIME_MODE;
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Statement, parse_query};
-use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Statement, parse_query};
+use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_types::schema::{DataType, Field};
 
 use crate::engine::Engine;

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use arrow::array::{ArrayRef, RecordBatch, StringArray};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_pg_catalog::{Type, Value};
-use streamkeeper_sql::zone::Zone;
+use streamkeeper_pg_catalog::{Error, Type, Value};
 use streamkeeper_types::schema::{DataType, Field, to_arrow_schema};
+use streamkeeper_types::zone::Zone;
 
 use crate::client_encoding::TextLayout;
 use crate::copy::CopyEncoder;
 use crate::engine::Role;
-use crate::error::{Error, Result, error};
+use crate::error::{Result, error};
 use crate::interrupt::Interrupt;
 use crate::preview::Preview;
 use crate::query::{Poll, RunningQuery};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use streamkeeper_sql::zone::Zone;
+use streamkeeper_types::zone::Zone;
 
 use crate::client_encoding::ClientEncoding;
 use crate::error::{Result, error};

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use sqlparser::ast::{Ident, ObjectName};
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_pg_catalog::{self as catalog, ReferencedTables, Type};
-use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_CATALOG, DatabasePath};
-use streamkeeper_sql::parser::{Effect, canonical_statement, parse_statement};
+use streamkeeper_sql_parser::parser::{Effect, canonical_statement, parse_statement};
+use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG, DatabasePath};
 use streamkeeper_types::schema::{DataType, Field};
 
 use crate::column::Column;
@@ -98,7 +98,7 @@ pub(crate) struct Preparer<'a> {
 
 /// Runs `work` on a thread whose stack is large enough for the syntax tree of a client's statement.
 pub(crate) fn on_planner_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    streamkeeper_sql::planning::bounded(work).map_err(|cause| of_sql(&cause))?
+    streamkeeper_sql_parser::planning::bounded(work).map_err(|cause| of_sql(&cause))?
 }
 
 pub(crate) fn tokenize_with_limits(text: &str) -> Result<Vec<Token<'_>>> {
@@ -115,7 +115,7 @@ pub(crate) fn tokenize_with_limits(text: &str) -> Result<Vec<Token<'_>>> {
         ));
     }
     if all.len() >= NESTING_CHECK_MIN_TOKENS {
-        streamkeeper_sql::parser::check_nesting(text).map_err(|cause| of_sql(&cause))?;
+        streamkeeper_sql_parser::parser::check_nesting(text).map_err(|cause| of_sql(&cause))?;
     }
     Ok(all)
 }
@@ -612,7 +612,7 @@ fn classify_query(text: &str, declared_types: &[Type]) -> Result<ParsedQuery> {
     let query = match catalog::parse(text) {
         Ok(query) => query,
         // Only the engine's parser supports frame exclusions, nested grouping sets and USING aliases.
-        Err(_) if parse_statement(&streamkeeper_sql::parser::canonical_query(text)).is_ok() => {
+        Err(_) if parse_statement(&streamkeeper_sql_parser::parser::canonical_query(text)).is_ok() => {
             return Ok(ParsedQuery::Postgres);
         }
         Err(cause) => return Err(cause),

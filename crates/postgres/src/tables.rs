@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use streamkeeper_dataflow::config::secret::hidden;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_pg_catalog::{Catalog, Column, QueryInputs, Relation, user_tables};
-use streamkeeper_sql::catalog::{
+use streamkeeper_sql::session::Session;
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_parser::parser::postgres::rules::TableRules;
+use streamkeeper_sql_parser::parser::postgres_source;
+use streamkeeper_sql_planner::catalog::{
     Catalog as SqlCatalog, CatalogObject, DEFAULT_DATABASE, Definition, ObjectPath,
 };
-use streamkeeper_sql::operators::materialized_table::Shape;
-use streamkeeper_sql::parser::postgres_source;
-use streamkeeper_sql::parser::rules::TableRules;
-use streamkeeper_sql::session::Session;
 use streamkeeper_types::schema::Field;
 
 use crate::lock;

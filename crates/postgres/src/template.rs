@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_pg_catalog::Type;
-use streamkeeper_sql::parser::{canonical_query, canonical_statement_in, quote};
+use streamkeeper_sql_parser::parser::{canonical_query, canonical_statement_in, quote};
 use streamkeeper_types::schema::DataType;
 
 use crate::error::{Result, error, of_sql, unsupported};

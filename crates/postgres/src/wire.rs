@@ -11,9 +11,9 @@ use bytes::BytesMut;
 use pgwire::messages::response::{ErrorResponse, NoticeResponse};
 use pgwire::messages::{DecodeContext, Message, PgWireFrontendMessage, ProtocolVersion};
 use rustls::{ServerConnection, StreamOwned};
+use streamkeeper_pg_catalog::Error;
 
 use crate::client_encoding::ClientEncoding;
-use crate::error::Error;
 
 /// The output buffer is flushed when it reaches this size.
 const FLUSH_THRESHOLD_BYTES: usize = 32 << 10;

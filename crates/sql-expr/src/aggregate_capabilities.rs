@@ -2,13 +2,13 @@
 
 use arrow::datatypes::DataType as ArrowType;
 
-use crate::expr::failed_results::{OnFailure, ResultFailure};
-use crate::expr::types::is_approximate;
-use crate::spec::AggregateCall;
-use crate::spec::AggregateFunction::{
+use crate::expr::aggregate::AggregateFunction::{
     ArrayAgg, Avg, Collect, Count, FirstValue, JsonArrayAgg, JsonObjectAgg, LastValue, ListAgg, Max, Min,
     SingleValue, Sum, Sum0,
 };
+use crate::expr::failed_results::{OnFailure, ResultFailure};
+use crate::expr::types::is_approximate;
+use crate::spec::AggregateCall;
 
 /// No group has enough rows for a sum of such decimals to overflow.
 const MAX_SAFE_DIGITS: u8 = 23;

@@ -10,10 +10,10 @@ use std::ops::Range;
 
 use arrow::array::{Array, ArrayRef, AsArray};
 use arrow::datatypes::DataType;
-pub use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::spill::reservation::Reservation;
-use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 const MAX_BATCH_ROWS: usize = 8192;
 

@@ -4,8 +4,9 @@ use arrow::array::{Array, ArrayRef, UInt32Array, new_null_array};
 use arrow::compute::interleave;
 use arrow::error::ArrowError;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 
-use crate::batch_size::{self, MAX_BATCH_BYTES, array_bytes, range_bytes, selected_bytes};
+use crate::batch_size::{self, array_bytes, range_bytes, selected_bytes};
 
 /// The index that stands for a row of NULLs.
 pub const NO_ROW: u32 = u32::MAX;

@@ -18,6 +18,3 @@ pub mod shape;
 pub mod spec;
 pub mod udf;
 pub mod work;
-
-use streamkeeper_sql_parser::{error, parser, planning};
-use streamkeeper_types::zone;

@@ -6,12 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sqlparser::ast::{ObjectName, Spanned};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_openai as openai;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{ColumnDef, ColumnKind, CreateModel, Drop};
 use streamkeeper_types::schema::Field;
-
-use crate::error::{ErrorKind, SqlError};
-use crate::parser::{ColumnDef, ColumnKind, CreateModel, Drop};
 
 /// Maximum number of in-flight requests per subtask. Each uses its own connection.
 pub const MAX_CONCURRENCY: usize = 1_000;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use streamkeeper_connector_api::lookup::LookupSource;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-pub use crate::expr::aggregate::AggregateFunction;
+use crate::expr::aggregate::AggregateFunction;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr};
 use crate::udf::UserFunction;
 use crate::udf::built_in::BuiltInAggregate;

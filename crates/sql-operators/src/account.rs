@@ -10,18 +10,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::udf::TaskWorkers;
 
 use crate::input_screen::InputScreen;
 use crate::result_screen::{ResultScreen, ResultScreenSpec};
-use crate::udf::TaskWorkers;
 
 /// The memory that an operator retains between two calls.
 #[derive(Debug, Clone, Copy)]

@@ -1,4 +1,4 @@
-//! Finds the rows on which an expression fails, and reports them as [bad rows](streamkeeper_dataflow::bad_rows).
+//! Finds the rows on which an expression fails, and reports them as [bad rows](streamkeeper_dataflow::api::bad_rows).
 
 use std::sync::Arc;
 
@@ -6,17 +6,18 @@ use arrow::array::{ArrayRef, AsArray, RecordBatch, new_null_array};
 use arrow::compute::concat;
 use arrow::datatypes::{DataType as ArrowType, Int8Type};
 use streamkeeper_connector_api::bad_rows::{self, retraction_id};
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::budget::Slicer;
+use streamkeeper_sql_expr::expr::equality::in_order;
+use streamkeeper_sql_expr::expr::error_rows::describe_failed_row;
+use streamkeeper_sql_expr::expr::{ColumnarValue, EvalError, Expr, ExprRef};
+use streamkeeper_sql_expr::udf::take_bad_row_error;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use streamkeeper_types::schema::{DataType, Field};
 
-use crate::expr::budget::Slicer;
-use crate::expr::equality::in_order;
-use crate::expr::error_rows::describe_failed_row;
-use crate::expr::{ColumnarValue, EvalError, Expr, ExprRef};
 use crate::row_kinds::{is_retraction, missing_row_kind, split_kinds};
-use crate::udf::take_bad_row_error;
 
 /// A failed row of an append-only or retract stream.
 pub(crate) struct FailedRow<'a> {

@@ -12,26 +12,27 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, RecordBatchOptions};
 use arrow::compute::{FilterBuilder, filter_record_batch};
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size::array_bytes;
+use streamkeeper_sql_expr::expr::budget::{Slicer, charge_growth};
+use streamkeeper_sql_expr::expr::live_config::{bind_config, missing};
+use streamkeeper_sql_expr::expr::projection::FilteredProjection;
+use streamkeeper_sql_expr::expr::subset::select_rows;
+use streamkeeper_sql_expr::expr::watermark::{bind_watermark, reads_watermark};
+use streamkeeper_sql_expr::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, fold};
+use streamkeeper_sql_expr::spec::CalcSpec;
+use streamkeeper_sql_expr::udf::task_failure;
 use streamkeeper_types::schema::Field;
 
 pub use self::failed_rows::FailedRowMatch;
 use super::account::{Footprint, SqlOperator};
-use crate::batch_size::array_bytes;
-use crate::expr::budget::{Slicer, charge_growth};
-use crate::expr::live_config::{bind_config, missing};
-use crate::expr::projection::FilteredProjection;
-use crate::expr::subset::select_rows;
-use crate::expr::watermark::{bind_watermark, reads_watermark};
-use crate::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, fold};
 pub(crate) use crate::row_kinds::changelog_schema;
-pub use crate::row_kinds::missing_row_kind;
-use crate::spec::CalcSpec;
-use crate::udf::task_failure;
+use crate::row_kinds::missing_row_kind;
 
 /// Projects and filters.
 #[derive(Debug)]

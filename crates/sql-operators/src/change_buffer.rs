@@ -5,9 +5,9 @@ use std::sync::Arc;
 use arrow::array::{Int8Array, RecordBatch};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::gather::{gather_from, take_rows};
 
 use super::join::row_store::RowStore;
-use crate::gather::{gather_from, take_rows};
 pub(super) use crate::row_kinds::{is_retraction, split_kinds};
 
 /// The location of a change's row.

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, StringArray, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::{Int8Type, SchemaRef};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::OpMapping;
 use streamkeeper_types::schema::Field;
 
 use super::account::{Footprint, SqlOperator};
 use super::calc::changelog_schema;
-use crate::spec::OpMapping;
 
 /// Sets each row's kind from the operation column, and removes that column.
 pub struct FromChangelog {

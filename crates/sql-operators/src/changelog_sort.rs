@@ -12,9 +12,10 @@ use arrow::array::{ArrayRef, AsArray, BooleanArray, Int8Array, RecordBatch};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Int8Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::backend::store::ChunkReader;
+use streamkeeper_dataflow::base::time::MAX_WATERMARK;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::store::ChunkReader;
-use streamkeeper_dataflow::time::MAX_WATERMARK;
+use streamkeeper_sql_expr::spec::SortKey;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER};
 use streamkeeper_types::schema::Field;
 
@@ -22,7 +23,6 @@ use super::calc::changelog_schema;
 use super::external_sort::{ExternalSort, encode_keys, grouping_order, rows_per_batch};
 use super::materialized::MaterializedChangelog;
 use super::parts::coalescing_reader;
-use crate::spec::SortKey;
 
 /// Buffers a changelog until it ends.
 pub(super) struct ChangelogSort {

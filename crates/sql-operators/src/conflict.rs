@@ -18,12 +18,16 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::shown;
+use streamkeeper_sql_expr::spec::{Multiplicity, RowIdentity};
+use streamkeeper_sql_parser::parser::OnConflict;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
+use streamkeeper_types::zone::Zone;
 
 use super::calc::changelog_schema;
 use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds};
@@ -32,10 +36,6 @@ use super::join::placeholder_key_table;
 use super::keyed::containers::{Container, Containers, delegate_storage};
 use super::keyed::{KeyedLogic, KeyedOperator, LastAccess, state_names};
 use super::keys::GroupTable;
-use crate::expr::shown;
-use crate::parser::OnConflict;
-use crate::spec::{Multiplicity, RowIdentity};
-use crate::zone::Zone;
 
 const ROWS_STATE: &str = state_names::CONFLICT_ROWS;
 

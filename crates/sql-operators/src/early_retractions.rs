@@ -9,8 +9,8 @@ use std::collections::HashMap;
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::gather::take_rows;
 
-use crate::gather::take_rows;
 use crate::join::row_store::RowStore;
 
 /// The retractions of one row value that wait for their inserts.

@@ -11,9 +11,10 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
+use streamkeeper_sql_expr::spec::{Multiplicity, RowIdentity};
 use streamkeeper_types::row_kind::{UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
 
@@ -24,7 +25,6 @@ use super::join::placeholder_key_table;
 use super::keyed::containers::{Container, Containers, delegate_storage};
 use super::keyed::{Journals, KeyedLogic, KeyedOperator, LastAccess};
 use super::keys::GroupTable;
-use crate::spec::{Multiplicity, RowIdentity};
 
 const ROWS_STATE: &str = "retractable-rows";
 

@@ -1,7 +1,7 @@
 //! Tracks the row count of each group, to detect when a group is created or deleted.
 
 use hashbrown::HashMap;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 /// The effect of an input row on its group.

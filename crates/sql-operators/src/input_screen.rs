@@ -1,17 +1,16 @@
 //! Removes the rows on which an operator would fail from its input, and reports them as
-//! [bad rows](streamkeeper_dataflow::bad_rows). The operator's state never sees them.
+//! [bad rows](streamkeeper_dataflow::api::bad_rows). The operator's state never sees them.
 
 use std::collections::BTreeMap;
 
 use arrow::array::{ArrayRef, AsArray, BooleanArray, RecordBatch, new_null_array};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::{DataType as ArrowType, Int8Type, Int32Type};
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::error_rows::describe_failed_row;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
-
-use crate::expr::error_rows::describe_failed_row;
 
 /// What an operator requires of a column's values.
 #[derive(Debug, Clone)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arrow::array::{Int8Array, RecordBatch};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_types::schema::Field;
 
 use super::account::{Footprint, SqlOperator};

@@ -44,7 +44,7 @@ pub mod project;
 mod quiet_timer;
 pub mod rank;
 pub mod result_screen;
-mod row_kinds;
+pub mod row_kinds;
 pub mod sink_kinds;
 pub mod sort;
 mod sorted_map;
@@ -58,11 +58,6 @@ pub mod window_rank;
 mod window_rows;
 pub mod write_ahead;
 mod write_times;
-
-pub use streamkeeper_sql_expr::spec;
-use streamkeeper_sql_expr::{batch_size, expr, gather, integer_columns, pattern, udf, work};
-use streamkeeper_sql_parser::parser;
-use streamkeeper_types::zone;
 
 /// Name of the row-kind column.
 pub const ROW_KIND: &str = streamkeeper_types::row_kind::ROW_KIND_COLUMN;

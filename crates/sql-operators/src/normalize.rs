@@ -18,21 +18,22 @@ use arrow::compute::{filter_record_batch, interleave, take, take_record_batch};
 use arrow::datatypes::{Int8Type, SchemaRef};
 use foldhash::HashMap;
 use streamkeeper_connector_api::table::UNCHANGED_COLUMN;
-use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::api::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::shown;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
+use streamkeeper_types::zone::Zone;
 
 use super::aggregate::mark_differences;
-use super::calc::{changelog_schema, missing_row_kind};
+use super::calc::changelog_schema;
 use super::change_buffer::{ChangeBuffer, RowLocation};
 use super::join::placeholder_key_table;
 use super::join::row_store::NO_ROW;
 use super::keyed::containers::{Container, Containers, UniqueRows, delegate_storage};
 use super::keyed::{KeyedLogic, KeyedOperator, LastAccess, state_names};
 use super::keys::GroupTable;
-use crate::expr::shown;
-use crate::zone::Zone;
+use crate::row_kinds::missing_row_kind;
 
 const ROWS_STATE: &str = state_names::NORMALIZED_ROWS;
 

@@ -1,8 +1,8 @@
 //! The split enumerator of a source that has exactly one split.
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::MIN_WATERMARK;
+use streamkeeper_dataflow::api::source::{Assignment, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::time::MIN_WATERMARK;
 
 /// Creates an enumerator that assigns one split, unless the `restored` state shows that the split was already
 /// assigned.

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::store::CapturedState;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::store::CapturedState;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Batch;
 
 use super::join::{EventTime, millis};
 use super::keyed::AppendedRows;

@@ -5,8 +5,8 @@
 //! one.
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::batch::{Batch, Rows};
-use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::backend::store::ChunkReader;
+use streamkeeper_dataflow::data::batch::{Batch, Rows};
 
 const COALESCED_BYTES: usize = 4 << 20;
 

@@ -12,18 +12,18 @@ use std::time::Duration;
 use arrow::array::{Array, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::batch::Rows as _;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Rows as _;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_openai::{Model, ModelClient, PendingPrediction, Reply};
+use streamkeeper_sql_expr::expr::error_rows::describe_failed_row;
 use streamkeeper_types::schema::Field;
 
 use super::account::{Footprint, SqlOperator};
-use crate::expr::error_rows::describe_failed_row;
 
 /// Name and fingerprint of the state that counts used tokens.
 const USED_TOKENS_STATE: (&str, &str) = ("usedTokens", "u64");

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, RecordBatch, TimestampMillisecondArray};
 use arrow::compute::cast;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 
 use super::account::{Footprint, SqlOperator};
 
@@ -126,12 +126,13 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_sql_expr::spec::{
+        WindowAggregateSpec, WindowInput, WindowKind, WindowProperty, count_call,
+    };
     use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
     use super::*;
     use crate::harness::{Harness, batch};
-    use crate::spec::count_call;
-    use crate::spec::{WindowAggregateSpec, WindowInput, WindowKind, WindowProperty};
     use crate::window::WindowAggregate;
 
     #[test]

@@ -3,7 +3,7 @@
 //! The pause is counted in ticks, and the task reads its input between two ticks. Time in which the task was
 //! blocked or descheduled therefore counts as one tick at most.
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 /// The number of ticks in a quiet period.
 const TICKS: Timestamp = 10;

@@ -1,5 +1,5 @@
 //! Removes the rows with a [failed result](ResultFailure) from the output of an aggregating operator, and reports
-//! them as [bad rows](streamkeeper_dataflow::bad_rows).
+//! them as [bad rows](streamkeeper_dataflow::api::bad_rows).
 //!
 //! Invariant: once its errors are final, the emitted changelog materializes to exactly the valid rows.
 
@@ -10,16 +10,16 @@ use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, new_null_array};
 use arrow::compute::{filter_record_batch, interleave};
 use arrow::datatypes::{DataType as ArrowType, Int8Type, SchemaRef};
 use streamkeeper_connector_api::bad_rows::placeholder;
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::error_rows::describe_failed_row;
+use streamkeeper_sql_expr::expr::failed_results::ResultFailure;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
 
-use crate::aggregate::ResultFailure;
 use crate::bad_rows::row_ids;
-use crate::expr::error_rows::describe_failed_row;
 use crate::row_kinds::{changelog_schema, is_retraction};
 
 const REQUIRED_ROW_NOTE: &str =

@@ -13,9 +13,9 @@ use arrow::array::{
 use arrow::buffer::{BooleanBuffer, OffsetBuffer};
 use arrow::compute::{concat_batches, filter_record_batch};
 use streamkeeper_connector_api::bad_rows::{KeyOnlyRetractions, RowScreen};
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::map_entries::MapEntries;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};

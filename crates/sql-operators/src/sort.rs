@@ -8,15 +8,16 @@ use std::sync::Arc;
 
 use arrow::array::{BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::backend::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::key_group::key_group;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore};
-use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::SortKey;
 use streamkeeper_types::schema::Field;
 
 use super::account::{Footprint, SqlOperator};
@@ -24,7 +25,6 @@ use super::changelog_sort::ChangelogSort;
 use super::external_sort::{ExternalSort, event_times};
 use super::join::fingerprint;
 use super::keyed::{AppendedRows, BufferedState};
-use crate::spec::SortKey;
 
 const ROWS_STATE: &str = "sort";
 const PASSED_ROWS_STATE: (&str, &str) = ("passed", "BIGINT");

@@ -49,7 +49,7 @@ impl<K: Ord, V: Copy> SortedMap<K, V> {
         matches!(self, Self::Tree(_))
     }
 
-    /// Loads the entries of a small map into the CPU caches; see [`streamkeeper_dataflow::read_ahead`].
+    /// Loads the entries of a small map into the CPU caches; see [`streamkeeper_dataflow::base::read_ahead`].
     #[inline]
     pub(crate) fn prefetch(&self) {
         if let Self::Flat(entries) = self

@@ -16,12 +16,13 @@ use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, Int8Array, Int64Array
 use arrow::compute::{filter_record_batch, take};
 use arrow::datatypes::{Int8Type, Int64Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_sql_expr::expr::clock_bound::{ClockBound, ordinals};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER};
 use streamkeeper_types::schema::{Field, TypeKind};
 
@@ -31,7 +32,6 @@ use super::join::{key_types, placeholder_key_table};
 use super::keyed::containers::key_table;
 use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::GroupTable;
-use crate::expr::clock_bound::{ClockBound, ordinals};
 
 const ROWS_STATE: &str = "temporal-filter-rows";
 

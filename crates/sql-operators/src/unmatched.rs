@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::notice;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 
 /// The name of the counter, which a task registers at its first unmatched retraction.
 const METRIC: &str = "numUnmatchedRetractions";

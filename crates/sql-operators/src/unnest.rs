@@ -15,10 +15,15 @@ use arrow::buffer::NullBuffer;
 use arrow::compute::{cast, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Int32Type, SchemaRef};
 use streamkeeper_connector_api::bad_rows::placeholder;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size::{self, row_bytes, widest_row};
+use streamkeeper_sql_expr::expr::budget::Slicer;
+use streamkeeper_sql_expr::gather::{NO_ROW, take_rows};
+use streamkeeper_sql_expr::spec::UnnestSpec;
+use streamkeeper_sql_expr::udf::{UserFunction, task_failure};
 use streamkeeper_types::map_entries::MapEntries;
 use streamkeeper_types::row_kind::INSERT;
 use streamkeeper_types::schema::TypeKind;
@@ -28,13 +33,9 @@ use super::bad_rows::{
     FailedRow, UnrepeatableRows, explain_unskippable, fail_unless_tolerant, first_row_kind,
     isolate_failing_rows,
 };
-use super::calc::{changelog_schema, missing_row_kind, to_operator_error};
+use super::calc::{changelog_schema, to_operator_error};
 use super::keys::key_columns;
-use crate::batch_size::{self, row_bytes, widest_row};
-use crate::expr::budget::Slicer;
-use crate::gather::{NO_ROW, take_rows};
-use crate::spec::UnnestSpec;
-use crate::udf::{UserFunction, task_failure};
+use crate::row_kinds::missing_row_kind;
 
 const OUTPUT_ROWS: usize = 8192;
 

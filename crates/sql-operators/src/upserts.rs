@@ -16,8 +16,10 @@ use arrow::compute::filter_record_batch;
 use arrow::datatypes::SchemaRef;
 use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
+use streamkeeper_sql_expr::batch_size;
+use streamkeeper_sql_expr::gather::take_rows;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
@@ -30,8 +32,6 @@ use super::join::{key_types, placeholder_key_table};
 use super::keys::{GroupTable, hash_columns, key_columns};
 use super::quiet_timer::QuietTimer;
 use super::write_ahead::UndoScope;
-use crate::batch_size;
-use crate::gather::take_rows;
 
 /// How long a retraction waits at most. The halves of an update can cross several exchanges, each with a
 /// buffer timeout.

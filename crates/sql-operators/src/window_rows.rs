@@ -10,13 +10,13 @@ use arrow::array::RecordBatch;
 use arrow::compute::concat_batches;
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_dataflow::batch::Rows;
-use streamkeeper_dataflow::key_group::{KeptKeyGroups, KeySelector};
-use streamkeeper_dataflow::notice;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::store::{CapturedState, ChunkReader};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::data::batch::Rows;
+use streamkeeper_dataflow::data::key_group::{KeptKeyGroups, KeySelector};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::{RowBytes, Snapshot, SpilledRows, place};
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::join::retain_rows;

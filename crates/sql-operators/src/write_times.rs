@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use arrow::array::{AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int64Type, Schema, SchemaRef};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::{Clock, Timestamp};
 
 /// The name of the column of write times.
 pub(super) const WRITE_TIME_COLUMN: &str = "$write_time";

@@ -9,7 +9,7 @@ use std::ops::Range;
 use sqlparser::parser::ParserError;
 use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::secret::{HIDDEN, hidden, secrets};
-pub use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 /// Maximum nesting depth (parentheses, subqueries, prefix operators) in `sqlparser`. Each level costs several
 /// stack frames; this many fit in a 2 MiB stack in a debug build.

@@ -12,6 +12,3 @@ pub mod binder;
 pub mod catalog;
 pub mod optimizer;
 pub mod plan;
-
-use streamkeeper_sql_expr::{expr, integer_columns, models, udf};
-use streamkeeper_sql_parser::{error, parser, planning};

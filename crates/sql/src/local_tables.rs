@@ -1,4 +1,4 @@
-//! Stores the rows of the [plain tables](crate::catalog::plain) that belong to one session.
+//! Stores the rows of the [plain tables](streamkeeper_sql_planner::catalog::plain) that belong to one session.
 //!
 //! A session that spans several processes, such as a Python session, also stores each table as an Arrow file.
 //! The file is read when the table is first used, and replaced by each write.
@@ -19,13 +19,13 @@ use arrow::ipc::reader::StreamReader;
 use arrow::ipc::writer::StreamWriter;
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_files::durable::{sync_directory, sync_parent};
-
-use crate::catalog::plain::Storage;
-use crate::operators::materialized_table::{LocalTable, Shape};
-use crate::plan::digest::fingerprint;
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_operators::materialized_table::LocalTable;
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::plan::digest::fingerprint;
 
 /// The key in a file's schema metadata that holds the positions of the table's sequences, as JSON.
 const SEQUENCES_KEY: &str = "sequences";

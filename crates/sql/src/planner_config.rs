@@ -5,18 +5,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::backfill::Generations;
-use streamkeeper_dataflow::backfill::{Backfill, ScannedColumns};
-use streamkeeper_dataflow::pacing::PacingSettings;
-use streamkeeper_dataflow::plan::PlanRecord;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::processing::pacing::PacingSettings;
+use streamkeeper_dataflow::snapshot::generations::{Backfill, Generations};
+use streamkeeper_dataflow::snapshot::plan::PlanRecord;
+use streamkeeper_dataflow::snapshot::sink_results::ScannedColumns;
 use streamkeeper_formats::warnings::Warnings;
+use streamkeeper_sql_operators::account::TtlOptions;
+use streamkeeper_sql_operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use streamkeeper_sql_planner::plan::features::{Feature, PlanFeatures};
+use streamkeeper_sql_planner::plan::retractions::RetractionAnalysis;
+use streamkeeper_sql_planner::plan::{Node, Plan};
 
-use crate::operators::account::TtlOptions;
-use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
-use crate::plan::features::{Feature, PlanFeatures};
-use crate::plan::retractions::RetractionAnalysis;
-use crate::plan::{Node, Plan};
 use crate::session_rows::SessionRows;
 
 /// The configuration options that the planner uses.
@@ -42,7 +42,7 @@ pub(crate) struct PlannerConfig {
     /// `table.exec.deferred-errors.timeout`.
     pub(crate) deferred_errors_timeout: Duration,
     /// The table that `table.exec.dead-letter-table` names, if it applies to the job.
-    pub(crate) dead_letter_table: Option<std::sync::Arc<crate::plan::Table>>,
+    pub(crate) dead_letter_table: Option<std::sync::Arc<streamkeeper_sql_planner::plan::Table>>,
     /// Whether early or late firing is enabled. Only some windows support it.
     pub(crate) fires_early_or_late: bool,
     /// The directory against which relative table paths are resolved.
@@ -187,7 +187,7 @@ pub(crate) enum UpsertMaterialize {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteAheadMode {
     None,
-    /// Old rows are logged if the query is not [replay-safe](crate::plan::replay).
+    /// Old rows are logged if the query is not [replay-safe](streamkeeper_sql_planner::plan::replay).
     Auto,
     Force,
 }

@@ -1,12 +1,14 @@
-//! Connects the readers of [plain tables](crate::catalog::plain) to the rows that exist only in the session.
+//! Connects the readers of [plain tables](streamkeeper_sql_planner::catalog::plain) to the rows that exist only in the session.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::error::{ErrorKind, SqlError};
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_operators::materialized_table::{Reader, Uncommitted};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::Table;
+
 use crate::local_tables::{LocalTables, TableKey};
-use crate::operators::materialized_table::{Reader, Shape, Uncommitted};
-use crate::plan::Table;
 
 /// The rows of plain tables that exist only in this session.
 #[derive(Debug, Clone, Default)]

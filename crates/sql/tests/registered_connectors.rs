@@ -10,28 +10,29 @@ use std::path::PathBuf;
 use std::sync::{Arc, Once};
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::ConnectorError;
-use streamkeeper_connectors::collect::{CollectSink, RowConsumer};
-use streamkeeper_connectors::connector::{
-    Capabilities, Connector, ContentsSupport, Lookup, SinkConnector, TableContents, all_names,
-    changes_by_format, register, register_with,
-};
-use streamkeeper_connectors::declared::text;
-use streamkeeper_connectors::options::Options;
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
+use streamkeeper_connector_api::connector::{Connector, Lookup, SinkConnector, changes_by_format};
+use streamkeeper_connector_api::contents::{ContentsSupport, TableContents};
+use streamkeeper_connector_api::statistics::TableStatistics;
+use streamkeeper_connector_api::table::{ChangelogSupport, ScanRequest, ScanTable, TableDescriptor};
+use streamkeeper_connectors::registry::{all_names, register, register_with};
 use streamkeeper_connectors::resolution::{assume_legacy_capabilities, resolve};
-use streamkeeper_connectors::table::{
-    ChangelogSupport, ScanRequest, ScanTable, TableDescriptor, TableStatistics, create_source,
-};
+use streamkeeper_connectors::table::create_source;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::job::{JobConfig, JobStatus, new_lineage, start};
+use streamkeeper_dataflow::job::{JobConfig, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_formats::declared::text;
+use streamkeeper_formats::options::Options;
 use streamkeeper_sql::config;
-use streamkeeper_sql::operators::harness::rows;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_operators::harness::rows;
+use streamkeeper_sql_parser::parser::parse_script;
+use streamkeeper_types::ConnectorError;
 
 const UNDECLARED: Connector = Connector {
     options: &[&[text("path", "required", "the file"), text("format", "none", "the source's format")]],

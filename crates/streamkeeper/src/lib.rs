@@ -33,11 +33,12 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+#![warn(missing_docs)]
+
 /// Maps Rust structs to table rows with the [`Record`](derive@record::Record) derive macro. Also provides a
 /// row type whose columns are known only at run time.
 #[cfg(feature = "connectors")]
 pub mod record {
-    pub use streamkeeper_connectors::record::*;
     /// A struct's fields become the columns of a table:
     ///
     /// ```
@@ -94,6 +95,7 @@ pub mod record {
     /// }
     /// ```
     pub use streamkeeper_derive::Record;
+    pub use streamkeeper_types::record::*;
 }
 
 /// The complete typed DataStream API, including what the [`prelude`] omits, such as custom sources and sinks.

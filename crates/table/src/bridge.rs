@@ -4,12 +4,14 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::batch::{Batch, Records};
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port};
-use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::Operator;
+use streamkeeper_dataflow::data::batch::{Batch, Records};
+use streamkeeper_dataflow::graph::{Input, JobGraph, Port};
+use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_datastream::StreamInputs;
-use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::session::{BoundQuery, Session, StreamTable};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_types::record::{Record, StreamRow, TableRow};
 
 use crate::convert::{FromTable, ToTable, rowtime_field};

@@ -10,9 +10,9 @@ use arrow::datatypes::{
     DataType as ArrowType, Field as ArrowField, Schema as ArrowSchema, TimeUnit, TimestampMicrosecondType,
     TimestampMillisecondType, TimestampNanosecondType,
 };
-use streamkeeper_dataflow::batch::{Batch, Records};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::{Batch, Records};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::record::{StreamRow, TableRow};

@@ -5,10 +5,10 @@ use std::ops::Deref;
 
 use streamkeeper_datastream::chain::Pipeline;
 use streamkeeper_datastream::{Data, DataStream, StreamExecutionEnvironment};
-use streamkeeper_sql::error::{ErrorKind, SqlError};
-use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::session::{BoundQuery, Session, StatementResult};
-use streamkeeper_sql::udf::closure::ScalarFunction;
+use streamkeeper_sql_expr::udf::closure::ScalarFunction;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{Statement, parse_script};
 use streamkeeper_types::record::{Changelog, StreamRow, TableRow};
 use streamkeeper_types::schema::Field;
 

@@ -1,6 +1,6 @@
 //! The error type of jobs that combine streams and SQL.
 
-use streamkeeper_sql::error::SqlError;
+use streamkeeper_sql_parser::error::SqlError;
 
 /// An invalid SQL statement, or an invalid or failed job.
 ///

@@ -4,6 +4,8 @@
 //! - [`StreamTableEnvironment`] and [`Table`]: the user-facing API
 //! - [`bridge`]: the same conversions, applied directly to a job graph
 //! - `convert`: the operators that convert between records and Arrow batches
+#![warn(missing_docs)]
+
 pub mod bridge;
 mod convert;
 mod environment;

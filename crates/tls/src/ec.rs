@@ -1,8 +1,7 @@
 //! Completes elliptic-curve private keys from Java key stores, which omit the public key that ring requires.
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-
-use super::der::{self, Der, dotted, tag};
+use streamkeeper_net::certificates::der::{self, Der, dotted, tag};
 
 const EC_PUBLIC_KEY: &str = "1.2.840.10045.2.1";
 /// The tag of the public key in RFC 5915's `ECPrivateKey`.

@@ -3,8 +3,8 @@
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use sha1::{Digest, Sha1};
+use streamkeeper_net::certificates::der::{Der, dotted, tag};
 
-use super::der::{Der, dotted, tag};
 use super::store::Contents;
 
 const CORRUPT: &str = "the key store is truncated or corrupt";

@@ -34,8 +34,7 @@ use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::sign::SingleCertAndKey;
 use rustls::{CipherSuite, ClientConfig, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion};
-pub use streamkeeper_net::certificates::HostCheck;
-use streamkeeper_net::certificates::{self, der};
+use streamkeeper_net::certificates::{self, HostCheck, der};
 
 pub use self::store::{Secret, Store, StoreKind};
 

@@ -8,8 +8,7 @@ use aes::cipher::{BlockDecryptMut, KeyInit, KeyIvInit};
 use ring::{hmac, pbkdf2};
 use sha1::{Digest, Sha1};
 use sha2::{Sha256, Sha384, Sha512};
-
-use super::der::{Der, dotted, tag};
+use streamkeeper_net::certificates::der::{Der, dotted, tag};
 
 const CORRUPT: &str = "an encrypted section is corrupt";
 const WRONG_PASSWORD: &str = "the password is wrong, or the file is corrupt";

@@ -1,8 +1,8 @@
 //! PKCS #12 files (RFC 7292), as Java and OpenSSL write them.
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use streamkeeper_net::certificates::der::{Der, dotted, tag};
 
-use super::der::{Der, dotted, tag};
 use super::pbe;
 use super::store::Contents;
 
@@ -115,11 +115,13 @@ impl Bags {
             let mut chain: Vec<CertificateDer<'static>> = Vec::new();
             while let Some(at) = next {
                 let (_, certificate) = certificates.remove(at);
-                let issuer = super::der::names_of(&certificate).map(|names| names.issuer.to_vec());
+                let issuer = streamkeeper_net::certificates::der::names_of(&certificate)
+                    .map(|names| names.issuer.to_vec());
                 chain.push(certificate.into());
                 next = certificates.iter().position(|(_, other)| {
                     issuer.as_deref().is_some_and(|issuer| {
-                        super::der::names_of(other).is_some_and(|names| names.subject == issuer)
+                        streamkeeper_net::certificates::der::names_of(other)
+                            .is_some_and(|names| names.subject == issuer)
                     })
                 });
             }

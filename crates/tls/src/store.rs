@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use rustls::pki_types::pem::{PemObject, SectionKind};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use streamkeeper_net::certificates::der::Der;
 use streamkeeper_text::to_utf8;
 
-use super::der::Der;
 use super::{Error, ec, jks, pbe, pkcs12};
 
 /// A string that is redacted in logs.

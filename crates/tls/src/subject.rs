@@ -1,8 +1,7 @@
 //! Formats a certificate's subject like Java's `X500Principal.getName()` (RFC 2253).
 
+use streamkeeper_net::certificates::der::{Der, dotted};
 use streamkeeper_net::certificates::x509::{Attribute, Certificate, Name};
-
-use super::der::{Der, dotted};
 
 /// The name of a certificate's subject.
 pub fn subject_name(certificate: &[u8]) -> Option<String> {

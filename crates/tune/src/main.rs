@@ -9,14 +9,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Instant;
 
-use streamkeeper_dataflow::config::state_memory;
-use streamkeeper_dataflow::job::launch;
-use streamkeeper_dataflow::max_parallelism;
-use streamkeeper_dataflow::resource_usage::Usage;
+use streamkeeper_dataflow::config::{Config, state_memory};
+use streamkeeper_dataflow::job::{launch, max_parallelism};
+use streamkeeper_dataflow::monitoring::resource_usage::Usage;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_sql::config::{self, Config};
-use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql::config;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

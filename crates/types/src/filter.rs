@@ -2,7 +2,7 @@
 
 use arrow::array::{Array, ArrayRef};
 
-pub use crate::comparison::Comparison;
+use crate::comparison::Comparison;
 use crate::predicate::{Bounds, Domain};
 
 /// A predicate that every row of the query's result satisfies: `column < value`.

@@ -20,7 +20,7 @@
 //! ```
 
 pub mod bitmap;
-mod comparison;
+pub mod comparison;
 pub mod date_format;
 mod error;
 pub mod filter;

@@ -13,8 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_kerberos::sasl::{Client, Target};
 use streamkeeper_kerberos::{Login, Principal};
+use streamkeeper_tls::Secret;
 
-use crate::config::{ConfigError, Result, Secret};
+use crate::config::{ConfigError, Result};
 use crate::sasl::equal;
 
 /// In a configured principal, this stands for the server's host name.

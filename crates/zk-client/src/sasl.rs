@@ -7,8 +7,7 @@
 use std::collections::BTreeMap;
 
 use md5::{Digest, Md5};
-
-use crate::config::Secret;
+use streamkeeper_tls::Secret;
 
 /// The realm, which is the name of the server as well.
 pub const REALM: &str = "zk-sasl-md5";

@@ -58,7 +58,5 @@ pub use runtime::{SpawnedTask, block_on, spawn};
 pub use session::ZooKeeper;
 pub use stale_server::StaleServer;
 pub use status::{State, Status};
-pub use streamkeeper_zk_client::client::{Login, Security, Tls};
-pub use streamkeeper_zk_client::config::{ClientSettings, Secret};
 pub use watch::{Watch, WatchEvent, WatchMode};
 pub use zookeeper_client::{Acl, CreateMode, EventType, Stat};

@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use streamkeeper_zk_client::client::{Exchange, Security, Servers, explained, server_name, without_tls};
 use streamkeeper_zk_client::jute::{Reader, Write};
-use streamkeeper_zk_client::proto::{Code, ConnectResponse, ReplyHeader, Request, op, xid};
+use streamkeeper_zk_client::proto::numbers::{op, xid};
+use streamkeeper_zk_client::proto::{Code, ConnectResponse, ReplyHeader, Request};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
@@ -331,8 +332,8 @@ mod tests {
     use std::io::{Read, Write as _};
 
     use streamkeeper_keeper::server::{Keeper, ServerOptions};
+    use streamkeeper_tls::Secret;
     use streamkeeper_zk_client::client::Login;
-    use streamkeeper_zk_client::config::Secret;
 
     use super::*;
 

@@ -343,7 +343,7 @@ fn zookeeper_quorum(configuration: &Value) -> Option<String> {
 
 /// The resource usage of the benchmark process itself.
 fn own_usage(progress: &BenchProgress) -> super::report::ProcessUsage {
-    let usage = streamkeeper_cli::resource_usage::Usage::now();
+    let usage = streamkeeper_dataflow::monitoring::resource_usage::Usage::now();
     super::report::ProcessUsage {
         name: "bench".into(),
         starts: 1,

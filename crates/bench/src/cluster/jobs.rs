@@ -159,8 +159,8 @@ mod tests {
 
     use streamkeeper_dataflow::job::{JobStatus, launch};
     use streamkeeper_sql::config;
-    use streamkeeper_sql::parser::parse_script;
     use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+    use streamkeeper_sql_parser::parser::parse_script;
 
     use super::*;
     use crate::cluster::sink::committed_files;

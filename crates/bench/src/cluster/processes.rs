@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use streamkeeper_cli::resource_usage::Usage;
+use streamkeeper_dataflow::monitoring::resource_usage::Usage;
 use streamkeeper_net::reserved_port::ReservedPort;
 
 use super::report::ProcessUsage;

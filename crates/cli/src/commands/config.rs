@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use streamkeeper_cluster::alerts::settings;
 use streamkeeper_cluster::documents::{DocumentPatch, DocumentUpdate};
+use streamkeeper_cluster_alerts::settings;
 use streamkeeper_coordination::Error;
 use streamkeeper_coordination::config::diff::diff;
 use streamkeeper_coordination::config::edit::MAX_REVISIONS;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde_json::Value;
-use streamkeeper_coordination::config::document::MAX_BYTES;
+use streamkeeper_coordination::document::MAX_BYTES;
 use streamkeeper_dataflow::config::file::yaml_as_json;
 
 use crate::Failure;

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_dataflow::config::secret::hidden;
-use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::{ChainedOperator, JobGraph, Vertex};
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress, open};
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_sql::session::PlannedJob;
 use tempfile::TempDir;
 
@@ -225,8 +225,8 @@ mod tests {
     use super::*;
 
     fn plan_query(query: &str) -> (PlannedJob, Config) {
-        use streamkeeper_sql::parser::parse_script;
         use streamkeeper_sql::session::{Session, StatementResult};
+        use streamkeeper_sql_parser::parser::parse_script;
         let script = format!(
             "CREATE TABLE g (n INT, k INT) WITH ('connector' = 'datagen', 'number-of-rows' = '1000', 'fields.k.max' = '9', 'fields.k.min' = '0');
              CREATE TABLE o (k INT, c BIGINT) WITH ('connector' = 'filesystem', 'path' = '/nowhere', 'format' = 'csv');

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use streamkeeper_sql::parser::ParameterValues;
+use streamkeeper_sql_parser::parser::ParameterValues;
 
 use crate::Failure;
 

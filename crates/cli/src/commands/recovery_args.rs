@@ -1,8 +1,7 @@
 //! The restore options that several commands share.
 
 use clap::Args;
-use streamkeeper_dataflow::config::RESET_EVENT_TIME;
-use streamkeeper_sql::config::Config;
+use streamkeeper_dataflow::config::{Config, RESET_EVENT_TIME};
 
 use crate::Failure;
 use crate::configuration::set;

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::Error;
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress};
-use streamkeeper_sql::config::Config;
-use streamkeeper_sql::parser::{Spanned, Statement};
+use streamkeeper_dataflow::monitoring::resource_usage::{Usage, process_start_ms};
 use streamkeeper_sql::session::{PlannedJob, StatementResult};
+use streamkeeper_sql_parser::parser::{Spanned, Statement};
 
 use super::sql_args::{SqlArgs, configuration};
 use crate::Failure;
@@ -23,7 +24,6 @@ use crate::output::results::{Format, Results, Settings, file as result_file, for
 use crate::output::screen::{print_message, print_notes};
 use crate::output::{print, print_as_arrow, progress};
 use crate::pipeline::is_pipeline_file;
-use crate::resource_usage::{Usage, process_start_ms};
 use crate::script::{Script, script_session};
 
 /// Runs the command.

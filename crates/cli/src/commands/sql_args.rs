@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_sql::config::Config;
-use streamkeeper_sql::parser::{DIALECT_KEY, Dialect};
+use streamkeeper_dataflow::config::{Config, RECOVERY_PATH};
+use streamkeeper_sql_parser::parser::{DIALECT_KEY, Dialect};
 
 use super::recovery_args::RecoveryArgs;
 use super::{parameters, session_file};

@@ -5,9 +5,9 @@ use std::io::{BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use streamkeeper_cluster::access::Role;
-use streamkeeper_cluster::access::password::PasswordHash;
-use streamkeeper_cluster::access::users::{UserCredential, Users};
+use streamkeeper_cluster_access::Role;
+use streamkeeper_cluster_access::password::PasswordHash;
+use streamkeeper_cluster_access::users::{UserCredential, Users};
 use streamkeeper_files::private;
 
 use crate::Failure;

@@ -1,6 +1,6 @@
 //! Turns the cluster's own firing alerts (root causes only) into `doctor` findings. Performs no I/O.
 
-use streamkeeper_cluster::alerts::rules::{
+use streamkeeper_cluster_alerts::rules::{
     NO_LEADER, NO_STANDBY, Rule, ZOOKEEPER_DISK, ZOOKEEPER_LATENCY, ZOOKEEPER_QUORUM, ZOOKEEPER_REFUSES, rule,
 };
 

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
-use streamkeeper_dataflow::config::{Config, without_scheme};
+use streamkeeper_dataflow::checkpoint::location::without_scheme;
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_files::disk::check_remote;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_net::blocking::Method;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_cluster::alerts::rules::ZOOKEEPER_QUORUM;
+use streamkeeper_cluster_alerts::rules::ZOOKEEPER_QUORUM;
 
 use super::facts::{Facts, ServerFacts};
 use super::finding::{Finding, count_with_noun};

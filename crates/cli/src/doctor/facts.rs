@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use streamkeeper_connectors::slots::OrphanedSlot;
+use streamkeeper_connectors::db::postgres::cdc::orphaned_slots::OrphanedSlot;
 
 /// All collected facts.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::json;
 use streamkeeper_cluster::has_plain_passwords;
-use streamkeeper_dataflow::config::without_scheme;
+use streamkeeper_dataflow::checkpoint::location::without_scheme;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::private::is_open_to_others;
 use streamkeeper_node::{MAKE_PRIVATE_COMMAND, NO_SECRET_KEY};

@@ -123,7 +123,7 @@ fn collect_facts(
     let release = serde_json::json!({
         "version": env!("CARGO_PKG_VERSION"),
         "protocol": PROTOCOL,
-        "plan_version": streamkeeper_dataflow::plan::LATEST_VERSION,
+        "plan_version": streamkeeper_dataflow::snapshot::plan::LATEST_VERSION,
     });
     let mut facts = Facts::new(&describe_release(&release).unwrap_or_default());
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_cluster::alerts::rules::{
+use streamkeeper_cluster_alerts::rules::{
     INCOMPATIBLE_RELEASE, NO_LEADER, NO_STANDBY, SLOTS, ZOOKEEPER_REFUSES,
 };
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use streamkeeper_cluster::alerts::rules::{ZOOKEEPER_DISK, ZOOKEEPER_LATENCY};
+use streamkeeper_cluster_alerts::rules::{ZOOKEEPER_DISK, ZOOKEEPER_LATENCY};
 
 use super::facts::{Facts, ServerFacts, SessionFacts};
 use super::finding::Finding;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_cluster::{is_sealed, opened};
-use streamkeeper_connectors::slots::{Slot, slot_of, unread};
+use streamkeeper_connectors::db::postgres::cdc::orphaned_slots::{Slot, slot_of, unread};
 use streamkeeper_coordination::config::secret::KEY_FILE_ENV;
-use streamkeeper_sql::parser::{Statement, parse_script};
+use streamkeeper_sql_parser::parser::{Statement, parse_script};
 
 use super::facts::{Facts, SlotFacts};
 use super::finding::{Finding, count_with_noun};
@@ -85,7 +85,7 @@ pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_connectors::slots::OrphanedSlot;
+    use streamkeeper_connectors::db::postgres::cdc::orphaned_slots::OrphanedSlot;
 
     use super::*;
 

@@ -8,11 +8,12 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
-use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connector_api::collect::RowConsumer;
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::job::JobStatus;
-use streamkeeper_sql::config::{Config, MAX_RESULT_ROWS};
-use streamkeeper_sql::parser::Statement;
+use streamkeeper_sql::config::MAX_RESULT_ROWS;
 use streamkeeper_sql::session::{PlannedJob, Session};
+use streamkeeper_sql_parser::parser::Statement;
 use streamkeeper_types::schema::Field;
 
 use super::difference::{self, Difference, Row};

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use sqlparser::ast::{Expr, ObjectName, OrderByKind, Query, Value};
 use sqlparser::tokenizer::{Location, Span};
-use streamkeeper_sql::config::{Config, MAX_RESULT_ROWS};
-use streamkeeper_sql::error::{ErrorKind, SqlError};
-use streamkeeper_sql::parser::{ColumnKind, Spanned, Statement, parse_statement};
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_sql::config::MAX_RESULT_ROWS;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{ColumnKind, Spanned, Statement, parse_statement};
 use streamkeeper_types::schema::Field;
 
 use super::queries;
@@ -216,7 +217,7 @@ pub(super) fn sort_columns(query: &Query, columns: &[Field]) -> Vec<usize> {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_sql::parser::parse_query;
+    use streamkeeper_sql_parser::parser::parse_query;
     use streamkeeper_types::schema::{DataType, TypeKind};
 
     use super::*;

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use streamkeeper_node::sql::scan::{InputToken, Kind, pieces};
-use streamkeeper_sql::parser::{Spanned, Statement};
+use streamkeeper_sql_parser::parser::{Spanned, Statement};
 
 /// Reduces each INSERT in the script to its query, by blanking out the surrounding text.
 pub(super) fn reduce_inserts_to_queries(script: &str, statements: &[Spanned<Statement>]) -> String {
@@ -116,7 +116,7 @@ fn end_of_query(tokens: &[InputToken<'_>], query: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_sql::parser::parse_script;
+    use streamkeeper_sql_parser::parser::parse_script;
 
     use super::*;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, Int8Array, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema};
 use serde_json::Value;
-use streamkeeper_connectors::table::ROW_KIND_COLUMN;
 use streamkeeper_formats::decode::RowDecoder;
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::json::RawJson;

@@ -4,12 +4,13 @@ use std::sync::{Mutex, PoisonError};
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
-use streamkeeper_connectors::collect::RowConsumer;
-use streamkeeper_connectors::table::ROW_KIND_COLUMN;
+use streamkeeper_connector_api::collect::RowConsumer;
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_sql::config::{Config, MAX_RESULT_ROWS, time_zone};
-use streamkeeper_sql::expr::shown;
-use streamkeeper_sql::operators::materialized::MaterializedChangelog;
+use streamkeeper_sql::config::{MAX_RESULT_ROWS, time_zone};
+use streamkeeper_sql_expr::expr::shown;
+use streamkeeper_sql_operators::materialized::MaterializedChangelog;
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::Field;
 
 use super::difference::Row;

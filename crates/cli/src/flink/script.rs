@@ -10,9 +10,9 @@ use sqlparser::ast::{Query, TableFactor, Visit, Visitor};
 use sqlparser::tokenizer::{Location, Span};
 use streamkeeper_node::sql::scan;
 use streamkeeper_node::sql::scan::{InputToken, Kind};
-use streamkeeper_sql::error::{ErrorKind, SqlError};
-use streamkeeper_sql::parser::{Spanned, Statement, quote};
-use streamkeeper_sql::session::file_stem;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{Spanned, Statement, quote};
+use streamkeeper_sql_planner::binder::file_stem;
 
 use super::options::{self, OptionTranslation};
 
@@ -391,7 +391,7 @@ impl Visitor for FileReferences {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_sql::parser::parse_script;
+    use streamkeeper_sql_parser::parser::parse_script;
 
     use super::*;
 

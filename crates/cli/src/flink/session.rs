@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use sqlparser::ast::{Ident, ObjectName};
 use streamkeeper_coordination::layout::{DEFAULT_CLUSTER_ID, DEFAULT_ROOT, Layout};
-use streamkeeper_dataflow::config::{CLUSTER_ID, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT};
-use streamkeeper_sql::config::{Config, RUNTIME_MODE};
-use streamkeeper_sql::error::{ErrorKind, SqlError};
-use streamkeeper_sql::parser::{Name, Spanned, Statement, parse_script, parse_statement, quote};
-use streamkeeper_sql::session::{ExternalChanges, Session, StatementResult};
+use streamkeeper_dataflow::config::{CLUSTER_ID, Config, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT};
+use streamkeeper_sql::config::RUNTIME_MODE;
+use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{Name, Spanned, Statement, parse_script, parse_statement, quote};
+use streamkeeper_sql_planner::catalog::ExternalChanges;
 
 use super::gateway::{Error, GatewaySession, TIME_ZONE_KEY};
 use super::http::FlinkHttpClient;

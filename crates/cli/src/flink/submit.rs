@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use hyper::Method;
 use serde_json::{Value, json};
-use streamkeeper_connectors::collect::RowConsumer;
-use streamkeeper_sql::config::{Config, RUNTIME_MODE, is_batch, time_zone};
-use streamkeeper_sql::expr::shown;
-use streamkeeper_sql::parser::Statement;
+use streamkeeper_connector_api::collect::RowConsumer;
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_sql::config::{RUNTIME_MODE, is_batch, time_zone};
 use streamkeeper_sql::session::{QueryRows, Session, StatementResult};
+use streamkeeper_sql_expr::expr::shown;
+use streamkeeper_sql_parser::parser::Statement;
 
 use super::gateway::{Error, TIME_ZONE_KEY};
 use super::http::FlinkHttpClient;

@@ -5,15 +5,15 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress};
-use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK};
+use streamkeeper_dataflow::monitoring::resource_usage::Usage;
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_text::one_line;
 
 use super::messages::{self, Message};
 use super::numbers::count;
 use super::screen::print_message;
-use crate::resource_usage::Usage;
 
 /// Time between two progress lines when the output is not a terminal.
 const NON_TTY_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use streamkeeper_dataflow::Error;
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, new_lineage};
+use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 
 /// Maximum number of ended jobs that are listed.
 const MAX_ENDED_JOBS: usize = 100;

@@ -22,11 +22,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_node::sql::statements::{CompleteStatement, ResultLayout, split};
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Dialect, ShowKind, Statement, portable_text};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Dialect, ShowKind, Statement, portable_text};
 
 use self::commands::{COMMANDS, Command, parse_command, parse_command_line};
 use self::history::History;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_text::one_line;
 
 /// An event's texts are truncated to this length.

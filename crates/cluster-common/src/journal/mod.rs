@@ -19,11 +19,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use streamkeeper_dataflow::base::job_id::JobId;
+
 pub use self::event::cut;
 pub use self::event::{ClusterEvent, JournalEntry, Kind};
 use self::ring::EventRing;
 pub use self::ring::{EventFilter, MAX_EVENTS, merge};
-use crate::job_id::JobId;
 use crate::lock::lock;
 use crate::time::now_ms;
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, Int64Array, RecordBatch, StringArray};
 use streamkeeper_cluster_network::NetworkEnvironment;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::{Batch, Records};
-use streamkeeper_dataflow::element::{Barrier, BarrierKind, Control, Element};
-use streamkeeper_dataflow::exchange::Exchange;
-use streamkeeper_dataflow::key_group::{KeySelector, hash_i64, key_group, subtask_of};
-use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
-use streamkeeper_dataflow::network::EdgeId;
-use streamkeeper_dataflow::network::harness::{Consumer, Edge, Producer};
+use streamkeeper_dataflow::data::batch::{Batch, Records};
+use streamkeeper_dataflow::data::element::{Barrier, BarrierKind, Control, Element};
+use streamkeeper_dataflow::data::key_group::{KeySelector, hash_i64, key_group, subtask_of};
+use streamkeeper_dataflow::data::live_config::{ConfigDocument, ConfigSnapshot};
+use streamkeeper_dataflow::transport::exchange::Exchange;
+use streamkeeper_dataflow::transport::network::EdgeId;
+use streamkeeper_dataflow::transport::network::harness::{Consumer, Edge, Producer};
 
 use crate::support::{TIMEOUT, exchange};
 

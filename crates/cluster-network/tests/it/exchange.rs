@@ -1,6 +1,6 @@
 //! Tests frame order, credit-based flow control, and the end of a channel, a connection or a generation.
 
-use streamkeeper_dataflow::network::FrameKind::{Control, Data};
+use streamkeeper_dataflow::transport::network::FrameKind::{Control, Data};
 
 use crate::support::{
     RUNTIME, Sender, channel, channel_pair, eventually, exchange, receiver, sender, settings,

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use proptest::prelude::*;
 use streamkeeper_cluster_network::NetworkEnvironment;
-use streamkeeper_dataflow::network::FrameKind::Data;
+use streamkeeper_dataflow::transport::network::FrameKind::Data;
 
 use crate::support::{Receiver, TIMEOUT, channel, channel_pair, eventually, exchange, receiver};
 

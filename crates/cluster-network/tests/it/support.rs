@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use arrow::buffer::Buffer;
 use streamkeeper_cluster_network::{NetworkEnvironment, NetworkSettings, TlsSettings};
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::network::{ChannelId, FrameKind, FrameReceiver, FrameSender, Network};
+use streamkeeper_dataflow::transport::channel::Signal;
+use streamkeeper_dataflow::transport::network::{ChannelId, FrameKind, FrameReceiver, FrameSender, Network};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use tokio::runtime::Runtime;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use streamkeeper_cluster_network::{NetworkEnvironment, TlsSettings};
-use streamkeeper_dataflow::network::FrameKind::Data;
+use streamkeeper_dataflow::transport::network::FrameKind::Data;
 
 use crate::support::{RUNTIME, TIMEOUT, channel, channel_pair, receiver, settings};
 

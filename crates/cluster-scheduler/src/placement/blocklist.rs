@@ -9,9 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::executor::order::WorkerId;
-
-use streamkeeper_dataflow::job_id::JobId;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 /// Number of jobs that must have recovered elsewhere before a TaskManager is blocked for all jobs.
 const MIN_RECOVERED_JOBS: usize = 2;

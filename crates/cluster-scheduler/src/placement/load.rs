@@ -6,10 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::executor::order::WorkerId;
-
-use streamkeeper_dataflow::job_id::JobId;
-use streamkeeper_dataflow::process::ProcessStatus;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 /// The maximum CPU time attributed to a slot, as a multiple of its busy time. The margin covers checkpoints
 /// and network I/O. Other CPU use, such as a JobManager's in the same process, is excluded, because moving

@@ -3,7 +3,7 @@
 //! As in Flink's autoscaler, a source's input rate is what it processed plus the growth of its backlog. That
 //! rate propagates downstream, and a vertex's capacity is its rate divided by its busy time.
 
-use streamkeeper_dataflow::hot_key::HotKey;
+use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 
 use super::operators::{self, OperatorLoad, OperatorSample};
 use super::settings::{AutoscalerSettings, BusyAggregator};

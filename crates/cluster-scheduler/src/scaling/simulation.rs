@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use streamkeeper_dataflow::hot_key::HotKey;
+use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 
 use super::adaptive::Bounds;
 use super::autoscaler::{Autoscaler, Decision, Obstacle};

@@ -5,7 +5,7 @@ use streamkeeper_cluster_alerts::core::AlertCondition;
 use streamkeeper_cluster_alerts::rules::{CHECKPOINT_FILES_LOST, NO_CHECKPOINT, SLOW_CHECKPOINT};
 use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
-use streamkeeper_dataflow::checkpoint::increment::FILES_LOST;
+use streamkeeper_dataflow::snapshot::increment::FILES_LOST;
 
 use super::observe::{RuleMatches, job_label};
 use super::tasks::slowest_operator;
@@ -171,9 +171,9 @@ fn describe_longest_phase(job: &JobView, checkpoint: &CheckpointView, end: i64) 
 mod tests {
     use std::sync::Arc;
 
+    use streamkeeper_dataflow::base::notice::{Kind, Notice};
     use streamkeeper_dataflow::config::Config;
-    use streamkeeper_dataflow::element::BarrierKind;
-    use streamkeeper_dataflow::notice::{Kind, Notice};
+    use streamkeeper_dataflow::data::element::BarrierKind;
     use streamkeeper_dataflow::task::BarrierTimings;
 
     use super::*;

@@ -262,10 +262,11 @@ pub(super) fn detect_full_disks(disks: &[DiskUsage], settings: &Settings) -> Vec
 #[cfg(test)]
 mod tests {
     use streamkeeper_coordination::jobs::Job;
+    use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
     use super::*;
     use crate::jobmanager::view::lag::tests::job_of;
-    use crate::jobmanager::view::{JobView, ProcessStatus, view_from_documents};
+    use crate::jobmanager::view::{JobView, view_from_documents};
 
     fn worker(id: &str, connected: bool) -> TaskManagerView {
         let process =

@@ -29,18 +29,19 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use streamkeeper_cluster_alerts::settings::{Receiver, Settings};
+use streamkeeper_cluster_alerts::state::{
+    ActionAuthor, Alert, AlertChange, AlertMessage, AlertPhase, AlertSelector, Silence,
+};
 use streamkeeper_cluster_alerts::{acknowledgement, deliver, message};
-pub use streamkeeper_cluster_alerts::{rules, settings, state};
+use streamkeeper_cluster_common::error::Result;
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::now_ms;
 
 pub use self::acknowledgement::AlertAction;
 use self::message::ClusterIdentity;
-use self::settings::{Receiver, Settings};
-use self::state::{ActionAuthor, Alert, AlertChange, AlertMessage, AlertPhase, AlertSelector, Silence};
-use crate::error::Result;
 use crate::jobmanager::JobManagerHandle;
-use crate::lock::lock;
 use crate::peer::tls::RestTls;
-use crate::time::now_ms;
 
 /// A JobManager's alerting options.
 #[derive(Debug, Clone, Default)]

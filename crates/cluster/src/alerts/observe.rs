@@ -13,9 +13,9 @@ use streamkeeper_cluster_alerts::rules::{
 };
 use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
-use streamkeeper_dataflow::bad_rows::DEAD_LETTERS_METRIC;
-use streamkeeper_dataflow::notice::Kind;
-use streamkeeper_dataflow::stall::STALL_MESSAGE;
+use streamkeeper_dataflow::api::bad_rows::DEAD_LETTERS_METRIC;
+use streamkeeper_dataflow::base::notice::Kind;
+use streamkeeper_dataflow::monitoring::stall::STALL_MESSAGE;
 
 use super::{checkpoints, tasks};
 use crate::jobmanager::view::{ClusterView, Failure, JobView, NoticeView};
@@ -387,9 +387,9 @@ mod tests {
     use std::sync::Arc;
 
     use streamkeeper_coordination::jobs::Job;
+    use streamkeeper_dataflow::base::time::MIN_WATERMARK;
     use streamkeeper_dataflow::config::Config;
-    use streamkeeper_dataflow::element::BarrierKind;
-    use streamkeeper_dataflow::time::MIN_WATERMARK;
+    use streamkeeper_dataflow::data::element::BarrierKind;
 
     use super::*;
     use crate::jobmanager::view::{

@@ -58,7 +58,7 @@ mod tests {
     use std::sync::Arc;
 
     use streamkeeper_coordination::jobs::Job;
-    use streamkeeper_dataflow::notice::{Kind, Notice};
+    use streamkeeper_dataflow::base::notice::{Kind, Notice};
     use streamkeeper_dataflow::spill::SpilledRows;
 
     use super::*;

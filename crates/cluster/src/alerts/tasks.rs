@@ -260,7 +260,7 @@ fn detect_slow_downstream(job: &JobView, settings: &Settings) -> Option<String> 
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_dataflow::hot_key::HotKey;
+    use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 
     use super::*;
     use crate::jobmanager::view::lag::tests::job_of;

@@ -24,6 +24,9 @@ use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_cluster_alerts::state::{
     ActionAuthor, Alert, AlertChange, AlertMessage, AlertPhase, AlertSelector, AlertState,
 };
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::WatchedSubtree;
 use streamkeeper_coordination::alerts::{AlertDocument, AlertSettings};
 use streamkeeper_coordination::election::LeaderDocument;
@@ -35,11 +38,8 @@ use super::machines::{DiskUsage, TaskManagerTracker, detect_full_disks, rejected
 use super::observe::JobObservations;
 use super::servers::{EnsembleMonitor, ServerSample, sample_servers};
 use super::{AlertOptions, Alerts, DeliveryStatus, standby};
-use crate::error::{Error, Result};
 use crate::jobmanager::JobManagerHandle;
 use crate::jobmanager::view::ClusterView;
-use crate::journal::{JournalEntry, Kind};
-use crate::time::now_ms;
 
 /// Time between two evaluations. It grows with the number of running jobs, and when an evaluation is slow.
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(500);
@@ -603,7 +603,8 @@ impl AlertingThread {
     fn journal_change(&self, change: &AlertChange) {
         let kind = if change.phase == AlertPhase::Resolved { Kind::AlertResolved } else { Kind::AlertFiring };
         let subject = &change.alert.subject;
-        let job = if subject.parse::<crate::job_id::JobId>().is_ok() { subject } else { "" };
+        let job =
+            if subject.parse::<streamkeeper_dataflow::base::job_id::JobId>().is_ok() { subject } else { "" };
         self.handle
             .journal()
             .record(JournalEntry::new(kind).job(job).subject(&change.alert.rule).reason(&change.alert.text));

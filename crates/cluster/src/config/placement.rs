@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use streamkeeper_dataflow::config::{Kind, Setting, setting, without_scheme};
+use streamkeeper_cluster_scheduler::placement::options::PlacementOptions;
+use streamkeeper_dataflow::checkpoint::location::without_scheme;
+use streamkeeper_dataflow::config::{Kind, Setting, setting};
 
 use super::ClusterConfig;
-use crate::placement::options::PlacementOptions;
 use crate::taskmanager::HostOptions;
 
 /// The key of a process's zone label.

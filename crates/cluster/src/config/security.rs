@@ -5,14 +5,15 @@
 
 use std::path::PathBuf;
 
+use streamkeeper_cluster_access::audit::AuditOptions;
+use streamkeeper_cluster_access::{AccessSettings, Role, TokenSettings};
+use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::config::secret::{Plain, Secret as Reference};
 use streamkeeper_dataflow::config::{Config, Kind, Setting, setting};
-use streamkeeper_tls::{ClientAuth, HostCheck, Secret, Settings, Store, StoreKind};
+use streamkeeper_net::certificates::HostCheck;
+use streamkeeper_tls::{ClientAuth, Secret, Settings, Store, StoreKind};
 
 use super::ClusterConfig;
-use crate::access::audit::AuditOptions;
-use crate::access::{AccessSettings, Role, TokenSettings};
-use crate::error::{Error, Result};
 
 const STORE_TYPE: Kind = Kind::OneOf(&["JKS", "PKCS12", "PEM"]);
 

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobsView};
 use streamkeeper_coordination::layout::JobPart;
-use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
-use streamkeeper_dataflow::config::{RECOVERY_PATH, without_scheme};
+use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find, without_scheme};
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 
 use crate::jobmanager::documents::{AssignmentDetails, expiry};
-use crate::time::now_ms;
 
 /// A checkpoint lineage, and the directory that contains it. A lineage is the sequence of checkpoints that a
 /// job and its successors write to `<directory>/<lineage>`.

@@ -5,10 +5,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use streamkeeper_cluster_common::time::now_ms;
+
 use super::{GcFinding, GcVerdict, files};
 use crate::lineage_owner::{self, LineageOwner};
 use crate::planner::JobCheckpointLocation;
-use crate::time::now_ms;
 
 /// The location of the lineage in this directory, if it has expired.
 fn expired_lineage(directory: &Path) -> Option<JobCheckpointLocation> {

@@ -6,9 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::checkpoint::storage::name_on_disk;
-use streamkeeper_files::disk::{self, Kind, PathMetadata};
+use streamkeeper_dataflow::snapshot::manifest::Manifest;
+use streamkeeper_files::disk;
+use streamkeeper_files::metadata::{Kind, PathMetadata};
 use streamkeeper_files::path::is_remote;
 
 use super::claims::LineageLocation;

@@ -23,6 +23,8 @@ mod sweep;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::JobStore;
 use streamkeeper_dataflow::checkpoint::undo_log;
@@ -34,8 +36,6 @@ pub use self::claims::NeededCheckpoints;
 pub use self::decide::{GcFinding, GcVerdict};
 pub use self::restorable::{RestorePoint, restorable};
 pub(crate) use self::sweep::sweep;
-use crate::error::{Error, Result};
-use crate::time::now_ms;
 
 /// Maximum number of attempts to read the needed checkpoints while some of their manifests are unreadable.
 const MAX_READ_ATTEMPTS: usize = 5;

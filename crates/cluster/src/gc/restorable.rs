@@ -4,8 +4,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use streamkeeper_dataflow::checkpoint::manifest::Manifest;
-use streamkeeper_files::disk::{self, Kind};
+use streamkeeper_dataflow::snapshot::manifest::Manifest;
+use streamkeeper_files::disk;
+use streamkeeper_files::metadata::Kind;
 
 use super::files::{self, modified_ms};
 

@@ -6,10 +6,10 @@
 
 use std::path::Path;
 
+use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::Cluster;
 
 use super::{GcFinding, GcOptions, GcVerdict, find, remove};
-use crate::error::Result;
 
 /// Collects garbage in `directory` and in the checkpoint directories of all jobs.
 pub(crate) fn sweep(cluster: &Cluster, directory: &Path) -> Result<()> {

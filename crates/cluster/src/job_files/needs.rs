@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
 
 use super::manifest::files_of;
 use crate::jobmanager::documents::{AssignmentDetails, desired, expiry, retained_spec};
-use crate::time::now_ms;
 
 /// The digests of the needed chunks. `None` if a job's documents are unreadable, so that its needs are unknown.
 pub(super) fn needed_chunks<'a>(jobs: impl Iterator<Item = &'a Job>) -> Option<BTreeSet<String>> {

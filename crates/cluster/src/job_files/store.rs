@@ -11,6 +11,8 @@ use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::json;
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::{JobSpec, JobStore, JobsView};
 use streamkeeper_files::path::{absolute, is_remote};
@@ -22,8 +24,6 @@ use super::manifest::{STORE, files_of, is_digest, store_of};
 use super::needs::needed_chunks;
 use super::recent_uses::{RecentUses, UPLOAD_TIMEOUT};
 use super::too_large;
-use crate::error::{Error, Result};
-use crate::lock::lock;
 use crate::spec_details::set_detail;
 
 const STORE_DIRECTORY_NAME: &str = "job-files";

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::journal::{Journal, JournalEntry, Kind};
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::catalog::{Catalog, CatalogStore, Change};
 use streamkeeper_zookeeper::{SpawnedTask, block_on, spawn};
 use tokio::sync::watch;
 
-use crate::error::{Error, Result};
-use crate::journal::{Journal, JournalEntry, Kind};
 use crate::planner::Planner;
 
 /// Delay before the catalog watch is re-established.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
 use streamkeeper_coordination::membership::{JobManagers, TaskManagers};
-use streamkeeper_dataflow::plan::LATEST_VERSION;
+use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 
 use crate::rpc::version::SHARED_FILES;
 

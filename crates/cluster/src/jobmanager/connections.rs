@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::base::ids::WorkerId;
 
-use crate::lock::lock;
 use crate::rpc::connection::Connection;
 use crate::rpc::message::{Command, FromLeader};
 use crate::rpc::version::Message;

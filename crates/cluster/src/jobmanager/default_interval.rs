@@ -5,8 +5,8 @@
 
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL};
-use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
-use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_dataflow::data::key_group::MAX_MAX_PARALLELISM;
+use streamkeeper_dataflow::job::max_parallelism;
 
 use crate::planner::{Planner, is_query};
 use crate::spec_details::duration_setting;

@@ -3,11 +3,13 @@
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::election::{ElectionEvent, LeaderDocument};
 use streamkeeper_coordination::jobs::JobsView;
 use streamkeeper_coordination::membership::{JobManagers, TaskManagers};
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_zookeeper::block_on;
 
 use super::dispatcher;
@@ -17,8 +19,6 @@ use super::job::start::StartedJob;
 use super::masters::StartedMaster;
 use super::view::{ClusterView, JobView};
 use crate::cluster_key::{ClusterKey, verify_signature};
-use crate::job_id::JobId;
-use crate::lock::lock;
 use crate::rpc::connection;
 use crate::rpc::message::{FromTaskManager, Hello, PeerRole, UNAUTHENTICATED_REFUSAL, Welcome};
 use crate::rpc::server::{HelloHandler, send_welcome};

@@ -3,8 +3,9 @@
 //! Invariant: once [`Fence::close`] has returned, the job master sends no more commands. It does not treat a
 //! checkpoint with an unknown outcome as failed, because it learns of its own termination first.
 
-use crate::lock::lock;
 use std::sync::{Condvar, Mutex, PoisonError};
+
+use streamkeeper_cluster_common::lock::lock;
 
 /// The fence of one job master.
 #[derive(Debug, Default)]

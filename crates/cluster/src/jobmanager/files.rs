@@ -1,9 +1,9 @@
 //! Completes and checks the [files](crate::job_files) of a job that is submitted or upgraded.
 
+use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::jobs::JobSpec;
 
 use super::handle::JobManagerHandle;
-use crate::error::{Error, Result};
 use crate::job_files::{FILES, JobFile, PackedFile, files_of, set_files};
 
 impl JobManagerHandle {

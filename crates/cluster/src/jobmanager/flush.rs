@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use streamkeeper_coordination::catalog::Catalog;
-use streamkeeper_dataflow::queryable::versions::{InputVersions, TableVersion};
-use streamkeeper_dataflow::queryable::{Directory, ExpectedSchema, ShardError, ShardQuery, TableName};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::backend::queryable::versions::{InputVersions, TableVersion};
+use streamkeeper_dataflow::backend::queryable::{
+    Directory, ExpectedSchema, ShardError, ShardQuery, TableName,
+};
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::handle::JobManagerHandle;
 use crate::tables::{TableDetails, plain, stale_tables};

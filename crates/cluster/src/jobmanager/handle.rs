@@ -7,18 +7,23 @@ use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::journal::Journal;
+use streamkeeper_cluster_common::time::{monotonic_ms, now_ms};
+use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::election::LeaderDocument;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{JobSpec, JobStore, SubmitOutcome};
 use streamkeeper_coordination::{Cluster, Error as CoordinationError};
+use streamkeeper_dataflow::api::results;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
 use streamkeeper_dataflow::checkpoint::savepoint;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, parse_directory};
 use streamkeeper_dataflow::job::check_restorable_from;
 use streamkeeper_dataflow::job::trigger::Trigger;
-use streamkeeper_dataflow::results;
 use streamkeeper_zookeeper::block_on;
 
 use super::catalog::CatalogCache;
@@ -32,19 +37,14 @@ use super::key_groups;
 use super::view::placement::PlacementView;
 use super::view::scaling::ScalingView;
 use super::view::{ClusterView, JobView};
-use crate::error::{Error, Result};
 use crate::job_files::ChunkStore;
-use crate::job_id::JobId;
-use crate::journal::Journal;
 use crate::lineage_owner::LineageOwner;
 use crate::plan_version;
 use crate::planner::{JobCheckpointLocation, JobPlan, Planner};
 use crate::rpc::message::{LogReply, LogRequest};
 use crate::rpc::rejections::RejectedPeers;
-use crate::scaling::settings::ScalingSettings;
 use crate::sealed;
 use crate::tables::directory::TableDirectory;
-use crate::time::{monotonic_ms, now_ms};
 
 /// An in-process handle to a JobManager. Any JobManager can submit and cancel jobs, because the leader sees
 /// the change in ZooKeeper.
@@ -284,7 +284,10 @@ impl JobManagerHandle {
         self.query_main_thread(Event::JobDocuments)
     }
 
-    pub(super) fn input_tables(&self, spec: &JobSpec) -> Vec<streamkeeper_dataflow::queryable::TableName> {
+    pub(super) fn input_tables(
+        &self,
+        spec: &JobSpec,
+    ) -> Vec<streamkeeper_dataflow::backend::queryable::TableName> {
         self.planner.input_tables(spec)
     }
 

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use streamkeeper_cluster_common::error::Result;
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_zookeeper::block_on;
 
 use super::handle::JobManagerHandle;
-use crate::error::Result;
-use crate::lock::lock;
 
 /// How often the leader looks for intents that another JobManager has written.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);

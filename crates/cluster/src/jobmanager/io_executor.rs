@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 
-use crate::job_id::JobId;
-use crate::lock::lock;
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 /// A closure that may block.
 pub(crate) type BlockingWork = Box<dyn FnOnce() + Send>;

@@ -4,8 +4,8 @@
 //! groups, as in earlier releases, so any other derived number is written into the spec.
 
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, MAX_MAX_PARALLELISM};
-use streamkeeper_dataflow::max_parallelism::{KEY, derive};
+use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, MAX_MAX_PARALLELISM};
+use streamkeeper_dataflow::job::max_parallelism::{KEY, derive};
 
 use crate::planner::{JobPlan, Planner};
 

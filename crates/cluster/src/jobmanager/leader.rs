@@ -4,8 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_coordination::membership::TaskManagers;
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_net::backoff::Backoff;
@@ -18,13 +21,10 @@ use super::job::start::StartedJob;
 use super::job_master::{LeaderContext, end, recover, start};
 use super::masters::{Masters, StartedMaster};
 use super::slot_manager::RECONNECT_TIMEOUT_MS;
-use crate::job_id::JobId;
-use crate::journal::{JournalEntry, Kind};
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromTaskManager};
 use crate::rpc::server::refuses_connections;
 use crate::storage_probe::{ProbeResults, StorageProbe};
-use crate::time::ClockReading;
 
 /// The leader of one epoch.
 pub(crate) struct Leader {

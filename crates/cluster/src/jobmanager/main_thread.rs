@@ -5,6 +5,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use streamkeeper_cluster_common::journal::{Journal, JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::monotonic_ms;
+use streamkeeper_cluster_scheduler::placement::options::PlacementOptions;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::election::{ElectionEvent, LeaderDocument};
 use streamkeeper_coordination::jobs::JobsView;
@@ -23,15 +27,11 @@ use super::slot_manager::SlotManager;
 use super::standby::Standby;
 use super::takeover::Takeover;
 use super::watches::JobManagerWatches;
-use crate::journal::{Journal, JournalEntry, Kind};
-use crate::lock::lock;
-use crate::placement::options::PlacementOptions;
 use crate::planner::Planner;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromLeader, FromTaskManager, Hello, PeerRole};
 use crate::rpc::stream::{RpcTls, Stream};
-use crate::time::monotonic_ms;
 
 /// Maximum number of connected standbys. Any others detect a dead leader only by its session timeout.
 const MAX_STANDBYS: usize = 64;

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobHandle;
 
 use super::fence::Fence;
 use super::job::messages::MasterId;
-use crate::job_id::JobId;
 
 /// A started job master that the leader has not stored yet. Dropping this guard abandons the master.
 pub(crate) struct StartedMaster(Option<JobHandle>);

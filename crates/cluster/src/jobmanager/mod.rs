@@ -82,9 +82,15 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::journal::{Journal, JournalEntry, JournalOptions, Kind};
+use streamkeeper_cluster_network::TlsSettings;
+use streamkeeper_cluster_network::tls::InternalTls;
+use streamkeeper_cluster_scheduler::placement::options::PlacementOptions;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::election::CandidateInfo;
 use streamkeeper_coordination::layout::Layout;
+use streamkeeper_dataflow::monitoring::process::incarnation;
 use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 
 use self::catalog::CatalogCache;
@@ -98,17 +104,11 @@ use self::periodic_task::PeriodicTask;
 pub use self::table_status::{TableReport, TableStatus};
 use self::table_supervisor::TableSupervisor;
 use crate::cluster_key::ClusterKey;
-use crate::error::{Error, Result};
 use crate::gc;
 use crate::isolated_planning::IsolatedPlanner;
 use crate::job_files::ChunkStore;
-use crate::journal::{Journal, JournalEntry, JournalOptions, Kind};
-use crate::network::TlsSettings;
-use crate::network::tls::InternalTls;
-use crate::placement::options::PlacementOptions;
 use crate::planner::Planner;
 use crate::ports::listen_on_first_free;
-use crate::process::incarnation;
 use crate::rpc::Heartbeat;
 use crate::rpc::server::Server;
 use crate::rpc::stream::RpcTls;
@@ -315,28 +315,28 @@ impl JobManager {
             &handle,
             "cannot drop a replication slot yet",
             INTENT_CHECK_INTERVAL,
-            move |handle| crate::lock::lock(&releaser).check(handle),
+            move |handle| streamkeeper_cluster_common::lock::lock(&releaser).check(handle),
         )?);
         let pipelines = Mutex::new(pipelines::PipelineSupervisor::default());
         periodic_tasks.push(PeriodicTask::start(
             &handle,
             "cannot supervise a pipeline",
             INTENT_CHECK_INTERVAL,
-            move |handle| crate::lock::lock(&pipelines).check(handle),
+            move |handle| streamkeeper_cluster_common::lock::lock(&pipelines).check(handle),
         )?);
         let readers = Mutex::new(shared_readers::ReaderSupervisor::default());
         periodic_tasks.push(PeriodicTask::start(
             &handle,
             "cannot maintain a shared reader",
             INTENT_CHECK_INTERVAL,
-            move |handle| crate::lock::lock(&readers).check(handle),
+            move |handle| streamkeeper_cluster_common::lock::lock(&readers).check(handle),
         )?);
         let supervisor = Mutex::new(TableSupervisor::default());
         periodic_tasks.push(PeriodicTask::start(
             &handle,
             "cannot maintain a materialized table",
             TABLE_CHECK_INTERVAL,
-            move |handle| crate::lock::lock(&supervisor).check(handle),
+            move |handle| streamkeeper_cluster_common::lock::lock(&supervisor).check(handle),
         )?);
 
         let main_thread_options = main_thread::MainThreadOptions {

@@ -1,8 +1,10 @@
 //! Builds the read-only cluster view from a JobManager's state.
 
+use streamkeeper_cluster_common::time::{monotonic_ms, now_ms};
 use streamkeeper_coordination::election::LeaderDocument;
 use streamkeeper_coordination::jobs::{Job, JobState, JobsView};
 use streamkeeper_coordination::membership::TaskManagers;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::dispatcher::{Dispatcher, TaskManager};
 use super::job::ManagedJob;
@@ -12,8 +14,6 @@ use super::view::{
     CallView, CheckpointSettingsView, ClusterView, JobView, SubtaskView, TaskManagerView, VertexView,
     view_from_documents,
 };
-use crate::job_id::JobId;
-use crate::time::{monotonic_ms, now_ms};
 
 /// The JobManager state from which a cluster view is built.
 pub(super) struct Overview<'a> {

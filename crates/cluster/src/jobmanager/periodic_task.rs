@@ -3,8 +3,9 @@
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use streamkeeper_cluster_common::error::{Error, Result};
+
 use super::handle::JobManagerHandle;
-use crate::error::{Error, Result};
 
 /// A handle to a periodic task. Dropping it stops the task.
 pub(super) struct PeriodicTask(#[expect(dead_code, reason = "ends with this")] mpsc::Sender<()>);

@@ -10,9 +10,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
-use streamkeeper_dataflow::source::blocks_checkpoints;
-use streamkeeper_dataflow::table_status::TableStatus;
+use streamkeeper_dataflow::api::source::blocks_checkpoints;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::monitoring::table_status::TableStatus;
 
 use super::backfill::BackfillScope;
 use super::documents::desired::{
@@ -21,17 +26,12 @@ use super::documents::desired::{
 use super::documents::retained_spec::{self, RESUMES_KEY};
 use super::handle::JobManagerHandle;
 use super::view::JobView;
-use crate::error::{Error, Result};
-use crate::job_id::JobId;
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
 use crate::pipeline::{
     MAX_FAILED_STARTS, PIPELINE, PipelineAction, PipelineController, PipelineJob, RevisionCause,
 };
 use crate::plan_version::{PLAN_DECISIONS, generations};
 use crate::sealed::open_pipeline;
 use crate::spec_details::set_detail;
-use crate::time::now_ms;
 
 /// A job that has failed this recently is resumed if its source's schema has changed, which may be the cause.
 /// The period must outlast an outage of the source, the target or the leader.

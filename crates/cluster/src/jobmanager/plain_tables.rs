@@ -5,18 +5,18 @@
 //! Invariant: a plain table's job is replaced only by one that restores its latest checkpoint, unless the table
 //! is dropped or [swapped](super::table_swap). No request can cancel or stop the job.
 
+use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec};
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
-use crate::error::{Error, Result};
-use crate::job_id::JobId;
 use crate::tables::job_of;
 use crate::tables::plain::{self, WriteMarker, WriteSummary};
 

@@ -5,10 +5,13 @@
 
 use std::path::{Path, PathBuf};
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobKind, JobResult, JobSpec, JobState, JobStore, SubmitOutcome};
-use streamkeeper_dataflow::checkpoint::event_time::EventTimeReset;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
+use streamkeeper_dataflow::snapshot::event_time::EventTimeReset;
 use streamkeeper_zookeeper::block_on;
 
 use super::default_interval;
@@ -19,12 +22,9 @@ use super::handle::JobManagerHandle;
 use super::job::fallback::GRACE_PERIOD_MS;
 use super::upgrades::fits_upgrade;
 use super::view::{CheckpointOutcome, JobView};
-use crate::error::{Error, Result};
-use crate::job_id::JobId;
 use crate::pending_output::{self, FirstCommitter};
 use crate::spec_details::set_detail;
 use crate::tables::{TableMarker, plain};
-use crate::time::now_ms;
 
 const PARALLELISM_KEY: &str = "parallelism.default";
 

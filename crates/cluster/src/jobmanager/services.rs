@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::Error;
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::{JobHandle, MasterSetup, start_master};
 use streamkeeper_files::path::is_remote;
 

@@ -21,18 +21,19 @@ mod path_health;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use streamkeeper_cluster_scheduler::placement::blocklist::Blocklist;
+use streamkeeper_cluster_scheduler::placement::load::Loads;
+use streamkeeper_cluster_scheduler::placement::options::PlacementOptions;
+use streamkeeper_cluster_scheduler::placement::zones::place_by_zone;
 use streamkeeper_coordination::drains::Drains;
-use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::Worker;
 
 pub(crate) use self::eligibility::DrainMode;
 pub(crate) use self::moves::{MovableJobs, PlannedMove};
 use self::path_health::PathHealth;
 pub(crate) use self::path_health::describe_unshared;
-use crate::job_id::JobId;
-use crate::placement::blocklist::Blocklist;
-use crate::placement::load::Loads;
-use crate::placement::options::PlacementOptions;
-use crate::placement::zones::place_by_zone;
 
 /// How long a disconnected TaskManager may take to reconnect.
 pub(crate) const RECONNECT_TIMEOUT_MS: u64 = 3000;

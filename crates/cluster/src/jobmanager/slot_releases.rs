@@ -7,18 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobsView};
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::documents::desired::last_upgrade;
 use super::handle::JobManagerHandle;
-use crate::error::{Error, Result};
-use crate::job_id::JobId;
 use crate::planner::ReplicationSlot;
 use crate::tables::{generation, plain};
-use crate::time::now_ms;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::jobs::JobState;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::handle::JobManagerHandle;
 use super::view::WAITS_FOR_SLOTS;
-use crate::error::Result;
-use crate::job_id::JobId;
 use crate::tables::TableDetails;
 
 /// How long a statement waits for the jobs that it starts. Small tables are recomputed within this time, so

@@ -3,18 +3,18 @@
 //! Invariant: nothing is released while the job runs, or while its table's current job may resume from those
 //! slots.
 
+use streamkeeper_cluster_common::error::Result;
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_coordination::catalog::CatalogStore;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
-use crate::error::Result;
-use crate::job_id::JobId;
-use crate::journal::{JournalEntry, Kind};
 use crate::tables::{generation, job_of};
 
 impl JobManagerHandle {

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_cluster_common::error::Result;
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::JobState;
-use streamkeeper_dataflow::queryable::{self, Directory, ShardError, ShardHeader, ShardQuery, TableName};
+use streamkeeper_dataflow::backend::queryable::{
+    self, Directory, ShardError, ShardHeader, ShardQuery, TableName,
+};
 
 use super::handle::JobManagerHandle;
 use super::view::JobView;
-use crate::error::Result;
 use crate::tables::{TableDetails, plain, stale_tables};
-use crate::time::now_ms;
 
 /// Total timeout for collecting the status of all tables.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(4);

@@ -13,16 +13,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::catalog::{Catalog, CatalogObject, Change};
 use streamkeeper_coordination::jobs::{Job, JobState, JobsView};
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::queryable::TableName;
 
 use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
 use super::tables::NextRefreshJob;
-use crate::error::Result;
-use crate::job_id::JobId;
 use crate::tables::{RefreshAction, RefreshRequest, Staleness, TableDetails, TableMarker, plain};
 
 /// The delay before a table whose maintenance has failed is tried again.
@@ -158,7 +158,7 @@ impl JobManagerHandle {
             content: Some(details.attach(definition.clone())),
             version: Some(table.version),
         }]);
-        streamkeeper_dataflow::fault::point("table-updated");
+        streamkeeper_dataflow::base::fault::point("table-updated");
         table.details.jobs().chain(details.jobs()).for_each(|job| self.retire(&table.name, job));
         written
     }

@@ -9,15 +9,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::catalog::{CatalogObject, Change};
-use streamkeeper_dataflow::fault;
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::queryable::{Directory, ShardError, TableLocation, TableName};
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_dataflow::backend::queryable::{Directory, ShardError, TableLocation, TableName};
+use streamkeeper_dataflow::base::fault;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::handle::JobManagerHandle;
 use super::tables::{NextRefreshJob, TableSwap};
-use crate::error::{Error, Result};
-use crate::job_id::JobId;
 use crate::tables::plain::{self, InheritedRows, NewRows};
 use crate::tables::{RefreshAction, RefreshRequest, is_materialized, job_of};
 

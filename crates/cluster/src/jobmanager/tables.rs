@@ -13,27 +13,27 @@ use std::path::PathBuf;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState, JobStore};
-use streamkeeper_dataflow::bad_rows::DEAD_LETTER_TABLE;
+use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::desired::{self, UpgradeRequest, UpgradeState, UpgradeStatus};
 use super::documents::{current_spec, retained_spec};
 use super::handle::JobManagerHandle;
-use crate::error::{Error, Result};
-use crate::job_id::JobId;
-use crate::journal::{JournalEntry, Kind};
 use crate::planner::Planner;
 use crate::sealed;
 use crate::tables::{
     RefreshAction, RefreshRequest, Replacement, TableDetails, TableMarker, generation, is_materialized,
     job_of, plain, subscriptions, take_refresh_request,
 };
-use crate::time::now_ms;
 
 /// How long to wait for a job to apply a request.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -128,7 +128,8 @@ impl JobManagerHandle {
             changes.iter_mut().try_for_each(|change| self.skip_maintenance(change, &jobs))?;
             let Some(swap) = &swap else { return self.write_catalog(&changes) };
             (swap.confirm)()?;
-            self.write_catalog(&changes).inspect(|()| streamkeeper_dataflow::fault::point("tables-swapped"))
+            self.write_catalog(&changes)
+                .inspect(|()| streamkeeper_dataflow::base::fault::point("tables-swapped"))
         });
         drop(statement_guard);
 

@@ -2,11 +2,15 @@
 
 use std::path::Path;
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::time::now_ms;
+use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 use streamkeeper_coordination::document::embed;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{check_next_version, fit_next_version};
 use streamkeeper_zookeeper::block_on;
@@ -16,13 +20,9 @@ use super::documents::retained_spec::RESUMES_KEY;
 use super::documents::{current_spec, restore_point};
 use super::handle::JobManagerHandle;
 use super::{default_interval, key_groups};
-use crate::error::{Error, Result};
-use crate::job_id::JobId;
 use crate::plan_version::{self, plan_record};
-use crate::scaling::settings::ScalingSettings;
 use crate::spec_details::set_detail;
 use crate::tables::{TableMarker, plain};
-use crate::time::now_ms;
 
 /// Maximum compressed size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
 /// holds other data too.

@@ -7,13 +7,13 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use serde_json::Value;
+use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::election::{CandidateInfo, Election};
 use streamkeeper_coordination::{Cluster, Result as CoordinationResult, WatchedSubtree};
 use streamkeeper_zookeeper::{SpawnedTask, spawn};
 use tokio::sync::mpsc;
 
 use super::event::Event;
-use crate::error::Result;
 
 /// Delay before a watch is re-established.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

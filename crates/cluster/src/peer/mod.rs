@@ -7,7 +7,7 @@
 
 pub(crate) mod forward_signature;
 pub mod slow_requests;
-pub(crate) mod tls;
+pub mod tls;
 
 use std::sync::Arc;
 use std::time::Duration;

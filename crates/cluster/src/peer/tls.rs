@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use rustls::{ClientConfig, ServerConfig};
+use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_net::http::ListenerTls;
 use streamkeeper_tls::reload::Reloadable;
 use streamkeeper_tls::{SettingNames, Settings};
-
-use crate::error::{Error, Result};
 
 /// The REST API's client and server TLS configuration for new connections. Files are reloaded when they
 /// change.

@@ -9,17 +9,17 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use streamkeeper_cluster_alerts::message::alert_json;
+use streamkeeper_cluster_alerts::rules::{self, ALL_RULES, Rule, RuleTiming};
+use streamkeeper_cluster_alerts::settings::{ConfiguredDuration, Receiver, Settings, merge};
+use streamkeeper_cluster_alerts::state::{ActionAuthor, Alert, AlertSelector, Silence, kept};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::config::Scope;
 use streamkeeper_coordination::config::edit::{Edit, SchemaEdit, now};
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::documents::store;
-use crate::alerts::rules::{self, ALL_RULES, Rule, RuleTiming};
-use crate::alerts::settings::{ConfiguredDuration, Receiver, Settings, merge};
-use crate::alerts::state::{ActionAuthor, Alert, AlertSelector, Silence, kept};
 use crate::alerts::{AlertAction, Alerts, AlertsSnapshot, DeliveryStatus};
-use crate::time::now_ms;
 
 /// How many times an update is attempted when it conflicts with a concurrent one.
 const MAX_ATTEMPTS: usize = 5;
@@ -145,7 +145,9 @@ pub(super) fn change(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
 
     let store = store(api);
     for attempt in 1.. {
-        let found = block_on(store.find(&Scope::Alerts)).map_err(crate::Error::from)?.followed();
+        let found = block_on(store.find(&Scope::Alerts))
+            .map_err(streamkeeper_cluster_common::error::Error::from)?
+            .followed();
         let (revision, mut data) = match found.in_force() {
             Some(document) => (document.revision, document.data.clone()),
             None => (0, json!({})),
@@ -166,7 +168,7 @@ pub(super) fn change(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
             Ok(written) => return Ok(json!({ "revision": written.document.revision }).into()),
             Err(streamkeeper_coordination::Error::Conflict { .. })
                 if expected_revision.is_none() && attempt < MAX_ATTEMPTS => {}
-            Err(error) => return Err(crate::Error::from(error).into()),
+            Err(error) => return Err(streamkeeper_cluster_common::error::Error::from(error).into()),
         }
     }
     Err(RestError::new(StatusCode::CONFLICT, "the alert settings are being modified concurrently; try again"))

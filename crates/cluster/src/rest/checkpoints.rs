@@ -4,8 +4,9 @@
 //! Flink's `processed_data` is always 0.
 
 use serde_json::{Map, Value, json};
-use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
-use streamkeeper_dataflow::element::BarrierKind;
+use streamkeeper_cluster_common::time::now_ms;
+use streamkeeper_dataflow::base::ids::Subtask;
+use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_files::path::uri;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
@@ -15,7 +16,6 @@ use super::vertices::requested_vertex;
 use crate::jobmanager::view::{
     CheckpointOutcome, CheckpointTimings, CheckpointView, CheckpointedSize, JobView, VertexView,
 };
-use crate::time::now_ms;
 
 /// `GET /jobs/:jobid/checkpoints`.
 pub(super) fn statistics(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {

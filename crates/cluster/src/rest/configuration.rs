@@ -1,8 +1,8 @@
 //! REST handlers for the JobManager's configuration and environment.
 
 use serde_json::{Value, json};
-use streamkeeper_dataflow::config::secret::shown;
 use streamkeeper_dataflow::config::{Config, DEFAULT_CHECKPOINT_INTERVAL};
+use streamkeeper_diagnostics::secret::shown;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 

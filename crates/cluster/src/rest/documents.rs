@@ -5,6 +5,7 @@
 
 use axum::http::StatusCode;
 use serde_json::{Value, json};
+use streamkeeper_cluster_alerts::settings;
 use streamkeeper_coordination::config::Scope;
 use streamkeeper_coordination::config::document::Document;
 use streamkeeper_coordination::config::edit::WritePlan;
@@ -12,7 +13,6 @@ use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
-use crate::alerts::settings;
 use crate::documents::{self, DocumentPatch, DocumentUpdate};
 
 /// Maximum number of revisions in a response, which is as many as ZooKeeper stores.
@@ -26,7 +26,7 @@ pub(super) fn store(api: &ApiState) -> ConfigStore {
 /// Returns the document store after a ZooKeeper sync, so that reads see writes made through other servers.
 fn synced_store(api: &ApiState) -> Result<ConfigStore, RestError> {
     let store = store(api);
-    block_on(store.sync()).map_err(crate::Error::from)?;
+    block_on(store.sync()).map_err(streamkeeper_cluster_common::error::Error::from)?;
     Ok(store)
 }
 
@@ -58,8 +58,9 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
     let store = synced_store(api)?;
     let mut scopes = Vec::new();
     let mut in_force = Vec::new();
-    for scope in &block_on(store.list()).map_err(crate::Error::from)? {
-        let resolved = block_on(store.find(scope)).map_err(crate::Error::from)?.followed();
+    for scope in &block_on(store.list()).map_err(streamkeeper_cluster_common::error::Error::from)? {
+        let resolved =
+            block_on(store.find(scope)).map_err(streamkeeper_cluster_common::error::Error::from)?.followed();
         if resolved.in_force().is_some_and(Document::is_deleted) {
             continue;
         }
@@ -79,10 +80,12 @@ pub(super) fn get(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
     let scope = scope(request)?;
     if let Some(text) = request.query("revision") {
         let revision = text.parse().map_err(|_| invalid_parameter("query", "revision", text))?;
-        let document = block_on(store.revision(&scope, revision)).map_err(crate::Error::from)?;
+        let document = block_on(store.revision(&scope, revision))
+            .map_err(streamkeeper_cluster_common::error::Error::from)?;
         return Ok(document_json(&scope, &document, true).into());
     }
-    let resolved = block_on(store.find(&scope)).map_err(crate::Error::from)?.followed();
+    let resolved =
+        block_on(store.find(&scope)).map_err(streamkeeper_cluster_common::error::Error::from)?.followed();
     let Some(document) = resolved.existing() else {
         return Err(RestError::not_found(format!("there is no {scope}")));
     };
@@ -94,7 +97,8 @@ pub(super) fn get(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
 /// `GET /v1/streamkeeper/config-history/:scope`: a document's revisions, newest first.
 pub(super) fn history(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let scope = scope(request)?;
-    let documents = block_on(synced_store(api)?.history(&scope, MAX_HISTORY)).map_err(crate::Error::from)?;
+    let documents = block_on(synced_store(api)?.history(&scope, MAX_HISTORY))
+        .map_err(streamkeeper_cluster_common::error::Error::from)?;
     if documents.is_empty() {
         return Err(RestError::not_found(format!("there is no {scope}")));
     }
@@ -115,7 +119,8 @@ pub(super) fn put(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
         ));
     }
     let author = request.author(change.author.clone());
-    let written = documents::write(&store(api), &scope, change, author).map_err(crate::Error::from)?;
+    let written = documents::write(&store(api), &scope, change, author)
+        .map_err(streamkeeper_cluster_common::error::Error::from)?;
     Ok(write_reply(&scope, written))
 }
 
@@ -129,7 +134,8 @@ pub(super) fn patch(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
     let author = request.author(patch.author.clone());
     Ok(write_reply(
         &scope,
-        documents::patch(&store(api), &scope, &patch, &author).map_err(crate::Error::from)?,
+        documents::patch(&store(api), &scope, &patch, &author)
+            .map_err(streamkeeper_cluster_common::error::Error::from)?,
     ))
 }
 
@@ -143,7 +149,8 @@ pub(super) fn delete(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
     let author = request.author(patch.author.clone());
     Ok(write_reply(
         &scope,
-        documents::delete(&store(api), &scope, &patch, &author).map_err(crate::Error::from)?,
+        documents::delete(&store(api), &scope, &patch, &author)
+            .map_err(streamkeeper_cluster_common::error::Error::from)?,
     ))
 }
 

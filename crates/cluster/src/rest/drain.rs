@@ -6,14 +6,14 @@
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
+use streamkeeper_cluster_common::error::Error;
+use streamkeeper_cluster_common::time::now_ms;
+use streamkeeper_cluster_scheduler::placement::options::DEFAULT_RESOURCE_ID;
 use streamkeeper_coordination::drains::{DrainRequest, Drains};
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
-use crate::error::Error;
 use crate::jobmanager::view::placement::{PlacementView, TaskManagerPlacement};
-use crate::placement::options::DEFAULT_RESOURCE_ID;
-use crate::time::now_ms;
 
 /// A drain request for a process that no longer exists is removed by the next update once it is this old.
 const STALE_REQUEST_MS: u64 = 24 * 3_600_000;

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::json;
+use streamkeeper_cluster_common::journal::{ClusterEvent, EventFilter, MAX_EVENTS, merge};
 use streamkeeper_coordination::election::CandidateInfo;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_zookeeper::{State, block_on};
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
-use crate::job_id::JobId;
-use crate::journal::{ClusterEvent, EventFilter, MAX_EVENTS, merge};
 use crate::peer::PeerClient;
 
 /// The path of this endpoint.

@@ -7,19 +7,19 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use streamkeeper_cluster_access::audit::catalog_object;
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};
-use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
-use streamkeeper_dataflow::plan::{LATEST_VERSION, PlanInfo};
-use streamkeeper_dataflow::source::CHECKPOINT_DEFERRED;
+use streamkeeper_dataflow::api::source::CHECKPOINT_DEFERRED;
+use streamkeeper_dataflow::base::ids::Subtask;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::snapshot::plan::{LATEST_VERSION, PlanInfo};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::{events, ownership, pipelines, upgrade};
-use crate::access::audit::catalog_object;
-use crate::job_id::JobId;
 use crate::jobmanager::pipelines::source_tables;
 use crate::jobmanager::view::{CheckpointOutcome, CheckpointView, Failure, JobView, NoticeView, VertexView};
-use crate::time::now_ms;
 
 /// The endpoint at which a JobManager reports the leader, from its local state.
 pub(crate) const LEADER: &str = "/v1/streamkeeper/leader";

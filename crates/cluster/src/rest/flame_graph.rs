@@ -4,11 +4,11 @@
 //! measured time. Functions inside an operator are not distinguished.
 
 use serde_json::{Value, json};
+use streamkeeper_cluster_common::time::now_ms;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::vertices::{requested_vertex, subtask_by_index};
 use crate::jobmanager::view::VertexView;
-use crate::time::now_ms;
 
 /// The value that Flink returns instead of a timestamp when the job has ended.
 const TIMESTAMP_JOB_ENDED: i64 = -1;

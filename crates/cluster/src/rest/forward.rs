@@ -11,12 +11,12 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use streamkeeper_cluster_access::User;
 
 use super::api::{ApiState, RestError};
 use super::gateway::sessions::handle_prefix;
 use super::requests;
 use super::{events, extensions, gateway, origin_check, page, prometheus};
-use crate::access::User;
 use crate::peer;
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 

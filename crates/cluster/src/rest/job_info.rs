@@ -2,14 +2,14 @@
 
 use axum::http::StatusCode;
 use serde_json::{Value, json};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::JobState;
-use streamkeeper_dataflow::config::secret::shown;
 use streamkeeper_dataflow::restart::RestartStrategy;
+use streamkeeper_diagnostics::secret::shown;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::jobs::{duration_ms, end_time_ms, plan_json, saturating_i64};
 use crate::jobmanager::view::{Failure, JobView};
-use crate::time::now_ms;
 
 /// `GET /jobs/:jobid/plan`.
 pub(super) fn plan(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {

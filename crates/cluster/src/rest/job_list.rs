@@ -7,12 +7,12 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use streamkeeper_cluster_alerts::rules::Severity;
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::JobState;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter, parse_choice};
-use crate::alerts::rules::Severity;
 use crate::jobmanager::view::{ClusterView, JobView, SubtaskView, VertexView};
-use crate::time::now_ms;
 use crate::trends::Trends;
 
 const DEFAULT_LIMIT: usize = 100;

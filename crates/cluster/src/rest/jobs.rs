@@ -2,15 +2,15 @@
 
 use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
+use streamkeeper_cluster_common::error::Error;
+use streamkeeper_cluster_common::time::now_ms;
+use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::JobState;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::rescaling::requested_job_scaling;
-use crate::error::Error;
 use crate::jobmanager::view::{JobView, SubtaskView, VertexView};
-use crate::scaling::settings::ScalingSettings;
-use crate::time::now_ms;
 
 /// Task states, in Flink's order.
 pub(super) const TASK_STATES: [&str; 10] = [

@@ -12,16 +12,16 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use streamkeeper_cluster_access::audit::AuditEntry;
+use streamkeeper_cluster_access::{AuthenticationError, Authenticator, Role, User};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_net::http::ClientCertificate;
 
 use super::api::{AffectedObjects, ApiState, RestError};
 use super::requests;
 use super::routes::{self, RequiredRole};
-use crate::access::audit::AuditEntry;
-use crate::access::{AuthenticationError, Authenticator, Role, User};
-use crate::lock::lock;
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
-use crate::time::now_ms;
 
 /// Authenticates, authorizes and audits a request.
 pub(super) async fn authorize_and_audit(

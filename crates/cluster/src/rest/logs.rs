@@ -91,7 +91,7 @@ fn file_list_reply(reply: LogReply) -> Result<Reply, RestError> {
         // As in Flink, having no log files is not an error.
         LogReply::Missing(_) | LogReply::Piece(_) => Vec::new(),
     };
-    let entry = |file: &crate::logs::LogFile| json!({ "name": file.name, "size": file.size, "mtime": file.modified_ms });
+    let entry = |file: &streamkeeper_cluster_common::logs::LogFile| json!({ "name": file.name, "size": file.size, "mtime": file.modified_ms });
     Ok(json!({ "logs": files.iter().map(entry).collect::<Vec<_>>() }).into())
 }
 
@@ -129,8 +129,9 @@ fn file_contents_reply(
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_cluster_common::logs::{LogFiles, MAX_CHUNK_BYTES};
+
     use super::*;
-    use crate::logs::{LogFiles, MAX_CHUNK_BYTES};
 
     #[test]
     fn oversized_log_returns_its_tail() {

@@ -4,8 +4,10 @@
 //! Flink's `Status.JVM.…` metrics describe the process: the heap is all the memory that it uses.
 
 use serde_json::{Map, Value, json};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::JobState;
-use streamkeeper_dataflow::source::PENDING_RECORDS;
+use streamkeeper_dataflow::api::source::PENDING_RECORDS;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::checkpoints::checkpoint_path;
@@ -13,9 +15,8 @@ use super::statistics::{AGGREGATES, compute_aggregates};
 use super::task_managers::find;
 use super::vertices::{requested_subtask, requested_vertex};
 use crate::jobmanager::view::{
-    CheckpointOutcome, ClusterView, JobView, OperatorView, ProcessStatus, SubtaskView, VertexView,
+    CheckpointOutcome, ClusterView, JobView, OperatorView, SubtaskView, VertexView,
 };
-use crate::time::now_ms;
 
 /// Metric values with their names.
 pub(super) type Metrics = Vec<(String, Value)>;

@@ -71,21 +71,20 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use streamkeeper_cluster_access::Authenticator;
+use streamkeeper_cluster_access::audit::AuditLogWriter;
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::ClockReading;
+use streamkeeper_dataflow::monitoring::process::ProcessMeter;
 use streamkeeper_net::http::{self, Limits};
 use tokio::sync::oneshot;
 
 use self::api::{ApiState, MAX_WORKER_THREADS};
 pub use self::options::{GatewayLimits, KeeperMetrics, RestOptions};
-use crate::access::Authenticator;
-use crate::access::audit::AuditLogWriter;
-use crate::error::{Error, Result};
 use crate::jobmanager::JobManagerHandle;
-use crate::lock::lock;
 use crate::peer;
-pub use crate::peer::slow_requests;
-pub use crate::peer::tls::{RestTls, names};
-use crate::process::ProcessMeter;
-use crate::time::ClockReading;
+use crate::peer::tls::RestTls;
 use crate::trends;
 
 /// Maximum number of connections. Beyond it, connections on which the server is waiting for the client are

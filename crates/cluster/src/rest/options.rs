@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::access::Authenticator;
-use crate::access::audit::AuditOptions;
+use streamkeeper_cluster_access::Authenticator;
+use streamkeeper_cluster_access::audit::AuditOptions;
+use streamkeeper_cluster_common::logs::LogFiles;
+
 use crate::alerts::Alerts;
 use crate::console::SqlConsole;
-use crate::logs::LogFiles;
 use crate::peer::tls::RestTls;
 
 /// Renders the embedded ZooKeeper server's metrics in Prometheus text format, on demand.

@@ -6,13 +6,13 @@
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobSpec, JobStore};
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, RestError, RestRequest};
-use crate::job_id::JobId;
-use crate::lock::lock;
 use crate::planner::is_query;
 
 /// The key of the owner in a spec's details.
@@ -60,7 +60,7 @@ fn owner(api: &ApiState, job: JobId, user: &str) -> Result<Option<String>, RestE
         Err(CoordinationError::NoJob { .. }) => {
             return Err(RestError::not_found(format!("Job {job} not found")));
         }
-        found => found.map_err(crate::Error::from)?.spec,
+        found => found.map_err(streamkeeper_cluster_common::error::Error::from)?.spec,
     };
 
     // A job that has ended has neither a spec nor rows.

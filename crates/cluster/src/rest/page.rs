@@ -2,7 +2,7 @@
 //! JobManager serves them, leader or not.
 
 use axum::body::Body;
-use streamkeeper_dataflow::config::secret::secret_names;
+use streamkeeper_diagnostics::secret::secret_names;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 

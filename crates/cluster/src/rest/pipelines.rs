@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use streamkeeper_dataflow::table_status::TableStatus;
+use streamkeeper_dataflow::monitoring::table_status::TableStatus;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::upgrade::await_visibility;

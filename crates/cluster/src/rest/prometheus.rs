@@ -18,15 +18,16 @@ use axum::extract::Request;
 use axum::http::Uri;
 use axum::middleware::map_request;
 use serde_json::{Value, json};
+use streamkeeper_cluster_alerts::rules::ALL_RULES;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 use streamkeeper_zookeeper::{Metrics as ZooKeeperMetrics, State, Status};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::metrics::{self, Metrics};
 use crate::TableReport;
 use crate::alerts::AlertsSnapshot;
-use crate::alerts::rules::ALL_RULES;
+use crate::jobmanager::view::ClusterView;
 use crate::jobmanager::view::scaling::ScalingView;
-use crate::jobmanager::view::{ClusterView, ProcessStatus};
 
 /// The path of this endpoint.
 pub(super) const PATH: &str = "/metrics";

@@ -6,9 +6,8 @@ use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
-use streamkeeper_dataflow::config::secret::hidden;
-
-use crate::error::Error;
+use streamkeeper_cluster_common::error::Error;
+use streamkeeper_diagnostics::secret::hidden;
 
 /// The `Content-Type` of JSON responses, as Flink writes it.
 pub(super) const JSON: &str = "application/json; charset=UTF-8";

@@ -8,11 +8,11 @@ use std::net::SocketAddr;
 use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, Uri, header};
+use streamkeeper_cluster_access::{Role, User};
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::api::{Reply, RestError, RestRequest};
-use crate::access::{Role, User};
-use crate::job_id::JobId;
-use crate::journal::{JournalEntry, Kind};
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 
 /// The `User-Agent` header is truncated to this length.

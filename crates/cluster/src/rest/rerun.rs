@@ -3,12 +3,12 @@
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
+use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::jobs::SubmitOutcome;
 use streamkeeper_dataflow::config::{Config, RESET_EVENT_TIME};
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::upgrade::await_visibility;
-use crate::error::Error;
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]

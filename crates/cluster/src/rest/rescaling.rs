@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use crate::jobmanager::view::scaling::JobScalingView;
 use crate::jobmanager::view::{JobView, VertexDescription};
-use crate::scaling::settings::ScalingSettings;
 
 /// As a bound, this selects the default: 1 for the lower one, and the maximum parallelism for the upper one.
 const DEFAULT_BOUND: i64 = -1;

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobState;
-use streamkeeper_dataflow::results::{Reply as Rows, Request};
+use streamkeeper_dataflow::api::results::{Reply as Rows, Request};
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::{ownership, scripts};

@@ -10,6 +10,7 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::Response;
 use axum::routing::MethodFilter;
+use streamkeeper_cluster_access::Role;
 
 use super::api::{ApiState, MAX_BODY_BYTES, RestError, RestHandler, serve};
 use super::{
@@ -18,7 +19,6 @@ use super::{
     prometheus, rerun, rescaling, restorable, results, savepoints, scripts, task_managers, trend, upgrade,
     vertices, writes, zookeeper,
 };
-use crate::access::Role;
 use crate::peer::{self, forward_signature};
 
 /// The role that a route requires when authentication is enabled.

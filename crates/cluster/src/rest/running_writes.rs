@@ -8,12 +8,12 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use streamkeeper_dataflow::config::secret::hidden;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_diagnostics::secret::hidden;
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::reply::RestError;
-use crate::job_id::JobId;
-use crate::lock::lock;
 use crate::tables::plain::WriteSummary;
 
 /// Maximum number of concurrent writes. [`MAX_RETAINED_WRITES`] limits how many writes are retained for

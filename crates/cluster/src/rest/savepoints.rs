@@ -10,13 +10,13 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::parse_directory;
 use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_files::path::{is_absolute, uri};
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::throwable;
-use crate::job_id::JobId;
 use crate::jobmanager::view::JobView;
 use crate::jobmanager::{Operation, OperationKind};
 

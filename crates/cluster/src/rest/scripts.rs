@@ -6,12 +6,12 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use streamkeeper_cluster_access::Role;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore};
-use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, parse_choice};
-use crate::access::Role;
 use crate::console::{ScriptError, ScriptOptions, SqlConsole};
 use crate::jobmanager::pipelines::is_pipeline;
 
@@ -90,7 +90,7 @@ pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply,
 /// The job's spec; `None` if the job has ended.
 pub(super) fn read_spec(api: &ApiState, job: &str) -> Result<Option<JobSpec>, RestError> {
     let store = JobStore::new(api.handle.cluster().clone());
-    let documents = block_on(store.get(job)).map_err(crate::Error::from)?;
+    let documents = block_on(store.get(job)).map_err(streamkeeper_cluster_common::error::Error::from)?;
     Ok(documents.spec.map(|spec| spec.value))
 }
 

@@ -3,9 +3,10 @@
 //! Flink's memory pool sizes are reported as 0 where no such pool exists: a process has a single heap here.
 
 use serde_json::{Map, Value, json};
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
-use crate::jobmanager::view::{ClusterView, ProcessStatus, TaskManagerView};
+use crate::jobmanager::view::{ClusterView, TaskManagerView};
 
 /// `GET /taskmanagers`.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {

@@ -1,9 +1,9 @@
 //! `GET /v1/streamkeeper/trends`: the metric history of the last hours.
 
 use serde_json::{Map, Value, json};
+use streamkeeper_cluster_common::time::ClockReading;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
-use crate::time::ClockReading;
 use crate::trends::TrendSubject;
 
 /// Maximum time range of a request. It exceeds the retained history.

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::{ownership, savepoints, scripts};
-use crate::error::Error;
 use crate::jobmanager::backfill::{BackfillScope, BackfillStatus};
 use crate::jobmanager::view::JobView;
 use crate::jobmanager::{UpgradeRequest, UpgradeStatus};

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
+use streamkeeper_cluster_common::time::now_ms;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::jobs::{IO_METRICS, TASK_STATES, elapsed_ms, io_metrics, task_state_counts};
 use super::statistics::subtask_summary;
 use crate::jobmanager::view::{JobView, SubtaskView, VertexView};
-use crate::time::now_ms;
 
 /// The states whose durations Flink reports.
 const TIMED_STATES: [&str; 5] = ["RUNNING", "CREATED", "DEPLOYING", "INITIALIZING", "SCHEDULED"];

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::running_writes::{RESPONSE_DELAY, Write};
-use crate::job_id::JobId;
 use crate::tables::plain::WriteMarker;
 
 /// Starts the write to a plain table that a spec describes.

@@ -5,17 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::calls::LongRunningCall;
-use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker, WorkerId};
-use streamkeeper_dataflow::hot_key::HotKey;
+use streamkeeper_cluster_common::logs::{LogChunk, LogFile, LogFiles};
+use streamkeeper_dataflow::api::results;
+use streamkeeper_dataflow::base::ids::{TaskId, WorkerId};
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker};
 use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
-use streamkeeper_dataflow::results;
-use streamkeeper_dataflow::stall::BlockedTasks;
-use streamkeeper_dataflow::task::TaskId;
-
-use crate::job_id::JobId;
-use crate::logs::{LogChunk, LogFile, LogFiles};
-use crate::process::ProcessStatus;
+use streamkeeper_dataflow::monitoring::calls::LongRunningCall;
+use streamkeeper_dataflow::monitoring::hot_key::HotKey;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
+use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
 
 /// The prefix of the [rejection](Welcome::Refused) of an unsupported version. It is the same in every
 /// release.
@@ -169,7 +168,7 @@ pub(crate) enum FromTaskManager {
 pub(crate) enum LogRequest {
     /// List the log files.
     List,
-    /// Read at most [`crate::logs::MAX_CHUNK_BYTES`] of a file from this offset.
+    /// Read at most [`streamkeeper_cluster_common::logs::MAX_CHUNK_BYTES`] of a file from this offset.
     Read(LogName, u64),
 }
 

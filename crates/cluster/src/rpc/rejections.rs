@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use streamkeeper_cluster_common::lock::lock;
+
 use super::message::PROTOCOL_REFUSAL;
 use super::version::{MIN_PROTOCOL, PROTOCOL};
-use crate::lock::lock;
 
 const MAX_PEERS: usize = 64;
 

@@ -11,14 +11,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::monotonic_ms;
+use streamkeeper_cluster_network::tls_mismatch::{self, TlsSide};
+
 use super::frame;
 use super::message::{Hello, PROTOCOL_REFUSAL, PeerRole, Welcome};
 use super::rejections::{self, REMEDY, RejectedPeers};
 use super::stream::{RpcTls, Stream};
 use super::version::{MIN_PROTOCOL, PROTOCOL};
-use crate::lock::lock;
-use crate::time::monotonic_ms;
-use crate::tls_mismatch::{self, TlsSide};
 
 /// Timeout of the first frame, in either direction.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -435,7 +436,7 @@ mod tests {
         };
 
         let key_store_pem = certificate.cert.pem() + &certificate.signing_key.serialize_pem();
-        let settings = crate::network::TlsSettings {
+        let settings = streamkeeper_cluster_network::TlsSettings {
             key_store: store("own", key_store_pem),
             trust_store: store("ca", certificate.cert.pem()),
             ..Default::default()

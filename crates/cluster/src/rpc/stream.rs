@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustls::{ClientConnection, Connection, ServerConnection};
-
-use crate::error::Error;
-use crate::lock::lock;
-use crate::network::tls::{InternalTls, TlsSettings, server_name};
+use streamkeeper_cluster_common::error::Error;
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_network::tls::{InternalTls, server_name};
+use streamkeeper_tls::Settings as TlsSettings;
 
 /// Size of a socket read: one TLS record.
 const READ_BYTES: usize = 16 << 10;

@@ -7,7 +7,7 @@
 use serde_json::Value;
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_dataflow::executor::order::Report;
-use streamkeeper_dataflow::plan::LATEST_VERSION;
+use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 
 use super::message::{Command, FromLeader, FromTaskManager};
 use crate::plan_version::max_supported_version;

@@ -7,27 +7,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::catalog::CatalogStore;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{Job, JobState, JobStore};
-use streamkeeper_dataflow::executor::order::Worker;
-use streamkeeper_dataflow::queryable::versions::TableVersion;
-use streamkeeper_dataflow::queryable::writes::{WriteId, WriteSession};
-use streamkeeper_dataflow::queryable::{
+use streamkeeper_dataflow::backend::queryable::versions::TableVersion;
+use streamkeeper_dataflow::backend::queryable::writes::{WriteId, WriteSession};
+use streamkeeper_dataflow::backend::queryable::{
     self, ExpectedSchema, Request, Shard, ShardError, ShardResponse, TableLocation, TableName,
 };
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::Worker;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_zookeeper::{State, block_on};
 
 use super::reader_registry::{REGISTRY_NAME, ReaderRegistry};
 pub(crate) use super::remote::Credentials;
 use super::remote::{Peer, RemoteShard};
 use super::{is_materialized, job_of, plain, subscriptions};
-use crate::job_id::JobId;
 use crate::jobmanager::documents::AssignmentDetails;
-use crate::lock::lock;
-use crate::time::now_ms;
 
 /// How long a cached location is used.
 const CACHE_TTL: Duration = Duration::from_secs(1);

@@ -3,8 +3,7 @@
 
 use serde_json::Value;
 use streamkeeper_coordination::jobs::JobSpec;
-
-use crate::job_id::JobId;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 /// The key of the generation in a job spec's details.
 const GENERATION_KEY: &str = "generation";

@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::{CatalogObject, ObjectKind};
 use streamkeeper_coordination::jobs::{Job, JobKind, JobSpec};
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_dataflow::backend::queryable::{Directory, TableName};
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::queryable::{Directory, TableName};
 
 use super::documents::MATERIALIZED_KEY;
 use super::{TableDetails, TableMarker, is_materialized, job_of};
-use crate::job_id::JobId;
 
 /// The key that marks the spec and the result of a plain table's job.
 pub(crate) const PLAIN_MARKER_KEY: &str = "plain";

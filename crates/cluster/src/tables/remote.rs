@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use rustls::{ClientConnection, StreamOwned};
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_network::table_socket::{Stream, TableSocket};
-use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
-use streamkeeper_dataflow::queryable::writes::{WriteId, WriteRequest, WriteResponse, WriteSession};
-use streamkeeper_dataflow::queryable::{
+use streamkeeper_cluster_network::tls::{InternalTls, server_name};
+use streamkeeper_dataflow::backend::queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_dataflow::backend::queryable::writes::{WriteId, WriteRequest, WriteResponse, WriteSession};
+use streamkeeper_dataflow::backend::queryable::{
     ExpectedSchema, Request, Shard, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
 };
 use streamkeeper_zookeeper::block_on;
 
 use super::wire::{Message, ReadKind, TableConnection, VERSION, protocol_error};
 use crate::cluster_key::{ClusterKey, sign_message};
-use crate::lock::lock;
-use crate::network::tls::{InternalTls, server_name};
 
 /// The timeout for connecting and for status requests.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -19,9 +19,9 @@ use arrow::array::RecordBatch;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_network::table_socket::{MAGIC, Stream, TableSocket};
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::queryable::writes::{WriteId, WriteRequest, WriteResponse};
-use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
+use streamkeeper_dataflow::backend::queryable::writes::{WriteId, WriteRequest, WriteResponse};
+use streamkeeper_dataflow::backend::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
+use streamkeeper_dataflow::data::batch::Batch;
 
 pub(super) const VERSION: u16 = 1;
 

@@ -11,9 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_files::path::is_remote;
-
-use crate::job_id::JobId;
 
 /// Copies of a job that does not run here are deleted after this long.
 pub(super) const ORPHAN_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -26,11 +26,18 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::logs::LogFiles;
+use streamkeeper_cluster_common::time::now_ms;
+use streamkeeper_cluster_network::tls::InternalTls;
+use streamkeeper_cluster_network::{NetworkEnvironment, TlsSettings};
+use streamkeeper_cluster_scheduler::placement::options::ZONE_KEY;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_coordination::membership::TaskManagerDocument;
 use streamkeeper_dataflow::executor::order::Worker;
-use streamkeeper_dataflow::network::Network;
+use streamkeeper_dataflow::monitoring::process::incarnation;
+use streamkeeper_dataflow::transport::network::Network;
 use streamkeeper_zookeeper::{Options, State, ZooKeeper, block_on};
 use tokio::sync::watch;
 
@@ -38,19 +45,12 @@ use self::local_state::LocalState;
 use self::main_thread::{Event, TaskManagerThread};
 use self::shutdown::{DrainStatus, DrainTimer};
 use crate::cluster_key::ClusterKey;
-use crate::error::{Error, Result};
 use crate::isolated_planning::IsolatedPlanner;
-use crate::logs::LogFiles;
-use crate::network::tls::InternalTls;
-use crate::network::{NetworkEnvironment, TlsSettings};
-use crate::placement::options::ZONE_KEY;
 use crate::planner::Planner;
-use crate::process::incarnation;
 use crate::rpc::Heartbeat;
 use crate::rpc::stream::RpcTls;
 use crate::tables::directory::{self, Credentials, TableDirectory};
 use crate::tables::serve;
-use crate::time::now_ms;
 
 /// How often a TaskManager that shuts down checks whether it is drained.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -165,7 +165,7 @@ impl TaskManager {
                 "version": env!("CARGO_PKG_VERSION"),
                 "protocol": crate::PROTOCOL,
                 crate::rpc::version::SHARED_FILES: true,
-                crate::PLAN_VERSION: streamkeeper_dataflow::plan::LATEST_VERSION,
+                crate::PLAN_VERSION: streamkeeper_dataflow::snapshot::plan::LATEST_VERSION,
                 "warning": options.warning,
                 ZONE_KEY: host.zone,
             }),

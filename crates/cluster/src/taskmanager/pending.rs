@@ -51,8 +51,9 @@ impl PendingJob {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_dataflow::base::job_id::JobId;
+
     use super::*;
-    use crate::job_id::JobId;
     use crate::rpc::message::OpenJob;
 
     const JOB: JobId = JobId([1; 16]);

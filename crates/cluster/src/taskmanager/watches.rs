@@ -4,6 +4,7 @@
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
+use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::membership::{Registration, TaskManagerDocument};
 use streamkeeper_zookeeper::{SpawnedTask, State, spawn};
@@ -11,7 +12,6 @@ use tokio::sync::watch;
 
 use super::link;
 use super::main_thread::Event;
-use crate::error::Result;
 
 /// Delay before a watch is re-established.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -16,11 +16,13 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::ClockReading;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
+
 use self::ring::{Measures, SeriesWindow, TimeSeries};
 use self::sample::RowCounts;
-use crate::jobmanager::view::{ClusterView, ProcessStatus};
-use crate::lock::lock;
-use crate::time::ClockReading;
+use crate::jobmanager::view::ClusterView;
 
 /// How often samples are taken.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);

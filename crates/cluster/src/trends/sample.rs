@@ -1,10 +1,11 @@
 //! Extracts the sampled metrics of the cluster, its jobs and its processes. Performs no I/O.
 
 use streamkeeper_coordination::jobs::JobState;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use super::ring::{Measures, StepAggregation};
 use crate::jobmanager::view::{
-    CheckpointOutcome, CheckpointView, ClusterView, JobView, ProcessStatus, SubtaskView, VertexView,
+    CheckpointOutcome, CheckpointView, ClusterView, JobView, SubtaskView, VertexView,
 };
 
 pub(super) const CLUSTER_MEASURES: Measures = &[

@@ -16,9 +16,13 @@ use std::sync::Arc;
 
 use arrow::array::{RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::Connector;
+use streamkeeper_connector_api::statistics::TableStatistics;
+use streamkeeper_connector_api::table::{ScanTable, TableDescriptor};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::{BATCH_ROWS, projected_schema};
 use streamkeeper_formats::column::Column;
@@ -30,10 +34,6 @@ use streamkeeper_types::schema::Field;
 use self::generator::Generator;
 pub(crate) use self::generator::mix;
 use self::share::DataGenSplit;
-use crate::api::capabilities::Capabilities;
-use crate::api::connector::Connector;
-use crate::api::statistics::TableStatistics;
-use crate::api::table::{ScanTable, TableDescriptor};
 use crate::rate_limit::{MonotonicTime, RateLimiter};
 use crate::split_queue::SplitQueue;
 

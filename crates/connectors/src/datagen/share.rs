@@ -1,7 +1,7 @@
 //! A datagen split: which rows it generates, and when each is scheduled. Performs no I/O.
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_formats::codec::BATCH_ROWS;
 
 /// A split that generates every `step`-th row number below `rows`. `next` is the next row to generate.

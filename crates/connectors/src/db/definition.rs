@@ -1,11 +1,11 @@
 //! Reads the columns and the primary key of a database table, and maps their types to SQL.
 
+use streamkeeper_connector_api::catalog::ExternalTable;
 use streamkeeper_db_client::postgres;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::DatabaseError;
 use super::values::split_type_parameters;
-use crate::api::catalog::ExternalTable;
 
 pub(super) type Rows = Vec<Vec<Option<String>>>;
 

@@ -12,7 +12,7 @@ mod cdc;
 mod definition;
 pub(crate) mod jdbc;
 pub(crate) mod mysql;
-pub(crate) mod postgres;
+pub mod postgres;
 mod references;
 mod values;
 

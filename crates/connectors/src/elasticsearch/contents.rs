@@ -1,12 +1,12 @@
 //! Counts and deletes the documents of an index. Its mappings, settings and aliases remain.
 
 use serde_json::{Value, json};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_connector_api::contents::TableContents;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::{Method, Server};
 use streamkeeper_net::form::encode_component;
 use streamkeeper_net::response::ResponseClass;
-
-use crate::api::contents::TableContents;
 
 /// Maximum attempts of a deletion that conflicts with concurrent writes.
 const MAX_DELETE_ROUNDS: usize = 5;

@@ -1,7 +1,8 @@
 //! Computes a row's index name and document id, formatting values as Flink does.
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::cells::{Column, TypedArray};
 use streamkeeper_formats::json::write_string;
@@ -13,7 +14,6 @@ use streamkeeper_types::text::number::{write_decimal_plain, write_f32, write_f64
 use streamkeeper_types::text::time::{from_epoch, write_date, write_java_time};
 use streamkeeper_types::zone::Zone;
 
-use crate::api::table::{SinkRequest, TableDescriptor};
 use crate::column_types::is_supported;
 
 #[derive(Clone)]

@@ -13,8 +13,12 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use arrow::array::{RecordBatch, RecordBatchOptions};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::{Connector, Lookup};
+use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
+use streamkeeper_connector_api::table::{ScanRequest, ScanTable, TableDescriptor};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::column::Column;
@@ -26,10 +30,6 @@ use streamkeeper_types::text::number::parse_i64;
 use streamkeeper_types::text::time::{self, TimestampFormat};
 
 use self::text::{Random, TextTemplate};
-use crate::api::capabilities::Capabilities;
-use crate::api::connector::{Connector, Lookup};
-use crate::api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
-use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::datagen::{DataGenSource, MAX_BYTES, ValueGenerator};
 

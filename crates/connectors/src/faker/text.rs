@@ -1,6 +1,6 @@
 //! String templates with random parts. Pure: the caller passes in the random numbers and the time.
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_types::date_format::{Moment, Pattern};
 use streamkeeper_types::text::number::{write_decimal_plain, write_i64};
 use streamkeeper_types::text::time::{DAY_MS, TimestampFormat, write_timestamp};

@@ -13,8 +13,8 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::sink::{Committable, is_stale_output};
+use streamkeeper_dataflow::api::sink::{Committable, is_stale_output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 

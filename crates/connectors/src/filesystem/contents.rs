@@ -10,13 +10,14 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_connector_api::contents::TableContents;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_files::disk::{self, Kind};
+use streamkeeper_files::disk;
+use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::path::is_remote;
 
 use super::commit::file_error;
 use super::sync::sync_all;
-use crate::api::contents::TableContents;
 
 /// Maximum number of files that a resnapshot replaces. Its first checkpoint lists them all.
 const MAX_REPLACED_FILES: usize = 500_000;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
-use streamkeeper_dataflow::bad_rows::{DeadLetterQueue, TableDeadLetters};
+use streamkeeper_dataflow::api::bad_rows::{DeadLetterQueue, TableDeadLetters};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;

@@ -1,11 +1,10 @@
 //! Infers the columns of a `filesystem` table from its files.
 
+use streamkeeper_connector_api::catalog::ExternalTable;
+use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_formats::infer::infer_table_with_warnings;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
-
-use crate::api::catalog::ExternalTable;
-use crate::api::table::TableDescriptor;
 
 pub(super) fn infer_schema(
     table: &TableDescriptor,

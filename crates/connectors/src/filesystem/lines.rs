@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_formats::codec::ReportedWarnings;
 use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::raw::RawOptions;
@@ -126,7 +126,7 @@ mod tests {
         let source = FileSource::text_lines(&path);
         let context = OperatorContext::detached("lines", 0, 1);
         let mut enumerator = source.enumerator(1, None).expect("a file");
-        let streamkeeper_dataflow::source::Assignment::Split(split) = enumerator.next_split(0) else {
+        let streamkeeper_dataflow::api::source::Assignment::Split(split) = enumerator.next_split(0) else {
             panic!("expected a split")
         };
 

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::sink::Committable;
-use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::sink::Committable;
+use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::partition_time::{PartitionTime, Zone};
@@ -154,9 +154,9 @@ impl PartitionCommitTracker {
 #[cfg(test)]
 mod tests {
     use arrow::array::{ArrayRef, Int64Array, RecordBatch, StringArray};
-    use streamkeeper_dataflow::operator::OperatorContext;
-    use streamkeeper_dataflow::sink::{Sink, SinkWriter};
-    use streamkeeper_dataflow::time::ManualClock;
+    use streamkeeper_dataflow::api::operator::OperatorContext;
+    use streamkeeper_dataflow::api::sink::{Sink, SinkWriter};
+    use streamkeeper_dataflow::base::time::ManualClock;
     use streamkeeper_formats::format::{FileFormat, Format};
     use streamkeeper_formats::json::JsonOptions;
     use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};

@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use arrow::array::{RecordBatch, UInt32Array, make_comparator};
 use arrow::compute::{SortOptions, take_record_batch};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, SinkWriter};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::print::cell_texts;
 
@@ -245,8 +245,8 @@ mod tests {
     use arrow::array::{ArrayRef, AsArray, Int64Array};
     use arrow::datatypes::Int64Type;
     use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
-    use streamkeeper_dataflow::key_group::hash_i64;
-    use streamkeeper_dataflow::time::ManualClock;
+    use streamkeeper_dataflow::base::time::ManualClock;
+    use streamkeeper_dataflow::data::key_group::hash_i64;
     use streamkeeper_formats::csv::CsvOptions;
     use streamkeeper_formats::format::{FileFormat, Format};
     use streamkeeper_formats::parquet::ParquetOptions;

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::sink::Committable;
+use streamkeeper_dataflow::api::sink::Committable;
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::PendingUpload;

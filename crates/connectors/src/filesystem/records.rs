@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows, RowNumbers, SourcePosition};
-use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
-use streamkeeper_dataflow::metrics::TaskMetrics;
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows, RowNumbers, SourcePosition};
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::{
     Decoder, ParseWarning, RecordError, ReportedWarnings, invalid_text_reason,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::source::Split;
+use streamkeeper_dataflow::api::source::Split;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::MIN_WATERMARK;
+use streamkeeper_dataflow::api::source::{Assignment, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::time::MIN_WATERMARK;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use xxhash_rust::xxh3::xxh3_128;
 

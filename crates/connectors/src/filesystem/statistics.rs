@@ -7,6 +7,8 @@ use std::io::Read;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamkeeper_connector_api::statistics::TableStatistics;
+use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::file::content::Content;
 use streamkeeper_formats::file::files::{self, InputFile};
@@ -19,8 +21,6 @@ use streamkeeper_formats::parquet::{ParquetFile, ParquetRows, ParquetScanConfig}
 use streamkeeper_types::ConnectorError;
 
 use super::table::{file_selection, stored_columns};
-use crate::api::statistics::TableStatistics;
-use crate::api::table::TableDescriptor;
 use crate::statistics::{column_statistics, sample_indices};
 
 const MAX_SAMPLED_FILES: usize = 4;

@@ -6,8 +6,16 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use regex::Regex;
-use streamkeeper_dataflow::backfill::SourceProgress;
-use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_connector_api::backfill::Rereading;
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::{
+    Connector, Lookup, MetadataKeys, SinkConnector, by_primary_key, changes_by_format,
+    takes_changes_by_format,
+};
+use streamkeeper_connector_api::contents::ContentsSupport;
+use streamkeeper_connector_api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::{is_azure, is_remote};
 use streamkeeper_formats::avro::{self, AvroCodec};
@@ -31,14 +39,6 @@ use super::partition_time::{Formatter, PartitionTime, Zone};
 use super::partitioned::Partitions;
 use super::sink::{FileSink, ReplacingFileSink};
 use super::source::{FileSource, InferredSchema, Selection};
-use crate::api::backfill::Rereading;
-use crate::api::capabilities::Capabilities;
-use crate::api::connector::{
-    Connector, Lookup, MetadataKeys, SinkConnector, by_primary_key, changes_by_format,
-    takes_changes_by_format,
-};
-use crate::api::contents::ContentsSupport;
-use crate::api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::full_cache;
 
 pub(crate) const CONNECTOR: Connector = Connector {

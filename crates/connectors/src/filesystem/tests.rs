@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use arrow::array::AsArray;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, SplitEnumerator};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, SplitEnumerator};
 use streamkeeper_formats::codec::ReportedWarnings;
 use streamkeeper_formats::csv::CsvOptions;
 use streamkeeper_formats::format::{FileFormat, Format};

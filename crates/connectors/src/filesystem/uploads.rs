@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::sink::{Committable, Committer};
+use streamkeeper_dataflow::api::sink::{Committable, Committer};
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_files::disk::{self, Kind};
+use streamkeeper_files::disk;
+use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::{PendingUpload, complete, unfinished};
 

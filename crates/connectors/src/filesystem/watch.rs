@@ -13,10 +13,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Poll, SourceReader, Split};
-use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Poll, SourceReader, Split};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::file::files::InputFile;
 use streamkeeper_formats::file::zip;
 use streamkeeper_types::ConnectorError;
@@ -390,7 +391,7 @@ mod tests {
     use std::sync::Arc;
 
     use arrow::array::AsArray;
-    use streamkeeper_dataflow::source::{Assignment, Source, SplitEnumerator};
+    use streamkeeper_dataflow::api::source::{Assignment, Source, SplitEnumerator};
     use streamkeeper_formats::csv::CsvOptions;
 
     use super::super::tests::source;

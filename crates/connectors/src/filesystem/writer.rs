@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use arrow::compute::concat_batches;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::time::Clock;
+use streamkeeper_connector_api::bad_rows::RowScreen;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::base::time::Clock;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::Upload;
@@ -22,7 +23,6 @@ use streamkeeper_types::schema::Field;
 
 use super::commit::file_error;
 use super::pending::{ClosedFile, PendingFiles};
-use crate::api::bad_rows::RowScreen;
 
 /// Encoded bytes are written to the file in chunks of at least this size.
 const BUFFER_BYTES: usize = 256 << 10;

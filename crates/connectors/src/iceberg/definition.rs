@@ -1,9 +1,10 @@
 //! Converts a SQL table definition into a new Iceberg table.
 
+use streamkeeper_connector_api::catalog::ExternalTable;
+
 use super::format::metadata::NewTable;
 use super::format::partition::{FIRST_FIELD_ID, PartitionField, PartitionSpec, Transform};
 use super::format::schema::Schema;
-use crate::api::catalog::ExternalTable;
 
 /// Converts a table's DDL definition to a new Iceberg table. The table options become table properties.
 pub(super) fn new_table(table: &ExternalTable) -> Result<NewTable, String> {

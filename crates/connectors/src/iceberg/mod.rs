@@ -21,16 +21,16 @@ mod table;
 mod write;
 
 use ring::rand::{SecureRandom, SystemRandom};
+use streamkeeper_connector_api::backfill::Rereading;
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::catalog::ADDED_COLUMNS;
+use streamkeeper_connector_api::connector::{Connector, Lookup, SinkConnector};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, ignored, text};
 use streamkeeper_iceberg_format as format;
 
 use self::read::{find_gap, statistics, table_source};
 pub(crate) use self::statements::open_catalog;
-use crate::api::backfill::Rereading;
-use crate::api::capabilities::Capabilities;
-use crate::api::catalog::ADDED_COLUMNS;
-use crate::api::connector::{Connector, Lookup, SinkConnector};
 use crate::full_cache;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -74,7 +74,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         "commit.*",
         "*unknown-commit*",
         "schema-id",
-        crate::api::catalog::ADDED_COLUMNS,
+        streamkeeper_connector_api::catalog::ADDED_COLUMNS,
         "monitor-interval",
         "split-size",
     ];

@@ -4,8 +4,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use streamkeeper_connector_api::catalog::{
+    ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, ProcedureArguments, ProcedureResult,
+};
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::OperatorError;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::ConnectorError;
 
 use super::catalog::{self, Catalog, History, MetadataChange, is_catalog_option};
@@ -15,10 +19,6 @@ use super::format::partition::Transform;
 use super::format::update::{TableUpdate, Update};
 use super::read::metadata_tables::MetadataTable;
 use super::write::{check_format, default_maintenance, procedures};
-use crate::api::catalog::{
-    ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, ProcedureArguments, ProcedureResult,
-};
-use crate::api::connector::OptionMap;
 
 /// Maximum attempts to alter a table when concurrent commits conflict.
 const MAX_ALTER_ATTEMPTS: usize = 20;

@@ -6,9 +6,11 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_files::disk::{self, Kind};
-use streamkeeper_files::logins::CredentialVendor;
+use streamkeeper_files::aws::CredentialVendor;
+use streamkeeper_files::disk;
+use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::object::RangeFile;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{logins, private};
@@ -16,7 +18,6 @@ use streamkeeper_files::{logins, private};
 use super::format::manifest::BlobRange;
 use super::format::metadata::MAX_DOCUMENT_BYTES;
 use super::storage_options::s3_settings;
-use crate::api::connector::OptionMap;
 
 /// File access for a table.
 #[derive(Clone)]

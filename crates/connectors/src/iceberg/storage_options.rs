@@ -3,7 +3,7 @@
 //! Invariant: a storage option is either applied, known to be unnecessary, or reported by
 //! [`ignored_options`].
 
-use crate::api::connector::OptionMap;
+use streamkeeper_connector_api::connector::OptionMap;
 
 /// Iceberg's option names and the corresponding settings. If two names are set, the later one counts.
 const S3_SETTINGS: [(&str, &str); 7] = [

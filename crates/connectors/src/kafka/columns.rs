@@ -1,12 +1,11 @@
 //! Maps a table's columns to the key and the value of a Kafka record.
 
+use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_formats::declared::{OptionSpec, choice, text};
 use streamkeeper_formats::format::Format;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
-
-use crate::api::table::TableDescriptor;
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
     text("value.format", "required", "the format of the value; the `kafka` connector also accepts `format`"),

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::notice;
-use streamkeeper_dataflow::sink::{Committable, Committer, is_stale_output};
+use streamkeeper_dataflow::api::sink::{Committable, Committer, is_stale_output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::records::ProducerId;

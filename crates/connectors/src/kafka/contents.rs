@@ -10,8 +10,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
+use streamkeeper_connector_api::contents::TableContents;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_kafka::TopicPartition;
 use streamkeeper_kafka::client::{Client, OffsetQuery};
 use streamkeeper_kafka::consumer::{Consumer, Event};
@@ -20,7 +23,6 @@ use streamkeeper_kafka::records::{ReadCommittedFilter, Record, batches};
 use streamkeeper_kafka::settings::{Reset, Settings};
 
 use super::to_operator_error;
-use crate::api::contents::TableContents;
 
 const MAX_KEY_BYTES: usize = 256 << 20;
 /// The memory overhead of each key in [`StaleKeys`].

@@ -2,8 +2,9 @@
 //!
 //! Records are forwarded unchanged, with the headers that Kafka Connect adds.
 
-use streamkeeper_dataflow::bad_rows::DeadLetterQueue;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::api::bad_rows::DeadLetterQueue;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::producer::Producer;
 use streamkeeper_kafka::records::Record;

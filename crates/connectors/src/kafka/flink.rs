@@ -8,8 +8,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::checkpoint::flink::{KafkaSuccessor, PartitionOffset, StartOffset};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::api::kafka_successor::KafkaSuccessor;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_flink_savepoint::{PartitionOffset, StartOffset};
 use streamkeeper_kafka::client::{Client, Partition};
 use streamkeeper_kafka::{Error, TopicPartition};
 

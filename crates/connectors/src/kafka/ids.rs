@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 /// The id prefix of a sink in one run of a job and its restores. The attempt number follows it.
 pub(super) fn run_prefix(prefix: &str, lineage: &str, uid: &str) -> String {

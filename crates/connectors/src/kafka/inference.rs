@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use streamkeeper_connector_api::catalog::ExternalTable;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_formats::infer::infer_messages;
 use streamkeeper_formats::options::Options;
@@ -13,7 +14,6 @@ use streamkeeper_types::schema::Field;
 use super::contents::TopicContents;
 use super::splits::Topics;
 use super::to_operator_error;
-use crate::api::catalog::ExternalTable;
 
 const MAX_SAMPLED_TOPICS: usize = 16;
 const MAX_SAMPLED_PARTITIONS: usize = 16;

@@ -7,12 +7,11 @@ use arrow::array::{
     TimestampMillisecondArray,
 };
 use arrow::compute::cast;
+use streamkeeper_connector_api::connector::MetadataKeys;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::json;
 use streamkeeper_kafka::records::{Batch, Record};
 use streamkeeper_types::schema::{DataType, TypeKind};
-
-use crate::api::connector::MetadataKeys;
 
 pub(super) const CONNECTOR_KEYS: MetadataKeys = MetadataKeys {
     keys: "'topic', 'partition', 'headers', 'leader-epoch', 'offset', 'timestamp' and 'timestamp-type', \

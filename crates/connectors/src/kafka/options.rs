@@ -6,9 +6,21 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use regex::Regex;
-use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
-use streamkeeper_files::logins::{AwsRole, process_credentials, role_credentials};
+use streamkeeper_connector_api::backfill::Rereading;
+use streamkeeper_connector_api::bad_rows::RowScreen;
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::{
+    Connector, OptionMap, SinkConnector, changes_by_format, takes_changes_by_format,
+};
+use streamkeeper_connector_api::contents::ContentsSupport;
+use streamkeeper_connector_api::table::{
+    ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor,
+};
+use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::aws::AwsRole;
+use streamkeeper_files::logins::{process_credentials, role_credentials};
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_kafka::client::{Client, OffsetQuery};
@@ -26,14 +38,6 @@ use super::retractions;
 use super::rows::KafkaProjection;
 use super::sink::{KafkaSink, Partitioner};
 use super::splits::{OffsetSpec, Topics};
-use crate::api::backfill::Rereading;
-use crate::api::bad_rows::RowScreen;
-use crate::api::capabilities::Capabilities;
-use crate::api::connector::{
-    Connector, OptionMap, SinkConnector, changes_by_format, takes_changes_by_format,
-};
-use crate::api::contents::ContentsSupport;
-use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::sigv4::Signer;
 use crate::upsert::merging_updates;
 

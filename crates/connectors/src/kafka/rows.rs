@@ -5,9 +5,10 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, RecordBatchOptions, UInt32Array};
 use arrow::compute::take;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows, RowNumbers, SourcePosition, TableDeadLetters};
-use streamkeeper_dataflow::key_group::hash_bytes;
-use streamkeeper_dataflow::metrics::TaskMetrics;
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows, RowNumbers, SourcePosition, TableDeadLetters};
+use streamkeeper_dataflow::data::key_group::hash_bytes;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::{DocumentError, ParseWarning, ReportedWarnings, shorten};
 use streamkeeper_formats::documents::DocumentDecoder;
@@ -21,7 +22,6 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 use super::columns::{Columns, RecordPart};
 use super::dead_letters::{DeadLetterProducer, DeadLetterTopic, MalformedRecord, Stage};
 use super::metadata::{FORMAT_KEY_PREFIX, Metadata, RecordMetadataBuilder};
-use crate::api::table::{ScanRequest, TableDescriptor};
 
 /// The origin of an output column: an index into the key, value or metadata columns that are read.
 #[derive(Debug, Clone, Copy)]

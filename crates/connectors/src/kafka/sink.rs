@@ -10,12 +10,14 @@ use std::time::Instant;
 use arrow::array::{Array, AsArray, BooleanArray, Int8Array, RecordBatch};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Int8Type, TimestampMillisecondType};
-use streamkeeper_dataflow::batch::Rows as _;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
-use streamkeeper_dataflow::time::{Clock, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_connector_api::bad_rows::{RowScreen, encode_rows};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
+use streamkeeper_dataflow::data::batch::Rows as _;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_formats::format::Format;
 use streamkeeper_kafka::client::Client;
@@ -30,7 +32,6 @@ use super::retractions::retract_all;
 use super::unacknowledged::UnacknowledgedRows;
 use super::withheld::{Contents, WithheldRecord, WithheldRecords};
 use super::{ids, to_operator_error};
-use crate::api::bad_rows::{RowScreen, encode_rows};
 
 /// Buffered records are sent immediately when they reach this size.
 const SEND_THRESHOLD_BYTES: usize = 512 << 10;

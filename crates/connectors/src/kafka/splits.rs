@@ -12,14 +12,13 @@ use std::collections::VecDeque;
 
 use regex::Regex;
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::MIN_WATERMARK;
+use streamkeeper_dataflow::api::source::{Assignment, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::MIN_WATERMARK;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_kafka::client::{Client, EARLIEST, LATEST, OffsetQuery, Partition};
 use streamkeeper_kafka::settings::Reset;
 use streamkeeper_kafka::{Error, TopicId, TopicPartition};
-
-use streamkeeper_dataflow::notice;
 
 use super::flink::FlinkOffsets;
 

@@ -8,19 +8,19 @@ use std::sync::{Arc, OnceLock};
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::TimestampMillisecondType;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::checkpoint::flink::KafkaSuccessor;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
-use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_connector_api::table::{ScanRequest, SinkRequest, TableDescriptor};
+use streamkeeper_dataflow::api::kafka_successor::KafkaSuccessor;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
+use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::record::Record;
 use streamkeeper_types::schema::MetadataColumn;
 
 use super::CONNECTOR;
-use crate::api::table::{ScanRequest, SinkRequest, TableDescriptor};
 
 /// Connector options, by their SQL names.
 type Options = BTreeMap<String, String>;

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 
 use arrow::array::RecordBatch;
+use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_kafka::producer::{Producer, RecordId};
 
 use super::to_operator_error;
-use crate::api::bad_rows::RowScreen;
 
 /// Beyond this size, the writer waits for the brokers. One slow partition makes it retain all later rows.
 const MAX_BYTES: usize = 64 << 20;

@@ -13,8 +13,10 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize, Serializer};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_kafka::producer::Producer;
 
 use crate::spool::Spool;

@@ -55,7 +55,7 @@ fn the_manual_has_all_options() {
     let connectors = super::BUILT_IN.iter().map(|(c, _)| (c.name, String::new(), c.options));
     let formats = streamkeeper_formats::format::all_formats()
         .map(|format| (format.name, format!("{}.", format.name), format.options));
-    let models = ("openai", String::new(), crate::openai::OPTIONS);
+    let models = ("openai", String::new(), streamkeeper_openai::OPTIONS);
     for (name, prefix, options) in connectors.chain(formats).chain([models]) {
         for (at, list) in options.iter().enumerate() {
             let marker = if at == 0 { name.to_owned() } else { format!("{name} {}", at + 1) };

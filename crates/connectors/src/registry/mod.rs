@@ -2,13 +2,13 @@
 
 use std::sync::{PoisonError, RwLock};
 
-use streamkeeper_dataflow::config::secret::declare;
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::Connector;
+use streamkeeper_diagnostics::secret::declare;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::format::{NamedFormat, all_formats};
 use streamkeeper_types::ConnectorError;
 
-use crate::api::capabilities::Capabilities;
-use crate::api::connector::Connector;
 use crate::{blackhole, datagen, elasticsearch, faker, filesystem, print, zookeeper};
 
 type Registration = (&'static Connector, Capabilities);

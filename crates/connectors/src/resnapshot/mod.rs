@@ -12,17 +12,17 @@ mod stale_rows;
 
 use std::sync::Arc;
 
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::{Connector, OptionMap, SinkConnector};
+use streamkeeper_connector_api::contents::{ContentsSupport, TableContents};
+use streamkeeper_connector_api::create::options;
+use streamkeeper_connector_api::table::{ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::backfill::SourceProgress;
+use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_types::ConnectorError;
 
 use self::source::ResnapshotSource;
 use self::stale_rows::StaleRowsCheck;
-use crate::api::capabilities::Capabilities;
-use crate::api::connector::{Connector, OptionMap, SinkConnector};
-use crate::api::contents::{ContentsSupport, TableContents};
-use crate::api::create::options;
-use crate::api::table::{ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor};
 use crate::{registry, table};
 
 /// The names of the connectors that can truncate and replace a table, for error messages.

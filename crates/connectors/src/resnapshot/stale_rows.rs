@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committer, Sink, SinkWriter};
-use streamkeeper_dataflow::{OperatorResult, notice};
-
-use crate::api::contents::TableContents;
+use streamkeeper_connector_api::contents::TableContents;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committer, Sink, SinkWriter};
+use streamkeeper_dataflow::base::notice;
 
 pub(super) struct StaleRowsCheck {
     pub(super) inner: Arc<dyn Sink<RecordBatch>>,

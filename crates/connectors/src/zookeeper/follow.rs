@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::notice::Notices;
+use streamkeeper_dataflow::base::notice::Notices;
+use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_zookeeper::{Error, EventType, Watch, WatchEvent, WatchMode, ZooKeeper};
 use tokio::sync::mpsc::Sender;
 

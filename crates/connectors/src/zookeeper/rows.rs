@@ -10,10 +10,11 @@ use arrow::array::{
     TimestampMillisecondArray,
 };
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
-use streamkeeper_dataflow::key_group::hash_bytes;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Source, SourceReader, SplitEnumerator};
+use streamkeeper_connector_api::lookup::{LookupSource, LookupTable};
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Source, SourceReader, SplitEnumerator};
+use streamkeeper_dataflow::data::key_group::hash_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::documents::DocumentDecoder;
@@ -22,7 +23,6 @@ use streamkeeper_formats::unmatched::UnmatchedColumns;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
-use crate::api::lookup::{LookupSource, LookupTable};
 use crate::zookeeper::mirror::Change;
 use crate::zookeeper::source::{ZNodeBatchBuilder, ZooKeeperSource, enumerator};
 use crate::zookeeper::subscription::ZNodeSubscription;

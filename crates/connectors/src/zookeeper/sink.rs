@@ -6,17 +6,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Int8Type};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
+use streamkeeper_connector_api::bad_rows::{RowScreen, encode_rows};
+use streamkeeper_connector_api::contents::TableContents;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_formats::format::Format;
 use streamkeeper_types::schema::Field;
 use streamkeeper_zookeeper::{Error, Multi, Options, ZooKeeper, block_on};
 
-use crate::api::bad_rows::{RowScreen, encode_rows};
-use crate::api::contents::TableContents;
 use crate::zookeeper::commit::{
     Chunk, OnConflict, WrittenVersions, bump_fence_epoch, commit, read_fence, to_operator_error,
 };

@@ -4,8 +4,8 @@
 
 use std::collections::VecDeque;
 
-use streamkeeper_dataflow::notice::Notices;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::notice::Notices;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_zookeeper::{SpawnedTask, ZooKeeper, spawn};
 use tokio::sync::mpsc::error::TryRecvError;

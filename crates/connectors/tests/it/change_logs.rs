@@ -1,7 +1,8 @@
 //! Changelog formats: the metadata and logical types of Debezium, Canal and Maxwell.
 
-use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source, metadata_type};
-use streamkeeper_dataflow::source::{Assignment, Poll};
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_connectors::table::{create_source, metadata_type};
+use streamkeeper_dataflow::api::source::{Assignment, Poll};
 use streamkeeper_formats::encode::{RowEncoder, TextForm};
 use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use streamkeeper_connectors::table::{TableDescriptor, sink_accepts};
-use streamkeeper_connectors::{ConnectorError, catalog};
+use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_connectors::catalog;
+use streamkeeper_connectors::table::sink_accepts;
 use streamkeeper_formats::encode::{RowEncoder, TextForm};
+use streamkeeper_types::ConnectorError;
 
 fn error_mentions_feature<T>(result: Result<T, ConnectorError>, feature: &str) -> bool {
     result.is_err_and(|error| error.to_string().contains(&format!("Cargo feature `{feature}`")))

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use streamkeeper_dataflow::source::Poll;
+use streamkeeper_dataflow::api::source::Poll;
 
 use crate::harness::{context, read, read_all, source, table};
 
@@ -98,7 +98,8 @@ fn rate_limited_source_emits_small_batches_and_waits_between_them() {
             Poll::WaitUntil(until) => now = until,
             Poll::SplitEnd(_) => break,
             Poll::NeedSplit => {
-                let streamkeeper_dataflow::source::Assignment::Split(split) = enumerator.next_split(0) else {
+                let streamkeeper_dataflow::api::source::Assignment::Split(split) = enumerator.next_split(0)
+                else {
                     panic!("expected a split")
                 };
                 reader.add_split(split).unwrap();

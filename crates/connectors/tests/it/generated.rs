@@ -2,8 +2,9 @@
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{Int64Type, TimestampMillisecondType};
-use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source};
-use streamkeeper_dataflow::source::{Assignment, Poll, SourceReader, SplitEnumerator};
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_connectors::table::create_source;
+use streamkeeper_dataflow::api::source::{Assignment, Poll, SourceReader, SplitEnumerator};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::harness::{context, read, table};

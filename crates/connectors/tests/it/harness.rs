@@ -5,10 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source};
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_connectors::table::create_source;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, SplitEnumerator};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, SplitEnumerator};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 pub(crate) fn context(subtask: usize, parallelism: usize) -> OperatorContext {

@@ -4,10 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array, RecordBatch, StringArray};
-use streamkeeper_connectors::table::{
-    ChangelogSupport, SinkRequest, create_sink, create_source, sink_accepts,
-};
-use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_connector_api::table::{ChangelogSupport, SinkRequest};
+use streamkeeper_connectors::table::{create_sink, create_source, sink_accepts};
+use streamkeeper_dataflow::api::sink::Sink;
 
 use crate::harness::{context, table};
 

@@ -185,8 +185,8 @@ fn feed_named_pipe(path: &Path, text: &'static str) {
 #[cfg(unix)]
 #[test]
 fn pipe_is_read_once_and_cannot_be_replayed() {
-    use streamkeeper_dataflow::operator::OperatorContext;
-    use streamkeeper_dataflow::source::{Assignment, Poll};
+    use streamkeeper_dataflow::api::operator::OperatorContext;
+    use streamkeeper_dataflow::api::source::{Assignment, Poll};
 
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("feed");

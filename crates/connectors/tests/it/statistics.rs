@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array, RecordBatch, StringArray};
-use streamkeeper_connectors::table::{SinkRequest, TableDescriptor, create_sink, statistics};
+use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
+use streamkeeper_connectors::table::{create_sink, statistics};
 
 use crate::harness::{context, table};
 

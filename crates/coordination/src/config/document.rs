@@ -8,8 +8,7 @@ use serde_json::Value;
 
 use super::schema::Schema;
 use super::secret;
-
-pub use crate::document::{MAX_BYTES, VERSION, WARN_BYTES};
+use crate::document::{MAX_BYTES, VERSION};
 
 /// The largest revision number (ten digits).
 pub const MAX_REVISION: u64 = 9_999_999_999;

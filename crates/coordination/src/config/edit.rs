@@ -9,8 +9,9 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::Scope;
-use super::document::{Document, VERSION, WARN_BYTES};
+use super::document::Document;
 use super::follow::WatchedDocument;
+use crate::document::{VERSION, WARN_BYTES};
 use crate::error::{Error, Result};
 
 /// Number of revisions that are retained in the history.

@@ -8,7 +8,7 @@ use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobStore, Poin
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_coordination::{Cluster, Error};
 use streamkeeper_keeper::server::{AnyDisk, Keeper, ServerOptions, StorageOptions};
-use streamkeeper_keeper::storage::sim::SimDisk;
+use streamkeeper_keeper_database::storage::sim::SimDisk;
 use streamkeeper_zookeeper::{Access, CreateMode, Options, ZooKeeper, block_on};
 
 use crate::{candidate, cluster, join_election, server, wait_for_leadership};

@@ -9,11 +9,11 @@
 
 pub mod bad_rows;
 pub(crate) mod committer;
-pub(crate) mod kafka_successor;
-pub(crate) mod node;
+pub mod kafka_successor;
+pub mod node;
 pub mod operator;
 pub mod results;
-pub(crate) mod shared_source;
+pub mod shared_source;
 pub mod side_output;
 pub mod sink;
 pub mod source;

@@ -3,7 +3,7 @@
 //! An instance is created, used and dropped on the thread of its subtask. The runtime calls `open` once, and
 //! then the other methods in the order of the input. A method that fails or panics fails the task. Operators
 //! never block, sleep or wait for another task. An operator that can compute for a long time without emitting
-//! calls [`interrupt::check`](crate::interrupt::check), so that its task can be cancelled.
+//! calls [`interrupt::check`](crate::processing::interrupt::check), so that its task can be cancelled.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -372,7 +372,7 @@ pub trait Operator<I, O> {
     }
 
     /// Allows the next [`Operator::snapshot`] to be incremental, relative to this completed checkpoint (see
-    /// [`IncrementTracker`](crate::checkpoint::increment::IncrementTracker)). 0 means that there is no base
+    /// [`IncrementTracker`](crate::snapshot::increment::IncrementTracker)). 0 means that there is no base
     /// yet, but the next snapshot may become one. A savepoint has the base 0. Not called while incremental
     /// checkpoints are disabled, or the cluster has processes of release 0.2.0.
     fn builds_on(&mut self, checkpoint: CheckpointId) {

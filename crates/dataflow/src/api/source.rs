@@ -223,7 +223,7 @@ pub trait WatermarkStrategy<B>: Send + Sync {
     /// Creates the generator of one split. `restored` is the watermark already emitted for this split or for
     /// the reader's earlier splits, or [`MIN_WATERMARK`] if there is none.
     ///
-    /// [`MIN_WATERMARK`]: crate::time::MIN_WATERMARK
+    /// [`MIN_WATERMARK`]: crate::base::time::MIN_WATERMARK
     fn generator(&self, restored: Timestamp) -> Box<dyn WatermarkGenerator<B>>;
 
     /// The time without records after which a split is idle and no longer holds back the watermark, unless it

@@ -2,8 +2,9 @@
 
 use std::io::{self, ErrorKind};
 
+use streamkeeper_diagnostics::secret::hidden;
+
 use super::ids::CheckpointId;
-use crate::config::secret::hidden;
 
 /// The result of a call to an operator, a source or a sink.
 pub type OperatorResult<T> = Result<T, OperatorError>;

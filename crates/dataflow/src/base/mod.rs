@@ -9,12 +9,12 @@
 
 pub mod error;
 pub mod fault;
-pub(crate) mod ids;
+pub mod ids;
 pub mod job_id;
 pub mod monotonic;
 pub mod notice;
 pub mod print;
-pub(crate) mod random;
+pub mod random;
 pub mod read_ahead;
 pub mod renumbering;
 pub mod shared_file;

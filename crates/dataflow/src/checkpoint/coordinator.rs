@@ -38,8 +38,7 @@ use std::sync::Arc;
 
 pub use super::coordinator_events::{Effect, Event};
 use super::preparation::Preparation;
-use crate::base::ids::CheckpointId;
-pub use crate::base::ids::Subtask;
+use crate::base::ids::{CheckpointId, Subtask};
 use crate::base::time::Timestamp;
 use crate::checkpoint::requests::{Request, RequestId, RequestQueue};
 use crate::data::element::{Barrier, BarrierKind};

@@ -5,8 +5,9 @@ use crate::backend::store::WATERMARK_STATE;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
-pub use crate::snapshot::event_time::EventTimeReset;
-use crate::snapshot::event_time::{format_watermark, future_watermark_warning, resumed_watermark};
+use crate::snapshot::event_time::{
+    EventTimeReset, format_watermark, future_watermark_warning, resumed_watermark,
+};
 use crate::task::{SPLITS, decode_split};
 
 impl CheckpointStorage {

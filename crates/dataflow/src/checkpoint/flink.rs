@@ -11,14 +11,11 @@ use std::path::{Component, Path, PathBuf};
 use streamkeeper_files::disk;
 use streamkeeper_files::object::RangeFile;
 use streamkeeper_files::path::is_remote;
-use streamkeeper_flink_savepoint::{JobSource, MAGIC, MAX_METADATA_BYTES, StateFile};
-
-pub use streamkeeper_flink_savepoint::{FlinkSavepoint, PartitionOffset, StartOffset};
+use streamkeeper_flink_savepoint::{FlinkSavepoint, JobSource, MAGIC, MAX_METADATA_BYTES, StateFile};
 
 use super::inherit::StateCompatibility;
 use super::location::without_scheme;
 use super::storage::MANIFEST_FILE;
-pub use crate::api::kafka_successor::KafkaSuccessor;
 use crate::base::error::Error;
 use crate::graph::{JobGraph, Vertex};
 

@@ -17,8 +17,7 @@ use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::graph::JobGraph;
 use crate::processing::pacing::stored::{IN_FLIGHT_UID, restoring_operator};
-use crate::snapshot::entry::StateEntry;
-pub use crate::snapshot::entry::StateSemantics;
+use crate::snapshot::entry::{StateEntry, StateSemantics};
 use crate::snapshot::manifest::{Manifest, StoredPlan};
 
 /// Maps uids in the manifest to the uids in the graph that inherit their state. Unchanged uids are omitted.

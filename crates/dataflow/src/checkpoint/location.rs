@@ -1,6 +1,7 @@
 //! Resolves a user-specified path to a checkpoint or savepoint.
 
-use streamkeeper_files::disk::{self, Kind};
+use streamkeeper_files::disk;
+use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::path::is_remote;
 
 use super::pointer::POINTER_FILE;

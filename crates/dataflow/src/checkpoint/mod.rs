@@ -15,7 +15,7 @@
 //! commits. A manifest alone does not make it complete. A cluster's pointer is in ZooKeeper, so the cluster also
 //! writes a completion marker (`listing`) between the pointer and the commits.
 
-pub(crate) mod backfill;
+pub mod backfill;
 mod chunked_upload;
 pub(crate) mod cleaner;
 mod concurrent;
@@ -43,5 +43,3 @@ pub mod storage;
 mod stored_file;
 pub(crate) mod takeover;
 pub mod undo_log;
-
-pub use crate::snapshot::{increment, manifest};

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use object_store::ObjectStoreExt;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_files::explain;
 
 use crate::base::shared_file::{ListedFile, SharedFile};
@@ -19,7 +20,6 @@ use crate::snapshot::frames::encode_frames;
 use crate::snapshot::parts::split;
 use crate::snapshot::state::StateSegment;
 use crate::spill::reservation::Reservation;
-use crate::sql_state::SqlState;
 
 /// The interval, in written bytes, at which an in-memory checkpoint checks the free memory.
 const MEMORY_CHECK_BYTES: u64 = 2 << 20;

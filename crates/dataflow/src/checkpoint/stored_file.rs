@@ -1,4 +1,4 @@
-//! Reads a large [shared file](crate::shared_file) by range from checkpoint storage, or from its local copy.
+//! Reads a large [shared file](crate::base::shared_file) by range from checkpoint storage, or from its local copy.
 
 use std::fs::File;
 use std::ops::Range;

@@ -11,7 +11,6 @@ mod memory;
 mod ports;
 mod reporters;
 mod scaling;
-pub mod secret;
 mod setting;
 mod stale_sinks;
 
@@ -31,13 +30,13 @@ pub use self::scaling::{AUTOSCALER, SCHEDULER};
 pub use self::setting::{Kind, Setting, ignored, setting};
 pub use self::stale_sinks::StaleSinkPolicy;
 use crate::base::time::{Clock, SystemClock};
-use crate::checkpoint::event_time::EventTimeReset;
-pub use crate::checkpoint::location::without_scheme;
+use crate::checkpoint::location::without_scheme;
 use crate::data::key_group::DEFAULT_MAX_PARALLELISM;
 use crate::executor::cancellation::CancellationConfig;
 use crate::graph::JobGraph;
 use crate::processing::pacing::PacingSettings;
 use crate::restart::RestartStrategy;
+use crate::snapshot::event_time::EventTimeReset;
 
 /// Java's key for the path of a JAAS file. It is used here for ZooKeeper authentication.
 const JAAS_FILE: &str = "java.security.auth.login.config";

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::live_config::ConfigSnapshot;
-pub use crate::base::ids::CheckpointId;
+use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
 
 /// Why a barrier was sent.
@@ -55,7 +55,7 @@ pub struct Barrier {
     pub builds_on: Option<CheckpointId>,
 }
 
-/// The bit of [`Barrier::builds_on`] that permits [shared files](crate::shared_file). `Barrier` is a released
+/// The bit of [`Barrier::builds_on`] that permits [shared files](crate::base::shared_file). `Barrier` is a released
 /// exhaustive struct, so it cannot get a field for that. Release 0.2.0 never sets the bit, and takes such a base for
 /// an unknown checkpoint.
 const SHARED_FILES_BIT: CheckpointId = 1 << 63;

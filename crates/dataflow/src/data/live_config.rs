@@ -82,7 +82,7 @@ impl ConfigSnapshot {
     /// a retry would fail too.
     ///
     /// ```
-    /// # use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
+    /// # use streamkeeper_dataflow::data::live_config::{ConfigDocument, ConfigSnapshot};
     /// #[derive(serde::Deserialize)]
     /// struct Rules { threshold: f64 }
     /// let data = serde_json::json!({"threshold": 0.5});

@@ -8,8 +8,9 @@
 
 use std::sync::Arc;
 
-use super::element::{Barrier, BarrierKind, CheckpointId, Control};
+use super::element::{Barrier, BarrierKind, Control};
 use super::live_config::ConfigSnapshot;
+use crate::base::ids::CheckpointId;
 
 const TAG_BITS: u32 = 2;
 

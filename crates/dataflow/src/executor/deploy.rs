@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
+use streamkeeper_diagnostics::sql_state::SqlState;
+
 use super::hosted::HostedTask;
 use super::order::{Deployment, Report};
 use super::reassign::{MatchCandidate, match_paused_tasks};
@@ -28,7 +30,6 @@ use crate::snapshot::event_time::EventTimeReset;
 use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::StateSegment;
-use crate::sql_state::SqlState;
 use crate::task::driver::{Schedule, TaskDriver};
 use crate::task::mailbox::{Mail, Mailbox};
 use crate::task::{PacingSetup, Reassignment, TaskEvent, TaskSetup};

@@ -12,8 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::source::Assignment;
 use crate::base::error::OperatorError;
-pub use crate::base::ids::WorkerId;
-use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
+use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId, WorkerId};
 use crate::base::notice::Notice;
 use crate::base::time::Timestamp;
 use crate::data::element::Barrier;

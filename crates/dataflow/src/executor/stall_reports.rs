@@ -1,4 +1,4 @@
-//! An executor's part in [stall detection](crate::stall): it reports its blocked tasks at intervals.
+//! An executor's part in [stall detection](crate::monitoring::stall): it reports its blocked tasks at intervals.
 //!
 //! Invariant: nothing is reported while no task is blocked, except once to withdraw the previous report.
 

@@ -1,13 +1,14 @@
-//! Stores the [bad-row policies](crate::bad_rows) of a graph's operators, and connects their dead letters.
+//! Stores the [bad-row policies](crate::api::bad_rows) of a graph's operators, and connects their dead letters.
 
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 
-use super::{JobGraph, Port, Vertex, VertexId, VertexPort};
+use super::{JobGraph, Port, Vertex, VertexPort};
 use crate::api::bad_rows::monitor::ErrorMonitor;
 use crate::api::bad_rows::peers::PeerHistories;
 use crate::api::bad_rows::{BadRowPolicy, Disposal};
+use crate::base::ids::VertexId;
 use crate::processing::output::dead_letter_port;
 use crate::snapshot::manifest::{Manifest, SKIPPED_ROWS_KEY};
 

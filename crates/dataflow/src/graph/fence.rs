@@ -10,7 +10,7 @@
 //! fence moves back to the previous operator that has some, or is lifted. Until then, the master triggers a
 //! checkpoint every second, and savepoints wait.
 //!
-//! A replayed row can [fail](crate::bad_rows), and wait for a correction that the fence holds back. No checkpoint
+//! A replayed row can [fail](crate::api::bad_rows), and wait for a correction that the fence holds back. No checkpoint
 //! may complete then, so the master inspects the declined checkpoint, and orders all fences to move one step.
 //!
 //! Invariant: every process derives the same fence from the same manifests and orders.

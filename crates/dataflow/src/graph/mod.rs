@@ -7,9 +7,9 @@
 mod bad_rows;
 pub(crate) mod fence;
 pub(crate) mod input_order;
-pub(crate) mod pacing;
+pub mod pacing;
 mod scaling;
-pub(crate) mod shared_source;
+pub mod shared_source;
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -19,11 +19,11 @@ pub use self::scaling::Scaling;
 use crate::api::bad_rows::BadRowPolicy;
 use crate::api::committer::Committer;
 use crate::api::kafka_successor::KafkaSuccessor;
-pub use crate::api::node::{OperatorNode, SourceNode};
+use crate::api::node::{OperatorNode, SourceNode};
 use crate::api::results::Results;
 use crate::api::source::{Source, SplitEnumerator, WatermarkAlignment, WatermarkStrategy};
 use crate::base::error::{Error, OperatorError, OperatorResult};
-pub use crate::base::ids::VertexId;
+use crate::base::ids::VertexId;
 use crate::data::batch::{Batch, Either};
 use crate::data::key_group::MAX_MAX_PARALLELISM;
 use crate::processing::output::{MakeSidePort, side_port};
@@ -37,8 +37,7 @@ use crate::task;
 use crate::task::inputs::{AnyInput, ConvertingReceiver, SamplingReceiver};
 use crate::task::{BodyFactory, TaskFactory};
 use crate::transport::channel::Receiver;
-pub use crate::transport::exchange::Exchange;
-use crate::transport::exchange::{EdgeInput, MakeEdge, connect};
+use crate::transport::exchange::{EdgeInput, Exchange, MakeEdge, connect};
 
 /// The output of a vertex, or one of its side outputs, to connect inputs to.
 pub struct Port<O> {
@@ -320,7 +319,7 @@ pub struct JobGraph {
     pub descriptions: BTreeMap<String, String>,
     /// The rows of a query, if a client fetches them from one of the sinks.
     pub results: Option<Results>,
-    /// Whether the job keeps running after its input ends, to serve [queryable state](crate::queryable).
+    /// Whether the job keeps running after its input ends, to serve [queryable state](crate::backend::queryable).
     pub stays: bool,
     /// Whether the job's sources are paused.
     pub is_suspended: bool,
@@ -413,7 +412,7 @@ impl JobGraph {
     }
 
     /// Adds an operator with its inputs, and the operators chained to it. A sink is an operator with an
-    /// unconnected output ([`crate::sink::node`]).
+    /// unconnected output ([`crate::api::sink::node`]).
     pub fn add_operator<I: Batch, O: Batch>(
         &mut self,
         parallelism: usize,
@@ -531,7 +530,7 @@ impl JobGraph {
     }
 
     /// Makes the parts of keyed state that `filter` selects available to every subtask of the first operator
-    /// of a vertex, in [`OperatorContext::segments`](crate::operator::OperatorContext::segments). The
+    /// of a vertex, in [`OperatorContext::segments`](crate::api::operator::OperatorContext::segments). The
     /// operator can then redistribute state that was stored under other keys.
     pub fn restore_in_all_subtasks(
         &mut self,

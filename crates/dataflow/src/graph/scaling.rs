@@ -51,6 +51,6 @@ impl JobGraph {
     }
 }
 
-/// Names of exchanges ([`crate::exchange::Exchange::name`]).
+/// Names of exchanges ([`crate::transport::exchange::Exchange::name`]).
 const FORWARD: &str = "FORWARD";
 const REBALANCE: &str = "REBALANCE";

@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 
-use super::{Exchange, Input, JobGraph, OperatorNode, Port, VertexId};
+use super::{Input, JobGraph, Port};
 use crate::api::bad_rows::BadRows;
+use crate::api::node::OperatorNode;
 use crate::api::operator::OperatorFactory;
+use crate::base::ids::VertexId;
 use crate::task::table_events::TableEvents;
 use crate::task::table_router::TableRouter;
 use crate::task::table_scan::{Branch, BranchSeparator, TableScan};
+use crate::transport::exchange::Exchange;
 
 /// The scan of a shared table, and the operators that are chained to it.
 pub struct ScanChain {

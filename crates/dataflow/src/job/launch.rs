@@ -10,7 +10,6 @@ use crate::base::error::Error;
 use crate::base::random::new_lineage;
 use crate::base::time::{Clock, SystemClock};
 use crate::checkpoint::coordinator::CoordinatorConfig;
-use crate::checkpoint::event_time::EventTimeReset;
 use crate::checkpoint::flink::FlinkRestore;
 use crate::checkpoint::import::import;
 use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_pointer};
@@ -20,6 +19,7 @@ use crate::checkpoint::undo_log::{StaleSink, find_stale_sinks, find_stale_sinks_
 use crate::config::{JobSettings, StaleSinkPolicy};
 use crate::data::live_config::ConfigSnapshot;
 use crate::graph::JobGraph;
+use crate::snapshot::event_time::EventTimeReset;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::plan::PlanInfo;
 

@@ -12,11 +12,6 @@ impl Counter {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
 
-    /// Sets a count that is accumulated elsewhere.
-    pub(super) fn set(&self, total: u64) {
-        self.0.store(total, Ordering::Relaxed);
-    }
-
     /// The count so far.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)

@@ -11,5 +11,5 @@ pub(crate) mod control;
 pub(crate) mod gate;
 pub mod interrupt;
 pub(crate) mod output;
-pub(crate) mod pacing;
+pub mod pacing;
 pub(crate) mod wait_tracker;

@@ -1,4 +1,4 @@
-//! A task's part in [stall detection](crate::stall): it publishes what it waits for once it has stopped
+//! A task's part in [stall detection](crate::monitoring::stall): it publishes what it waits for once it has stopped
 //! making progress.
 //!
 //! Invariant: a wait is published only while the task sleeps in it, with the time since which it is

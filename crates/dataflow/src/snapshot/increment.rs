@@ -160,7 +160,7 @@ impl IncrementTracker {
         *self = Self { turn: self.turn + 1, ..Self::default() };
     }
 
-    /// Returns the history for the [`StateWriter`](crate::state::StateWriter) of a started checkpoint. `base`
+    /// Returns the history for the [`StateWriter`](crate::snapshot::state::StateWriter) of a started checkpoint. `base`
     /// is the checkpoint that it builds on, and `keys` lists the key columns of each state.
     pub fn history(
         &self,

@@ -25,7 +25,7 @@ pub const VERSION: u32 = 1;
 const INCREMENTAL_VERSION: u32 = 2;
 /// The manifest version of an incremental checkpoint whose deltas may hold only some entries of a key.
 const ENTRY_DELTAS_VERSION: u32 = 3;
-/// The manifest version of a checkpoint with [shared files](crate::shared_file) and deduplicated fingerprints.
+/// The manifest version of a checkpoint with [shared files](crate::base::shared_file) and deduplicated fingerprints.
 const SHARED_FILES_VERSION: u32 = 4;
 /// The first plan version with which SQL jobs write deltas in the [`ENTRY_DELTAS_VERSION`] format.
 const ENTRY_DELTAS_PLAN_VERSION: u32 = 3;
@@ -160,7 +160,7 @@ pub(crate) const PLAN_KEY: &str = "$plan";
 /// dead letter's row must be skipped even after that table is removed.
 pub(crate) const SKIPPED_ROWS_KEY: &str = "$skipped-rows";
 
-/// The part of a [`PlanInfo`](crate::plan::PlanInfo) that a manifest stores.
+/// The part of a [`PlanInfo`](crate::snapshot::plan::PlanInfo) that a manifest stores.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct StoredPlan {
     pub(crate) record: PlanRecord,

@@ -7,16 +7,16 @@
 //! - [`undo_log`]: the records that revert external effects to a checkpoint
 //! - [`event_time`]: lowering the stored watermarks at a restore
 
-pub(crate) mod entry;
-pub(crate) mod event_time;
+pub mod entry;
+pub mod event_time;
 pub(crate) mod fingerprints;
 pub(crate) mod frames;
-pub(crate) mod generations;
+pub mod generations;
 pub mod increment;
 pub mod manifest;
 pub(crate) mod parts;
 pub mod plan;
 pub(crate) mod reservations;
-pub(crate) mod sink_results;
+pub mod sink_results;
 pub mod state;
 pub mod undo_log;

@@ -80,7 +80,7 @@ pub struct StateSegment {
     pub frames: Vec<Frame>,
     /// The row count per key group, for inspecting checkpoints. Not set in restored state.
     pub rows: BTreeMap<u16, u64>,
-    /// The checkpoint that wrote this segment if it is a [delta](crate::checkpoint::increment), otherwise 0.
+    /// The checkpoint that wrote this segment if it is a [delta](crate::snapshot::increment), otherwise 0.
     pub layer: CheckpointId,
     /// Further frames of keyed state, which are loaded on demand.
     pub(crate) stored: Option<LazyFrames>,

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Once, OnceLock};
 
+use streamkeeper_diagnostics::sql_state::SqlState;
+
 use super::backlog::JobBacklog;
 use super::ledger::{Ledger, next_need};
 use super::limits::{DiskQuota, MEMORY_LIMIT_KEY, StateLimits};
@@ -15,7 +17,6 @@ use super::machine::{self, MemoryLimit, part_of_machine};
 use super::pool::Pools;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::sync::lock;
-use crate::sql_state::SqlState;
 
 /// The default fraction of the machine's memory that state may use, as in Flink.
 pub const DEFAULT_FRACTION: f64 = 0.4;

@@ -8,9 +8,10 @@
 use std::hint::black_box;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use streamkeeper_diagnostics::sql_state::SqlState;
+
 use super::machine::{self, MemoryLimit};
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::sql_state::SqlState;
 
 /// Smaller reservations are granted without reading the system's limits, so ordinary batches cost nothing.
 const MIN_CHECKED_BYTES: usize = 32 << 20;

@@ -18,7 +18,7 @@ mod shared;
 mod source;
 mod splits;
 pub(crate) mod table_events;
-pub(crate) mod table_router;
+pub mod table_router;
 pub(crate) mod table_scan;
 
 use std::any::Any;
@@ -37,8 +37,7 @@ use crate::api::node::OperatorNode;
 use crate::api::operator::OperatorContext;
 use crate::api::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
-pub use crate::base::ids::TaskId;
-use crate::base::ids::{CheckpointId, VertexId};
+use crate::base::ids::{CheckpointId, TaskId, VertexId};
 use crate::base::shared_file::Uploader;
 use crate::base::time::{Clock, Timestamp};
 use crate::data::key_group::range_of;

@@ -1,5 +1,5 @@
 //! Non-blocking channels between two tasks, bounded in bytes. This module has the in-process channels; those
-//! to other processes are in [`crate::network`].
+//! to other processes are in [`crate::transport::network`].
 //!
 //! Invariants: a push always succeeds, and a task runs a producing step only if [`Sender::has_room`] holds
 //! before it. A channel therefore holds at most its capacity plus the output of one step, and a task never

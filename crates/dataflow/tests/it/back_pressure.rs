@@ -5,16 +5,19 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Records;
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode};
-use streamkeeper_dataflow::job::{JobConfig, JobStatus, new_lineage, start};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::graph::{Input, JobGraph};
+use streamkeeper_dataflow::job::{JobConfig, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use crate::exactly_once::{Pairs, config};
 

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use std::collections::BTreeMap;
 
+use streamkeeper_dataflow::base::ids::{CheckpointId, VertexId, WorkerId};
+use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::time::{Clock, ManualClock};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::metrics_of;
-use streamkeeper_dataflow::executor::order::{Order, Worker, WorkerId};
-use streamkeeper_dataflow::graph::VertexId;
-use streamkeeper_dataflow::job::stepped::SteppedMaster;
+use streamkeeper_dataflow::executor::order::{Order, Worker};
+use streamkeeper_dataflow::job::master::stepped::SteppedMaster;
 use streamkeeper_dataflow::job::workers::{LeadershipLost, Workers};
-use streamkeeper_dataflow::job::{MasterSetup, StartMode, new_lineage};
-use streamkeeper_dataflow::time::{Clock, ManualClock};
+use streamkeeper_dataflow::job::{MasterSetup, StartMode};
 
 use crate::exactly_once::{Committed, Setup, config, graph};
 use crate::workers::RESTART_STRATEGY;

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, node};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, new_lineage, start};
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::graph::{Input, JobGraph};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, node};
+use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::exactly_once::{Numbers, Pairs, config};

@@ -8,14 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use streamkeeper_dataflow::base::ids::{CheckpointId, Subtask};
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::checkpoint::coordinator::{
     CheckpointCoordinator, CoordinatorConfig, Effect, Event, RECONFIGURE_DEBOUNCE_MS,
-    RECONFIGURE_RETRY_DELAY_MS, Subtask,
+    RECONFIGURE_RETRY_DELAY_MS,
 };
 use streamkeeper_dataflow::checkpoint::requests::{MAX_REQUESTS, Request, RequestId};
-use streamkeeper_dataflow::element::{Barrier, BarrierKind, CheckpointId};
-use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::data::element::{Barrier, BarrierKind};
+use streamkeeper_dataflow::data::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_test_rounds::Random64;
 
 const STEPS: usize = 300;

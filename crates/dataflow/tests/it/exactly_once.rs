@@ -8,19 +8,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use streamkeeper_dataflow::batch::Records;
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, node};
+use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::{location::locate, storage::CheckpointStorage};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode};
-use streamkeeper_dataflow::job::{JobConfig, JobStatus, new_lineage, start};
-use streamkeeper_dataflow::key_group::{KeySelector, hash_i64, key_group};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::data::key_group::{KeySelector, hash_i64, key_group};
+use streamkeeper_dataflow::graph::{Input, JobGraph};
+use streamkeeper_dataflow::job::{JobConfig, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, node};
-use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
+use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_dataflow::{Error, OperatorError, OperatorResult};
 
 pub(crate) type Pairs = Records<(i64, i64)>;
@@ -524,7 +527,7 @@ fn nothing_is_committed_while_the_pointer_cannot_be_written() {
 
 #[test]
 fn list_state_is_redistributed_evenly_and_completely() {
-    use streamkeeper_dataflow::state::StateWriter;
+    use streamkeeper_dataflow::snapshot::state::StateWriter;
     let mut segments = Vec::new();
     for subtask in 0..3u8 {
         let mut writer = StateWriter::new("op");

@@ -6,15 +6,17 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Sink, node};
+use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::executor::cancellation::{CancellationConfig, left_behind};
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph};
-use streamkeeper_dataflow::job::{JobConfig, JobStatus, new_lineage, start};
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::graph::{Input, JobGraph};
+use streamkeeper_dataflow::job::{JobConfig, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::sink::{Sink, node};
-use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use crate::exactly_once::{CollectSink, Committed, Pairs, config};
 

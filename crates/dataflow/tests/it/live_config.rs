@@ -7,14 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use streamkeeper_dataflow::batch::Records;
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::sink::{Sink, node};
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::{location::locate, storage::CheckpointStorage};
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, new_lineage, start};
-use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::data::live_config::{ConfigDocument, ConfigSnapshot};
+use streamkeeper_dataflow::graph::{Input, JobGraph};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::sink::{Sink, node};
+use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::exactly_once::{

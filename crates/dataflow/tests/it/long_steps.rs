@@ -5,14 +5,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use streamkeeper_dataflow::batch::{MAX_BATCH_BYTES, Records, Rows};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::data::batch::{MAX_BATCH_BYTES, Records, Rows};
 use streamkeeper_dataflow::executor::cancellation::left_behind;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode};
-use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, new_lineage, start};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::graph::{Input, JobGraph};
+use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, start};
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use crate::exactly_once::{Numbers, Pairs, config};
 

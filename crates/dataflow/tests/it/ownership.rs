@@ -5,16 +5,18 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use streamkeeper_dataflow::checkpoint::increment::IncrementTracker;
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::checkpoint::location::locate;
 use streamkeeper_dataflow::config::{Config, JobSettings};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode};
+use streamkeeper_dataflow::graph::{Input, JobGraph};
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch, open};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::snapshot::increment::IncrementTracker;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
+use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_dataflow::{Error, OperatorError, OperatorResult};
 
 use crate::exactly_once::{Committed, Numbers, Pairs, Setup, check, graph, wait};

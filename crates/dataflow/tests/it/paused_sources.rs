@@ -4,13 +4,13 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::element::{Barrier, BarrierKind};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::data::element::{Barrier, BarrierKind};
 use streamkeeper_dataflow::executor::order::{Deployment, Order, Report};
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::Timestamp;
 
 use crate::exactly_once::{Numbers, Pairs};
 use crate::workers::start_single_worker;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::element::{Barrier, BarrierKind};
+use streamkeeper_dataflow::data::element::{Barrier, BarrierKind};
 use streamkeeper_dataflow::executor::TaskExecutor;
 use streamkeeper_dataflow::executor::order::{Deployment, Inventory, Order, Report};
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};

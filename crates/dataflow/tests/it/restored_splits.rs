@@ -4,15 +4,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Records;
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::exchange::Exchange;
-use streamkeeper_dataflow::graph::{Input, JobGraph, OperatorNode};
-use streamkeeper_dataflow::job::{JobStatus, new_lineage, start};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::graph::{Input, JobGraph};
+use streamkeeper_dataflow::job::{JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use crate::exactly_once::{config, wait};
 

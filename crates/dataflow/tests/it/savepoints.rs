@@ -7,15 +7,17 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use streamkeeper_dataflow::Error;
+use streamkeeper_dataflow::api::sink::node;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::import::import;
 use streamkeeper_dataflow::checkpoint::savepoint::{dispose, is_savepoint, read, read_state};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph};
+use streamkeeper_dataflow::graph::{Input, JobGraph};
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, new_lineage, start};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::sink::node;
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use crate::exactly_once::{CollectSink, Committed, FAST_RESTART, Setup, check, config, graph, wait};
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{
     Poll, Source, SourceReader, Split, SplitEnumerator, WatermarkGenerator, WatermarkStrategy,
 };
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::graph::JobGraph;
 
 use crate::restored_splits::{Splits, Times, recorder, run};
 

@@ -8,23 +8,22 @@ use std::time::{Duration, Instant};
 
 use arrow::buffer::Buffer;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::channel::Signal;
+use streamkeeper_dataflow::api::source::Source;
+use streamkeeper_dataflow::base::ids::{TaskId, WorkerId};
+use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::time::SystemClock;
 use streamkeeper_dataflow::checkpoint::import::import;
 use streamkeeper_dataflow::checkpoint::storage::{CheckpointStorage, CheckpointStore, Pointer};
-use streamkeeper_dataflow::element::{Barrier, BarrierKind};
-use streamkeeper_dataflow::executor::order::{Deployment, Inventory, Order, Report, Worker, WorkerId};
+use streamkeeper_dataflow::data::element::{Barrier, BarrierKind};
+use streamkeeper_dataflow::executor::order::{Deployment, Inventory, Order, Report, Worker};
 use streamkeeper_dataflow::executor::{ExecutionPlan, ExecutorSetup, TaskExecutor, metrics_of};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::workers::{Adoption, LeadershipLost, Workers};
-use streamkeeper_dataflow::job::{
-    JobHandle, JobStatus, MasterSetup, StartMode, new_lineage, start, start_master,
-};
-use streamkeeper_dataflow::network::{ChannelId, FrameKind, FrameReceiver, FrameSender, Network};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, MasterSetup, StartMode, start, start_master};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::source::Source;
-use streamkeeper_dataflow::task::TaskId;
-use streamkeeper_dataflow::time::SystemClock;
+use streamkeeper_dataflow::transport::channel::Signal;
+use streamkeeper_dataflow::transport::network::{ChannelId, FrameKind, FrameReceiver, FrameSender, Network};
 use streamkeeper_test_rounds::Xorshift;
 
 use crate::exactly_once::{Committed, Numbers, Setup, check, config, graph};

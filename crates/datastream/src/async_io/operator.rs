@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
-use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::data::codec::Codec;
+use streamkeeper_dataflow::snapshot::state::{SnapshotFn, StateKind};
+use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::function::AsyncFunction;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 /// The order in which results are emitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,12 +6,12 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::batch::Either;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Either;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::state::BroadcastDescriptor;

@@ -13,7 +13,7 @@ mod state;
 
 use std::rc::Rc;
 
-use streamkeeper_dataflow::graph::Exchange;
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use crate::Data;
 use crate::connect::{Connect, Two};

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
+use streamkeeper_dataflow::data::codec::Codec;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn, StateKind};
 
 use crate::Data;
 use crate::state::{Layout, Schema, encode_item};

@@ -3,7 +3,7 @@
 //! Invariant: records are pushed in order, and the first error stops the batch.
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::{Either, Records, Rows};
+use streamkeeper_dataflow::data::batch::{Either, Records, Rows};
 
 use super::Push;
 

@@ -5,13 +5,13 @@
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::{Batch, Records};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::source::WatermarkCut;
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::source::WatermarkCut;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::{Batch, Records};
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 
 use super::{Feed, Push, Running};
 use crate::metrics;

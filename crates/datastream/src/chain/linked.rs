@@ -8,14 +8,14 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::pacing;
-use streamkeeper_dataflow::source::WatermarkCut;
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::WatermarkCut;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::processing::pacing;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 
 use super::{Logic, OperatorMeta, Push, Running, Stage};
 use crate::state::UnclaimedStates;

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 
 use super::Push;
 use crate::Data;
@@ -35,7 +35,7 @@ impl OperatorMeta {
 
 /// An operator instance in one subtask. It receives records of type `I`, and pushes its output downstream.
 ///
-/// The methods mirror [`Operator`](streamkeeper_dataflow::operator::Operator), but work on single records.
+/// The methods mirror [`Operator`](streamkeeper_dataflow::api::operator::Operator), but work on single records.
 #[expect(missing_docs, reason = "described at `Operator`")]
 #[expect(clippy::missing_errors_doc, reason = "described at `Operator`")]
 pub trait Logic<I> {
@@ -123,7 +123,7 @@ pub trait Logic<I> {
 
     /// Opens this new instance for the subtask in `context`, and takes over the keyed state that the previous
     /// instance, `before`, retains; see
-    /// [`Operator::reassign`](streamkeeper_dataflow::operator::Operator::reassign). Apart from that state,
+    /// [`Operator::reassign`](streamkeeper_dataflow::api::operator::Operator::reassign). Apart from that state,
     /// the instance must be in the same condition as after `open`. An operator with keyed state must
     /// implement this, because `context.restored` omits the retained state.
     fn reassign(&mut self, before: Self, context: &OperatorContext) -> OperatorResult<()>

@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::job::hooks::AfterStop;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
-use streamkeeper_dataflow::notice;
 
 use super::Shared;
 use super::buffer::{MAX_READ_AHEAD, Stop};

@@ -14,13 +14,13 @@ mod reader;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
-use streamkeeper_dataflow::batch::Records;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::time::MIN_WATERMARK;
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::job::hooks::AfterStop;
 use streamkeeper_dataflow::job::trigger::Reply;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::MIN_WATERMARK;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 pub(crate) use self::buffer::Retention;

@@ -7,13 +7,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::api::source::{Poll, SourceReader, Split};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::job::trigger::Reply;
-use streamkeeper_dataflow::source::{Poll, SourceReader, Split};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::transport::channel::Signal;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::buffer::{MAX_RETAINED, Retention, Stop};
 use super::{SPLIT_ID, Shared};

@@ -4,12 +4,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::{Either, Records};
-use streamkeeper_dataflow::graph::{Exchange, OperatorNode};
-use streamkeeper_dataflow::key_group::DEFAULT_MAX_PARALLELISM;
-use streamkeeper_dataflow::operator::{Operator, OperatorFactory};
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorFactory};
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::{Either, Records};
+use streamkeeper_dataflow::data::key_group::DEFAULT_MAX_PARALLELISM;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::transport::exchange::Exchange;
 
 use super::{HarnessSnapshot, OperatorHarness};
 use crate::Data;

@@ -13,15 +13,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::batch::{Records, Rows};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, range_of};
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, OperatorFactory};
-use streamkeeper_dataflow::side_output::SideOutputs;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, OperatorFactory};
+use streamkeeper_dataflow::api::side_output::SideOutputs;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, ManualClock, Timestamp};
+use streamkeeper_dataflow::data::batch::{Records, Rows};
+use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, range_of};
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateWriter};
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::{RestoredState, StateWriter};
-use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, ManualClock, Timestamp};
 
 pub use self::output::HarnessOutput;
 use self::output::Recorder;
@@ -364,7 +364,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
     /// subtask owns its key.
     fn is_routed_here(&self, batch: &B) -> Result<bool, Error> {
         let Some(hash) = (self.route)(batch)? else { return Ok(true) };
-        let key_group = streamkeeper_dataflow::key_group::key_group(hash, self.context.max_parallelism);
+        let key_group = streamkeeper_dataflow::data::key_group::key_group(hash, self.context.max_parallelism);
         Ok(self.context.key_groups.contains(&key_group))
     }
 }

@@ -1,9 +1,9 @@
 //! The recorded output of a test harness.
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Records;
 
 /// An element that the operators of a test harness emitted.
 #[derive(Debug, Clone, PartialEq, Eq)]

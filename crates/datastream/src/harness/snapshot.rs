@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::state::StateSegment;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::snapshot::state::StateSegment;
 
 /// A snapshot of the operators' state in one or more subtasks.
 #[derive(Debug, Clone, Default)]

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 
 /// A revision of a live configuration document. It dereferences to `T`, and clones share the value.
 #[derive(Debug)]

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 
 use super::config::{Config, LiveConfig};
 use crate::Data;
@@ -144,7 +144,7 @@ pub(crate) struct Runtime {
 impl Default for Runtime {
     fn default() -> Self {
         Self {
-            clock: Arc::new(streamkeeper_dataflow::time::SystemClock),
+            clock: Arc::new(streamkeeper_dataflow::base::time::SystemClock),
             watermark: MIN_WATERMARK,
             sides: Sides::default(),
             config: LiveConfig::default(),

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::pacing;
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::processing::pacing;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 
 use super::{KeyedContext, OpenContext, Runtime, TaskInfo};
 use crate::Data;
@@ -137,7 +137,7 @@ where
         while !pacing::should_yield()
             && let Some((time_ms, key_slot)) = backend.pop_due(domain, now)?
         {
-            streamkeeper_dataflow::interrupt::check()?;
+            streamkeeper_dataflow::processing::interrupt::check()?;
             let (key, timers) = backend.enter(key_slot)?;
             let timestamp = if domain == TimeDomain::EventTime { time_ms } else { Timestamp::MIN };
             self.out.set_timestamp(timestamp);

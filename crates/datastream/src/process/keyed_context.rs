@@ -2,7 +2,7 @@
 //!
 //! Invariant: timers are registered and deleted only for the current key.
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use super::ProcessContext;
 use crate::key::Key;

@@ -7,11 +7,12 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
-use streamkeeper_dataflow::time::{Clock, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
+use streamkeeper_dataflow::data::key_group::key_group;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn, StateKind};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::layout::Layout;
 use super::migration::{self, Selection};

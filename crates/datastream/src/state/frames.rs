@@ -4,8 +4,8 @@
 //! large state is never in memory all at once while it is written or read.
 
 use serde::Serialize;
-use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::state::StateWriter;
+use streamkeeper_dataflow::data::codec::Codec;
+use streamkeeper_dataflow::snapshot::state::StateWriter;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 /// The target size of a frame. A frame ends after the entry with which it reaches this size.
@@ -83,7 +83,7 @@ impl Frames {
         let length = postcard::to_slice(&entries, &mut length).map_err(|e| encode_error(&self.name, &e))?;
         let frame = [if self.has_list_frames { &*length } else { &[] }, &self.bytes].concat();
         self.bytes.clear();
-        self.unflushed_bytes += frame.len() + size_of::<streamkeeper_dataflow::state::Frame>();
+        self.unflushed_bytes += frame.len() + size_of::<streamkeeper_dataflow::snapshot::state::Frame>();
         writer.keyed_rows(&self.name, &self.fingerprint, self.key_group, entries, frame);
         if self.unflushed_bytes >= FLUSH_BYTES {
             self.unflushed_bytes = 0;

@@ -7,9 +7,10 @@
 
 use std::cell::RefCell;
 
-use streamkeeper_dataflow::codec::{self, DroppedFields};
-use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::data::codec::{self, DroppedFields};
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind, StateWriter};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::fingerprint::{describe, schema};
 use super::schema::{Schema, parse, read};

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
-use streamkeeper_dataflow::codec::{Codec, CodecError, TupleReader};
+use streamkeeper_dataflow::data::codec::{Codec, CodecError, TupleReader};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::fingerprint;

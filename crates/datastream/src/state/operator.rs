@@ -4,8 +4,8 @@
 //! every subtask.
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
+use streamkeeper_dataflow::data::codec::Codec;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn, StateKind};
 
 use crate::Data;
 use crate::error::Result;

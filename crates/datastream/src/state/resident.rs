@@ -6,8 +6,8 @@
 use std::rc::Rc;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::codec::Codec;
 
 use super::layout::Layout;
 use super::slots::Keys;

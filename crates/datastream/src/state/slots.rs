@@ -8,10 +8,10 @@ use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
 
-use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::key_group::key_group;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::column::Column;

@@ -6,8 +6,8 @@ use std::any::Any;
 use std::cell::{Ref, RefCell, RefMut};
 use std::rc::Rc;
 
-use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::codec::Codec;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::Data;

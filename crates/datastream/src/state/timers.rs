@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::key_group::key_group;
 
 use super::column::Column;
 use super::frames::Frames;

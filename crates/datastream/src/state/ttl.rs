@@ -10,7 +10,7 @@ use std::hash::{BuildHasher, Hash};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use crate::Data;
 use crate::state::migration::Migration;

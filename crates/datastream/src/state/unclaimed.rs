@@ -12,9 +12,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::{SnapshotFn, StateKind, StateWriter};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::snapshot::state::{SnapshotFn, StateKind, StateWriter};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::spill::KeyedRestore;
 use super::{Layout, TimeDomain};

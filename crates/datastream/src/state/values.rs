@@ -4,10 +4,10 @@ use std::borrow::Borrow;
 use std::ops::Range;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::codec::Codec;
+use streamkeeper_dataflow::snapshot::state::{SnapshotFn, StateKind};
 
 use super::spill::{
     Changes, CheckpointWriter, Division, EarliestTimers, InlineKeys, KeyTable, KeyedRestore, MemoryUsage,

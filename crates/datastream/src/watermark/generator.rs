@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 
 /// The output to which a [`WatermarkGenerator`] emits watermarks.
 #[derive(Debug)]

@@ -11,9 +11,9 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::source::{self, WatermarkAlignment, WatermarkCut};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::source::{self, WatermarkAlignment, WatermarkCut};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Records;
 
 pub use generator::{BoundedOutOfOrderness, NoWatermarks, WatermarkGenerator, WatermarkOutput};
 pub use operator::{AssignLogic, AssignTimestampsAndWatermarks};

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::metrics::{TaskActivity, TaskMetrics};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::monitoring::metrics::{TaskActivity, TaskMetrics};
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::{TimestampAssigner, WatermarkGenerator, WatermarkOutput, WatermarkStrategy, may_be_late};

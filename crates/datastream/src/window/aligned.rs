@@ -9,12 +9,12 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::pacing;
-use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
-use streamkeeper_dataflow::store::KeyedShare;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::store::KeyedShare;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
+use streamkeeper_dataflow::processing::pacing;
+use streamkeeper_dataflow::snapshot::state::{SnapshotFn, StateKind};
 
 use super::assigner::event_time;
 use super::operator::{CONTENTS_STATE, WindowRuntime};
@@ -526,7 +526,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_dataflow::state::{RestoredState, StateWriter};
+    use streamkeeper_dataflow::snapshot::state::{RestoredState, StateWriter};
 
     use super::*;
 

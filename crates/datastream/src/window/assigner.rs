@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 
 use super::time_window::millis;
 use super::{EventTimeTrigger, ProcessingTimeTrigger, TimeWindow, Trigger, Window};

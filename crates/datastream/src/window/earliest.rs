@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 /// The time of each segment's first timer.
 #[derive(Default)]

@@ -3,7 +3,7 @@
 //!
 //! Invariant: the contents are `None` before the first record, and after a purge.
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use super::{
     Evictor, PassThrough, ProcessWindowFunction, TimestampedValue, Window, WindowContext, WindowStates,

@@ -7,8 +7,8 @@
 use std::borrow::Borrow;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::pacing;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::processing::pacing;
 
 use super::merging::add_window;
 use super::operator::WindowRuntime;
@@ -356,7 +356,7 @@ where
         while !pacing::should_yield()
             && let Some((time, slot, window)) = self.pop_due(is_event_time, now)?
         {
-            streamkeeper_dataflow::interrupt::check()?;
+            streamkeeper_dataflow::processing::interrupt::check()?;
             let merging = self.assigner.is_merging();
             let is_cleanup = self.assigner.is_event_time() == is_event_time
                 && self.cleanup_time(&window).is_some_and(|cleanup| cleanup == time);

@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use super::fold::{Eviction, NoEvictor};
 use super::{Evict, Evictor, Trigger, WindowAssigner, WindowContext, WindowFold, WindowedStream, Windows};

@@ -6,15 +6,15 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::pacing;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::store::{CapturedState, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
+use streamkeeper_dataflow::processing::pacing;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::aligned::AlignedWindows;

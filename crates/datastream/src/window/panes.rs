@@ -8,10 +8,10 @@ use std::borrow::Borrow;
 use std::collections::VecDeque;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::codec::Codec;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::codec::Codec;
+use streamkeeper_dataflow::snapshot::state::RestoredState;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::state::RestoredState;
-use streamkeeper_dataflow::time::Timestamp;
 
 use super::operator::CONTENTS_STATE;
 use crate::Data;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use super::assigner::event_time;
 use super::time_window::millis;

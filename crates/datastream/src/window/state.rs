@@ -6,8 +6,8 @@
 
 use std::any::{Any, type_name};
 
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::Window;

@@ -7,10 +7,10 @@
 use std::borrow::Borrow;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::codec::Codec;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::codec::Codec;
+use streamkeeper_dataflow::snapshot::state::{SnapshotFn, StateKind};
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
-use streamkeeper_dataflow::time::Timestamp;
 
 use super::Window;
 use super::earliest::FirstTimers;
@@ -386,10 +386,11 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Spillable for Store<K, W, C, S>
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_dataflow::api::operator::OperatorContext;
+    use streamkeeper_dataflow::snapshot::state::{RestoredState, StateWriter};
+
     use super::*;
     use crate::window::TimeWindow;
-    use streamkeeper_dataflow::operator::OperatorContext;
-    use streamkeeper_dataflow::state::{RestoredState, StateWriter};
 
     type Sums = Store<String, TimeWindow, i64, u64>;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 
 use super::Window;
 use crate::Data;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use streamkeeper_dataflow::batch::Records;
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_datastream::{
     AsyncDataStream, AsyncFn, AsyncFunction, AsyncRetryStrategy, DataStream, HarnessOutput, HarnessSnapshot,
     OperatorHarness, Result, StreamExecutionEnvironment,

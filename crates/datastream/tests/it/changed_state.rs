@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::base::notice::{Notice, Notices};
 use streamkeeper_dataflow::job::JobHandle;
-use streamkeeper_dataflow::notice::{Notice, Notices};
 use streamkeeper_datastream::state::{OperatorStateReader, OperatorStateWriter, StateDescriptor, ValueState};
 use streamkeeper_datastream::{
     Collector, Data, DataStream, Error, HarnessSnapshot, KeyedContext, KeyedProcessFunction, OpenContext,

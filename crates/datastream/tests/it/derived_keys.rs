@@ -1,6 +1,6 @@
 //! `#[derive(KeyHash)]`. The hashes decide key groups in checkpoints, so they must never change.
 
-use streamkeeper_dataflow::key_group::fold;
+use streamkeeper_dataflow::data::key_group::fold;
 use streamkeeper_datastream::KeyHash;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Hash, KeyHash)]

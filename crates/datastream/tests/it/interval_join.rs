@@ -1,6 +1,6 @@
 //! Interval joins: which records match, the event time of each pair, and how long records are retained.
 
-use streamkeeper_dataflow::batch::{Either, Records};
+use streamkeeper_dataflow::data::batch::{Either, Records};
 use streamkeeper_datastream::{
     Collector, DataStream, HarnessSnapshot, IntervalJoin, JoinContext, KeyFn, OperatorHarness, OutputTag,
     ProcessJoinFunction, Result,

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use streamkeeper_dataflow::config::Config as Settings;
+use streamkeeper_dataflow::data::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_dataflow::job::{JobStatus, Reconfigurer};
-use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_datastream::process::TaskInfo;
 use streamkeeper_datastream::state::ValueState;
 use streamkeeper_datastream::window::{

@@ -1,7 +1,7 @@
 //! The public methods of `StateBackend`, called directly, as user programs may do.
 
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_datastream::KeyHash;
 use streamkeeper_datastream::state::StateBackend;
 

@@ -6,8 +6,8 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
-use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::INSERT;
 use streamkeeper_types::schema::Field;

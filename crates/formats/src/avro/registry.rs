@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use serde_json::{Value, json};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::{self, Client, Method};
 use streamkeeper_net::client::{ClientSettings, Tls};
 use streamkeeper_net::failure::FailureKind;

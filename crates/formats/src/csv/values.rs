@@ -1,9 +1,10 @@
 //! Parses a CSV field and appends the value to its column.
 
 use streamkeeper_text::base64;
+use streamkeeper_text::calendar::civil_from_days;
 use streamkeeper_types::text::notation::{Notation, is_dash, number};
 use streamkeeper_types::text::number::trim;
-use streamkeeper_types::text::time::{TimestampFormat, civil_from_days, parse_lenient_date};
+use streamkeeper_types::text::time::{TimestampFormat, parse_lenient_date};
 
 use super::CsvOptions;
 use crate::codec::ParseWarning;

@@ -6,8 +6,10 @@
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-use streamkeeper_dataflow::config::{foreign_scheme, without_scheme};
-use streamkeeper_files::disk::{self, Kind};
+use streamkeeper_dataflow::checkpoint::location::without_scheme;
+use streamkeeper_dataflow::config::foreign_scheme;
+use streamkeeper_files::disk;
+use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::path::{absolute, is_remote};
 use streamkeeper_types::ConnectorError;
 

@@ -9,7 +9,8 @@ use std::path::Path;
 use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::GzDecoder;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_files::disk::{self, Kind};
+use streamkeeper_files::disk;
+use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::object::{self, SeekableRead};
 use streamkeeper_text::{Charset, CharsetReader, Encoding, START_BYTES, Utf16Reader, encoding};
 

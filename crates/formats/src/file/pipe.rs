@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorError;
-use streamkeeper_dataflow::channel::Signal;
+use streamkeeper_dataflow::transport::channel::Signal;
 
 use super::input;
 use crate::file::content::Content;

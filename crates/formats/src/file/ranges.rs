@@ -3,7 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use streamkeeper_files::disk::{self, Kind};
+use streamkeeper_files::disk;
+use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::object::RangeFile;
 
 use super::pipe;

@@ -15,7 +15,7 @@ use arrow::error::ArrowError;
 use arrow::ipc::convert::try_fb_to_schema;
 use arrow::ipc::reader::{RecordBatchDecoder, read_dictionary};
 use arrow::ipc::{CompressionType, Message, RecordBatch as Header, root_as_message};
-use streamkeeper_dataflow::bad_rows::BadRows;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 

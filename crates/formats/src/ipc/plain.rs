@@ -11,7 +11,7 @@ use arrow::buffer::{Buffer, NullBuffer, OffsetBuffer, ScalarBuffer};
 use arrow::compute::{cast, take};
 use arrow::datatypes::{ByteArrayType, DataType as ArrowType, Field, FieldRef, Int64Type, TimeUnit};
 use arrow::error::ArrowError;
-use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::base::notice;
 
 /// Converts an array to the Arrow representation of a SQL type, if there is one.
 ///

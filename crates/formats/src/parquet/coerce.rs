@@ -13,7 +13,7 @@ use arrow::datatypes::{
     UInt16Type, UInt32Type, UInt64Type,
 };
 use arrow::error::ArrowError;
-use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::base::notice;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::local::LocalClock;

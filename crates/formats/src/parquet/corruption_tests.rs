@@ -9,7 +9,7 @@ use parquet::basic::Encoding;
 use parquet::column::page::{Page, PageMetadata, PageReader};
 use parquet::errors::Result;
 use parquet::file::reader::{FileReader, SerializedFileReader};
-use streamkeeper_types::filter::Comparison;
+use streamkeeper_types::comparison::Comparison;
 use streamkeeper_types::predicate::Domain;
 
 use super::flat::{FlatColumn, FlatError};

@@ -15,7 +15,7 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
 use parquet::arrow::ArrowWriter;
 use parquet::basic::Compression;
 use parquet::file::properties::{WriterProperties, WriterVersion};
-use streamkeeper_types::filter::Comparison;
+use streamkeeper_types::comparison::Comparison;
 use streamkeeper_types::predicate::{Bounds, Domain, Predicate};
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::to_arrow_schema;

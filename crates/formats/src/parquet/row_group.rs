@@ -9,7 +9,7 @@ use arrow::compute::filter;
 use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, RowSelection, RowSelector};
 use parquet::errors::ParquetError;
 use streamkeeper_dataflow::OperatorError;
-use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_types::predicate::Predicate;
 
 use super::coerce::coerce;

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::Int64Type;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_types::filter::{Comparison, Filter};
+use streamkeeper_types::comparison::Comparison;
+use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::MAX_LENGTH;
 
 use super::*;

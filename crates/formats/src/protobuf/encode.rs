@@ -2,7 +2,8 @@
 //! omitted for fields without presence.
 
 use arrow::array::{Array, RecordBatch};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::Field;
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use super::fetch::run_fetcher;
 use super::truncation::validate_positions;
 use super::{Discover, Event, MissingResource, Position, Shared, State};
-use crate::client::{BACKOFF, Client, CommittedOffset, EARLIEST, LATEST};
-use crate::messages::Topic;
+use crate::client::{BACKOFF, Client, EARLIEST, LATEST};
+use crate::messages::{CommittedOffset, Topic};
 use crate::settings::{Reset, Settings};
 use crate::{Code, Error, TopicPartition};
 

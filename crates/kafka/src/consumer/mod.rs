@@ -21,9 +21,8 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::client::{Client, CommittedOffset};
-pub use crate::client::{EARLIEST, LATEST};
-pub use crate::messages::ResponseSlice;
+use crate::client::Client;
+use crate::messages::{CommittedOffset, ResponseSlice};
 use crate::settings::Settings;
 use crate::{Error, TopicId, TopicPartition};
 

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use super::*;
 use crate::Code;
 use crate::api::Api;
-use crate::records::{Builder, Compression, ProducerId, batches};
+use crate::client::EARLIEST;
+use crate::compression::Compression;
+use crate::records::{Builder, ProducerId, batches};
 use crate::wire::{Reader, Writer};
 
 /// A partition of the one topic `t`.

@@ -11,9 +11,10 @@ use streamkeeper_test_rounds::{Random64, seeds};
 use super::Producer;
 use super::queue::{BatchQueue, Outcome};
 use crate::Code;
+use crate::compression::Compression;
 use crate::mock::Mock;
 use crate::mock::log::{NOT_LEADER, PartitionLog};
-use crate::records::{Builder, Compression, ProducerId, advance_sequence};
+use crate::records::{Builder, ProducerId, advance_sequence};
 use crate::settings::MAX_IN_FLIGHT;
 
 const RECORD_COUNT: usize = 150;

@@ -6,7 +6,8 @@ use super::quota;
 use crate::owner::{self, Owner};
 use crate::txn::{CreateKind, CreateTxn, Txn, TxnHeader};
 use streamkeeper_zk_client::acl::Acls;
-use streamkeeper_zk_client::proto::{Code, EventType, Stat, StatPersisted, op};
+use streamkeeper_zk_client::proto::numbers::op;
+use streamkeeper_zk_client::proto::{Code, EventType, Stat, StatPersisted};
 
 /// A transaction's change to a znode, which triggers watches.
 #[derive(Debug, Clone, Copy)]

@@ -105,7 +105,7 @@ pub fn run(
             put("secure_connections", connections(core, true, false));
         }
         "hash" => {
-            let version = crate::digest::VERSION;
+            let version = streamkeeper_keeper_database::digest::VERSION;
             let digest = |(zxid, digest)| json!({"zxid": zxid, "digest": digest, "digestVersion": version});
             put("digests", core.digests().iter().map(digest).collect());
         }

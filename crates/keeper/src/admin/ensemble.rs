@@ -3,10 +3,12 @@
 use std::sync::atomic::Ordering;
 
 use serde_json::{Map, Value, json};
+use streamkeeper_keeper_database::zxid;
 
-use crate::core::{Core, Learner, MemberStatus};
-use crate::ensemble::{Address, Member, State, zxid};
+use crate::core::Core;
+use crate::ensemble::{Address, Member, State};
 use crate::four_letter::ServerInfo;
+use crate::member_status::{Learner, MemberStatus};
 
 type Fields = Map<String, Value>;
 

@@ -20,6 +20,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures_util::TryStreamExt;
 use serde_json::{Map, Value, json};
+use streamkeeper_keeper_database::storage::{self, Compression, RealDisk};
 use streamkeeper_net::cross_origin::OriginPolicy;
 use streamkeeper_net::http::{self, ListenerTls};
 use tokio::sync::oneshot;
@@ -30,7 +31,6 @@ use super::{commands, json};
 use crate::four_letter::ServerInfo;
 use crate::metrics::{self, measurements::StorageMetrics};
 use crate::server::{CoreHandle, ServerError};
-use crate::storage::{self, Compression, RealDisk};
 
 /// The ratio of the minimum interval between restores to the minimum interval between snapshots. ZooKeeper
 /// 3.9 derives both rate limits from one setting, but reads it in a different unit for each.

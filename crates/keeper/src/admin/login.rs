@@ -12,12 +12,12 @@ use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use streamkeeper_net::http::ClientCertificate;
+use streamkeeper_zk_client::acl::{Acls, Id, perms};
+use streamkeeper_zk_client::proto::Code;
 
 use crate::access::Access;
-use crate::acl::{Acls, Id, perms};
 use crate::authentication::Authentication;
 use crate::core::Core;
-use crate::proto::Code;
 
 /// The remedy that is shown to a rejected client.
 const AUTHENTICATION_HINT: &str = "authenticate as the super user (DigestAuthenticationProvider.superDigest), as a SASL user \
@@ -120,7 +120,7 @@ fn authenticate(
     let (user, password) = credentials.split_once(':').ok_or(AuthFailure::Unauthenticated)?;
     let sasl = settings.sasl.as_ref().ok_or(AuthFailure::Unauthenticated)?;
     let stored_password = sasl.users.get(user).ok_or(AuthFailure::Unauthenticated)?;
-    if !crate::sasl::equal(stored_password.0.as_bytes(), password.as_bytes()) {
+    if !streamkeeper_zk_client::sasl::equal(stored_password.0.as_bytes(), password.as_bytes()) {
         return Err(AuthFailure::Unauthenticated);
     }
 
@@ -132,13 +132,14 @@ fn authenticate(
 mod tests {
     use std::collections::BTreeMap;
 
+    use streamkeeper_keeper_database::tree::Tree;
+    use streamkeeper_keeper_database::txn::{CreateKind, CreateTxn, Txn, TxnHeader};
+    use streamkeeper_tls::Secret;
+    use streamkeeper_zk_client::acl::{Acl, OPEN_ACL_UNSAFE, READ_ACL_UNSAFE};
+
     use super::*;
-    use crate::acl::{Acl, OPEN_ACL_UNSAFE, READ_ACL_UNSAFE};
     use crate::authentication::SaslSettings;
-    use crate::config::Secret;
     use crate::core::{CoreOptions, Now};
-    use crate::tree::Tree;
-    use crate::txn::{CreateKind, CreateTxn, Txn, TxnHeader};
 
     /// Sends this `Authorization` header from a local and a remote client, and returns whether each is
     /// authorized. One znode of the tree has the given ACL.

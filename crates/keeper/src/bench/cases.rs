@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Client, Create, Options, create_request};
+use streamkeeper_zk_client::jute::Reader;
+use streamkeeper_zk_client::proto::numbers::{op, xid};
+use streamkeeper_zk_client::proto::{ReplyHeader, Request};
+
 use super::connections::Connections;
 use super::drive::{Load, MeasurementTimer, Measurements, drive};
 use super::{Failure, Result, connect};
-use crate::acl::OPEN_ACL_UNSAFE;
-use crate::client::{Client, Create, Options, create_request};
-use crate::jute::Reader;
-use crate::proto::{ReplyHeader, Request, op, xid};
 
 /// The size of each znode's data, in bytes.
 pub(super) const DATA_BYTES: usize = 100;

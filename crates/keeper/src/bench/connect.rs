@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
+use streamkeeper_zk_client::proto::numbers::op;
 
 use super::connections::{Inbox, Outbox};
 use super::drive::{MeasurementTimer, Measurements};
 use super::{Failure, Result};
-use crate::proto::op;
 
 struct Slot {
     stream: TcpStream,

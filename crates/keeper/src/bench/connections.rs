@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
+use streamkeeper_zk_client::client::Wire;
+use streamkeeper_zk_client::jute::Write;
+use streamkeeper_zk_client::proto::ConnectRequest;
 
 use super::{Failure, Result};
-use crate::client::Wire;
-use crate::jute::Write;
-use crate::proto::ConnectRequest;
 
 /// The requested session timeout. It is long enough for a connection that a case leaves idle.
 pub(super) const SESSION_TIMEOUT_MS: i32 = 40_000;
@@ -46,7 +46,7 @@ impl Outbox {
     }
 
     fn end_frame(&mut self, start: usize) {
-        let length = crate::jute::length_as_int(self.bytes.len() - start - 4);
+        let length = streamkeeper_zk_client::jute::length_as_int(self.bytes.len() - start - 4);
         self.bytes[start..start + 4].copy_from_slice(&length.to_be_bytes());
     }
 

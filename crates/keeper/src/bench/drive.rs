@@ -3,10 +3,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use streamkeeper_zk_client::jute::Reader;
+use streamkeeper_zk_client::proto::ReplyHeader;
+
 use super::connections::Connections;
 use super::{Failure, Result};
-use crate::jute::Reader;
-use crate::proto::ReplyHeader;
 
 /// The time before the measurement starts, for caches and JIT compilers to warm up.
 const WARMUP_TIME: Duration = Duration::from_millis(500);

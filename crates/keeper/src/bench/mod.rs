@@ -52,7 +52,7 @@ pub enum Failure {
     Io(#[from] std::io::Error),
     /// A client request failed.
     #[error("{0}")]
-    Client(#[from] crate::client::Error),
+    Client(#[from] streamkeeper_zk_client::client::Error),
     /// The server does not start.
     #[error("the server failed to start: {reason}\n  command: {command}\n  its output: {}", log.display())]
     Start {
@@ -81,7 +81,7 @@ pub enum Failure {
         wanted: i32,
     },
     /// The server rejected a request that a case depends on.
-    #[error("{} failed with error {err}", crate::proto::op::name(*.op))]
+    #[error("{} failed with error {err}", streamkeeper_zk_client::proto::numbers::op::name(*.op))]
     Refused {
         /// The request's opcode.
         op: i32,

@@ -3,9 +3,10 @@
 use std::io::{Result, Write};
 use std::time::Duration;
 
+use streamkeeper_zk_client::proto::Code;
+
 use super::cases::DATA_BYTES;
 use super::{Case, Options, Row, StartupStats};
-use crate::proto::Code;
 
 /// Prints the machine, the server versions and the benchmark settings.
 pub(super) fn print_heading(

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use streamkeeper_zk_client::client::{Client, Options, Wire};
+
 use super::{Failure, Result};
-use crate::client::{Client, Options, Wire};
 
 /// How long a server may take to start responding.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);

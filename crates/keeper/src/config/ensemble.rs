@@ -3,10 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamkeeper_zk_client::config::{ConfigError, Result};
+
 use super::listen::Server;
 use super::security::JaasConfig;
 use super::settings::{Setting, Settings};
-use super::{ConfigError, DynamicFiles, QuorumSasl, QuorumTls, Result};
+use super::{DynamicFiles, QuorumSasl, QuorumTls};
 use crate::ensemble::{Members, ServerId};
 
 /// The ensemble that a server belongs to.

@@ -3,7 +3,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
-use super::Result;
+use streamkeeper_zk_client::config::Result;
+
 use super::settings::{Setting, Settings};
 
 /// A host and port to listen on.

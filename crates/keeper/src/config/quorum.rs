@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_tls::{Secret, Settings as TlsSettings};
+use streamkeeper_zk_client::config::{ConfigError, Result, jaas};
 use streamkeeper_zk_client::kerberos::{Kerberos, Role};
 
 use super::security::{self, JaasConfig};
 use super::settings::Settings;
-use super::{ConfigError, Result, Secret, TlsSettings, jaas};
 use crate::ensemble::Members;
 
 /// The key that enables reloading of changed certificate files.

@@ -3,6 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamkeeper_tls::ClientAuth;
+use streamkeeper_zk_client::config::ConfigError;
+
 use super::dynamic::version_of;
 use super::ensemble::Ensemble;
 use super::ignored_keys::{FIXED_FLAGS, SILENTLY_IGNORED_KEYS, effect_in_apache};
@@ -515,7 +518,7 @@ fn read_metrics(s: &mut Settings) -> Result<Option<Metrics>> {
 
 /// Returns a configuration file's text with secrets redacted.
 pub(crate) fn redact(text: &str) -> String {
-    super::properties::without_secrets(text, is_secret)
+    streamkeeper_zk_client::config::properties::without_secrets(text, is_secret)
 }
 
 /// Whether a setting's value must be redacted.
@@ -528,7 +531,7 @@ impl Settings {
     /// All settings as written, with secrets redacted.
     fn redacted_values(&self) -> BTreeMap<String, String> {
         let redact = |setting: &Setting| match is_secret(&setting.key) {
-            true => super::properties::HIDDEN.to_owned(),
+            true => streamkeeper_zk_client::config::properties::HIDDEN.to_owned(),
             false => setting.value.clone(),
         };
         self.iter().map(|setting| (setting.key.clone(), redact(setting))).collect()

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_tls::Settings as TlsSettings;
+use streamkeeper_tls::{Secret, Settings as TlsSettings};
 pub(super) use streamkeeper_zk_client::config::security::JaasConfig;
+use streamkeeper_zk_client::config::{ConfigError, Result, jaas};
 use streamkeeper_zk_client::kerberos::{Kerberos, Role};
 
 use super::settings::Settings;
-use super::{ConfigError, Result, Secret, jaas};
 use crate::authentication::DigestAlgorithm;
 
 /// The authorization and authentication settings.
@@ -193,8 +193,9 @@ fn sasl_users(
         return Ok(None);
     };
 
-    let is_supported =
-        |module: &jaas::Module| module.class.ends_with("DigestLoginModule") || module.is_kerberos();
+    let is_supported = |module: &streamkeeper_kerberos::jaas::Module| {
+        module.class.ends_with("DigestLoginModule") || module.is_kerberos()
+    };
     if let Some(module) = modules.iter().find(|module| !is_supported(module)) {
         s.warn(
             setting,

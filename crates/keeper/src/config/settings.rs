@@ -3,10 +3,10 @@
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
+use streamkeeper_zk_client::config::Result;
 use streamkeeper_zk_client::config::settings::Settings as Untyped;
 pub(super) use streamkeeper_zk_client::config::settings::{Setting, canonical};
 
-use super::Result;
 use super::declared::{Kind, find_declaration};
 
 /// The settings that have not been read yet. This wrapper adds typed getters, which take defaults and ranges

@@ -1,3 +1,5 @@
+use streamkeeper_tls::ClientAuth;
+
 use super::*;
 use crate::authentication::DigestAlgorithm;
 

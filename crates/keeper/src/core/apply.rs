@@ -117,7 +117,10 @@ impl Core {
             for id in watchers {
                 let Some(connection) = connections.get_mut(&id) else { continue };
                 // A client without read permission on a znode gets no notification for it (CVE-2024-23944).
-                if access.check(change.acls, crate::acl::perms::READ, &connection.ids).is_err() {
+                if access
+                    .check(change.acls, streamkeeper_zk_client::acl::perms::READ, &connection.ids)
+                    .is_err()
+                {
                     continue;
                 }
                 if connection.notify(events, limit_bytes) {

@@ -1,12 +1,14 @@
 //! The audit log (`audit.enable`): one line per change, with its user, under the log target `audit`. It has
 //! the operations and fields of ZooKeeper's audit log.
 
+use streamkeeper_keeper_database::tree::TxnResult;
+use streamkeeper_keeper_database::txn::Txn;
+use streamkeeper_zk_client::acl::{Acl, perms};
+use streamkeeper_zk_client::proto::numbers::op;
+use streamkeeper_zk_client::proto::{Code, CreateMode, Request};
+
 use super::Connection;
 use crate::access::user_of;
-use crate::acl::{Acl, perms};
-use crate::proto::{Code, CreateMode, Request, op};
-use crate::tree::TxnResult;
-use crate::txn::Txn;
 
 /// The operations and znodes of a request, for the audit log. They are captured when the request arrives, so
 /// that a rejected write is also logged with its znode.

@@ -4,10 +4,11 @@
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 
+use streamkeeper_zk_client::acl::Id;
+use streamkeeper_zk_client::proto::Code;
+
 use super::cxid::CxidMask;
 use crate::access::ip_identity;
-use crate::acl::Id;
-use crate::proto::Code;
 use crate::sasl_exchange::SaslExchange;
 
 /// A request that is waiting for its response. Requests are queued in arrival order.

@@ -6,12 +6,14 @@
 
 use std::collections::HashMap;
 
+use streamkeeper_keeper_database::txns::Txns;
+use streamkeeper_keeper_database::zxid;
+use streamkeeper_zk_client::jute::JuteError;
+
 use super::audit::AuditRecord;
 use super::requests::is_write;
 use super::*;
-use crate::ensemble::{ForwardedRequest, LinkId, Members, Packet, zxid};
-use crate::jute::JuteError;
-use crate::txns::Txns;
+use crate::ensemble::{ForwardedRequest, LinkId, Members, Packet};
 
 /// A learner's forwarding state: the packets to send to the leader, and the requests that wait for the
 /// leader's response.
@@ -157,7 +159,9 @@ impl Core {
             // Compare digests only once the learner serves clients. Apache's leaders send fuzzy snapshots,
             // which may already contain parts of these transactions.
             let comparable = self.options.prep.digest && self.write_role == WriteRole::Learns;
-            let digest = digest.filter(|digest| comparable && digest.version == crate::digest::VERSION);
+            let digest = digest.filter(|digest| {
+                comparable && digest.version == streamkeeper_keeper_database::digest::VERSION
+            });
             let digest = digest.map(|digest| digest.tree_digest);
             let audit_record = if self.options.audit {
                 self.to_leader.audit_records.remove(&(header.client_id, header.cxid))

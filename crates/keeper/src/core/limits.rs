@@ -4,11 +4,13 @@
 //! in its socket. A single request that exceeds a limit is rejected with an error. As a last resort, the
 //! connection is closed.
 
+use streamkeeper_keeper_database::tree::TxnResult;
+use streamkeeper_zk_client::jute::Reader;
+use streamkeeper_zk_client::proto::numbers::op;
+use streamkeeper_zk_client::proto::{Code, RequestHeader};
+
 use super::Core;
 use super::connection::{Connection, Phase, QueuedRequest};
-use crate::jute::Reader;
-use crate::proto::{Code, RequestHeader, op};
-use crate::tree::TxnResult;
 use crate::watch::ConnectionId;
 
 /// The server's memory limits.
@@ -53,7 +55,7 @@ const MAX_IDENTITY_BYTES: usize = 16 << 10;
 impl Connection {
     /// Whether another identity of `added_bytes` would exceed the limits.
     pub(super) fn has_too_many_ids(&self, added_bytes: usize) -> bool {
-        let bytes = |id: &crate::acl::Id| id.scheme.len() + id.id.len();
+        let bytes = |id: &streamkeeper_zk_client::acl::Id| id.scheme.len() + id.id.len();
         self.ids.len() >= MAX_IDENTITIES
             || self.ids.iter().map(bytes).sum::<usize>() + added_bytes > MAX_IDENTITY_BYTES
     }

@@ -4,8 +4,9 @@
 //! A local session creates no transaction, and ends when its server's role in the ensemble ends. It cannot
 //! own ephemerals. If upgrading is enabled, it becomes a global session when it creates its first ephemeral.
 
+use streamkeeper_zk_client::proto::CreateMode;
+
 use super::*;
-use crate::proto::CreateMode;
 
 /// How long a server looks for a leader before it accepts read-only clients, in ms. The delay is at least one
 /// tick. The value is Apache's.

@@ -44,19 +44,21 @@ pub use throttle::ConnectionThrottle;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::IpAddr;
 
-use crate::access::Access;
-use crate::acl::Id;
-use crate::jute::{Reader, Write, length_as_int};
-pub use crate::member_status::{Learner, LinkTraffic, MemberStatus, WriteRole};
-use crate::metrics::measurements::{CoreMetrics, DigestLog};
-use crate::proto::{
+use streamkeeper_keeper_database::tree::{FrozenTree, Tree, TxnResult};
+use streamkeeper_keeper_database::txn::{LoggedTxn, Txn, TxnHeader};
+use streamkeeper_keeper_database::txns::Proposals;
+use streamkeeper_zk_client::acl::Id;
+use streamkeeper_zk_client::jute::{Reader, Write, length_as_int};
+use streamkeeper_zk_client::proto::numbers::{op, xid};
+use streamkeeper_zk_client::proto::{
     Code, ConnectRequest, ConnectResponse, EventType, MultiHeader, ReplyHeader, Request, RequestHeader,
-    STATE_SYNC_CONNECTED, op, xid,
+    STATE_SYNC_CONNECTED,
 };
+
+use crate::access::Access;
+use crate::member_status::{MemberStatus, WriteRole};
+use crate::metrics::measurements::{CoreMetrics, DigestLog};
 use crate::session::Sessions;
-use crate::tree::{FrozenTree, Tree, TxnResult};
-use crate::txn::{LoggedTxn, Txn, TxnHeader};
-pub use crate::txns::Proposals;
 use crate::watch::{ConnectionId, Watches};
 use audit::{AuditRecord, Entry};
 use connection::QueuedRequest;
@@ -513,7 +515,7 @@ impl Core {
 
     /// Formats a monotonic time as a UTC date, in Java's format.
     pub fn wall_time_of(&self, monotonic_ms: i64) -> String {
-        crate::time::date(self.now.wall_ms + monotonic_ms - self.now.monotonic_ms)
+        streamkeeper_keeper_database::time::date(self.now.wall_ms + monotonic_ms - self.now.monotonic_ms)
     }
 
     /// The number of transactions that are proposed but not yet applied.

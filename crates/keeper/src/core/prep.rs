@@ -7,15 +7,17 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use streamkeeper_keeper_database::digest;
+use streamkeeper_keeper_database::owner::{self, Owner};
+use streamkeeper_keeper_database::tree::Tree;
+use streamkeeper_keeper_database::txn::{CreateKind, CreateTxn, Txn, TxnDigest, TxnHeader};
+use streamkeeper_zk_client::acl::{Acls, Id, perms};
+use streamkeeper_zk_client::path;
+use streamkeeper_zk_client::proto::numbers::op;
+use streamkeeper_zk_client::proto::{Code, CreateMode, CreateRequest, Request, StatPersisted};
+
 use super::reconfig::CONFIG;
 use crate::access::Access;
-use crate::acl::{Acls, Id, perms};
-use crate::digest;
-use crate::owner::{self, Owner};
-use crate::path;
-use crate::proto::{Code, CreateMode, CreateRequest, Request, StatPersisted, op};
-use crate::tree::Tree;
-use crate::txn::{CreateKind, CreateTxn, Txn, TxnDigest, TxnHeader};
 
 /// Maximum size of a transaction; a larger one is rejected with `BadArguments`. The log's own limit is twice
 /// this. A transaction can be larger than its request, because `auth` in an ACL expands to all of the

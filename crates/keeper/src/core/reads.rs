@@ -1,10 +1,12 @@
 //! Serves requests that do not modify the tree, like ZooKeeper's `FinalRequestProcessor`.
 
+use streamkeeper_keeper_database::tree::NodeRef;
+use streamkeeper_zk_client::acl::{Acl, Acls, Id, perms, write_acls};
+use streamkeeper_zk_client::jute::{Write, length_as_int};
+use streamkeeper_zk_client::proto::numbers::op;
+use streamkeeper_zk_client::proto::{Code, EventType, MultiHeader, Request, SetWatches, WatcherType};
+
 use super::Core;
-use crate::acl::{Acl, Acls, Id, perms, write_acls};
-use crate::jute::{Write, length_as_int};
-use crate::proto::{Code, EventType, MultiHeader, Request, SetWatches, WatcherType, op};
-use crate::tree::NodeRef;
 use crate::watch::{self, ConnectionId};
 
 impl Core {

@@ -1,9 +1,10 @@
 //! Validates a `reconfig` request and computes the resulting membership, like ZooKeeper's
 //! `PrepRequestProcessor`.
 
+use streamkeeper_zk_client::proto::Reconfiguration;
+
 use super::*;
 use crate::ensemble::{Member, Members};
-use crate::proto::Reconfiguration;
 
 /// The znode from which clients read the ensemble's membership.
 pub(super) const CONFIG: &str = "/zookeeper/config";
@@ -136,8 +137,12 @@ mod tests {
         );
 
         let text = "server.1=a:1:2;5\nserver.2=b:1:2;5\nserver.3=c:1:2;5\nversion=100000000";
-        let learner =
-            |id, synchronized| Learner { id, observer: false, synchronized, traffic: Default::default() };
+        let learner = |id, synchronized| crate::member_status::Learner {
+            id,
+            observer: false,
+            synchronized,
+            traffic: Default::default(),
+        };
         core.set_standing(MemberStatus {
             id: 1,
             state: State::Leading,

@@ -192,7 +192,7 @@ impl Core {
         &mut self,
         id: ConnectionId,
         header: RequestHeader,
-        request: crate::jute::Result<Option<Request>>,
+        request: streamkeeper_zk_client::jute::Result<Option<Request>>,
         frame: &[u8],
         received_ms: i64,
     ) {
@@ -209,7 +209,7 @@ impl Core {
         &mut self,
         id: ConnectionId,
         header: RequestHeader,
-        request: crate::jute::Result<Option<Request>>,
+        request: streamkeeper_zk_client::jute::Result<Option<Request>>,
         received_ms: i64,
     ) {
         let mut body = std::mem::take(&mut self.body_buffer);
@@ -366,7 +366,7 @@ impl Core {
 pub(super) fn read_request<'a>(
     header: RequestHeader,
     reader: &mut Reader<'a>,
-) -> crate::jute::Result<Option<Request<'a>>> {
+) -> streamkeeper_zk_client::jute::Result<Option<Request<'a>>> {
     if header.op == op::CHECK { Ok(None) } else { Request::read(header.op, reader) }
 }
 

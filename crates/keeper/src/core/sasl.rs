@@ -1,10 +1,11 @@
 //! Handles SASL packets, like Apache's `ZooKeeperServer.processSasl`.
 
+use streamkeeper_zk_client::acl::Id;
+use streamkeeper_zk_client::jute::Write;
+use streamkeeper_zk_client::proto::{Code, RequestHeader};
+use streamkeeper_zk_client::sasl::Service;
+
 use super::Core;
-use crate::acl::Id;
-use crate::jute::Write;
-use crate::proto::{Code, RequestHeader};
-use crate::sasl::Service;
 use crate::watch::ConnectionId;
 
 impl Core {
@@ -61,14 +62,16 @@ impl Core {
 mod tests {
     use std::collections::BTreeMap;
 
+    use streamkeeper_keeper_database::tree::Tree;
+    use streamkeeper_tls::Secret;
+    use streamkeeper_zk_client::jute::{Reader, length_as_int};
+    use streamkeeper_zk_client::proto::numbers::op;
+    use streamkeeper_zk_client::proto::{ConnectRequest, ReplyHeader};
+    use streamkeeper_zk_client::sasl::SaslClient;
+
     use super::super::{CoreOptions, Now, Phase};
     use super::*;
     use crate::authentication::{Authentication, SaslSettings};
-    use crate::config::Secret;
-    use crate::jute::{Reader, length_as_int};
-    use crate::proto::{ConnectRequest, ReplyHeader, op};
-    use crate::sasl::SaslClient;
-    use crate::tree::Tree;
 
     /// A server with these settings, and the connection of a client that has a session.
     fn server(authentication: Authentication) -> (Core, ConnectionId) {

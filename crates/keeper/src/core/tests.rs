@@ -2,10 +2,11 @@
 
 use std::sync::{Arc, Mutex};
 
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::ResponseBody;
+use streamkeeper_zk_client::proto::CreateRequest;
+
 use super::*;
-use crate::acl::OPEN_ACL_UNSAFE;
-use crate::client::ResponseBody;
-use crate::proto::CreateRequest;
 
 /// A core with a manual clock. Nothing is durable until [`Harness::commit`].
 struct Harness {
@@ -369,7 +370,7 @@ fn watcher_without_read_permission_is_not_notified() {
     harness.send(b, 1, &Request::AddWatch { path: "/".into(), mode: 1 });
     harness.send(a, 1, &Request::Auth { scheme: "digest".into(), auth: b"u:p" });
 
-    let acl = [crate::acl::Acl { perms: 31, id: Id::new("auth", "") }].into();
+    let acl = [streamkeeper_zk_client::acl::Acl { perms: 31, id: Id::new("auth", "") }].into();
     let private = Request::Create(CreateRequest {
         op: op::CREATE,
         path: "/p".into(),

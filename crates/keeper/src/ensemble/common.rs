@@ -1,9 +1,13 @@
 //! The state that a peer has in every role: its id, membership, epochs and history.
 
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+use streamkeeper_keeper_database::storage::snapshot_reader::ReceivedSnapshot as Snapshot;
+use streamkeeper_keeper_database::txns::Txns;
+use streamkeeper_keeper_database::zxid;
+
 use super::history::History;
 use super::members::{Configuration, Members, ServerId};
-use super::{Effect, Epochs, Settings, Snapshot, zxid};
-use crate::txns::Txns;
+use super::{Effect, Settings};
 
 /// Why a leader steps down, or a learner disconnects from its leader.
 pub(super) type Reason = String;

@@ -5,8 +5,8 @@
 
 use std::collections::VecDeque;
 
-use super::zxid;
-use crate::txns::Txns;
+use streamkeeper_keeper_database::txns::Txns;
+use streamkeeper_keeper_database::zxid;
 
 /// Maximum size of the in-memory cache of recent transactions. The cache lets a briefly disconnected learner
 /// catch up without disk reads.
@@ -171,8 +171,9 @@ impl History {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_keeper_database::txns::Proposals;
+
     use super::*;
-    use crate::txns::Proposals;
 
     fn txns(zxids: &[i64]) -> Txns {
         let mut batch = Proposals::default();

@@ -4,13 +4,15 @@ mod broadcast;
 
 use std::collections::{BTreeSet, VecDeque};
 
+use streamkeeper_keeper_database::zxid;
+use streamkeeper_zk_client::proto::numbers::op;
+
 use super::common::{CommonPeerState, Reason};
 use super::learners::{self, Learner, LearnerInfo, Learners, Step};
 use super::members::ServerId;
 use super::outstanding::OutstandingTxns;
 use super::packet::{ForwardedRequest, Packet};
-use super::{Effect, LinkId, Role, zxid};
-use crate::proto::op;
+use super::{Effect, LinkId, Role};
 
 /// The Zab phase of a leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,13 +1,16 @@
 //! The learner's (follower's or observer's) side of the Zab protocol: it accepts the leader's epoch,
 //! synchronizes, and then logs and applies the leader's transactions.
 
+use streamkeeper_keeper_database::storage::snapshot_reader::ReceivedSnapshot as Snapshot;
+use streamkeeper_keeper_database::txns::Txns;
+use streamkeeper_keeper_database::zxid;
+
 use super::common::{CommonPeerState, Reason};
 use super::learners::LearnerInfo;
 use super::members::{Members, ServerId};
 use super::packet::Packet;
 use super::relay::Relay;
-use super::{Effect, LinkId, Role, Snapshot, reconfig, zxid};
-use crate::txns::Txns;
+use super::{Effect, LinkId, Role, reconfig};
 
 /// Delay before reconnecting to a leader that does not respond, in ms. The leader may not know yet that it
 /// was elected. It may also have died, so the attempts are limited to [`MAX_CONNECT_ATTEMPTS`]. An observer

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_keeper_database::txns::Txns;
+
 use super::common::CommonPeerState;
 use super::history::SyncPlan;
 use super::members::ServerId;
 use super::packet::Packet;
 use super::{Effect, LinkId};
-use crate::txns::Txns;
 
 /// The information that a learner sends about itself when it connects.
 #[derive(Debug, Clone)]

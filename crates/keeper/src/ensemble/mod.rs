@@ -101,16 +101,15 @@ mod relay;
 #[cfg(test)]
 mod simulation;
 
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+use streamkeeper_keeper_database::storage::snapshot_reader::ReceivedSnapshot as Snapshot;
+use streamkeeper_keeper_database::txns::Txns;
+
 pub use learners::LearnerInfo;
 pub use members::{Address, Configuration, Member, Members, MembersParseError, ServerId};
 pub use notification::{Greeting, MAX_NOTIFICATION_BYTES, Notification, State, Vote};
 pub use packet::{Decoder, ForwardedRequest, Packet};
 pub use peer::Peer;
-pub use streamkeeper_keeper_database::storage::epochs::Epochs;
-pub use streamkeeper_keeper_database::storage::snapshot_reader::ReceivedSnapshot as Snapshot;
-pub use streamkeeper_keeper_database::zxid;
-
-use crate::txns::Txns;
 
 /// The id of a connection to a quorum port.
 pub type LinkId = u64;

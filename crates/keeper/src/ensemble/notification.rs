@@ -1,6 +1,6 @@
 //! The messages that servers exchange on the election port.
 
-use crate::jute::{JuteError, Reader, Write, length_as_int};
+use streamkeeper_zk_client::jute::{JuteError, Reader, Write, length_as_int};
 
 use super::members::ServerId;
 
@@ -83,7 +83,11 @@ impl Notification {
         let round = reader.long()?;
 
         // ZooKeeper 3.4 added the epoch, 3.4.6 the version, and 3.5 the membership.
-        let epoch = if reader.is_empty() { super::zxid::epoch(zxid) } else { reader.long()? };
+        let epoch = if reader.is_empty() {
+            streamkeeper_keeper_database::zxid::epoch(zxid)
+        } else {
+            reader.long()?
+        };
         let version = if reader.is_empty() { 0 } else { reader.int()? };
         let config = if version > 1 { Some(reader.string()?.into_owned()) } else { None };
         Ok(Notification { from, state, vote: Vote { leader, zxid, epoch }, round, config })

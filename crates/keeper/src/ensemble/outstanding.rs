@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::txns::Txns;
+use streamkeeper_keeper_database::txns::Txns;
 
 /// The transactions that are proposed but not yet committed, in zxid order.
 #[derive(Debug, Default)]

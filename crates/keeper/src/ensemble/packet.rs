@@ -5,14 +5,14 @@
 
 mod decoder;
 
+use streamkeeper_keeper_database::txns::Txns;
+use streamkeeper_keeper_database::zxid;
+use streamkeeper_zk_client::acl::Id;
+use streamkeeper_zk_client::jute::{Write, length_as_int};
+
 pub use decoder::Decoder;
 
-use crate::acl::Id;
-use crate::jute::{Write, length_as_int};
-use crate::txns::Txns;
-
 use super::members::ServerId;
-use super::zxid;
 
 /// The protocol version that learners and leaders exchange.
 const PROTOCOL_VERSION: i32 = 0x10000;
@@ -274,9 +274,10 @@ fn write(out: &mut Vec<u8>, kind: i32, zxid: i64, data: Option<&[u8]>) {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_keeper_database::txns::Proposals;
+    use streamkeeper_zk_client::jute::JuteError;
+
     use super::*;
-    use crate::jute::JuteError;
-    use crate::txns::Proposals;
 
     fn txns(zxids: std::ops::RangeInclusive<i64>) -> Txns {
         let mut batch = Proposals::default();

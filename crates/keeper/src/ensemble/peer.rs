@@ -5,6 +5,8 @@ mod votes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+
 use self::unreachable::LeaderDials;
 use super::common::{CommonPeerState, Reason};
 use super::election::Election;
@@ -15,7 +17,7 @@ use super::learners::{LearnerInfo, Step};
 use super::members::{Configuration, Members, ServerId};
 use super::notification::{Notification, State};
 use super::packet::Packet;
-use super::{Effect, Epochs, Event, LinkId, Role, Settings, Stored};
+use super::{Effect, Event, LinkId, Role, Settings, Stored};
 
 /// Maximum number of learner connections that are queued while this server's election is undecided. The same
 /// limit applies to the number of servers whose last notification is cached.
@@ -624,9 +626,9 @@ mod tests {
         // When alone, server 1 uses even epochs and server 2 odd ones.
         assert_eq!((peer.leader(), peer.epochs().current), (Some(1), 2));
 
-        let mut batch = crate::txns::Proposals::default();
+        let mut batch = streamkeeper_keeper_database::txns::Proposals::default();
         batch.push((2 << 32) + 1, &[0; 40]);
-        let txns = crate::txns::Txns::new(batch).unwrap();
+        let txns = streamkeeper_keeper_database::txns::Txns::new(batch).unwrap();
         step(&mut peer, true, Event::Proposed(txns), 4400);
         let effects = step(&mut peer, true, Event::Logged((2 << 32) + 1), 4410);
         assert!(matches!(effects[..], [Effect::Commit(0x2_0000_0001)]), "{effects:?}");

@@ -5,10 +5,11 @@
 //! activate it. If the leader cannot remain the leader, it designates its successor, so no election is
 //! needed.
 
+use streamkeeper_keeper_database::txn::{LoggedTxn, Txn};
+use streamkeeper_keeper_database::txns::Txns;
+use streamkeeper_zk_client::proto::numbers::op;
+
 use super::members::{Members, ServerId};
-use crate::proto::op;
-use crate::txn::{LoggedTxn, Txn};
-use crate::txns::Txns;
 
 /// The byte range of the opcode in an encoded transaction.
 const OPCODE_RANGE: std::ops::Range<usize> = 28..32;

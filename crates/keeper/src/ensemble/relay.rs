@@ -4,13 +4,15 @@
 //! to the leader together with those of the follower's own clients, and the follower's core tracks the order
 //! in which the responses arrive.
 
+use streamkeeper_keeper_database::txns::Txns;
+use streamkeeper_keeper_database::zxid;
+
 use super::common::CommonPeerState;
 use super::learners::{self, LearnerInfo, Learners, Step};
 use super::members::ServerId;
 use super::outstanding::OutstandingTxns;
 use super::packet::Packet;
-use super::{Effect, LinkId, zxid};
-use crate::txns::Txns;
+use super::{Effect, LinkId};
 
 /// A follower's state for serving observers, like Apache's `ObserverMaster`.
 #[derive(Debug, Default)]

@@ -3,9 +3,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use streamkeeper_zk_client::proto::EventType;
+use streamkeeper_zk_client::proto::numbers::op;
+
 use super::ensemble::EnsembleMetrics;
 use super::summary::Summary;
-use crate::proto::{EventType, op};
 
 /// Maximum number of namespaces (children of the root) that are tracked separately. Clients choose their
 /// names, and must not be able to exhaust memory.

@@ -11,8 +11,9 @@ mod ensemble_report;
 pub mod measurements;
 pub mod summary;
 
+use streamkeeper_zk_client::proto::numbers::op;
+
 use crate::core::Core;
-use crate::proto::op;
 use summary::{Summary, SummarySnapshot};
 
 /// A metric's name and current value.

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::mpsc::TryRecvError;
 
+use streamkeeper_keeper_database::storage::StorageError;
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+use streamkeeper_keeper_database::tree::Tree;
+use streamkeeper_keeper_database::txns::Txns;
+
 use super::ServerError;
 use super::durability::DurableLog;
 use super::replica::{Log, Outcome};
-use crate::ensemble::Epochs;
-use crate::storage::StorageError;
-use crate::tree::Tree;
-use crate::txns::Txns;
 
 /// A transaction log on disk, or its in-memory substitute.
 pub(super) enum AnyLog {

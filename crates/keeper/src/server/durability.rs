@@ -13,19 +13,21 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mio::Waker;
+use streamkeeper_keeper_database::storage::epochs::{self, Epochs};
+use streamkeeper_keeper_database::storage::{
+    Compression, DataDirs, Disk, RealDisk, RecoverOptions, RecoveredState, StorageError, TxnLog,
+};
+use streamkeeper_keeper_database::storage::{install, purge, recover, snapshot, truncate};
+use streamkeeper_keeper_database::tree::Tree;
+use streamkeeper_keeper_database::txns::Txns;
 
 use super::ServerError;
 use super::ensemble::LogFiles;
 use super::replica::{Log, Outcome};
-use crate::core::{Core, WriteRole};
-use crate::ensemble::{Epochs, Stored};
+use crate::core::Core;
+use crate::ensemble::Stored;
+use crate::member_status::WriteRole;
 use crate::metrics::measurements::{self, StorageMetrics};
-use crate::storage::{
-    Compression, DataDirs, Disk, RealDisk, RecoverOptions, RecoveredState, StorageError, TxnLog, epochs,
-    install, purge, recover, snapshot, truncate,
-};
-use crate::tree::Tree;
-use crate::txns::Txns;
 
 /// The size at which a batch is synced, even if more transactions are queued.
 const BATCH_BYTES: usize = 4 << 20;
@@ -470,10 +472,11 @@ fn write_log(
 mod tests {
     use std::path::Path;
 
+    use streamkeeper_keeper_database::storage::LogOptions;
+    use streamkeeper_keeper_database::storage::sim::SimDisk;
+    use streamkeeper_keeper_database::txns::Proposals;
+
     use super::*;
-    use crate::storage::LogOptions;
-    use crate::storage::sim::SimDisk;
-    use crate::txns::Proposals;
 
     fn append(zxid: i64) -> Request {
         let mut proposals = Proposals::default();

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use crate::storage::StorageError;
+use streamkeeper_keeper_database::storage::StorageError;
 
 /// Why the server failed to start, or stopped.
 #[derive(Debug, thiserror::Error)]

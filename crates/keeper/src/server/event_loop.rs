@@ -16,6 +16,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mio::net::TcpListener;
 use mio::{Interest, Poll, Token, Waker};
+use streamkeeper_keeper_database::storage::StorageError;
+use streamkeeper_keeper_database::tree::Tree;
 
 use super::any_log::AnyLog;
 use super::deadlines::Deadlines;
@@ -29,8 +31,6 @@ use crate::config::ListenAddress;
 use crate::core::{Core, Now, Phase};
 use crate::ensemble::{Event, Members, Peer};
 use crate::four_letter::ServerInfo;
-use crate::storage::StorageError;
-use crate::tree::Tree;
 use crate::watch::ConnectionId;
 
 const LISTENER: Token = Token(0);

@@ -3,12 +3,13 @@
 use std::io::Read;
 use std::sync::Arc;
 
+use streamkeeper_keeper_database::storage::{LogOptions, RecoverOptions};
+
 use super::ensemble::{NetworkOptions, Security};
 use super::{EnsembleOptions, Keeper, ServerError, ServerOptions, StorageOptions};
 use crate::admin::{AdminOptions, MetricsOptions};
 use crate::config::{Config, Ensemble, FourLetterWords, ListenAddress};
 use crate::ensemble::Settings;
-use crate::storage::{LogOptions, RecoverOptions};
 use crate::tls::ServerTls;
 use crate::tls::peers::PeerTls;
 

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Sender, SyncSender};
 
+use streamkeeper_keeper_database::storage::StorageError;
+use streamkeeper_keeper_database::tree::Tree;
+
 use crate::core::Core;
-use crate::storage::StorageError;
-use crate::tree::Tree;
 
 /// A query that runs on the core between two packets.
 type CoreQuery = Box<dyn FnOnce(&mut Core) + Send>;

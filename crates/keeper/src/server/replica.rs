@@ -9,16 +9,21 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::core::{Core, Learner, LinkTraffic, MemberStatus, WriteRole};
+use streamkeeper_keeper_database::storage::StorageError;
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+use streamkeeper_keeper_database::storage::snapshot_reader::ReceivedSnapshot as Snapshot;
+use streamkeeper_keeper_database::tree::{FrozenTree, Tree};
+use streamkeeper_keeper_database::txns::Txns;
+use streamkeeper_keeper_database::zxid;
+use streamkeeper_zk_client::proto::numbers::op;
+
+use crate::core::Core;
 use crate::ensemble::{
-    Configuration, Effect, Epochs, Event, ForwardedRequest, LinkId, Notification, Packet, Peer, Role,
-    ServerId, Settings, Snapshot, State, zxid,
+    Configuration, Effect, Event, ForwardedRequest, LinkId, Notification, Packet, Peer, Role, ServerId,
+    Settings, State,
 };
+use crate::member_status::{Learner, LinkTraffic, MemberStatus, WriteRole};
 use crate::metrics::ensemble::RoleTracker;
-use crate::proto::op;
-use crate::storage::StorageError;
-use crate::tree::{FrozenTree, Tree};
-use crate::txns::Txns;
 
 /// The storage interface for transactions.
 pub(super) trait Log {

@@ -2,9 +2,9 @@
 
 use std::fmt::Write;
 
-use crate::acl::{Acl, Acls, Id, perms};
-use crate::client::Notification;
-use crate::proto::{Code, EventType, Stat};
+use streamkeeper_zk_client::acl::{Acl, Acls, Id, perms};
+use streamkeeper_zk_client::client::Notification;
+use streamkeeper_zk_client::proto::{Code, EventType, Stat};
 
 /// Formats a stat, with one field per line.
 pub(super) fn stat(stat: &Stat) -> String {
@@ -12,9 +12,9 @@ pub(super) fn stat(stat: &Stat) -> String {
         "cZxid = 0x{:x}\nctime = {}\nmZxid = 0x{:x}\nmtime = {}\npZxid = 0x{:x}\ncversion = {}\ndataVersion = {}\n\
          aclVersion = {}\nephemeralOwner = 0x{:x}\ndataLength = {}\nnumChildren = {}\n",
         stat.czxid,
-        crate::time::date(stat.ctime),
+        streamkeeper_keeper_database::time::date(stat.ctime),
         stat.mzxid,
-        crate::time::date(stat.mtime),
+        streamkeeper_keeper_database::time::date(stat.mtime),
         stat.pzxid,
         stat.cversion,
         stat.version,

@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use streamkeeper_zk_client::client::{Client, Error, Notification, Options};
+use streamkeeper_zk_client::proto::{EventType, SetWatches};
+
 use super::CommandError;
-use crate::client::{Client, Error, Notification, Options};
-use crate::proto::{EventType, SetWatches};
 
 /// A connection that reconnects after a loss, with its session, identities and watches.
 pub(super) struct Link {

@@ -23,9 +23,9 @@ use std::time::Duration;
 pub use options::Options;
 
 use streamkeeper_text::Visible;
+use streamkeeper_tls::Settings as TlsSettings;
+use streamkeeper_zk_client::client::{Error, Security};
 
-use crate::client::{Error, Security};
-use crate::config::TlsSettings;
 use commands::{COMMANDS, Command};
 use input::Input;
 use link::Link;
@@ -125,12 +125,12 @@ impl Shell {
             }
         };
 
-        let client_options = crate::client::Options {
+        let client_options = streamkeeper_zk_client::client::Options {
             timeout: options.timeout,
             connect_timeout: options.timeout.min(Duration::from_secs(10)),
             read_only: Some(options.read_only),
             security,
-            ..crate::client::Options::default()
+            ..streamkeeper_zk_client::client::Options::default()
         };
         let mut shell = Shell {
             link: Arc::new(Mutex::new(Link::new(&options.servers, client_options))),

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::client::Login;
-use crate::config::{self, ClientSettings};
+use streamkeeper_zk_client::client::Login;
+use streamkeeper_zk_client::config::ClientSettings;
 
 /// The shell's command-line options.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,7 +84,10 @@ impl Options {
 
     /// Merges the client settings from all sources. `flags` are zkCli's JVM flags, which can also contain
     /// settings.
-    pub(super) fn client_settings(&self, flags: &str) -> config::Result<ClientSettings> {
+    pub(super) fn client_settings(
+        &self,
+        flags: &str,
+    ) -> streamkeeper_zk_client::config::Result<ClientSettings> {
         let flags: Vec<_> = flags.split_whitespace().filter_map(parse_property).collect();
         let pairs = |list: &[(String, String)]| {
             list.iter().map(|(key, value)| (key.clone(), value.clone())).collect::<Vec<_>>()
@@ -141,7 +144,7 @@ mod tests {
         let flags = "-Xmx1g -Dzookeeper.client.secure=false -Dzookeeper.ssl.protocol=TLSv1.2";
         let settings = options.client_settings(flags).unwrap();
         assert!(settings.secure && settings.tls.protocols == ["TLSv1.2"] && settings.login.is_none());
-        options.login = Some(Login { user: "ann".into(), password: config::Secret("x".into()) });
+        options.login = Some(Login { user: "ann".into(), password: streamkeeper_tls::Secret("x".into()) });
         assert_eq!(options.client_settings("").unwrap().login.unwrap().0, "ann");
     }
 }

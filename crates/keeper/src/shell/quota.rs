@@ -1,12 +1,13 @@
 //! Shell commands for quotas, which are znodes below `/zookeeper/quota` that hold a subtree's limits and
 //! usage.
 
+use streamkeeper_keeper_database::tree::StatsTrack;
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Client, Create};
+use streamkeeper_zk_client::proto::Code;
+
 use super::words::Arguments;
 use super::{CommandError, Context};
-use crate::acl::OPEN_ACL_UNSAFE;
-use crate::client::{Client, Create};
-use crate::proto::Code;
-use crate::tree::StatsTrack;
 
 const QUOTA_ROOT: &str = "/zookeeper/quota";
 /// The name of the znode that holds a quota's limits.

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use streamkeeper_zk_client::client::{AddWatchMode, Error};
+use streamkeeper_zk_client::proto::WatcherType;
+
 use super::words::Arguments;
 use super::{CommandError, Context, format};
-use crate::client::{AddWatchMode, Error};
-use crate::proto::WatcherType;
 
 pub(super) fn add_watch(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;

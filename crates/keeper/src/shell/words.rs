@@ -145,7 +145,7 @@ impl Arguments {
 
 /// Validates a path on the client side.
 pub(super) fn check_path(path: &str) -> Result<(), CommandError> {
-    if crate::path::is_valid(path) {
+    if streamkeeper_zk_client::path::is_valid(path) {
         return Ok(());
     }
     let reason = match path {

@@ -1,13 +1,13 @@
 //! Shell commands for znodes and their data.
 
+use streamkeeper_keeper_database::owner::MAX_TTL_MS;
 use streamkeeper_text::base64;
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Client, Create};
+use streamkeeper_zk_client::proto::{Code, Request};
 
 use super::words::Arguments;
 use super::{CommandError, Context, format};
-use crate::acl::OPEN_ACL_UNSAFE;
-use crate::client::{Client, Create};
-use crate::owner::MAX_TTL_MS;
-use crate::proto::{Code, Request};
 
 /// Whether to set a watch: with `-w`, or with zkCli's deprecated extra word after the path.
 fn wants_watch(context: &mut Context, name: &str, arguments: &Arguments) -> Result<bool, CommandError> {

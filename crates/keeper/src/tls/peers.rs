@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
+use streamkeeper_net::certificates::HostCheck;
 use streamkeeper_net::certificates::hosts::Hosts;
 use streamkeeper_tls::reload::Reloadable;
-use streamkeeper_tls::{Error, HostCheck, SettingNames, Settings};
+use streamkeeper_tls::{Error, SettingNames, Settings};
 
 use crate::config::QuorumTls;
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_keeper::core::CoreOptions;
 use streamkeeper_keeper::server::{AnyDisk, Keeper, ServerOptions, StorageOptions};
-use streamkeeper_keeper::storage::sim::SimDisk;
+use streamkeeper_keeper_database::storage::sim::SimDisk;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Client, Create, Options};
 use streamkeeper_zk_client::proto::Code;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use streamkeeper_keeper::core::CoreOptions;
 use streamkeeper_keeper::server::{Keeper, ServerOptions, StorageOptions};
-use streamkeeper_keeper::storage::{LogOptions, RecoverOptions};
+use streamkeeper_keeper_database::storage::{LogOptions, RecoverOptions};
 
 use crate::driver::{self, Options, Summary};
 use crate::port::free_address;

@@ -13,9 +13,10 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use streamkeeper_keeper::admin::{AdminOptions, MetricsOptions};
 use streamkeeper_keeper::config::Config;
 use streamkeeper_keeper::server::{Keeper, ServerOptions, StorageOptions};
-use streamkeeper_keeper::storage::Compression;
 use streamkeeper_keeper::tls;
-use streamkeeper_zk_client::proto::{ConnectRequest, op};
+use streamkeeper_keeper_database::storage::Compression;
+use streamkeeper_zk_client::proto::ConnectRequest;
+use streamkeeper_zk_client::proto::numbers::op;
 
 /// Repetitions per case. A server that closes the connection before it responds is detected in only about
 /// four of five attempts.

@@ -6,15 +6,16 @@ mod entries;
 use std::io::Read as _;
 use std::path::Path;
 
-use streamkeeper_keeper::storage::sim::SimDisk;
-use streamkeeper_keeper::storage::snapshot::{self, Compression};
-use streamkeeper_keeper::storage::{Disk, TxnLog};
-use streamkeeper_keeper::tree::Tree;
-use streamkeeper_keeper::txn::{CreateKind, CreateTxn, LoggedTxn, Txn, TxnDigest, TxnHeader};
+use streamkeeper_keeper_database::storage::sim::SimDisk;
+use streamkeeper_keeper_database::storage::snapshot::{self, Compression};
+use streamkeeper_keeper_database::storage::{Disk, TxnLog};
+use streamkeeper_keeper_database::tree::Tree;
+use streamkeeper_keeper_database::txn::{CreateKind, CreateTxn, LoggedTxn, Txn, TxnDigest, TxnHeader};
 use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::jute::Write;
-use streamkeeper_zk_client::proto::{CreateRequest, Request, SetWatches, op};
+use streamkeeper_zk_client::proto::numbers::op;
+use streamkeeper_zk_client::proto::{CreateRequest, Request, SetWatches};
 
 /// The number of mutated inputs per fuzz target.
 const MUTATION_COUNT: usize = 2000;

@@ -9,7 +9,8 @@ use streamkeeper_keeper::server::{Keeper, ServerOptions};
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{AddWatchMode, Client, Create, Options, Wire};
 use streamkeeper_zk_client::jute::{Reader, Write};
-use streamkeeper_zk_client::proto::{Code, ConnectRequest, ReplyHeader, op};
+use streamkeeper_zk_client::proto::numbers::op;
+use streamkeeper_zk_client::proto::{Code, ConnectRequest, ReplyHeader};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

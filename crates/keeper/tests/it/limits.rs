@@ -8,14 +8,13 @@ use std::time::Duration;
 use streamkeeper_keeper::admin::AdminOptions;
 use streamkeeper_keeper::core::{ConnectionThrottle, Core, CoreOptions, Limits, Now, Phase};
 use streamkeeper_keeper::server::{Keeper, ServerOptions};
-use streamkeeper_keeper::tree::Tree;
-use streamkeeper_keeper::txn::LoggedTxn;
 use streamkeeper_keeper::watch::ConnectionId;
+use streamkeeper_keeper_database::tree::Tree;
+use streamkeeper_keeper_database::txn::LoggedTxn;
 use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE};
 use streamkeeper_zk_client::jute::{Reader, Write};
-use streamkeeper_zk_client::proto::{
-    Code, ConnectRequest, CreateRequest, ReplyHeader, Request, SetWatches, op, xid,
-};
+use streamkeeper_zk_client::proto::numbers::{op, xid};
+use streamkeeper_zk_client::proto::{Code, ConnectRequest, CreateRequest, ReplyHeader, Request, SetWatches};
 
 struct Server(Core);
 

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_keeper::server::{Keeper, ServerOptions, StorageOptions};
-use streamkeeper_keeper::storage::sim::SimDisk;
-use streamkeeper_keeper::storage::snapshot::{self, Compression};
-use streamkeeper_keeper::storage::*;
-use streamkeeper_keeper::tree::Tree;
-use streamkeeper_keeper::txn::{CreateKind, CreateTxn, LoggedTxn, Txn, TxnDigest, TxnHeader};
+use streamkeeper_keeper_database::storage::sim::SimDisk;
+use streamkeeper_keeper_database::storage::snapshot::{self, Compression};
+use streamkeeper_keeper_database::storage::*;
+use streamkeeper_keeper_database::tree::Tree;
+use streamkeeper_keeper_database::txn::{CreateKind, CreateTxn, LoggedTxn, Txn, TxnDigest, TxnHeader};
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 
 const DIR: &str = "/data/version-2";

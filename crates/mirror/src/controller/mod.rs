@@ -18,11 +18,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::table_status::{TablePhase, TableStatus};
-use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
+use streamkeeper_dataflow::monitoring::table_status::{TablePhase, TableStatus};
 use streamkeeper_flink_connectors::JarConnectors;
-use streamkeeper_sql::parser::quote;
 use streamkeeper_sql::session::Session;
+use streamkeeper_sql_parser::parser::quote;
 
 use self::reconciliation::{Outcome, Reconciliation};
 use crate::definition::Definition;

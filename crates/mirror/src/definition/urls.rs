@@ -3,7 +3,7 @@
 //! Invariant: no error quotes a URL, which may contain a password by mistake.
 
 use percent_encoding::percent_decode_str;
-use streamkeeper_dataflow::config::secret::is_secret;
+use streamkeeper_diagnostics::secret::is_secret;
 
 use super::endpoints::{SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE};
 use super::pattern::{TablePattern, escape, split};

@@ -20,8 +20,8 @@ mod transform;
 pub(crate) mod validation;
 
 use serde::Serialize;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, Result};

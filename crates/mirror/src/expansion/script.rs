@@ -3,8 +3,8 @@
 //! Invariant: every name and option value is quoted.
 
 use streamkeeper_connector_api::jar::{CATALOG_DATABASE_OPTION, CATALOG_OPTION_PREFIX, CATALOG_TABLE_OPTION};
-use streamkeeper_dataflow::config::secret::shown;
-use streamkeeper_sql::parser::quote;
+use streamkeeper_diagnostics::secret::shown;
+use streamkeeper_sql_parser::parser::quote;
 
 use super::identifier;
 use super::target::Target;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{BinaryOperator, Expr, FunctionArguments, SelectItem, SetExpr, visit_expressions_mut};
-use streamkeeper_sql::parser::{parse_expression, parse_query, quote, to_sql};
 use streamkeeper_sql::session::StatementResult;
+use streamkeeper_sql_parser::parser::{parse_expression, parse_query, quote, to_sql};
 
 use super::{identifier, plan};
 use crate::definition::{Definition, Located, Options, Transform};

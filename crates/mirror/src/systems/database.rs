@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use streamkeeper_db_client::postgres;
-use streamkeeper_sql::parser::quote;
+use streamkeeper_sql_parser::parser::quote;
 
 use super::TargetSystem;
 use super::connection::{Connection, mysql_literal};

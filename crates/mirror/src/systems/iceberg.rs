@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_connectors::catalog::{self, Change, ColumnChange, ExternalCatalog, ExternalTable};
+use streamkeeper_connector_api::catalog::{Change, ColumnChange, ExternalCatalog, ExternalTable};
+use streamkeeper_connectors::catalog;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::TargetSystem;

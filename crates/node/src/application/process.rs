@@ -11,10 +11,12 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use streamkeeper_cluster::config::is_of_processes;
-use streamkeeper_cluster::journal::JobJournal;
-use streamkeeper_cluster::{Error as ClusterError, JobId, JobManagerHandle, JobPlan, PlanError, Planner};
+use streamkeeper_cluster::{JobManagerHandle, JobPlan, PlanError, Planner};
+use streamkeeper_cluster_common::error::Error as ClusterError;
+use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{Config, is_of_zookeeper_client};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{JobStatus, Reconfigurer};

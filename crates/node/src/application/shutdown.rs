@@ -7,10 +7,10 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use streamkeeper_cluster::JobId;
 use streamkeeper_cluster::config::ClusterConfig;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::{JobResult, JobState, JobsView};
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_datastream::Error;

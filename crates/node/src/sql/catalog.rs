@@ -12,11 +12,11 @@ use streamkeeper_coordination::catalog::{
     Catalog, CatalogObject, Change, DatabaseContent, ObjectKind, ObjectName,
 };
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_sql::catalog::{
-    CatalogSnapshot, DEFAULT_DATABASE, Database, DatabasePath, ListedObject, permanent_path,
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_sql::session::{MaterializedTableMode, Session};
+use streamkeeper_sql_planner::catalog::{
+    CatalogSnapshot, DEFAULT_DATABASE, Database, DatabasePath, Definition, ListedObject, permanent_path,
 };
-use streamkeeper_sql::session::{Definition, MaterializedTableMode, Session};
 
 use super::job_spec;
 
@@ -263,7 +263,7 @@ impl LoadedCatalog {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_sql::parser::parse_script;
+    use streamkeeper_sql_parser::parser::parse_script;
 
     use super::*;
 

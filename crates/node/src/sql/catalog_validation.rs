@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::persistent_map::PersistentMap;
-use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_sql::session::Session;
 
 use super::catalog::load_from;
@@ -88,7 +88,7 @@ impl ValidatedCatalog {
 #[cfg(test)]
 mod tests {
     use streamkeeper_coordination::catalog::{CatalogObject, Change, ObjectKind};
-    use streamkeeper_sql::catalog::DEFAULT_DATABASE;
+    use streamkeeper_sql_planner::catalog::DEFAULT_DATABASE;
     use streamkeeper_test_rounds::{Random, seeds};
 
     use super::*;

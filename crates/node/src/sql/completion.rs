@@ -1,11 +1,10 @@
 //! Tab completion for the SQL shell: keywords, functions, tables, columns, and SET keys. File names are left
 //! to the caller.
 
-use streamkeeper_connectors::connector;
 use streamkeeper_dataflow::config::{Kind as SettingKind, Setting};
 use streamkeeper_formats::declared::Kind as OptionKind;
-use streamkeeper_sql::catalog::{CatalogObject, DatabasePath};
 use streamkeeper_sql::session::{Session, function_names};
+use streamkeeper_sql_planner::catalog::{CatalogObject, DatabasePath};
 
 use super::scan::{InputToken, Kind, pieces};
 use super::statements::split;
@@ -136,11 +135,11 @@ impl CursorContext<'_> {
             .windows(3)
             .find(|triple| unquote_string(&triple[0]) == "connector")
             .map(|triple| unquote_string(&triple[2]));
-        let options = connector::options(connector.as_deref());
+        let options = streamkeeper_connectors::registry::options(connector.as_deref());
         let candidates: Vec<String> = match option_tokens {
             [.., key, equals] if equals.text == "=" => {
                 let key = unquote_string(key);
-                let (connectors, formats) = connector::all_names();
+                let (connectors, formats) = streamkeeper_connectors::registry::all_names();
                 let kind = options.into_iter().find(|(name, _)| *name == key).map(|(_, kind)| kind);
                 let values = match kind {
                     _ if key == "connector" => connectors,
@@ -325,7 +324,7 @@ fn quote_identifier(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use streamkeeper_sql::config;
-    use streamkeeper_sql::parser::parse_script;
+    use streamkeeper_sql_parser::parser::parse_script;
 
     use super::*;
 

@@ -6,11 +6,11 @@ use arrow::datatypes::{DataType as ArrowType, Int8Type, TimeUnit};
 use arrow::error::ArrowError;
 use serde_json::{Value, json};
 use streamkeeper_cluster::console::{RowFormat, RowSerializer};
-use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::data::batch::Batch;
 use streamkeeper_formats::encode::JsonValues;
-use streamkeeper_sql::expr::shown;
-use streamkeeper_sql::zone::Zone;
+use streamkeeper_sql_expr::expr::shown;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::zone::Zone;
 
 /// The JSON prefix of a row, indexed by row kind.
 const ROW_PREFIXES: [&str; 4] = [

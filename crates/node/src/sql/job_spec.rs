@@ -10,9 +10,9 @@ use streamkeeper_cluster::tables::plain::{InheritedRows, WriteMarker};
 use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest, TableMarker};
 use streamkeeper_coordination::catalog::{CatalogObject, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
-use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::config::{Config, RECOVERY_PATH, is_of_zookeeper_client};
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::session::{self, PlannedJob, RowsRequest, TableJob};
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 use streamkeeper_cluster::config::is_own;
 use streamkeeper_cluster::console::SqlConsole;
 use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile, SCRIPT_DIRECTORY};
-use streamkeeper_cluster::journal::JobJournal;
 use streamkeeper_cluster::pipeline::PipelineController;
 use streamkeeper_cluster::tables::plain::{self, InheritedRows, NewRows, WriteSummary};
 use streamkeeper_cluster::tables::subscriptions::{
@@ -20,31 +19,30 @@ use streamkeeper_cluster::tables::{TableMarker, generation};
 use streamkeeper_cluster::{
     JobPlan, PLAN_VERSION, PlanError, Planner, QUERY, ReplicationSlot, SHADOW_SUFFIX, plan_record,
 };
+use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_connectors::change_logs::{SourceSlot, drop_slot, source_slot};
 use streamkeeper_connectors::resnapshot::find_gap;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
-use streamkeeper_dataflow::backfill::{Generations, SourceProgress};
+use streamkeeper_dataflow::api::results::Results;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_dataflow::config::{
     Config, ZOOKEEPER_QUORUM, is_of_zookeeper_client, parse_memory_size, state_memory,
 };
-use streamkeeper_dataflow::job::Reconfigurer;
-use streamkeeper_dataflow::max_parallelism;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::results::Results;
+use streamkeeper_dataflow::job::{Reconfigurer, max_parallelism};
+use streamkeeper_dataflow::snapshot::generations::Generations;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_files::settings::is_setting;
-use streamkeeper_sql::catalog::{Database, ObjectPath};
+use streamkeeper_sql::analysis::subscriptions::has_subscriptions;
 use streamkeeper_sql::config::PLAN_VERSION as PLAN_VERSION_KEY;
-use streamkeeper_sql::error::ErrorKind;
-use streamkeeper_sql::parser::rules::is_rule_option;
-use streamkeeper_sql::parser::{Statement, parse_script, parse_statement};
-use streamkeeper_sql::planning::{bounded, reserve_stack};
-use streamkeeper_sql::session::{
-    ExternalChanges, MaterializedTableMode, PlannedJob, Session, StatementResult, has_subscriptions,
-    write_summary,
-};
+use streamkeeper_sql::session::{MaterializedTableMode, PlannedJob, Session, StatementResult, write_summary};
+use streamkeeper_sql_parser::error::ErrorKind;
+use streamkeeper_sql_parser::parser::postgres::rules::is_rule_option;
+use streamkeeper_sql_parser::parser::{Statement, parse_script, parse_statement};
+use streamkeeper_sql_parser::planning::{bounded, reserve_stack};
+use streamkeeper_sql_planner::catalog::{Database, ExternalChanges, ObjectPath};
 
 use super::Doctor;
 use super::catalog_validation::ValidatedCatalog;

@@ -13,26 +13,26 @@ use streamkeeper_cluster::console::{
     self, Column, PlannedScript, Row, ScriptError, ScriptOptions, Settings, SqlConsole, Step,
 };
 use streamkeeper_cluster::shown_script;
-use streamkeeper_connectors::connector::{ConnectorDescription, describe};
+use streamkeeper_connectors::registry::{ConnectorDescription, describe};
 use streamkeeper_coordination::catalog::Catalog;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::config::DEFAULT_CHECKPOINT_INTERVAL;
-use streamkeeper_dataflow::config::secret::is_secret;
-use streamkeeper_dataflow::results::Results;
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_diagnostics::secret::is_secret;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
-use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE};
 use streamkeeper_sql::config::{dialect, time_zone};
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::expr::shown;
-use streamkeeper_sql::parser::{
+use streamkeeper_sql::session::{DialectHint, PlannedJob, Session, StatementResult};
+use streamkeeper_sql_expr::expr::shown;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{
     DIALECT_KEY, Dialect, Spanned, Statement, canonical_query, parse_script, parse_script_in, portable_text,
     postgres_source,
 };
-use streamkeeper_sql::session::{DialectHint, ExternalChanges, PlannedJob, Session, StatementResult};
-use streamkeeper_sql::zone::Zone;
+use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE, ExternalChanges};
 use streamkeeper_types::schema::Field;
+use streamkeeper_types::zone::Zone;
 
 use super::planner::SqlPlanner;
 use super::session::{

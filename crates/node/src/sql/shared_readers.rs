@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_cluster::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};
+use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_connectors::change_logs::{describe_login, take_reader_options};
-use streamkeeper_connectors::table::TableDescriptor;
-use streamkeeper_dataflow::config::secret::names_secret;
-use streamkeeper_sql::parser::quote;
+use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_sql_parser::parser::quote;
 
 fn identifier(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))

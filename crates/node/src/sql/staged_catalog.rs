@@ -15,7 +15,7 @@ use streamkeeper_coordination::catalog::{
     Catalog, CatalogObject, Change, DatabaseContent, MAX_CHANGES, ObjectKind, ObjectName,
 };
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql::session::StagedNames;
 
 /// The net change of a table or view.

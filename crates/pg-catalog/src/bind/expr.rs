@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use sqlparser::ast::{self, AccessExpr, BinaryOperator, CastKind, Expr as Ast, Subscript, UnaryOperator};
+use streamkeeper_sql_parser::parser::column_name;
 
 use super::{Binder, check_supported};
-use crate::names::{column_name, fold_identifier, split_schema_and_name};
+use crate::names::{fold_identifier, split_schema_and_name};
 use crate::plan::{Expr, ExprKind, Query};
 use crate::{Error, Result, Type, Value, error, unsupported};
 

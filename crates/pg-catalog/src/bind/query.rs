@@ -5,13 +5,14 @@ use std::sync::Arc;
 use sqlparser::ast::{
     self, Distinct, GroupByExpr, LimitClause, SelectItem, SetExpr, SetOperator, SetQuantifier,
 };
+use streamkeeper_sql_parser::parser::column_name;
 
 use super::call::sort_direction;
 use super::from::{FromItem, FromList, apply_column_aliases};
 use super::{
     Binder, CteBinding, Scope, columns_of, common_type, joins, missing_table_error, unknown_as_text,
 };
-use crate::names::{column_name, fold_identifier, split_schema_and_name};
+use crate::names::{fold_identifier, split_schema_and_name};
 use crate::plan::{Columns, Expr, ExprKind, PrecomputedCalls, Query, QueryBody, RegisterIds, Select, Source};
 use crate::{Result, Type, error, unsupported};
 

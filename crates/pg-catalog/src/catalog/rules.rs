@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_sql_parser::parser::rules::{
+use streamkeeper_sql_parser::parser::postgres::rules::{
     Constraint, ForeignKey, Identity, IdentityKind, ReferentialAction, TableRules,
 };
 

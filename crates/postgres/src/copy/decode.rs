@@ -6,12 +6,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, StringBuilder};
-use streamkeeper_pg_catalog::Type;
+use streamkeeper_pg_catalog::{Error, Type};
 use streamkeeper_text::Charset;
 
 use super::{BINARY_HEADER, CopyFormat, Format};
 use crate::client_encoding::ClientEncoding;
-use crate::error::{Error, Result, error};
+use crate::error::{Result, error};
 use crate::values::{decode_as_text, invalid_utf8_error};
 
 const BATCH_ROWS: usize = 8192;

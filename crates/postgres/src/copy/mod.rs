@@ -4,11 +4,12 @@
 mod decode;
 
 use sqlparser::ast::{Ident, ObjectName};
+use streamkeeper_pg_catalog::Error;
 
 pub(crate) use self::decode::{CopyDecoder, DecodedBatch, error_at_line};
 use crate::client_encoding::ClientEncoding;
 use crate::column::Column;
-use crate::error::{Error, Result, error, syntax_error, unsupported};
+use crate::error::{Result, error, syntax_error, unsupported};
 use crate::lexer::{self, Cursor, Token, TokenKind};
 
 /// The signature, flags and extension length that start the binary format.

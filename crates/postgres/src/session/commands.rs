@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use streamkeeper_sql::catalog::DatabasePath;
 use streamkeeper_sql::config::time_zone;
+use streamkeeper_sql_planner::catalog::DatabasePath;
 
 use super::writes::is_on;
 use super::{ExecuteOutcome, Portal, Savepoint, Session, Transaction};

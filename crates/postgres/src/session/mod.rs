@@ -17,19 +17,19 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_pg_catalog::Type;
-use streamkeeper_sql::parser::{Effect, parse_statement};
-use streamkeeper_sql::planning::bounded;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_pg_catalog::{Error, Type};
 use streamkeeper_sql::session::{DdlMode, Transaction as Writes};
-use streamkeeper_sql::zone::Zone;
+use streamkeeper_sql_parser::parser::{Effect, parse_statement};
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_types::zone::Zone;
 
 use self::write_plans::WritePlans;
 use crate::clients::{ClientState, Clients};
 use crate::column::Column;
 use crate::command::{Command, TransactionModes};
 use crate::engine::{Engine, StatementOutput};
-use crate::error::{Error, Result, error};
+use crate::error::{Result, error};
 use crate::lexer;
 use crate::query_limit::Admission;
 use crate::rows::{Encoding, Failure, Formats, Rows, Wait};

@@ -11,15 +11,16 @@ use arrow::array::RecordBatch;
 use pgwire::messages::PgWireFrontendMessage as Frontend;
 use pgwire::messages::copy::CopyInResponse;
 use sqlparser::ast::{Ident, ObjectName};
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql::session::{CopyError, PlannedWrite, Transaction as Writes, WriteOutcome};
 
 use super::{ExecuteOutcome, Portal, Session, column_types, result_type_changed_error};
 use crate::command::TransactionModes;
 use crate::copy::{CopyDecoder, CopyFormat, DecodedBatch, error_at_line};
 use crate::engine::Role;
-use crate::error::{Error, Result, error, of_message, of_sql, unsupported};
+use crate::error::{Result, error, of_message, of_sql, unsupported};
 use crate::rows::{Failure, Rows};
 use crate::settings::IMPLICIT_FLUSH;
 use crate::statement::{Action, Statement};
@@ -31,7 +32,7 @@ use crate::wire::{IncomingMessage, MessageStream};
 const MAX_COPY_MESSAGE_BYTES: usize = 16 << 20;
 
 fn write_error(message: &str) -> Error {
-    of_message("22000", &streamkeeper_dataflow::config::secret::hidden(message))
+    of_message("22000", &streamkeeper_diagnostics::secret::hidden(message))
 }
 
 pub(super) fn is_on(value: Option<&str>) -> bool {

@@ -8,14 +8,14 @@ mod binary;
 mod time;
 mod write;
 
-use streamkeeper_pg_catalog::Type;
-use streamkeeper_sql::expr::postgres::{UNCONSTRAINED_NUMERIC, is_interval};
-use streamkeeper_sql::parser::TextType;
+use streamkeeper_pg_catalog::{Error, Type};
+use streamkeeper_sql_expr::expr::postgres::{UNCONSTRAINED_NUMERIC, is_interval};
+use streamkeeper_sql_parser::parser::TextType;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 pub(crate) use self::binary::decode_as_text;
 pub(crate) use self::write::Writer;
-use crate::error::{Error, error};
+use crate::error::error;
 
 /// Days from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
 const POSTGRES_EPOCH_DAYS: i64 = 10_957;

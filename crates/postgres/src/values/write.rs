@@ -11,11 +11,11 @@ use arrow::datatypes::{
 };
 use streamkeeper_formats::encode::JsonValues;
 use streamkeeper_pg_catalog::Type;
-use streamkeeper_sql::expr::postgres::{
+use streamkeeper_sql_expr::expr::postgres::{
     Interval, UNCONSTRAINED_NUMERIC, intervals, is_interval, parse_uuid, without_trailing_zeros,
 };
-use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::zone::Zone;
 
 use super::time::{put, write_date, write_interval, write_time, write_timestamp};
 use super::{DAY_MICROS, POSTGRES_EPOCH_DAYS, type_of, write_length_prefixed};

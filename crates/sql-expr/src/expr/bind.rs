@@ -14,7 +14,10 @@ use sqlparser::ast::{
     FunctionArgExpr, FunctionArguments, Ident, Spanned, Subscript, TrimWhereField, UnaryOperator,
 };
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser;
+use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::TypeKind;
 
 pub use self::json::is_json;
@@ -22,9 +25,6 @@ use super::functions::lookup;
 use super::parameter::Parameters;
 use super::types::is_string;
 use super::{EvalContext, FunctionError, ScalarExpr, call, cast, literal_null, literal_string};
-use crate::error::SqlError;
-use crate::parser;
-use crate::planning::spend;
 
 /// Resolves the names in an expression.
 pub trait Scope {

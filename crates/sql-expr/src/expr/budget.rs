@@ -16,13 +16,14 @@ use std::cell::RefCell;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::reservation::Reservation;
-use streamkeeper_dataflow::sql_state::SqlState;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::planning;
 
 use super::EvalError;
-use crate::batch_size::MAX_BATCH_BYTES;
-use crate::planning;
 
 /// The memory budget for evaluating a slice that has several rows.
 const SLICE_BYTES: usize = 2 * MAX_BATCH_BYTES;

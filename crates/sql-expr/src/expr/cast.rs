@@ -18,10 +18,11 @@ use arrow::datatypes::{
     DataType as ArrowType, Decimal128Type, Float64Type, Int8Type, Int16Type, Int32Type, Int64Type,
 };
 use chrono::{DateTime, NaiveDate, NaiveDateTime, TimeDelta};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_formats::decode::time_of_program;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind, time_unit};
 use streamkeeper_types::text::number::{write_decimal_plain, write_i64};
+use streamkeeper_types::zone::Zone;
 
 use super::cast_text::{double_text, parse_date, parse_decimal, parse_time, parse_timestamp, value_text};
 use super::columns::{build_string_column, primitives};
@@ -29,7 +30,6 @@ use super::decimal::{fits, pow10, rescale, rescale_narrow};
 use super::functions::bitmap;
 use super::temporal::{DAY_MS, millis, out_of_range, timestamp_at};
 use super::{EvalContext, EvalError, budget, types};
-use crate::zone::Zone;
 
 /// How to handle a value that cannot be cast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

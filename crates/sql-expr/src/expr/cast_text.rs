@@ -10,9 +10,9 @@ use streamkeeper_types::bitmap::bitmap_text;
 use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::{DataType, TypeKind};
 use streamkeeper_types::text::number::{write_f32, write_f64};
+use streamkeeper_types::zone::Zone;
 
 use super::temporal::{civil_from_days, days_in_month, timestamp_at};
-use crate::zone::Zone;
 
 /// Formats a DOUBLE as Java's `Double.toString` does.
 pub(crate) fn double_text(value: f64) -> String {

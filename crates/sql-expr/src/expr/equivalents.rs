@@ -3,7 +3,7 @@
 //!
 //! Invariant: no name in the table is a built-in function, and every replacement is valid Flink SQL.
 
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_text::nearest;
 
 use super::aggregate::TABLE as AGGREGATES;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use streamkeeper_connector_api::bad_rows::to_json;
-use streamkeeper_dataflow::bad_rows::BadRow;
+use streamkeeper_dataflow::api::bad_rows::BadRow;
 use streamkeeper_types::schema::Field;
 
 use super::ScalarExpr;

@@ -12,8 +12,11 @@ use arrow::array::{
 };
 use arrow::compute::{concat, take};
 use arrow::datatypes::ArrowPrimitiveType;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
+use streamkeeper_sql_parser::planning::{self, spend_bytes};
 use streamkeeper_types::map_entries::reject_null_keys;
 use streamkeeper_types::schema::{DataType, TypeKind};
+use streamkeeper_types::zone::Zone;
 
 use super::budget::{self, Frame};
 use super::cast::OnError;
@@ -22,11 +25,9 @@ use super::functions::{Kernel, kernel};
 use super::infer::FunctionError;
 use super::tree::operands;
 use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, clock, error_values};
-use crate::batch_size::{self, MAX_BATCH_BYTES, array_bytes, is_variable, range_bytes};
+use crate::batch_size::{self, array_bytes, is_variable, range_bytes};
 use crate::models::Models;
-use crate::planning::{self, spend_bytes};
 use crate::udf::{UserFunction, UserFunctions};
-use crate::zone::Zone;
 
 /// Session state that expression evaluation needs.
 #[derive(Debug, Clone)]

@@ -11,13 +11,13 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::zone::Zone;
 
 use super::cast_text::{decimal_text, parse_timestamp, value_text};
 use super::decimal::{apply, fits, pow10, rescale};
 use super::{
     EvalContext, ScalarExpr, call, cast, compile, fold, infer, literal_int, literal_null, literal_string,
 };
-use crate::zone::Zone;
 
 fn column(index: usize, kind: TypeKind) -> ScalarExpr {
     ScalarExpr::Column { index, name: format!("c{index}"), data_type: kind.into() }

@@ -3,7 +3,7 @@
 //! Invariant: in a resolved call, both operands of `=` have the same type, and both operands of decimal
 //! arithmetic are DECIMAL.
 
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::cast::can_cast;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, StringArray};
 use serde_json::Value;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_text::nearest;
 use streamkeeper_types::schema::TypeKind;
 
@@ -160,7 +160,7 @@ fn lookup(data: &Value, key: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use streamkeeper_dataflow::live_config::ConfigDocument;
+    use streamkeeper_dataflow::data::live_config::ConfigDocument;
 
     use super::*;
     use crate::expr::{call, literal_string};

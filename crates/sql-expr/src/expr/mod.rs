@@ -6,7 +6,7 @@ pub mod bind;
 pub mod budget;
 pub mod call_site;
 mod capabilities;
-mod cast;
+pub mod cast;
 mod cast_text;
 mod choice;
 pub mod clock;
@@ -29,7 +29,7 @@ pub mod infallible;
 mod infer;
 pub mod intrinsics;
 mod like;
-mod literal;
+pub mod literal;
 pub mod live_config;
 mod membership;
 mod operators;
@@ -48,6 +48,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
+use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::DataType;
 
 pub use self::cast_text::parse_decimal;
@@ -61,7 +62,6 @@ pub use self::literal::{
 pub use self::tree::{and_all, conjuncts, evaluate_constant, fold};
 pub use self::tree::{operands, or_all};
 pub use self::types::common_type;
-use crate::planning::spend;
 use crate::udf::UserFunction;
 
 /// A bound expression over the columns of one input row.

@@ -17,7 +17,7 @@ use arrow::datatypes::{
     ArrowNativeTypeOp, DataType as ArrowType, Decimal128Type, Float32Type, Float64Type, Int8Type, Int16Type,
     Int32Type, Int64Type,
 };
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::TypeKind;
 

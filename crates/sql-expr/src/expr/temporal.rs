@@ -13,7 +13,7 @@ use arrow::datatypes::{
     TimestampMillisecondType, TimestampNanosecondType,
 };
 use chrono::{DateTime, NaiveDateTime};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 pub(crate) use streamkeeper_text::calendar::{civil_from_days, days_from_civil, days_in_month};
 use streamkeeper_types::schema::TypeKind;
 

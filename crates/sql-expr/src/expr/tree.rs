@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::{Float64Type, Schema};
+use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::call_site::split_label;
@@ -15,7 +16,6 @@ use super::infallible::{marked_operand, never_fails};
 use super::infer::typed_call;
 use super::membership::{self, MAX_COMPARISON_CHAIN_LENGTH};
 use super::{ColumnarValue, EvalContext, ScalarExpr, cast_text, compile, literal_boolean, types};
-use crate::planning::spend;
 
 impl ScalarExpr {
     pub fn children(&self) -> &[ScalarExpr] {

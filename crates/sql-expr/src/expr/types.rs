@@ -3,9 +3,8 @@
 //! Invariant: a derived DECIMAL has at most 38 digits. If it would have more, its scale is reduced, but not
 //! below 6.
 
+use streamkeeper_sql_parser::parser::TextType;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
-
-use crate::parser::TextType;
 
 /// Maximum precision of a DECIMAL.
 pub(crate) const MAX_PRECISION: u8 = 38;

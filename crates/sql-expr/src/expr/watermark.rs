@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, TimestampMillisecondArray};
 use arrow::datatypes::DataType as ArrowType;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_types::schema::TypeKind;
 
 use super::eval::Args;

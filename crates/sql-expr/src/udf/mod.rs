@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 use arrow::array::ArrayRef;
 use sqlparser::ast::Spanned;
+use streamkeeper_sql_parser::parser::{data_type, parse_expression};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 pub use self::java::write_java_column;
@@ -33,7 +34,6 @@ pub use self::registry::UserFunctions;
 pub use self::scratch::ScratchDirectory;
 pub use self::task::{TaskWorkers, take_bad_row_error, task_failure};
 use crate::expr::{EvalError, FunctionError, ScalarExpr, cast, common_type};
-use crate::parser::{data_type, parse_expression};
 
 /// The kind of a UDF.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

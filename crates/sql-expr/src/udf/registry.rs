@@ -5,17 +5,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sqlparser::ast::{ObjectName, Spanned};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_formats::warnings::Warnings;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{CreateFunction, Drop, Statement};
 
 use super::UserFunction;
 use super::closure::{self, ScalarFunction};
 use super::java::JavaRuntime;
 use super::python::PythonRuntime;
-use crate::error::{ErrorKind, SqlError};
 use crate::expr::aggregate::aggregate;
 use crate::expr::functions::lookup;
-use crate::parser::{CreateFunction, Drop, Statement};
 
 /// The runtimes for Python and Java UDFs.
 #[derive(Debug, Clone, Default)]

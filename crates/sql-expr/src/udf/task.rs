@@ -10,8 +10,9 @@ use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::{OperatorError, notice};
+use streamkeeper_dataflow::OperatorError;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::notice;
 
 use super::worker::{Failure, RequestPurpose, Worker, WorkerPool};
 use crate::expr::{EvalError, budget};

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::interrupt;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::reservation::Reservation;
 
 use crate::expr::EvalError;

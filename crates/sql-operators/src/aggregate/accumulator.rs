@@ -3,14 +3,15 @@
 use arrow::array::ArrayRef;
 use arrow::compute::concat;
 use arrow::datatypes::DataType as ArrowType;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
-use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size::array_bytes;
 
 use super::result_size::{GrowthGuard, ResultSize};
 use super::wide::SpilledValueFormat;
-use crate::batch_size::array_bytes;
 use crate::keyed::RestoredChunks;
 
 /// The state of one aggregate call for all groups of a [`crate::keys::GroupTable`].
@@ -65,7 +66,7 @@ pub(crate) trait Accumulator: Send {
     /// Returns one result per group.
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef>;
 
-    /// Makes a group without a valid result evaluate to a [failed result](super::ResultFailure), instead of an error.
+    /// Makes a group without a valid result evaluate to a [failed result](streamkeeper_sql_expr::expr::failed_results::ResultFailure), instead of an error.
     fn return_failed_results(&mut self) {}
 
     /// Makes a group without a valid result evaluate to a provisional result. The caller must then check

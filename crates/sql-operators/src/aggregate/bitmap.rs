@@ -7,13 +7,14 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, Int32Array, Int64Array};
 use arrow::datatypes::{DataType as ArrowType, Int8Type, Int16Type, Int32Type, Int64Type};
 use roaring::RoaringBitmap;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::functions::bitmap::{read, write};
 
 use super::rows::{flatten_lists, list_column, list_type};
 use super::{Accumulator, TREE_ENTRY_BYTES, growth, running_row_by_row};
-use crate::expr::functions::bitmap::{read, write};
 
 /// The set operation that combines the bitmaps: OR, AND or XOR.
 #[derive(Debug, Clone, Copy)]

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, Int64Array};
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::udf::built_in::BitOperation;
 
 use super::Accumulator;
 use super::rows::{flatten_lists, list_column, list_type};
-use crate::udf::built_in::BitOperation;
 
 const BITS: usize = i64::BITS as usize;
 

@@ -3,8 +3,8 @@
 //! Many groups have a single value, such as the latest result of an upstream aggregation. It is stored
 //! inline, which saves an allocation and a cache miss per access.
 
-use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead_by};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::read_ahead::{from_here, places, read_ahead_by};
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use crate::keys::EncodedSortKey;
 use crate::sorted_map::SortedMap;

@@ -13,13 +13,14 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, BinaryBuilder, Float64Array, Int64Array};
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Float64Type};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::AggregateCall;
 
 use super::exact_number::{ExactNumber, Scaled, take_bytes};
 use super::{Accumulator, BOX_OVERHEAD_BYTES, variance};
-use crate::spec::{AggregateCall, AggregateFunction as F};
 
 /// The prefix of [`AggregateCall::origin`] that selects this accumulator's state layout. The planner sets it.
 pub const EXACT_ORIGIN_PREFIX: &str = "exact-";

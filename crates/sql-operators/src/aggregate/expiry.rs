@@ -9,14 +9,15 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array};
 use arrow::datatypes::Int64Type;
-use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::AggregateCall;
 
 use super::journals::{AppliedRows, ValueJournals};
 use super::rows::flatten_lists;
 use super::value_counts::{ValueCountAccumulator, ValueCountResult};
 use super::{Aggregates, Call, distinct};
-use crate::spec::{AggregateCall, AggregateFunction as F};
 
 /// Whether a call's accumulator stores every value of its group. `retract` is set if the input has
 /// retractions.

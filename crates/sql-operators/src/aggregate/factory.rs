@@ -2,6 +2,10 @@
 
 use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
+use streamkeeper_sql_expr::spec::AggregateCall;
+use streamkeeper_sql_expr::udf::built_in::BuiltInAggregate;
 use streamkeeper_types::schema::DataType;
 
 use super::bits::BitsAccumulator;
@@ -14,9 +18,6 @@ use super::user_defined::UdfAccumulator;
 use super::{
     Accumulator, bitmap, lag, min_max, ordered, percentile, sum, value_counts as by_count, variance,
 };
-use crate::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
-use crate::spec::{AggregateCall, AggregateFunction as F};
-use crate::udf::built_in::BuiltInAggregate;
 
 /// The parameters for creating an accumulator.
 struct AccumulatorArgs {

@@ -12,9 +12,9 @@ use std::hint::black_box;
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::reservation::{Reservation, allocation_failure};
+use streamkeeper_sql_expr::batch_size::array_bytes;
 
 use super::{Aggregates, BOX_OVERHEAD_BYTES, TREE_ENTRY_BYTES};
-use crate::batch_size::array_bytes;
 
 /// Names the state in the out-of-memory error.
 const STATE: &str = "the state of an aggregate function";

@@ -11,14 +11,14 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, Int64Array, RecordBatch};
 use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::Clock;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::Clock;
+use streamkeeper_sql_expr::batch_size::{is_variable, row_bytes};
 
 use super::rows::list_column;
 use super::selection::Selection;
 use super::{Aggregates, Call, ResultSize};
-use crate::batch_size::{is_variable, row_bytes};
 use crate::keyed::{JournalSize, PatchKind, Patches, RowDecoder, RowEncoder, StoredEntries};
 
 /// The estimated stored size of a list element.

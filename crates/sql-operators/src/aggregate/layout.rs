@@ -13,12 +13,13 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, RecordBatch, UInt32Array, new_null_array};
 use arrow::compute::take;
 use arrow::datatypes::{Schema, SchemaRef};
-use streamkeeper_dataflow::state::{RestoredState, StateKind};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
+use streamkeeper_sql_expr::spec::AggregateCall;
 
 use super::{Aggregates, EXACT_ORIGIN_PREFIX, fingerprint};
-use crate::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
-use crate::spec::AggregateCall;
 use crate::write_times::{timed_fingerprint, untimed_fingerprint};
 
 /// The separator before the list of function inputs in a fingerprint. Older checkpoints lack that list, so

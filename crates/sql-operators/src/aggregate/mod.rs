@@ -3,7 +3,7 @@
 //!
 //! - [`accumulator`]: the trait that each function implements
 //! - [`factory`]: creates the accumulator of a function; names and result types are in
-//!   [`crate::expr::aggregate`]
+//!   [`streamkeeper_sql_expr::expr::aggregate`]
 //! - [`sum`], [`min_max`], [`ordered`], [`value_counts`], [`variance`], [`percentile`], [`bitmap`]: the
 //!   accumulators; [`user_defined`]: aggregate UDFs
 //! - [`regression`], [`bits`], [`ordered_set`]: the accumulators that only the PostgreSQL dialect uses
@@ -66,8 +66,13 @@ use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, UInt32Array, make_co
 use arrow::compute::kernels::cmp::not_distinct;
 use arrow::compute::{SortOptions, concat, take, take_record_batch};
 use arrow::datatypes::Field as ArrowField;
-use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size::is_variable;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::gather::retain_branchless;
+use streamkeeper_sql_expr::spec::AggregateCall;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
 pub(crate) use self::accumulator::Accumulator;
@@ -81,10 +86,6 @@ use self::result_size::{GrowthGuard, ResultSize};
 use self::selection::Selection;
 pub(crate) use self::selection::{ResultIndices, distinct_groups};
 pub(crate) use self::sliding::{SliceState, SlidingAggregates};
-use crate::batch_size::is_variable;
-pub use crate::expr::failed_results::{ResultFailure, TOLERANT_ORIGIN_PREFIX};
-use crate::gather::retain_branchless;
-use crate::spec::{AggregateCall, AggregateFunction};
 
 /// Approximate heap overhead of a boxed value.
 const BOX_OVERHEAD_BYTES: usize = 16;
@@ -276,7 +277,7 @@ impl Aggregates {
         // Check for cancellation here, because windows and OVER frames can aggregate for a long time without
         // emitting.
         interrupt::check()?;
-        crate::work::count(groups.len());
+        streamkeeper_sql_expr::work::count(groups.len());
 
         self.grow(capacity);
         let _reservation = self.reserve_rows(batch)?;
@@ -494,7 +495,7 @@ impl Aggregates {
         state: &[ArrayRef],
     ) -> OperatorResult<()> {
         interrupt::check()?;
-        crate::work::count(groups.len());
+        streamkeeper_sql_expr::work::count(groups.len());
         self.grow(capacity);
         let _reservation = self.reserve_state(state)?;
 

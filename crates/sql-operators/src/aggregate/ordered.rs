@@ -5,17 +5,18 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, StringArray, StructArray};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
-use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead_by};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::read_ahead::{from_here, places, read_ahead_by};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size;
+use streamkeeper_sql_expr::expr::error_values::MORE_THAN_ONE_ROW;
+use streamkeeper_sql_expr::expr::failed_results::JSON_ERROR_PREFIX;
 
 use super::rows::{flatten_lists, list_column, list_or_null, list_type};
 use super::values::{ResultBuffer, ValueCodec, ValueList};
 use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS_LABEL, ResultSize, growth};
-use crate::batch_size;
-use crate::expr::error_values::MORE_THAN_ONE_ROW;
-use crate::expr::failed_results::JSON_ERROR_PREFIX;
 
 /// The result to compute from the ordered values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

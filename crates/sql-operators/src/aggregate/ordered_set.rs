@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array};
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -94,7 +94,7 @@ impl OrderedSet {
         let start = previous.as_deref().unwrap_or_default();
         if self.count_below_result >= position {
             for (value, count) in self.counts.range::<[u8], _>((Unbounded, Excluded(start))).rev() {
-                crate::work::count(1);
+                streamkeeper_sql_expr::work::count(1);
                 self.count_below_result -= count.max(&0);
                 if self.count_below_result < position {
                     self.result = Some(value.clone());
@@ -103,7 +103,7 @@ impl OrderedSet {
             }
         }
         for (value, count) in self.counts.range::<[u8], _>((Included(start), Unbounded)) {
-            crate::work::count(1);
+            streamkeeper_sql_expr::work::count(1);
             if self.count_below_result + count >= position {
                 self.result = Some(value.clone());
                 return;

@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Float64Array, Int64Array};
 use arrow::datatypes::{DataType as ArrowType, Float64Type, Int64Type};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{flatten_lists, list_column, list_or_null, list_type};
 use super::{Accumulator, GrowthGuard, TREE_ENTRY_BYTES, growth};
@@ -79,7 +80,7 @@ impl SortedValues {
             let mut smaller = self.counts.range(..start.value);
             while start.count_below as f64 >= lower {
                 let (value, count) = smaller.next_back()?;
-                crate::work::count(1);
+                streamkeeper_sql_expr::work::count(1);
                 start = Cursor { value: *value, count_below: start.count_below - count };
             }
         }
@@ -87,7 +88,7 @@ impl SortedValues {
         let mut cumulative_count = start.count_below;
         let larger = self.counts.range((Bound::Included(start.value), Bound::Unbounded));
         let mut values = larger.map(|(value, count)| {
-            crate::work::count(1);
+            streamkeeper_sql_expr::work::count(1);
             let cursor = Cursor { value: *value, count_below: cumulative_count };
             cumulative_count += count;
             (f64::from_bits(total_order_bits(*value).cast_unsigned()), cumulative_count as f64, cursor)

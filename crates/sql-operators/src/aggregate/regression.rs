@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, BinaryBuilder, Float64Array};
 use arrow::datatypes::{DataType as ArrowType, Float64Type};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::udf::built_in::Statistic;
 
 use super::exact_number::{ExactNumber, Scaled, take_bytes};
 use super::{Accumulator, BOX_OVERHEAD_BYTES};
-use crate::udf::built_in::Statistic;
 
 /// The number of [`ExactNumber`]s in a group.
 const SUMS_PER_GROUP: usize = 5;

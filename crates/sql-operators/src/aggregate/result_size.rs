@@ -3,10 +3,11 @@
 use arrow::array::RecordBatch;
 use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
+use streamkeeper_sql_expr::batch_size::{self, is_variable, row_bytes, widest_row};
 
 use super::selection::distinct_groups;
 use super::{Aggregates, RESULTS_LABEL};
-use crate::batch_size::{self, MAX_BATCH_BYTES, is_variable, row_bytes, widest_row};
 
 /// How the size of an aggregate's result depends on the rows of its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

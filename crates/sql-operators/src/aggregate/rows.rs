@@ -8,10 +8,10 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
 use arrow::row::{RowConverter, Rows, SortField};
 use streamkeeper_dataflow::spill::reservation::Reservation;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size;
 
 use super::RESULTS_LABEL;
 use super::growth;
-use crate::batch_size;
 
 /// Encodes and decodes values of one type.
 #[derive(Debug)]

@@ -95,7 +95,7 @@ proptest! {
             let [counts, bitmaps] = [true, false]
                 .map(|only_count| assert_running_matches_row_by_row(|| BitmapAccumulator::new(operation, only_count), &batches, integer_args));
             for (counts, bitmaps) in counts.iter().zip(bitmaps) {
-                let count = |bytes| crate::expr::functions::bitmap::read(bytes).ok().map(|bitmap| bitmap.len() as i64);
+                let count = |bytes| streamkeeper_sql_expr::expr::functions::bitmap::read(bytes).ok().map(|bitmap| bitmap.len() as i64);
                 let expected: Int64Array = bitmaps.as_binary::<i32>().iter().map(|bytes| count(bytes?)).collect();
                 prop_assert_eq!(counts.as_primitive(), &expected);
             }

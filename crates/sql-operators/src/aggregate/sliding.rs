@@ -13,9 +13,10 @@ use arrow::datatypes::{
     Int32Type, Int64Type,
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::AggregateCall;
 
 use super::Aggregates;
-use crate::spec::{AggregateCall, AggregateFunction as F};
 
 /// The maximum precision of decimals whose sums use [`Strategy::Subtract`]. Wider sums could overflow between
 /// a subtraction and the next addition.

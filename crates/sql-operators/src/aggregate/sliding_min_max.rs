@@ -10,13 +10,13 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, Decimal128Array, Float64Array, Int64Array};
 use arrow::buffer::NullBuffer;
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float64Type, Int64Type};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::integer_columns::{is_integer_like, narrow, widen};
 
 use super::rows::{flatten_lists, list_column, list_type};
 use super::{Accumulator, TREE_ENTRY_BYTES, growth};
-use crate::integer_columns::{is_integer_like, narrow, widen};
 
 /// A value encoded as an integer, such that the greatest rank is the result for both MIN and MAX.
 type Rank = i128;

@@ -13,13 +13,13 @@ use arrow::datatypes::{
     ArrowNativeTypeOp, ArrowPrimitiveType, DataType as ArrowType, Decimal128Type, Float32Type, Float64Type,
     Int8Type, Int16Type, Int32Type, Int64Type, i256,
 };
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::decimal;
+use streamkeeper_sql_expr::expr::failed_results::{OVERFLOWED_DECIMAL, overflow_error};
 
 use super::Accumulator;
-use crate::expr::decimal;
-use crate::expr::failed_results::{OVERFLOWED_DECIMAL, overflow_error};
 
 /// The least magnitude that has more than 38 digits.
 const DECIMAL_OVERFLOW_LIMIT: u128 = 10u128.pow(38);

@@ -1,4 +1,4 @@
-//! Runs an aggregate UDF whose exceptions become [failed results](crate::expr::failed_results).
+//! Runs an aggregate UDF whose exceptions become [failed results](streamkeeper_sql_expr::expr::failed_results).
 //!
 //! A change on which the UDF throws is *withheld*: it is stored beside the group's accumulator, and the group has
 //! no valid result meanwhile. The opposite change cancels it. Any other change may have removed the cause, and so
@@ -10,14 +10,15 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, StringArray, StructArray, new_null_array};
 use arrow::compute::concat;
 use arrow::datatypes::{DataType as ArrowType, Fields};
-use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::failed_results::ResultFailure;
+use streamkeeper_sql_expr::spec::AggregateCall;
 
 use super::Accumulator;
 use super::user_defined::UdfAccumulator;
 use super::withheld_changes::{self, WithheldChange};
-use crate::expr::failed_results::ResultFailure;
-use crate::spec::AggregateCall;
 
 pub(super) struct TolerantUdfAccumulator {
     inner: UdfAccumulator,

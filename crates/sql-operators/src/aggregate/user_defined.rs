@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, new_empty_array};
 use arrow::datatypes::DataType as ArrowType;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size;
+use streamkeeper_sql_expr::expr::EvalError;
+use streamkeeper_sql_expr::udf::{Accumulate, AccumulatorInput, UserFunction, task_failure};
 use streamkeeper_types::map_entries::reject_null_keys;
 
 use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS_LABEL};
-use crate::batch_size;
-use crate::expr::EvalError;
-use crate::udf::{Accumulate, AccumulatorInput, UserFunction, task_failure};
 
 pub(super) struct UdfAccumulator {
     function: Arc<UserFunction>,

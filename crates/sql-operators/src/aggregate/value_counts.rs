@@ -13,13 +13,15 @@ use arrow::buffer::{OffsetBuffer, ScalarBuffer};
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
 use arrow::row::Rows;
-use streamkeeper_dataflow::key_group::hash_bytes;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
+use streamkeeper_dataflow::data::key_group::hash_bytes;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::RowBytes;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_part};
-use streamkeeper_dataflow::time::{Clock, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::equality::in_order;
 
 use super::counted_values::{CountedValues, WriteTime};
 use super::expiry::read_write_times;
@@ -27,7 +29,6 @@ use super::rows::{RowCodec, flatten_lists, list_column, list_type};
 use super::values::ResultBuffer;
 use super::wide::SpilledValueFormat;
 use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES, growth};
-use crate::expr::equality::in_order;
 use crate::keyed::RestoredChunks;
 use crate::keys::{EncodedSortKey, may_have_wide_keys};
 

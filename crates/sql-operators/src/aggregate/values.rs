@@ -12,12 +12,12 @@ use arrow::buffer::{NullBuffer, OffsetBuffer};
 use arrow::datatypes::DataType as ArrowType;
 use arrow::row::Rows;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::data::key_group::hash_bytes;
 use streamkeeper_dataflow::spill::reservation::try_grow;
+use streamkeeper_sql_expr::{batch_size, work};
 
 use super::rows::RowCodec;
 use super::{GrowthGuard, RESULTS_LABEL, growth};
-use crate::{batch_size, work};
 
 /// The encoding of a NULL string. It is not valid UTF-8, so it cannot collide with a string.
 const NULL_TEXT: &[u8] = &[0xff];

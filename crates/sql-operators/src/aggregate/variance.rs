@@ -7,11 +7,11 @@ use arrow::array::{ArrayRef, AsArray, Float64Array};
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Float64Type};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 
 use super::Accumulator;
-use crate::spec::AggregateFunction;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Moments {

@@ -9,10 +9,11 @@ use arrow::array::{ArrayRef, UInt32Array};
 use arrow::compute::take;
 use arrow::datatypes::DataType as ArrowType;
 use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::RowBytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, WideSnapshot};
-use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::distinct::{DistinctValues, GroupedDistinctValues, decode_state};
 use super::expiry::read_write_times;

@@ -6,17 +6,18 @@ use arrow::array::{AsArray, Int8Array, RecordBatch};
 use arrow::compute::concat_batches;
 use arrow::datatypes::Int8Type;
 use streamkeeper_connector_api::bad_rows::{KeyOnlyRetractions, placeholder};
-use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size::array_bytes;
+use streamkeeper_sql_expr::expr::ExprRef;
+use streamkeeper_sql_expr::expr::error_rows::describe_failed_row;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::{Calc, select, to_operator_error};
 use crate::bad_rows::{
     FailedRow, UnrepeatableRows, explain_unskippable, first_row_kind, isolate_failing_rows, row_ids,
 };
-use crate::batch_size::{MAX_BATCH_BYTES, array_bytes};
-use crate::expr::ExprRef;
-use crate::expr::error_rows::describe_failed_row;
 use crate::keys::key_columns;
 
 /// How a Calc recognizes the change that cancels a failed row.

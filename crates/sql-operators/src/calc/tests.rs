@@ -7,12 +7,12 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::Index;
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, call, compile, literal_int};
+use streamkeeper_sql_expr::spec::CalcSpec;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::{Calc, FilteredProjection};
-use crate::expr::{EvalContext, ScalarExpr, call, compile, literal_int};
 use crate::harness::Harness;
-use crate::spec::CalcSpec;
 
 fn column(index: usize) -> ScalarExpr {
     ScalarExpr::Column { index, name: format!("c{index}"), data_type: TypeKind::Int.into() }

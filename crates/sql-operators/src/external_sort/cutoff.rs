@@ -10,8 +10,7 @@ use arrow::compute::filter_record_batch;
 use arrow::compute::kernels::cmp::{gt_eq, lt_eq};
 use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::OperatorResult;
-
-use crate::spec::SortKey;
+use streamkeeper_sql_expr::spec::SortKey;
 
 /// The value of the first sort key in the last row within the limit.
 pub(super) struct Cutoff {

@@ -20,12 +20,14 @@ use std::time::Instant;
 
 use arrow::array::{BooleanArray, RecordBatch};
 use arrow::compute::{filter_record_batch, not};
-use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::backend::store::ChunkReader;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Rows;
 use streamkeeper_dataflow::spill::RETRY_INTERVAL;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::store::ChunkReader;
-use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
-use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_sql_expr::spec::SortKey;
 
 use self::cutoff::Cutoff;
 use self::order::{MAX_BATCH_ROWS, SortedBatches};
@@ -35,7 +37,6 @@ use self::record::{BatchWriter, Codec};
 use self::run::{Run, RunSnapshot, merge};
 use super::keyed::warn_about_spilling;
 use super::parts::{coalescing_reader, in_memory_reader};
-use crate::spec::SortKey;
 
 /// The number of runs of one level that are merged into one run of the next level.
 const MERGE_FAN_IN: usize = 32;

@@ -3,11 +3,10 @@
 use arrow::array::RecordBatch;
 use arrow::compute::{SortOptions, interleave_record_batch};
 use arrow::row::{RowConverter, Rows, SortField};
-use streamkeeper_dataflow::batch::Rows as _;
+use streamkeeper_dataflow::data::batch::Rows as _;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-
-use crate::expr::equality::in_order;
-use crate::spec::SortKey;
+use streamkeeper_sql_expr::expr::equality::in_order;
+use streamkeeper_sql_expr::spec::SortKey;
 
 /// The maximum number of rows in a sorted batch.
 pub(super) const MAX_BATCH_ROWS: usize = 8192;

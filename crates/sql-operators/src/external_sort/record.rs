@@ -6,13 +6,13 @@
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::spill::RowBytes;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::SortKey;
 
 use super::order::{MAX_BATCH_BYTES, MAX_BATCH_ROWS, encode_keys};
 use crate::join::millis;
-use crate::spec::SortKey;
 
 const HEADER_BYTES: usize = 16;
 

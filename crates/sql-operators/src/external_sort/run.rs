@@ -8,8 +8,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::{Snapshot, SpilledRows};
-use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::order::SortedBatches;
 use super::record::{BatchWriter, Codec, Record};

@@ -17,16 +17,17 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, NullArray, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, Timestamp};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec};
 
 use super::OUTPUT_ROWS;
 use crate::account::{Footprint, SqlOperator};
 use crate::aggregate::Aggregates;
 use crate::join::{key_types, placeholder_key_table};
 use crate::keys::{GroupTable, key_columns};
-use crate::spec::{AggregateCall, AggregateFunction as F, GroupAggregateSpec};
 
 /// The name prefix of the state columns of a partial result.
 const PARTIAL_COLUMN_PREFIX: &str = "$partial_result_";

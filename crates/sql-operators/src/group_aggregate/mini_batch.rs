@@ -8,12 +8,12 @@
 use arrow::array::RecordBatch;
 use arrow::compute::interleave;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::GroupAggregateState;
 use crate::aggregate::{distinct_groups, mark_differences};
-use crate::batch_size::MAX_BATCH_BYTES;
 
 impl GroupAggregateState {
     /// Applies each row of `batch` to the group in `ids`, and emits the net changes.

@@ -14,13 +14,15 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, AsArray, Int8Array, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::take;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int64Type, SchemaRef};
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::backend::store::KeyedShare;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
-use streamkeeper_dataflow::store::KeyedShare;
-use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size;
+use streamkeeper_sql_expr::spec::GroupAggregateSpec;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 pub use self::local::LocalGroupAggregate;
@@ -38,8 +40,6 @@ use super::keyed::{
     Patches, RestoredChunks, StoredEntries, WideSource,
 };
 use super::keys::{GroupTable, key_columns};
-use crate::batch_size;
-use crate::spec::GroupAggregateSpec;
 
 const STATE: &str = "accState";
 const OUTPUT_ROWS: usize = 8192;

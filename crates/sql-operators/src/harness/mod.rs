@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int8Array, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::{Field as ArrowField, Int8Type, Schema};
-use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, range_of};
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::base::time::{ManualClock, Timestamp};
+use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, range_of};
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn, StateSegment, StateWriter};
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateSegment, StateWriter};
-use streamkeeper_dataflow::time::{ManualClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 

@@ -10,8 +10,7 @@ use arrow::compute::cast;
 use arrow::datatypes::{DataType, Float64Type, Int64Type, TimestampMillisecondType};
 use chrono::{DateTime, NaiveDateTime};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-
-use crate::expr::parse_decimal;
+use streamkeeper_sql_expr::expr::parse_decimal;
 
 /// Formats a value, with NULL as `null`.
 pub fn show(column: &dyn Array, row: usize) -> String {

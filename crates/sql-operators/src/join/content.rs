@@ -12,8 +12,7 @@ use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float64Type};
 use arrow::error::ArrowError;
 use arrow::row::{RowConverter, SortField};
 use foldhash::quality::RandomState;
-
-use crate::integer_columns::widen;
+use streamkeeper_sql_expr::integer_columns::widen;
 
 /// Computes content hashes of rows. Only hashes from the same hasher can be compared.
 pub(crate) struct ContentHasher {

@@ -9,8 +9,8 @@
 //! Invariants: equal rows form a stack. If the key is indexed, the hash table holds the top of the stack.
 //! Otherwise the stack has the order of the key's row list.
 
-use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, read_ahead};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::read_ahead::{self, PREFETCH_ROWS, read_ahead};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 use super::row_store::{NO_ROW, RowStore};

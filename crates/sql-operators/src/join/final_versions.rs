@@ -11,15 +11,15 @@ use std::sync::Arc;
 
 use arrow::array::{RecordBatch, TimestampMillisecondArray};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
+use streamkeeper_sql_expr::spec::TemporalJoinSpec;
 
 use super::TemporalJoin;
 use crate::account::{Footprint, SqlOperator};
-use crate::spec::TemporalJoinSpec;
 
 /// The operator of a processing-time temporal join whose right input is bounded and insert-only.
 pub struct FinalVersionJoin {

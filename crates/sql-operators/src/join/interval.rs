@@ -13,11 +13,13 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_sql_expr::batch_size;
+use streamkeeper_sql_expr::spec::{IntervalJoinSpec, JoinKind};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::output::{
@@ -26,11 +28,9 @@ use super::output::{
 use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::{fingerprint, millis};
-use crate::batch_size;
 use crate::keyed::containers::{Container, Containers, delegate_storage};
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::spec::{IntervalJoinSpec, JoinKind};
 
 const EVENT_TIME_LABEL: &str = "the event time of an interval join";
 

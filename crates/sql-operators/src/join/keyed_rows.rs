@@ -10,11 +10,12 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, new_empty_array};
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, from_here, read_ahead};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::read_ahead::{self, PREFETCH_ROWS, from_here, read_ahead};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::equality::{holds_maps, in_order};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::content::{ContentHasher, first_equal_content};
@@ -24,7 +25,6 @@ use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::segmented::SegmentedVec;
 use super::state::fingerprint;
 use crate::change_buffer::is_retraction;
-use crate::expr::equality::{holds_maps, in_order};
 use crate::keyed::containers::Container;
 use crate::keyed::{KeyedStateDescriptor, RowJournals};
 use crate::keys::hash_columns;
@@ -362,7 +362,7 @@ impl KeyedRows {
     pub(crate) fn slots_of_key(&self, key: u32) -> impl Iterator<Item = u32> + '_ {
         let first = self.heads_and_tails[key as usize].0;
         std::iter::successors((first != NO_ROW).then_some(first), |slot| {
-            crate::work::count(1);
+            streamkeeper_sql_expr::work::count(1);
             let next = self.links[*slot as usize].1;
             (next != NO_ROW).then_some(next)
         })

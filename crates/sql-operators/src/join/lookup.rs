@@ -11,11 +11,12 @@ use arrow::array::{AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{concat_batches, take_record_batch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_connector_api::lookup::LookupTable;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::{JoinKind, LookupJoinSpec};
 use streamkeeper_types::schema::Field;
 
 use super::keyed_rows::KeyedRows;
@@ -26,10 +27,10 @@ use super::output::{
 };
 use super::row_store::NO_ROW;
 use crate::account::{Footprint, SqlOperator};
-use crate::calc::{Calc, FailedRowMatch, missing_row_kind};
+use crate::calc::{Calc, FailedRowMatch};
 use crate::keyed::containers::Container;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::spec::{JoinKind, LookupJoinSpec};
+use crate::row_kinds::missing_row_kind;
 
 /// The lookup join operator.
 pub struct LookupJoin {

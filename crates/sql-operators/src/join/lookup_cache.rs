@@ -11,7 +11,8 @@ use arrow::compute::{concat_batches, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema};
 use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
+use streamkeeper_sql_expr::spec::JoinSpec;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
@@ -21,7 +22,6 @@ use super::output::{rows_with_null, take_rows};
 use crate::calc::Calc;
 use crate::keyed::containers::Container;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::spec::JoinSpec;
 
 /// Interval between sweeps for expired entries.
 const SWEEP_INTERVAL_MS: i64 = 1000;

@@ -7,6 +7,7 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::spec::{Multiplicity, RowIdentity};
 use streamkeeper_types::row_kind::{UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::content::first_equal_content;
@@ -15,7 +16,6 @@ use super::netting::Netting;
 use super::output::rows_with_null;
 use crate::change_buffer::{ChangeBuffer, RowLocation, is_retraction};
 use crate::keys::key_columns;
-use crate::spec::{Multiplicity, RowIdentity};
 
 /// How a regular join prepares its input batches. By default, batches are joined unchanged.
 #[derive(Debug, Clone, Default)]

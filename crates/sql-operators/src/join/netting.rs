@@ -13,12 +13,12 @@ use std::sync::Arc;
 
 use arrow::array::{Int8Array, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::gather::take_rows;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::content::{ContentHasher, first_equal_content, first_equal_indices};
 use super::output::rows_with_null;
 use crate::change_buffer::{is_retraction, split_kinds};
-use crate::gather::take_rows;
 use crate::keys::{hash_columns, key_columns};
 
 /// Which changes cancel each other.

@@ -94,7 +94,7 @@ impl NotInIndex {
             let older = |slot: &u32| Some(self.links[*slot as usize].older).filter(|older| *older != NO_ROW);
             slots.extend(std::iter::successors(self.newest_slots.get(&list).copied(), older));
         }
-        crate::work::count(slots.len() - start);
+        streamkeeper_sql_expr::work::count(slots.len() - start);
         slots[start..].sort_by_key(|slot| self.links[*slot as usize].arrival);
     }
 
@@ -107,12 +107,12 @@ impl NotInIndex {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, call, compile};
+    use streamkeeper_sql_expr::spec::{JoinKind, JoinSpec, RegularJoinSpec};
     use streamkeeper_types::schema::{Field, TypeKind};
 
-    use crate::expr::{EvalContext, ScalarExpr, call, compile};
     use crate::harness::{Harness, batch};
     use crate::join::RegularJoin;
-    use crate::spec::{JoinKind, JoinSpec, RegularJoinSpec};
 
     /// A test step: the input index, the rows, and whether a checkpoint is restored afterwards. Each row is a
     /// value, and whether to retract an earlier row instead of inserting the value.

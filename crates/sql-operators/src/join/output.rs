@@ -9,23 +9,24 @@ use arrow::array::{
     RecordBatchOptions,
 };
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema, SchemaRef};
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_sql_expr::batch_size::{self, row_bytes, widest_row};
+use streamkeeper_sql_expr::expr::ExprRef;
+use streamkeeper_sql_expr::expr::budget::Slicer;
+use streamkeeper_sql_expr::expr::error_rows::with_declared_names;
+use streamkeeper_sql_expr::expr::subset::batch_of;
+pub(crate) use streamkeeper_sql_expr::gather::take_rows;
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSpec};
 use streamkeeper_types::row_kind::INSERT;
 use streamkeeper_types::schema::Field;
 
 use super::pair_monitor::PairMonitor;
 use super::row_store::{NO_ROW, RowStore};
 use crate::bad_rows::{FailedRow, fail_unless_tolerant, isolate_failing_rows};
-use crate::batch_size::{self, row_bytes, widest_row};
 use crate::calc::{Selection, changelog_schema, select};
-use crate::expr::ExprRef;
-use crate::expr::budget::Slicer;
-use crate::expr::error_rows::with_declared_names;
-use crate::expr::subset::batch_of;
-pub(crate) use crate::gather::take_rows;
 use crate::keys::GroupTable;
-use crate::spec::{JoinKind, JoinSpec};
 
 /// Maximum number of rows in an output batch.
 pub(crate) const OUTPUT_ROWS: usize = 8192;
@@ -135,7 +136,7 @@ impl JoinOutputBuilder {
     ) -> OperatorResult<BooleanArray> {
         let rows = sides[0].1.len();
         interrupt::check()?;
-        crate::work::count(rows);
+        streamkeeper_sql_expr::work::count(rows);
         self.monitor.add_pairs(rows);
         let Some(condition) = &self.condition else {
             return Ok(BooleanArray::from(vec![true; rows]));

@@ -6,12 +6,12 @@ use std::sync::LazyLock;
 
 use arrow::array::{Array, ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::expr::ExprRef;
+pub(super) use streamkeeper_sql_expr::expr::ordinals::Ordinal;
+use streamkeeper_sql_expr::expr::ordinals::column_ordinals;
 
 use super::content::ContentHasher;
 use crate::calc::to_operator_error;
-use crate::expr::ExprRef;
-pub(super) use crate::expr::ordinals::Ordinal;
-use crate::expr::ordinals::column_ordinals;
 
 /// For keys with at most this many rows, a scan is faster than an index search.
 pub(super) const MAX_SCANNED_ROWS: usize = if cfg!(test) { 4 } else { 32 };

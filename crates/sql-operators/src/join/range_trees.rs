@@ -13,15 +13,15 @@
 use arrow::array::RecordBatch;
 use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::key_group::hash_i64;
+use streamkeeper_dataflow::data::key_group::hash_i64;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_sql_expr::expr::subset::batch_of;
 
 use super::keyed_rows::KeyedRows;
 use super::output::OUTPUT_ROWS;
 use super::range::{LOWEST, MAX_SCANNED_ROWS, Ordinal, RangeCondition, lower_bounds, ordinals};
 use super::row_store::NO_ROW;
 use super::rules::InputChanges;
-use crate::expr::subset::batch_of;
 use crate::keys::NO_GROUP;
 
 /// How a regular join indexes the rows of one input.
@@ -210,7 +210,7 @@ impl RangeTrees {
             self.collect_matches(*root, &below, max_len, slots);
             self.collect_matches(*root, &above, max_len, slots);
         }
-        crate::work::count(slots.len() - start);
+        streamkeeper_sql_expr::work::count(slots.len() - start);
         slots[start..].sort_unstable_by_key(|slot| self.nodes[*slot as usize].arrival);
         true
     }
@@ -348,14 +348,14 @@ mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
+    use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, and_all, call, compile};
+    use streamkeeper_sql_expr::spec::{JoinKind, JoinSpec, RegularJoinSpec};
     use streamkeeper_types::schema::{Field, TypeKind};
 
     use super::*;
-    use crate::expr::{EvalContext, ScalarExpr, and_all, call, compile};
     use crate::harness::{Harness, batch};
     use crate::join::range::RangeBound;
     use crate::join::{ChangeHandling, Netting, RegularJoin};
-    use crate::spec::{JoinKind, JoinSpec, RegularJoinSpec};
 
     /// A left column, an operator and a right column.
     type Comparison = (usize, &'static str, usize);

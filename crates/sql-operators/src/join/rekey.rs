@@ -12,22 +12,23 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Schema, SchemaRef};
-use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
-use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::{RestoredState, StateKind};
-use streamkeeper_dataflow::store::{WATERMARK_STATE, watermarks};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::store::{WATERMARK_STATE, watermarks};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::key_group::key_group;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::snapshot::manifest::StateEntry;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::ExprRef;
+use streamkeeper_sql_expr::spec::JoinSpec;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::output::rows_with_null;
 use super::state::fingerprint;
 use crate::calc::to_operator_error;
-use crate::expr::ExprRef;
 use crate::keyed::{AppendedRows, DELETED_KEYS_STATE, EditedKeys, StoredRuns, state_names};
 use crate::keys::{GroupTable, NO_GROUP, hash_columns, key_columns};
-use crate::spec::JoinSpec;
 use crate::write_times::{WRITE_TIME_COLUMN, untimed_fingerprint};
 
 /// The names of the states that hold the rows of each input.
@@ -294,14 +295,14 @@ impl KeySet {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, subtask_of};
+    use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, subtask_of};
+    use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, call, compile};
+    use streamkeeper_sql_expr::spec::{JoinKind, RegularJoinSpec};
     use streamkeeper_types::schema::{DataType, TypeKind};
 
     use super::*;
-    use crate::expr::{EvalContext, ScalarExpr, call, compile};
     use crate::harness::{Harness, batch};
     use crate::join::RegularJoin;
-    use crate::spec::{JoinKind, RegularJoinSpec};
 
     fn columns() -> Vec<Field> {
         ["a", "b"].map(|name| Field::new(name, TypeKind::BigInt.into())).to_vec()

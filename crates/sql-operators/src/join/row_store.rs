@@ -13,19 +13,19 @@ use arrow::array::{
 };
 use arrow::compute::{interleave, interleave_record_batch, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int32Type, Schema, SchemaRef};
-use streamkeeper_dataflow::arrow_batch::interleave_scattered;
-use streamkeeper_dataflow::batch::Rows;
-use streamkeeper_dataflow::read_ahead::{PREFETCH_ROWS, is_large, read_ahead};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::backend::store::RowSelection;
+use streamkeeper_dataflow::base::read_ahead::{PREFETCH_ROWS, is_large, read_ahead};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::arrow_batch::interleave_scattered;
+use streamkeeper_dataflow::data::batch::{MAX_BATCH_BYTES, Rows};
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::reservation::Reservation;
-use streamkeeper_dataflow::store::RowSelection;
-use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size::{self, row_bytes, widest_row};
+pub(crate) use streamkeeper_sql_expr::gather::NO_ROW;
+use streamkeeper_sql_expr::gather::{WIDE_ROWS, take};
 
-use crate::batch_size::{self, MAX_BATCH_BYTES, row_bytes, widest_row};
-pub(crate) use crate::gather::NO_ROW;
-use crate::gather::{WIDE_ROWS, take};
 use crate::write_times::{WriteTimes, timed_schema};
 
 /// Batches below both this row count and the byte limit are merged. Merging temporarily doubles their memory,
@@ -321,7 +321,7 @@ impl RowStore {
 
     /// Finds the batches and the offsets of these rows.
     fn locate(&self, slots: &[u32]) -> LocatedRows<'_> {
-        crate::work::count(slots.len());
+        streamkeeper_sql_expr::work::count(slots.len());
         // Read all positions in a separate pass without unpredictable branches, so that the cache misses
         // overlap.
         let position =

@@ -10,9 +10,10 @@
 use std::collections::BTreeSet;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSpec};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::keyed_rows::KeyedRows;
@@ -21,7 +22,6 @@ use super::pair_monitor::PairMonitor;
 use super::row_store::NO_ROW;
 use crate::change_buffer::is_retraction;
 use crate::keys::NO_GROUP;
-use crate::spec::{JoinKind, JoinSpec};
 
 /// Computes the output changelog of a regular join.
 pub(super) struct JoinChangelogRules {

@@ -8,8 +8,8 @@
 use std::hint::black_box;
 use std::ops::{Index, IndexMut};
 
-use streamkeeper_dataflow::read_ahead::is_large;
-use streamkeeper_dataflow::renumbering::{Renumbering, shrink};
+use streamkeeper_dataflow::base::read_ahead::is_large;
+use streamkeeper_dataflow::base::renumbering::{Renumbering, shrink};
 
 /// The number of values in a full segment. Only the first segment starts smaller.
 const SEGMENT_LEN: usize = 1 << 16;
@@ -61,7 +61,7 @@ impl<T: Copy> SegmentedVec<T> {
         self.segments.len() > 1 || self.segments.first().is_some_and(|first| is_large(first))
     }
 
-    /// [Prefetches](streamkeeper_dataflow::read_ahead) the values at these indexes, which may be out of
+    /// [Prefetches](streamkeeper_dataflow::base::read_ahead) the values at these indexes, which may be out of
     /// bounds.
     #[inline]
     pub(super) fn read_ahead(&self, indexes: impl IntoIterator<Item = usize>) {

@@ -6,15 +6,15 @@ use arrow::datatypes::{
     DataType as ArrowType, TimeUnit, TimestampMicrosecondType, TimestampMillisecondType,
     TimestampNanosecondType,
 };
-use streamkeeper_dataflow::key_group::{KeptKeyGroups, KeySelector};
-use streamkeeper_dataflow::renumbering::shrink;
-use streamkeeper_dataflow::store::{self, CapturedState};
+use streamkeeper_dataflow::backend::store::{self, CapturedState};
+use streamkeeper_dataflow::base::renumbering::shrink;
+use streamkeeper_dataflow::data::key_group::{KeptKeyGroups, KeySelector};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::Field;
+use streamkeeper_types::zone::Zone;
 
 use super::row_store::CapturedChunk;
 use crate::keys::HashKeys;
-use crate::zone::Zone;
 
 /// Describes the column types and keys of checkpointed rows, so that a restore can detect a change.
 pub fn fingerprint(columns: &[Field], keys: &[usize]) -> String {

@@ -22,12 +22,13 @@ use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{interleave_record_batch, take_record_batch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, from_here, read_ahead, read_ahead_by};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::read_ahead::{self, PREFETCH_ROWS, from_here, read_ahead, read_ahead_by};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_sql_expr::spec::{JoinKind, TemporalJoinSpec};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::output::{
@@ -36,11 +37,11 @@ use super::output::{
 use super::row_store::{CapturedChunk, RowStore, split_extra};
 use super::state::{fingerprint, millis};
 use super::versions::{VersionValidity, Versions};
-use crate::calc::{changelog_schema, missing_row_kind};
+use crate::calc::changelog_schema;
 use crate::keyed::containers::key_table;
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::spec::{JoinKind, TemporalJoinSpec};
+use crate::row_kinds::missing_row_kind;
 
 const LEFT_STATE: &str = "left";
 const LEFT_TIME_LABEL: &str = "the event time of the left input of a temporal join";

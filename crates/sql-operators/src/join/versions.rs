@@ -14,10 +14,10 @@ use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::Int64Type;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::read_ahead::{self, from_here, read_ahead_by};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::read_ahead::{self, from_here, read_ahead_by};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};

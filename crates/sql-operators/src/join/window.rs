@@ -8,15 +8,16 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::compute::concat_batches;
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::backend::store::{CapturedState, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::{JoinKind, WindowJoinSpec};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::output::{JoinOutputBuilder, OUTPUT_ROWS, RowSource, key_types, rows_with_null, take_rows};
@@ -27,7 +28,6 @@ use crate::account::{Footprint, SqlOperator};
 use crate::keyed::AppendedRows;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::open_windows::OpenWindows;
-use crate::spec::{JoinKind, WindowJoinSpec};
 use crate::window_rows::{Input, WindowRows, WindowSpillContext, not_open_error, total_row_count};
 
 /// Joins two inputs whose rows carry their windows.

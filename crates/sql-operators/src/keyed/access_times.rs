@@ -9,10 +9,10 @@
 //! Invariant: the access time of a key is in the same delta of an incremental checkpoint as its rows or edits.
 
 use arrow::array::ArrayRef;
+use streamkeeper_dataflow::backend::store::CapturedState;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateWriter};
 use streamkeeper_dataflow::spill::{key_group_of, place};
-use streamkeeper_dataflow::state::{RestoredState, StateWriter};
-use streamkeeper_dataflow::store::CapturedState;
-use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::cold::{SpilledKeys, keys_per_chunk};

@@ -18,17 +18,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::batch::{Batch, Rows};
-use streamkeeper_dataflow::key_group::KeySelector;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::shared_file::{ListedFile, Uploader};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::store::{CapturedState, ChunkReader, captured_parts, watermarks};
+use streamkeeper_dataflow::base::shared_file::{ListedFile, Uploader};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::{Batch, Rows};
+use streamkeeper_dataflow::data::key_group::KeySelector;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind, StateWriter};
 use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::spill::runs::{Key, KeyRange, RunSnapshot, RunStore, WriteBatch};
-use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured_parts, watermarks};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use self::summary::Summary;
 use super::runs::PORTION_BYTES;

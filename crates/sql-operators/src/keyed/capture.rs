@@ -5,7 +5,7 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured, captured_parts};
+use streamkeeper_dataflow::backend::store::{CapturedState, ChunkReader, captured, captured_parts};
 
 use super::cold::{self, ColdState};
 use super::{KeyedLogic, KeyedStateDescriptor, TieredState, access_times, rows_of};

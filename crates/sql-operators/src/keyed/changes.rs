@@ -3,9 +3,9 @@
 //! Invariant: an id without an entry belongs to a key that is changed and has no record. State that was never
 //! written therefore needs no tracking.
 
-use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead};
-use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::read_ahead::{from_here, places, read_ahead};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use super::write_through::AppendedRow;
 use crate::keys::{GroupTable, NO_GROUP};

@@ -1,8 +1,9 @@
 //! Memory accounting and planner options for all operators with keyed state.
 
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+
 use super::{KeyedLogic, KeyedOperator};
 use crate::account::{Footprint, SqlOperator, TtlOptions};
-use streamkeeper_dataflow::bad_rows::BadRows;
 
 impl<S: KeyedLogic> SqlOperator for KeyedOperator<S> {
     fn set_bad_rows(&mut self, bad_rows: BadRows) {

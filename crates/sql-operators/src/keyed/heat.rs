@@ -1,6 +1,6 @@
 //! The *heat* of each key, a decaying access count, which decides which keys are evicted from memory.
 
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 
 /// The heat that one access adds to a key. Heat decays by an eighth in each eviction pass, so a key with three
 /// accesses outlasts keys with one for nine passes. With Zipf-distributed keys, this causes a fifth fewer

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Rows as _;
-use streamkeeper_dataflow::key_group::KeptKeyGroups;
+use streamkeeper_dataflow::data::batch::Rows as _;
+use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
 
 use super::KeyedLogic;
 use super::busy_keys::BusyKeys;

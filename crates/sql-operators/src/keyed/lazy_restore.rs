@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::state::RestoredState;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::key_group::key_group;
+use streamkeeper_dataflow::snapshot::state::RestoredState;
 
 use crate::keys::hash_columns;
 

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::backend::store::{CapturedState, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::spill::backlog::WriteBacklog;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
-use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 use super::lazy_restore::LazyRestore;
 use super::pieces::copy_piece;

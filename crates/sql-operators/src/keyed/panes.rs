@@ -9,10 +9,10 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use arrow::array::{Int64Array, RecordBatch};
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::store::{CapturedState, ChunkReader};
 use streamkeeper_dataflow::spill::backlog::WriteBacklog;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::cold::{ColdState, wide_keys};

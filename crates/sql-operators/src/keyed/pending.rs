@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::OnceLock;
 
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::Timestamp;
 
 /// A key with more pending rows than this stays in memory, because each new row of a spilled key reloads all
 /// its rows. Without this limit, reading a backlog with few keys would take quadratic time.

@@ -9,11 +9,11 @@ use std::ops::Range;
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::batch_size::{array_bytes, row_bytes};
+use streamkeeper_sql_expr::gather::take_rows;
 use streamkeeper_types::row_kind::{ROW_KIND_COLUMN, UPDATE_BEFORE};
 
 use super::{KeyedLogic, TieredState};
-use crate::batch_size::{array_bytes, row_bytes};
-use crate::gather::take_rows;
 use crate::keys::{NO_GROUP, hash_columns, key_columns};
 
 /// A piece takes at most this fraction (1/n) of the operator's share, or else [`MIN_PIECE_BYTES`].

@@ -14,8 +14,8 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::RestoredState;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::snapshot::state::RestoredState;
 
 use super::access_times::AccessTimes;
 use super::edits::EditedKeys;

@@ -5,11 +5,11 @@
 //! Invariant: the labels of a key's stored rows are below those of its unwritten rows, which ascend in arrival
 //! order.
 
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_sql_expr::gather::NO_ROW;
 
 use super::journal::JournalSize;
-use crate::gather::NO_ROW;
 
 /// A key is written whole before its labels exceed the range of sequence numbers.
 const MAX_LABEL: usize = i32::MAX as usize;

@@ -2,7 +2,7 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use streamkeeper_dataflow::state::RestoredState;
+use streamkeeper_dataflow::snapshot::state::RestoredState;
 
 /// The checkpoint parts at both ends of a slice are read twice, so slices much smaller than this are slow.
 const EFFICIENT_SLICE_BYTES: usize = 8 << 20;

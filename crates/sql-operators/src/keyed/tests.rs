@@ -3,17 +3,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::{Int64Array, RecordBatch, StringArray};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext};
-use streamkeeper_dataflow::shared_file::Uploader;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::base::shared_file::Uploader;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateSegment, StateWriter};
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::spill::runs::{KeyRange, OwnedKey, RunStore, WriteBatch};
-use streamkeeper_dataflow::state::{RestoredState, StateSegment, StateWriter};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::KeyedLogic;
 use crate::group_aggregate::GroupAggregate;
 use crate::harness::{Harness, batch};
-use crate::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
 
 /// Returns the output of a `COUNT(*)` by key that receives one row per batch.
 fn count_by_key(memory: StateMemory, key: TypeKind, keys: &[String]) -> impl PartialEq + std::fmt::Debug {
@@ -79,7 +80,7 @@ fn text_aggregation(function: AggregateFunction) -> GroupAggregate {
         arg_types: vec![DataType::string()],
         distinct: function == AggregateFunction::Count,
         data_type: function.return_type(&[DataType::string()], false).unwrap(),
-        ..crate::spec::count_call()
+        ..streamkeeper_sql_expr::spec::count_call()
     };
     GroupAggregate::new(GroupAggregateSpec {
         output: vec![input[0].clone(), Field::new("n", call.data_type.clone())],

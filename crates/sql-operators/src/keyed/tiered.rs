@@ -5,11 +5,11 @@
 
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::api::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::backend::store::ChunkReader;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::store::ChunkReader;
-use streamkeeper_dataflow::time::Timestamp;
 
 use super::cold::{self, ColdState, SpilledKeys};
 use super::runs::RunLayout;

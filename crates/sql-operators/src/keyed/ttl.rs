@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
 
 use super::KeyedLogic;
 use crate::keys::{NO_GROUP, key_columns};

@@ -5,9 +5,9 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::backend::store::ChunkReader;
 use streamkeeper_dataflow::spill::RowBytes;
 use streamkeeper_dataflow::spill::wide::{AdoptedEntry, ChunkPiece, WideKeyBudget, WideKeyStore};
-use streamkeeper_dataflow::store::ChunkReader;
 
 /// Consecutive entries of one key.
 #[derive(Clone, Copy)]

@@ -5,7 +5,7 @@
 //! Invariant: the pending rows reach the runs before any other write or read.
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::batch::Rows as _;
+use streamkeeper_dataflow::data::batch::Rows as _;
 
 /// The approximate memory of a column without rows.
 const COLUMN_OVERHEAD_BYTES: usize = 192;

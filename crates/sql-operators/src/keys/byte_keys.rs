@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use arrow::array::BinaryArray;
 use arrow::buffer::{NullBuffer, OffsetBuffer};
-use streamkeeper_dataflow::read_ahead::{self, read_ahead};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::read_ahead::{self, read_ahead};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 

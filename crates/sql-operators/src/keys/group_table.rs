@@ -13,17 +13,17 @@ use arrow::datatypes::DataType as ArrowType;
 use arrow::row::{RowConverter, SortField};
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
-use streamkeeper_dataflow::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::equality::{holds_maps, in_order};
+use streamkeeper_sql_expr::integer_columns::{is_integer_like, narrow, widen};
 
 use super::byte_keys::ByteKeys;
 use super::hash_columns;
 use super::interner::{IdAllocator, KeyInterner, KeyStorage};
 use super::packed::{KeyPacker, PackedKey};
 use super::repeats::Repeats;
-use crate::expr::equality::{holds_maps, in_order};
-use crate::integer_columns::{is_integer_like, narrow, widen};
 
 /// The id that [`GroupTable::lookup`] returns for an unknown key.
 pub const NO_GROUP: u32 = u32::MAX;
@@ -239,7 +239,7 @@ impl GroupTable {
     /// # Errors
     /// When the columns are not of the table's types, or there are 2^32 keys.
     pub fn intern(&mut self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
-        crate::work::count(rows);
+        streamkeeper_sql_expr::work::count(rows);
         self.check_types(keys)?;
         if self.next_id as usize + rows >= NO_GROUP as usize {
             return Err(OperatorError::fatal(
@@ -712,7 +712,7 @@ mod tests {
                 let kept = KeptKeyGroups::new(0..128, 128);
                 assert_eq!(table.retain(&kept).unwrap().len(), 2);
                 table.intern(&keys, 5, &mut ids).unwrap();
-                let group = streamkeeper_dataflow::key_group::key_group(hashes[removed_row], 128);
+                let group = streamkeeper_dataflow::data::key_group::key_group(hashes[removed_row], 128);
                 let renumbering = table.retain(&KeptKeyGroups::new(group..group + 1, 128)).unwrap();
                 assert_eq!((renumbering.len(), renumbering.get(ids[removed_row])), (1, Some(0)), "{types:?}");
                 let key = keys.iter().map(|k| k.slice(removed_row, 1)).collect::<Vec<_>>();

@@ -10,8 +10,8 @@
 
 use std::hint::select_unpredictable;
 
-use streamkeeper_dataflow::read_ahead::{is_large, read_ahead_by};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::read_ahead::{is_large, read_ahead_by};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::table_bytes;
 
 use super::NO_GROUP;

@@ -6,8 +6,8 @@ use std::hash::{BuildHasher, Hash};
 
 // Use the quality hasher, because foldhash's fast hasher can cluster consecutive integers.
 use foldhash::quality::RandomState;
-use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, read_ahead};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::read_ahead::{self, PREFETCH_ROWS, read_ahead};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 use super::NO_GROUP;

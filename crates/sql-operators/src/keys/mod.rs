@@ -18,14 +18,14 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, StructArray};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float64Type};
-use streamkeeper_dataflow::key_group::{self, KeySelector};
+use streamkeeper_dataflow::data::key_group::{self, KeySelector};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::integer_columns::widen;
 
 pub use self::group_table::{GroupTable, NO_GROUP};
 pub(crate) use self::index::Index;
 pub(crate) use self::skew::may_have_wide_keys;
 pub(crate) use self::sort_key::EncodedSortKey;
-use crate::integer_columns::widen;
 
 /// Hashes rows by their key columns, as `dataflow::key_group` specifies.
 #[derive(Debug, Clone, PartialEq, Eq)]

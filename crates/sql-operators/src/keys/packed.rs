@@ -14,9 +14,9 @@ use arrow::array::{Array, ArrayRef, BinaryArray, StringArray};
 use arrow::buffer::{BooleanBuffer, NullBuffer, OffsetBuffer};
 use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::integer_columns::{is_integer_like, narrow, widen};
 
 use super::group_table::as_bytes;
-use crate::integer_columns::{is_integer_like, narrow, widen};
 
 const KEY_BYTES: usize = 32;
 
@@ -214,7 +214,7 @@ mod tests {
     use std::collections::HashMap;
 
     use arrow::array::{BooleanArray, Int8Array, Int16Array, Int32Array, Int64Array};
-    use streamkeeper_dataflow::key_group::KeptKeyGroups;
+    use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
 
     use super::*;
     use crate::harness::show;

@@ -12,8 +12,7 @@ use std::ops::Range;
 
 use arrow::array::{Array, ArrayRef, AsArray, StringArray};
 use arrow::buffer::NullBuffer;
-
-use crate::integer_columns::{is_integer_like, widen};
+use streamkeeper_sql_expr::integer_columns::{is_integer_like, widen};
 
 /// Minimum batch size for which the search for repeated keys pays off.
 const MIN_ROWS: usize = 256;

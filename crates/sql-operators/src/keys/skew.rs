@@ -4,7 +4,7 @@
 //! A sample would miss a few wide keys. It therefore estimates the size of the other keys, which is bounded
 //! for each of them, and attributes the rest of the state to wide keys.
 
-use streamkeeper_dataflow::key_group::hash_i64;
+use streamkeeper_dataflow::data::key_group::hash_i64;
 
 /// A state with fewer keys and entries is always searched.
 const MIN_SAMPLED_ENTRIES: usize = 1 << 18;

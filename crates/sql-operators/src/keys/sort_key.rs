@@ -47,7 +47,7 @@ impl PartialOrd for EncodedSortKey {
 impl Ord for EncodedSortKey {
     #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        crate::work::count(1);
+        streamkeeper_sql_expr::work::count(1);
         match (self, other) {
             // Inline keys are padded with zeros, so the lengths break the tie between a key and its prefix.
             (Self::Short(a_length, a), Self::Short(b_length, b)) => {

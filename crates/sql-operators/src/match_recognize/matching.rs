@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::read_ahead::PREFETCH_ROWS;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::read_ahead::PREFETCH_ROWS;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::error_rows::describe_failed_row;
+use streamkeeper_sql_expr::pattern::SkipStrategy;
 
 use super::pattern::PartialMatch;
 use super::values::MatchView;
 use super::{Condition, Event, MatchRecognizeState, Partition};
-use crate::expr::error_rows::describe_failed_row;
-use crate::pattern::SkipStrategy;
 
 const OUTPUT_ROWS: usize = 8192;
 
@@ -27,7 +27,7 @@ struct TouchedKeys {
 impl MatchRecognizeState {
     /// Advances the NFA of a partition by one row.
     pub(super) fn advance_nfa(&mut self, key: u32, event: Event) -> OperatorResult<()> {
-        streamkeeper_dataflow::interrupt::check()?;
+        streamkeeper_dataflow::processing::interrupt::check()?;
         self.time_out(key, event.time);
 
         let spec = &self.spec;

@@ -26,14 +26,16 @@ use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{SortOptions, take_record_batch};
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::{OperatorContext, Output};
-use streamkeeper_dataflow::read_ahead::PREFETCH_ROWS;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::base::read_ahead::PREFETCH_ROWS;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::pattern::{PatternElement, SkipStrategy};
+use streamkeeper_sql_expr::spec::SortKey;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use self::pattern::{Nfa, NfaState, PartialMatch, StepBuffers};
@@ -47,8 +49,6 @@ use super::keyed::{
     KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS, PendingRows,
 };
 use super::keys::{GroupTable, key_columns};
-use crate::pattern::{PatternElement, SkipStrategy};
-use crate::spec::SortKey;
 
 const ROWS_STATE: &str = "match-rows";
 const ATTEMPTS_STATE: &str = "match-attempts";

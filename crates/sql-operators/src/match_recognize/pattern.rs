@@ -10,8 +10,9 @@
 
 use std::ops::Range;
 
+use streamkeeper_sql_expr::pattern::{PatternElement, SkipStrategy};
+
 use super::attempts::PartialMatchQueue;
-pub use crate::pattern::{PatternElement, SkipStrategy};
 
 /// A partial or complete match.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -182,7 +183,7 @@ fn guard_holds<E>(
     accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
 ) -> Result<bool, E> {
     for (variable, expected) in &edge.guard {
-        crate::work::count(1);
+        streamkeeper_sql_expr::work::count(1);
         partial.rows[*variable] += 1;
         let accepted = accepts(partial, *variable);
         partial.rows[*variable] -= 1;

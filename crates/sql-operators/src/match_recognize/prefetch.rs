@@ -8,10 +8,10 @@
 
 use std::hint::black_box;
 
-use streamkeeper_dataflow::read_ahead::{is_large, read_ahead_by};
+use streamkeeper_dataflow::base::read_ahead::{is_large, read_ahead_by};
+use streamkeeper_sql_expr::pattern::MatchValue;
 
 use super::row_condition::prefetch_values;
-use super::values::MatchValue;
 use super::{Condition, MatchRecognizeState, Partition};
 
 /// Maximum number of partial matches and of rows that are prefetched for each partition.

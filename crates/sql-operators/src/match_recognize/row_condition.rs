@@ -15,13 +15,15 @@ use arrow::datatypes::{
     DataType as ArrowType, Date32Type, Decimal128Type, Float64Type, Int8Type, Int16Type, Int32Type,
     Int64Type, TimeUnit, TimestampMillisecondType,
 };
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::types::{exact_digits, is_integer};
+use streamkeeper_sql_expr::expr::{ScalarExpr, decimal};
+use streamkeeper_sql_expr::pattern::{MatchReference, MatchValue};
+use streamkeeper_sql_expr::spec::AggregateCall;
 use streamkeeper_types::schema::TypeKind;
 
-use super::values::{MatchReference, MatchValue, MatchView};
-use crate::expr::types::{exact_digits, is_integer};
-use crate::expr::{ScalarExpr, decimal};
+use super::values::MatchView;
 use crate::join::row_store::RowStore;
-use crate::spec::{AggregateCall, AggregateFunction};
 
 /// Maximum depth of a compiled expression. Deeper expressions are left to the general evaluator.
 const MAX_DEPTH: usize = 64;
@@ -221,7 +223,7 @@ impl RowCondition {
 
 /// Whether `call` is `COUNT(*)` or an aggregate that [`aggregate`] can compute.
 fn is_supported(call: &AggregateCall) -> bool {
-    use AggregateFunction::{Avg, Count, Max, Min, Sum};
+    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::{Avg, Count, Max, Min, Sum};
     let is_plain = !call.distinct && call.filter.is_none() && call.of_user.is_none();
     is_plain
         && match (call.function, call.arg_types.as_slice()) {

@@ -3,11 +3,11 @@
 use std::convert::Infallible;
 
 use arrow::array::{BooleanArray, Int64Array, TimestampMillisecondArray};
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, call, compile};
+use streamkeeper_sql_expr::pattern::{MatchReference, MatchValue};
 use streamkeeper_types::schema::TypeKind;
 
-use super::values::{MatchReference, MatchValue};
 use super::*;
-use crate::expr::{EvalContext, ScalarExpr, call, compile};
 use crate::harness::Harness;
 use crate::packed_rows::tests::Random;
 

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, RecordBatch, RecordBatchOptions, TimestampMillisecondArray};
 use arrow::compute::cast;
 use arrow::datatypes::{Field as ArrowField, Schema};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::{ColumnarValue, ExprRef};
+use streamkeeper_sql_expr::pattern::{MatchReference, MatchValue};
+use streamkeeper_sql_expr::spec::AggregateCall;
 
 use super::Events;
 use super::pattern::PartialMatch;
 use crate::aggregate::Aggregates;
-use crate::expr::{ColumnarValue, ExprRef};
 use crate::join::row_store::{NO_ROW, RowStore};
-pub use crate::pattern::{MatchReference, MatchValue};
-use crate::spec::AggregateCall;
 
 /// An expression whose input columns are references to a match.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ impl MatchExpr {
         let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
         let batch = RecordBatch::try_new_with_options(schema, columns, &options)?;
 
-        let value = self.expr.eval(&batch).map_err(crate::udf::task_failure)?;
+        let value = self.expr.eval(&batch).map_err(streamkeeper_sql_expr::udf::task_failure)?;
         Ok(match value {
             ColumnarValue::Array(values) => values,
             ColumnarValue::Scalar(value) => {

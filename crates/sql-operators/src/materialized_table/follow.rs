@@ -14,9 +14,9 @@ use arrow::array::{
 };
 use arrow::compute::{filter_record_batch, interleave};
 use arrow::datatypes::{Int64Type, SchemaRef};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, to_arrow_schema};

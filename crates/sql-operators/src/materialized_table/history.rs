@@ -20,11 +20,11 @@ use std::time::{Duration, Instant};
 use arrow::array::{ArrayRef, BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::queryable::versions::InputVersions;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::queryable::versions::InputVersions;
+use streamkeeper_dataflow::backend::store::ChunkReader;
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
-use streamkeeper_dataflow::store::ChunkReader;
 
 use super::replaced_index::ReplacedRowIndex;
 use super::rows::{Epoch, EpochChanges, counts_and_epochs};

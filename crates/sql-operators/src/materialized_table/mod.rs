@@ -31,8 +31,6 @@ mod subscription;
 mod summary;
 mod writer;
 
-pub use streamkeeper_sql_expr::shape::Shape;
-
 pub use self::follow::TableChangelogOperator;
 pub use self::inputs::FollowedTables;
 pub use self::plain::{

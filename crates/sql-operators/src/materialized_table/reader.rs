@@ -9,25 +9,26 @@ use std::time::{Duration, Instant};
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
 use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::key_group::{key_group, subtask_of};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
-use streamkeeper_dataflow::queryable::{
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_dataflow::backend::queryable::{
     ExpectedSchema, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse, TableLocation, TableName,
     directory,
 };
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::data::key_group::{key_group, subtask_of};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_net::backoff::Backoff;
+use streamkeeper_sql_expr::batch_size::{self, row_bytes, widest_row};
+use streamkeeper_sql_expr::gather::take_rows;
+use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use super::BATCH_ROWS;
 use super::increments::INCREMENTS_KEY;
 use super::plain::{LocalTable, Uncommitted};
 use super::snapshot::QuerySnapshot;
-use super::{BATCH_ROWS, Shape};
-use crate::batch_size::{self, row_bytes, widest_row};
-use crate::gather::take_rows;
 use crate::keys::{GroupTable, hash_columns};
 
 /// How long a reader waits for a table whose job is starting, restoring or moving.

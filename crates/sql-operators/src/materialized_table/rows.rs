@@ -11,10 +11,10 @@ use arrow::array::{Array, ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch
 use arrow::compute::{concat_batches, take, take_record_batch};
 use arrow::datatypes::{Int32Type, Int64Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::backend::store::ChunkReader;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::summary::Summary;

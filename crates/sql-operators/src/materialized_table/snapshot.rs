@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::versions::TableVersion;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::versions::TableVersion;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::agreement::choose_consistent_versions;
 use super::reader::{Reader, ShouldContinue};

@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::byte_state::ByteState;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::byte_state::ByteState;
+use streamkeeper_dataflow::backend::store::ChunkReader;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::spill::runs::{KeyRange, WriteBatch};
-use streamkeeper_dataflow::store::ChunkReader;
-use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::rows::{Epoch, counts_and_epochs};
 use crate::keyed::{EncodedKeys, RowDecoder, RowEncoder};

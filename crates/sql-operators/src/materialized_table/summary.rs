@@ -5,8 +5,8 @@
 
 use std::ops::Range;
 
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::StateWriter;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::snapshot::state::StateWriter;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 const STATE: &str = "table-summary";

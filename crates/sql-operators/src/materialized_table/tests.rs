@@ -6,14 +6,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arrow::array::RecordBatch;
 use proptest::prelude::*;
-use streamkeeper_dataflow::queryable::versions::TableVersion;
-use streamkeeper_dataflow::queryable::{Request, ShardChunk, ShardError, ShardQuery, ShardResponse, served};
+use streamkeeper_dataflow::backend::queryable::versions::TableVersion;
+use streamkeeper_dataflow::backend::queryable::{
+    Request, ShardChunk, ShardError, ShardQuery, ShardResponse, served,
+};
 use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, marker_batch};
 use super::reader::expand_counts;
-use super::{Shape, ShardWriter, TableChangelogOperator};
+use super::{ShardWriter, TableChangelogOperator};
 use crate::harness::{Harness, batch, rows};
 
 const KEY_COUNT: u16 = 300;

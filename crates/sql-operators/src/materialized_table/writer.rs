@@ -9,17 +9,17 @@ use std::time::Instant;
 
 use arrow::array::{AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{Int8Type, SchemaRef};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::queryable::{ShardRegistration, serve};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::backend::queryable::{ShardRegistration, serve};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, Timestamp};
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
 use streamkeeper_types::schema::to_arrow_schema;
 
-use super::Shape;
 use super::inputs::FollowedTables;
 use super::plain::{PreparedWrite, Sequences, WriteQueue};
 use super::rows::with_count_column;

@@ -3,10 +3,10 @@
 use arrow::array::ArrayRef;
 use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::gather::take_rows;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use crate::aggregate::mark_differences;
-use crate::gather::take_rows;
 
 /// Stored rows with their results.
 #[derive(Default)]

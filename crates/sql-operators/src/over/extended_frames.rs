@@ -10,9 +10,9 @@ use std::ops::Range;
 use arrow::array::make_comparator;
 use arrow::compute::SortOptions;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::{Bound, ExtendedFrame, Frame, FrameExclusion, FrameUnits};
 
 use super::partitions::{NullDistance, SortedPartitions};
-use crate::spec::{Bound, ExtendedFrame, Frame, FrameExclusion, FrameUnits};
 
 /// The number of ranges per frame: the rows before the exclusion, the current row, and the rows after the
 /// exclusion.

@@ -9,10 +9,10 @@ use std::ops::Range;
 use arrow::array::{Array, ArrayRef, RecordBatch};
 use arrow::compute::concat;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::gather::take_rows;
+use streamkeeper_sql_expr::spec::AggregateCall;
 
 use crate::aggregate::{Aggregates, sums_floats};
-use crate::gather::take_rows;
-use crate::spec::AggregateCall;
 
 const FANOUT: usize = 8;
 /// Number of nodes after which the frames collected so far are evaluated.

@@ -27,9 +27,8 @@ pub mod timed;
 mod top_ranks;
 pub mod whole;
 
+use streamkeeper_sql_expr::spec::{AggregateCall, Frame, SortKey};
 use streamkeeper_types::schema::Field;
-
-use crate::spec::{AggregateCall, Frame, SortKey};
 
 /// Specification of an OVER aggregation. Output: the input columns, then the aggregates.
 #[derive(Debug, Clone)]

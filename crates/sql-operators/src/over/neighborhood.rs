@@ -12,10 +12,11 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int32Type;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::{AggregateCall, Bound, Frame};
 
 use super::frame_tree::is_floating_point;
 use super::sorted_rows::{Partition, SortPosition};
-use crate::spec::{AggregateCall, AggregateFunction as F, Bound, Frame};
 
 /// Maximum frame size for which a floating-point aggregate is recomputed only near a change. It must then be
 /// computed row by row to be repeatable, which is too slow for wider frames.

@@ -10,15 +10,16 @@ use arrow::compute::concat;
 use arrow::datatypes::{Field, Int32Type, Schema};
 use arrow::row::Rows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::gather::{gather_from, take_rows};
+use streamkeeper_sql_expr::integer_columns::widen;
+use streamkeeper_sql_expr::spec::{AggregateCall, Bound, ExtendedFrame, Frame, SortKey};
 
 use super::extended_frames::RANGES_PER_FRAME;
 use super::range_keys::RangeKeys;
 use super::{OverSpec, frame_tree};
 use crate::aggregate::Aggregates;
 use crate::external_sort::{encode_keys, grouping_order};
-use crate::gather::{gather_from, take_rows};
-use crate::integer_columns::widen;
-use crate::spec::{AggregateCall, AggregateFunction as F, Bound, ExtendedFrame, Frame, SortKey};
 
 /// Default maximum size of a frame whose floating-point aggregates are computed row by row, so that they
 /// round as in Flink.

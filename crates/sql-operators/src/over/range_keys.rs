@@ -10,8 +10,8 @@ use arrow::array::{Array, ArrayRef, AsArray};
 use arrow::compute::{filter, is_not_null};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float64Type, i256};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::integer_columns::widen;
 
-use crate::integer_columns::widen;
 use crate::join::millis;
 
 const DAY_MS: i128 = 86_400_000;

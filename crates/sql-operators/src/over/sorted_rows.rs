@@ -9,8 +9,8 @@
 use std::collections::BTreeSet;
 use std::ops::Index;
 
-use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead_by};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::read_ahead::{from_here, places, read_ahead_by};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 use crate::keys::EncodedSortKey;

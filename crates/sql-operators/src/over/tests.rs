@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::{Bound, number_call};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::sorted::SortedOver;
 use super::*;
 use crate::harness::{Harness, batch};
-use crate::spec::number_call;
-use crate::spec::{AggregateFunction as F, Bound};
 
 const ORDER: SortKey = SortKey { column: 1, descending: false, nulls_first: true };
 const INTEGER_COLUMN: usize = 2;

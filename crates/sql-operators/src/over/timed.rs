@@ -15,13 +15,14 @@ use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, TimestampMillisec
 use arrow::compute::{take, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int64Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::{OperatorContext, Output};
-use streamkeeper_dataflow::read_ahead::{PREFETCH_ROWS, places, read_ahead_by};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::base::read_ahead::{PREFETCH_ROWS, places, read_ahead_by};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
+use streamkeeper_dataflow::snapshot::state::RestoredState;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::state::RestoredState;
-use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
+use streamkeeper_sql_expr::spec::Bound;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::OverSpec;
@@ -33,7 +34,6 @@ use crate::keyed::{
     KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS, PendingRows,
 };
 use crate::keys::{GroupTable, key_columns};
-use crate::spec::Bound;
 
 const ROWS_STATE: &str = "over-rows";
 const ACCUMULATORS_STATE: &str = "over-accumulators";

@@ -8,14 +8,15 @@
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::batch::Rows;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::backend::store::{CapturedState, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Rows;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
-use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::{ExtendedFrame, SortKey};
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::OverSpec;
@@ -24,7 +25,6 @@ use crate::account::{Footprint, SqlOperator};
 use crate::external_sort::{ExternalSort, encode_keys, grouping_order};
 use crate::join::fingerprint;
 use crate::keyed::{AppendedRows, BufferedState};
-use crate::spec::{ExtendedFrame, SortKey};
 use crate::window_rows::not_open_error;
 
 const ROWS_STATE: &str = "over-whole";

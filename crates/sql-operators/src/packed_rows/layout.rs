@@ -18,13 +18,13 @@ use arrow::buffer::{BooleanBuffer, Buffer, NullBuffer, OffsetBuffer};
 use arrow::datatypes::{ArrowNativeType, DataType as ArrowType};
 use arrow::error::ArrowError;
 use arrow::row::{RowConverter, Rows, SortField};
-use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
-use streamkeeper_dataflow::read_ahead::PREFETCH_ROWS;
+use streamkeeper_dataflow::base::read_ahead::PREFETCH_ROWS;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::batch_size;
+use streamkeeper_sql_expr::gather::{WIDE_ROWS, take};
 
 use super::slab::{Location, Slab};
-use crate::batch_size;
-use crate::gather::{WIDE_ROWS, take};
 
 const END_BYTES: usize = size_of::<u32>();
 const CACHE_LINE_BYTES: usize = 64;

@@ -17,14 +17,14 @@ mod snapshot;
 pub(crate) mod tests;
 
 use arrow::array::ArrayRef;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::gather::{NO_ROW, take_rows};
 use streamkeeper_types::schema::Field;
 
 use self::layout::RowLayout;
 use self::slab::{Location, Slab};
-use crate::gather::{NO_ROW, take_rows};
 use crate::write_times::WriteTimes;
 
 /// Holes up to this total size never cause a compaction on their own.
@@ -156,7 +156,7 @@ impl PackedRows {
 
     /// The columns of committed rows.
     pub(crate) fn gather(&self, slots: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        crate::work::count(slots.len());
+        streamkeeper_sql_expr::work::count(slots.len());
         // Read the locations in a separate pass without branches, so that the cache misses overlap.
         let locations: Vec<Location> = slots.iter().map(|slot| self.locations[*slot as usize]).collect();
         let rows: Vec<&[u8]> = locations.into_iter().map(|location| self.slab.get(location)).collect();
@@ -172,7 +172,7 @@ impl PackedRows {
         };
         let rows: Vec<u32> = slots.iter().map_while(staged_row).collect();
         if !rows.is_empty() && rows.len() == slots.len() {
-            crate::work::count(slots.len());
+            streamkeeper_sql_expr::work::count(slots.len());
             return take_rows(&self.staged_columns, &rows);
         }
 

@@ -6,13 +6,13 @@
 use arrow::array::{ArrayRef, RecordBatch, UInt32Array};
 use arrow::compute::take;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::backend::store::ChunkReader;
+use streamkeeper_dataflow::data::key_group::key_group;
+use streamkeeper_sql_expr::batch_size::ranges_of;
 
 use super::PackedRows;
 use super::layout::RowLayout;
 use super::slab::{Location, Page, bytes_at};
-use crate::batch_size::ranges_of;
 use crate::keyed::KeyedStateDescriptor;
 use crate::keys::hash_columns;
 

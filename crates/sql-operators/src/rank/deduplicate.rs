@@ -6,13 +6,13 @@
 //! Invariant: the output and the state are those of inserting one row at a time.
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::gather::{NO_ROW, retain_branchless};
 use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
 
 use super::output::RankOutput;
 use super::partitions::{Partitions, RankInput};
 use super::position::Position;
 use super::ranked::{RankEntry, RankedRows};
-use crate::gather::{NO_ROW, retain_branchless};
 use crate::packed_rows::PackedRows;
 
 impl<P: Position> Partitions<P> {

@@ -4,7 +4,7 @@
 //! consumer has every unexpired row at its current rank, and receives no retraction of a row that it never
 //! had.
 
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_types::row_kind::{DELETE, INSERT};
 
 use super::output::RankOutput;

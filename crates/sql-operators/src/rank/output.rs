@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use arrow::array::{Int8Array, Int64Array, RecordBatch};
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::api::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::gather::take_rows;
 use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::RankSpec;
-use crate::gather::take_rows;
 use crate::packed_rows::PackedRows;
 
 pub(super) const OUTPUT_ROWS: usize = 8192;

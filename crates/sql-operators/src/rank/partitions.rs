@@ -5,11 +5,12 @@
 //! Invariant: a partition's *top* holds its first rows, up to the last rank, and its *rest* holds the others.
 
 use arrow::array::{Array, RecordBatch};
-use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead_by};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::read_ahead::{from_here, places, read_ahead_by};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::integer_columns::widen;
 use streamkeeper_types::row_kind::{DELETE, INSERT};
 
 use super::RankSpec;
@@ -19,7 +20,6 @@ use super::ranked::{ContentHash, INDEX_BYTES, RankEntry, RankedRows};
 use super::rest::RestRows;
 use super::stored::{LoadedRows, StoredRows};
 use crate::change_buffer::is_retraction;
-use crate::integer_columns::widen;
 
 /// First sequence number for newly arriving rows. The numbers of restored rows fit into an `i32`.
 const FIRST_ARRIVAL: i64 = 1 << 32;
@@ -237,7 +237,7 @@ impl<P: Position> Partitions<P> {
             rows.retain(|row| !is_retraction(kinds[*row as usize]));
         } else if !self.keeps_rest() {
             // Discard the rows that miss the top N now: without retractions, they can never enter it later.
-            crate::gather::retain_branchless(&mut rows, |row| {
+            streamkeeper_sql_expr::gather::retain_branchless(&mut rows, |row| {
                 self.prefetch(input.keys, row as usize);
                 self.enters_top(input.keys[row as usize], sort_keys, row as usize)
             });

@@ -14,10 +14,10 @@ use arrow::compute::SortOptions;
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float64Type};
 use arrow::row::{RowConverter, Rows, SortField};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::integer_columns::{is_integer_like, widen};
+use streamkeeper_sql_expr::spec::SortKey;
 
-use crate::integer_columns::{is_integer_like, widen};
 use crate::keys::EncodedSortKey;
-use crate::spec::SortKey;
 
 const NUMBER_BITS: u32 = 62;
 const NUMBER_MASK: u64 = (1 << NUMBER_BITS) - 1;

@@ -59,13 +59,14 @@ impl<P: Position> RankTree<P> {
         if self.by_content.is_none() {
             let mut ties =
                 self.slots.range(first_tie..).take_while(|(position, _)| position.ties_with(first_tie));
-            let mut scanned = ties.by_ref().take(MAX_SCANNED_TIES).inspect(|_| crate::work::count(1));
+            let mut scanned =
+                ties.by_ref().take(MAX_SCANNED_TIES).inspect(|_| streamkeeper_sql_expr::work::count(1));
             if let Some((position, _)) = scanned.find(|(_, slot)| contents[**slot as usize] == content) {
                 return Some(position.number());
             }
             ties.next()?;
 
-            crate::work::count(self.slots.len());
+            streamkeeper_sql_expr::work::count(self.slots.len());
             let entries =
                 self.slots.iter().map(|(position, slot)| (contents[*slot as usize], position.number()));
             self.by_content = Some(entries.collect());
@@ -274,11 +275,11 @@ mod tests {
 
     use arrow::array::{ArrayRef, RecordBatch, StringArray};
     use proptest::prelude::*;
+    use streamkeeper_sql_expr::spec::SortKey;
 
     use super::super::position::{EncodedPosition, IntegerPosition};
     use super::*;
     use crate::keys::EncodedSortKey;
-    use crate::spec::SortKey;
 
     #[test]
     fn sort_key_and_ranked_rows_types_have_compact_inline_sizes() {

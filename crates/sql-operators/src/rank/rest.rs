@@ -14,10 +14,10 @@ use std::hint::black_box;
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
+use streamkeeper_sql_expr::gather::NO_ROW;
 
 use super::position::Position;
 use super::ranked::{ContentHash, MAX_FEW_ROWS, RankEntry, RankedRows};
-use crate::gather::NO_ROW;
 
 /// The rows beyond the last rank. Only the first of them must be found quickly.
 pub(super) enum RestRows<P> {
@@ -279,7 +279,7 @@ impl<P: Position> RankHeap<P> {
 
     #[cold]
     fn drop_removed(&mut self) {
-        crate::work::count(self.positions.len());
+        streamkeeper_sql_expr::work::count(self.positions.len());
         self.positions.retain(|Reverse((_, handle))| {
             let is_removed = self.slots[*handle as usize] == NO_ROW;
             if is_removed {
@@ -295,11 +295,11 @@ mod tests {
     use std::sync::Arc;
 
     use arrow::array::{ArrayRef, Int64Array, RecordBatch};
+    use streamkeeper_sql_expr::spec::SortKey;
 
     use super::super::position::{IntegerPosition, MIN_NUMBER};
     use super::*;
     use crate::packed_rows::tests::Random;
-    use crate::spec::SortKey;
 
     const STEP_COUNT: u32 = 1200;
 

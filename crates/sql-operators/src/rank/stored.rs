@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int32Array, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_sql_expr::expr::equality::in_order;
 
 use super::RankSpec;
 use super::ranked::ContentHash;
-use crate::expr::equality::in_order;
 use crate::join::content::ContentHasher;
 use crate::join::row_store::split_extra;
 use crate::keyed::{KeyedStateDescriptor, RowJournals};

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use arrow::array::{Int64Array, StringArray};
 use proptest::prelude::*;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::base::time::ManualClock;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::time::ManualClock;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{Bound, Frame, number_call};
 use streamkeeper_types::schema::{DataType, TypeKind, to_arrow_schema};
 
 use super::*;
 use crate::harness::{Harness, batch};
 use crate::over::OverSpec;
 use crate::over::sorted::SortedOver;
-use crate::spec::number_call;
-use crate::spec::{AggregateFunction, Bound, Frame};
 
 const ORDER: SortKey = SortKey { column: 1, descending: true, nulls_first: false };
 

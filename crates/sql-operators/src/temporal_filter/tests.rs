@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, key_group, subtask_of};
+use streamkeeper_dataflow::base::time::ManualClock;
+use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, key_group, subtask_of};
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::time::ManualClock;
+use streamkeeper_sql_expr::expr::{EvalContext, call, compile};
 
 use super::*;
-use crate::expr::{EvalContext, call, compile};
 use crate::harness::{Harness, batch};
 use crate::keys::hash_columns;
 

@@ -7,13 +7,14 @@
 use std::sync::Arc;
 
 use arrow::array::{Int8Array, RecordBatch};
-use streamkeeper_dataflow::byte_state::ByteState;
-use streamkeeper_dataflow::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::api::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::backend::byte_state::ByteState;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::spill::place;
 use streamkeeper_dataflow::spill::runs::{Key, KeyRange, OwnedKey, WriteBatch};
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT};
 
 use super::{Netting, TransactionBufferSpec};

@@ -1,11 +1,12 @@
 //! The window aggregation operator: `GROUP BY` keys and a window.
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::{WindowAggregateSpec, WindowInput, WindowKind, WindowTableFunctionSpec};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::assign::LocalClock;
@@ -14,7 +15,6 @@ use super::sliced::SlicedAggregate;
 use super::table_function::WindowTableFunction;
 use crate::account::{Footprint, SqlOperator};
 use crate::keyed::KeyedOperator;
-use crate::spec::{WindowAggregateSpec, WindowInput, WindowKind, WindowTableFunctionSpec};
 
 type Windows = Box<dyn SqlOperator>;
 

@@ -4,12 +4,12 @@
 //! other. Times are local milliseconds; [`LocalClock`] converts to and from event time.
 
 use arrow::array::{Array, ArrayRef};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::WindowKind;
+use streamkeeper_types::zone::Zone;
 
 use crate::join::millis;
-use crate::spec::WindowKind;
-use crate::zone::Zone;
 
 /// Divides TUMBLE, HOP or CUMULATE windows into slices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

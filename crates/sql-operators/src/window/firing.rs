@@ -14,12 +14,13 @@ use arrow::array::{ArrayRef, AsArray, BooleanArray, Int8Array, RecordBatch};
 use arrow::compute::{filter_record_batch, interleave};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::{OperatorContext, Output};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
-use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_sql_expr::spec::{Firing, GroupAggregateSpec, WindowAggregateSpec};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
@@ -33,8 +34,6 @@ use crate::join::row_store::{NO_ROW, RowStore};
 use crate::keyed::containers::list_by_key;
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, RestoredChunks, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::spec::Firing;
-use crate::spec::{GroupAggregateSpec, WindowAggregateSpec};
 
 /// Index of the aggregation's state. The second state lists the groups with a pending change.
 const GROUPS_STATE_INDEX: usize = 0;

@@ -6,14 +6,15 @@ use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int64Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
+use streamkeeper_sql_expr::integer_columns::narrow;
+use streamkeeper_sql_expr::spec::{AggregateCall, WindowAggregateSpec, WindowProperty};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::assign::LocalClock;
 use crate::aggregate::{Aggregates, Layout, SliceState, SlidingAggregates};
-use crate::integer_columns::narrow;
 use crate::join::placeholder_key_table;
 use crate::keyed::containers::key_table;
 use crate::keyed::{
@@ -21,7 +22,6 @@ use crate::keyed::{
     StoredEntries, WideSource,
 };
 use crate::keys::{GroupTable, key_columns};
-use crate::spec::{AggregateCall, WindowAggregateSpec, WindowProperty};
 
 /// Name of the operator's state.
 pub(super) const STATE: &str = "window-aggs";

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::Int64Type;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::{OperatorContext, Output};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::WindowAggregateSpec;
 
 use super::assign::LocalClock;
 use super::pane::{OUTPUT_ROWS, PaneConfig};
@@ -23,7 +24,6 @@ use crate::join::placeholder_key_table;
 use crate::keyed::containers::{key_table, list_by_key};
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
 use crate::keys::{GroupTable, key_columns};
-use crate::spec::WindowAggregateSpec;
 
 const STATE: &str = "session-aggs";
 /// Approximate size of an open session's entries in the key index and the timers.
@@ -85,7 +85,7 @@ impl SessionSet {
         }
 
         let first = sessions.partition_point(|session| {
-            crate::work::count(1);
+            streamkeeper_sql_expr::work::count(1);
             session.end < start
         });
         let count = sessions.range(first..).take_while(|session| session.start <= end).count();

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int64Type, Schema, SchemaRef};
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::{OperatorContext, Output};
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::WindowTableFunctionSpec;
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::session::{SessionSet, resolve_merged_slots};
@@ -22,7 +23,6 @@ use crate::join::{key_types, placeholder_key_table};
 use crate::keyed::containers::key_table;
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
 use crate::keys::{GroupTable, key_columns};
-use crate::spec::WindowTableFunctionSpec;
 
 const STATE: &str = "session-rows";
 

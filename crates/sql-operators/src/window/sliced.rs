@@ -34,23 +34,23 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::Int64Type;
 use hashbrown::HashMap;
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::backend::store::{CapturedState, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::integer_columns::widen;
+use streamkeeper_sql_expr::spec::{WindowAggregateSpec, WindowInput};
 
 use super::assign::{LocalClock, Slices};
 use super::pane::{GROUPS_INPUT, OUTPUT_ROWS, Pane, PaneConfig, ROWS_INPUT, holds_partial_aggregates};
 use super::sliding::{MIN_SLIDING_SLICES, SlidingWindow, is_cacheable};
 use crate::account::{Footprint, SqlOperator};
-use crate::integer_columns::widen;
 use crate::keyed::{KeyedLogic, PaneId, Panes, TieredState};
-use crate::spec::{WindowAggregateSpec, WindowInput};
 
 /// The pane kind of a slice. Its id is `[SLICE_PANE, start, 0]`.
 const SLICE_PANE: i64 = 0;

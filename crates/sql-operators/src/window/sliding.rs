@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::api::operator::Output;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, vector_bytes};
+use streamkeeper_sql_expr::batch_size::array_bytes;
 
 use super::assign::LocalClock;
 use super::pane::{OUTPUT_ROWS, Pane, PaneConfig};
 use crate::aggregate::{SliceState, SlidingAggregates};
-use crate::batch_size::array_bytes;
 use crate::keyed::{KeyedLogic, TieredState};
 use crate::keys::GroupTable;
 

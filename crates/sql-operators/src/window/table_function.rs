@@ -3,12 +3,13 @@
 
 use arrow::array::{RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
-use streamkeeper_dataflow::batch::Rows;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Rows;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::{WindowInput, WindowKind, WindowTableFunctionSpec};
 
 use super::assign::{LocalClock, Slices};
 use super::pane::OUTPUT_ROWS;
@@ -17,7 +18,6 @@ use super::window_columns::WindowColumns;
 use crate::account::{Footprint, SqlOperator};
 use crate::external_sort::rows_per_batch;
 use crate::keyed::KeyedOperator;
-use crate::spec::{WindowInput, WindowKind, WindowTableFunctionSpec};
 use crate::window_rows::not_open_error;
 
 /// Appends `window_start`, `window_end` and `window_time` to each row, once per window it is in.

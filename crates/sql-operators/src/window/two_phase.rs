@@ -5,14 +5,14 @@
 //! Invariant: the local phase flushes at every barrier and watermark, so it has no state.
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::spec::WindowAggregateSpec;
 
 use super::sliced::SlicedAggregate;
 use crate::account::{Footprint, SqlOperator};
-use crate::spec::WindowAggregateSpec;
 
 /// Maximum number of rows that the local phase consumes before it flushes its partial results.
 const MAX_LOCAL_ROWS: usize = 1 << 18;

@@ -5,12 +5,12 @@ use arrow::array::{Array, ArrayRef, RecordBatch};
 use arrow::compute::{filter_record_batch, is_not_null};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::spec::{WindowProperty, WindowTableFunctionSpec};
 use streamkeeper_types::schema::Field;
 
 use super::assign::LocalClock;
 use super::pane::property_column;
 use crate::calc::changelog_schema;
-use crate::spec::{WindowProperty, WindowTableFunctionSpec};
 
 /// Reads the times of rows, and appends `window_start`, `window_end` and `window_time`.
 pub(super) struct WindowColumns {

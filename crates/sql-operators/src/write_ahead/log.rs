@@ -9,11 +9,11 @@ use arrow::array::{Int8Array, RecordBatch, UInt32Array};
 use arrow::compute::take;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::{Batch, Rows};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::time::{Clock, Timestamp};
-use streamkeeper_dataflow::undo_log::UndoLog;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
+use streamkeeper_dataflow::data::batch::{Batch, Rows};
+use streamkeeper_dataflow::snapshot::undo_log::UndoLog;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::spec::{UndoScope, WriteAheadSpec};

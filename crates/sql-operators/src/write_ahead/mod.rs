@@ -24,10 +24,10 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 
 use self::log::{LogWriter, changes_for_sink};
 pub use self::spec::{UndoScope, WriteAheadSpec};

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, Int64Array, RecordBatch, new_null_array};
 use arrow::compute::{cast, filter_record_batch};
 use arrow::datatypes::{Schema, SchemaRef};
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::RestoredState;
-use streamkeeper_dataflow::undo_log::UndoLog;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::data::key_group::key_group;
+use streamkeeper_dataflow::snapshot::state::RestoredState;
+use streamkeeper_dataflow::snapshot::undo_log::UndoLog;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::state::PendingRepairs;

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{DataType, Field as ArrowField, Int8Type, Int64Type, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_sql_expr::batch_size;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
 use super::spec::WriteAheadSpec;
-use crate::batch_size;
 use crate::calc::changelog_schema;
 use crate::join::row_store::{NO_ROW, RowStore};
 use crate::join::{key_types, placeholder_key_table};

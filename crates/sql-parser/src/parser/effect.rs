@@ -69,7 +69,10 @@ impl Effect {
             | Statement::UseModules(_) => Self::Session,
 
             Statement::CreateTable(create)
-                if create.options.iter().all(|(key, _)| super::rules::is_rule_option(key)) =>
+                if create
+                    .options
+                    .iter()
+                    .all(|(key, _)| crate::parser::postgres::rules::is_rule_option(key)) =>
             {
                 Self::TableDefinition
             }

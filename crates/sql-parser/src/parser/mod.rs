@@ -42,11 +42,11 @@ mod dialect;
 mod dialect_check;
 mod display;
 mod effect;
-mod field_access;
+pub mod field_access;
 mod keywords;
 mod match_subquery;
 mod parameters;
-mod postgres;
+pub mod postgres;
 mod quoting;
 mod script;
 mod short_queries;
@@ -73,7 +73,7 @@ pub use postgres::{
     TableAction, check_supported, double_quoted,
 };
 pub use postgres::{
-    CreateIndex, TextType, TokenKind, clause_marker, column_name, folded, rules, scan_tokens, using_alias,
+    CreateIndex, TextType, TokenKind, clause_marker, column_name, folded, scan_tokens, using_alias,
 };
 pub use postgres::{
     DIALECT_KEY, Dialect, canonical_query, canonical_statement, canonical_statement_in, postgres_source,

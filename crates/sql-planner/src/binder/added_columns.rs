@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use streamkeeper_connector_api::catalog::added_columns;
+use streamkeeper_sql_parser::parser::Insert;
 
-use crate::parser::Insert;
 use crate::plan::Table;
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::table::TableColumn;

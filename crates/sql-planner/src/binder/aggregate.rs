@@ -10,22 +10,22 @@ use sqlparser::ast::{
     NullTreatment, Spanned,
 };
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::aggregate::{Aggregate, AggregateFunction as F, aggregate};
+use streamkeeper_sql_expr::expr::bind::is_json;
+use streamkeeper_sql_expr::expr::postgres::unify;
+use streamkeeper_sql_expr::expr::types::is_string;
+use streamkeeper_sql_expr::expr::{self, ScalarExpr, literal_null, literal_string};
+use streamkeeper_sql_expr::spec::{AggregateCall, WindowProperty};
+use streamkeeper_sql_expr::udf::UserFunction;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{self, walk};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::postgres::built_in_name;
 use super::scope::Scope;
 use super::{Binder, implicit_cast};
-use crate::error::SqlError;
-use crate::expr::aggregate::{Aggregate, aggregate};
-use crate::expr::bind::is_json;
-use crate::expr::postgres::unify;
-use crate::expr::types::is_string;
-use crate::expr::{self, ScalarExpr, literal_null, literal_string};
-use crate::parser::{self, walk};
 use crate::plan::features::{Feature, PlanFeatures};
-use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
 use crate::plan::{Column, Node, Plan, PlanRef, WindowSource, property_column};
-use crate::udf::UserFunction;
 
 /// Name of the approximate distinct count, which is computed as an exact `COUNT(DISTINCT …)`.
 const APPROX_COUNT_DISTINCT: &str = "APPROX_COUNT_DISTINCT";

@@ -3,14 +3,14 @@
 
 use sqlparser::ast::{self, FunctionArg, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::types;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::DataType;
 
 use super::Binder;
 use super::window::{descriptor_column, ordered_arguments};
-use crate::error::SqlError;
-use crate::expr::types;
-use crate::parser;
 use crate::plan::{Column, Node, Plan, PlanRef};
 
 const ROW_KIND_NAMES: [(&str, i8); 4] = [

@@ -9,14 +9,14 @@ use sqlparser::ast::{
     WindowFrameUnits, WindowSpec,
 };
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::postgres::{PgType, evaluate, unify};
+use streamkeeper_sql_expr::spec::{Bound, ExtendedFrame, FrameExclusion, FrameUnits};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::clause_marker;
 
 use super::Binder;
 use super::scope::Scope;
-use crate::error::SqlError;
-use crate::expr::ScalarExpr;
-use crate::expr::postgres::{PgType, evaluate, unify};
-use crate::parser::clause_marker;
-use crate::plan::spec::{Bound, ExtendedFrame, FrameExclusion, FrameUnits};
 
 pub(super) struct BoundExtendedFrame {
     pub(super) frame: ExtendedFrame,

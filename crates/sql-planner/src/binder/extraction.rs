@@ -8,9 +8,9 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, BinaryOperator, Expr, Ident, Query, Spanned, UnaryOperator};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_parser::parser::{parse_expression, walk};
 
 use super::aggregate::is_aggregate;
-use crate::parser::{parse_expression, walk};
 use crate::plan::correlated::SUBQUERY_COLUMN;
 
 /// Prefix of the columns of subqueries that are computed before an aggregation.

@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use sqlparser::ast::{self, JoinConstraint, JoinOperator, ObjectName, Spanned, TableFactor};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::call_site::CallSite;
+use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts, literal_boolean};
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{using_alias, walk};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::extraction::has_subquery;
 use super::scope::Scope;
 use super::time_travel::{named_table, point_in_time};
 use super::{Binder, BoundView, ResolvedRelation, column_names, rename};
-use crate::error::SqlError;
-use crate::expr::call_site::CallSite;
-use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
-use crate::parser::{using_alias, walk};
 use crate::plan::correlated::nest_in_subqueries;
 use crate::plan::join::is_append_join;
-use crate::plan::spec::JoinKind;
 use crate::plan::volatile::label_calls;
 use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, Table, column};
 

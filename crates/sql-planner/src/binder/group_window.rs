@@ -8,15 +8,15 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::{ScalarExpr, call};
+use streamkeeper_sql_expr::spec::WindowKind;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{plain_call, walk};
 
 use super::Binder;
 use super::scope::{Relation, Scope};
 use super::window::{WindowSyntax, with_window};
-use crate::error::SqlError;
-use crate::expr::{ScalarExpr, call};
-use crate::parser::{plain_call, walk};
 use crate::plan::Plan;
-use crate::plan::spec::WindowKind;
 
 /// Internal name of the relation that holds the window columns.
 const WINDOW_RELATION: &str = "$window";

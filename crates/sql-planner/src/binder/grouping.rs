@@ -6,14 +6,14 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::{ScalarExpr, literal_bigint, literal_null};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{clause_marker, walk};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
 use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan};
 use super::scope::Scope;
-use crate::error::SqlError;
-use crate::expr::{ScalarExpr, literal_bigint, literal_null};
-use crate::parser::{clause_marker, walk};
 use crate::plan::{Column, Plan, Schema, all_columns, column, is_same_expr};
 
 /// Maximum number of grouping sets, which a CUBE of ten columns reaches.

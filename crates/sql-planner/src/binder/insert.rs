@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use sqlparser::ast::{Expr, Ident, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::{ScalarExpr, cast, literal_null};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Insert, PartitionValue};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::added_columns::without_omitted_columns;
 use super::from::{name_parts, option_hints, quoted};
 use super::scope::{Scope, suggestion};
 use super::{Binder, ResolvedRelation, implicit_cast};
-use crate::error::SqlError;
-use crate::expr::{ScalarExpr, cast, literal_null};
-use crate::parser::{Insert, PartitionValue};
 use crate::plan::sink::SinkPlan;
 use crate::plan::table::TableColumn;
 use crate::plan::{Column, Plan, Table, column};
@@ -76,7 +76,7 @@ impl Binder<'_> {
     pub fn insert_into(&mut self, table: Arc<Table>, insert: &Insert) -> Result<SinkPlan, SqlError> {
         let span = insert.table.span();
         // A PostgreSQL query is bound later, because it needs the types of the target columns.
-        let is_flink = crate::parser::postgres_source(&insert.source).is_none();
+        let is_flink = streamkeeper_sql_parser::parser::postgres_source(&insert.source).is_none();
         let plan = if is_flink { Some(self.query(&insert.source)?) } else { None };
         let query_width = plan.as_ref().map(|plan| plan.schema.len());
         let table = without_omitted_columns(table, insert, query_width, self.names.settings().features);

@@ -5,11 +5,11 @@
 
 use sqlparser::ast::Select;
 use sqlparser::tokenizer::{Token, Word};
+use streamkeeper_sql_expr::spec::JoinSide;
+use streamkeeper_sql_parser::parser::{is_word, tokenize};
 
 use super::scope::Scope;
 use super::state_ttl::{is_named, visit_joins};
-use crate::parser::{is_word, tokenize};
-use crate::plan::spec::JoinSide;
 use crate::plan::{BuildSide, Node, Plan};
 
 /// The join hints, each with whether it broadcasts its relation. All of these hints request a hash join.

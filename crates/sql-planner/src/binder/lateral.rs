@@ -3,19 +3,19 @@
 
 use sqlparser::ast::{self, Spanned, TableAlias};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::error_values::checked;
+use streamkeeper_sql_expr::expr::{ScalarExpr, literal_boolean};
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
 
 use super::from::join_plans;
 use super::scope::Scope;
 use super::subquery::{error_of_match, left_join, value_or_default};
 use super::{Binder, rename};
-use crate::error::SqlError;
-use crate::expr::error_values::checked;
-use crate::expr::{ScalarExpr, literal_boolean};
 use crate::plan::correlated::{
     DecorrelatedPlan, EmptyGroup, Requirements, computed_row, is_correlated_plan, nest_in_subqueries,
     on_joined_row,
 };
-use crate::plan::spec::JoinKind;
 use crate::plan::subquery_errors::{SubqueryUse, UncheckedPlan, has_fallible_results};
 use crate::plan::{Node, Plan, PlanRef, all_columns, column};
 

@@ -11,20 +11,20 @@ use sqlparser::ast::{
     MatchRecognizePattern, MatchRecognizeSymbol, RepetitionQuantifier, RowsPerMatch, Spanned, TableFactor,
 };
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::bind::{Scope as ExprScope, bind_expr};
+use streamkeeper_sql_expr::expr::{ScalarExpr, call, fold};
+use streamkeeper_sql_expr::pattern::{
+    Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
+};
+use streamkeeper_sql_expr::spec::SortKey;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{WITHIN, parse_expression, walk};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
 use super::aggregate::{BoundAggregate, is_aggregate};
 use super::scope::Scope;
 use super::window::is_timestamp;
-use crate::error::SqlError;
-use crate::expr::bind::{Scope as ExprScope, bind_expr};
-use crate::expr::{ScalarExpr, call, fold};
-use crate::parser::{WITHIN, parse_expression, walk};
-use crate::plan::pattern::{
-    Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
-};
-use crate::plan::spec::SortKey;
 use crate::plan::{Column, Node, Plan, PlanRef, is_same_expr};
 
 /// Maximum number of pattern variables. Each row has a bit mask of the variables whose conditions it
@@ -291,7 +291,7 @@ impl MatchScope<'_, '_> {
                 let offset = self.binder.scalar(offset, &Scope::default())?;
                 let offset = match &offset {
                     ScalarExpr::Literal { value, .. } => {
-                        crate::integer_columns::widen(value).map(|value| value[0])
+                        streamkeeper_sql_expr::integer_columns::widen(value).map(|value| value[0])
                     }
                     _ => None,
                 };

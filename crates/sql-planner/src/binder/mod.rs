@@ -59,6 +59,12 @@ use sqlparser::ast::{self, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::Connector;
+use streamkeeper_sql_expr::expr::call_site::CallSite;
+use streamkeeper_sql_expr::expr::watermark::CURRENT_WATERMARK;
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, cast, common_type};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::postgres::rules::TableRules;
+use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::TypeKind;
 
 pub use self::from::file_stem;
@@ -66,15 +72,9 @@ pub use self::from::quoted;
 use self::order::OrderAndLimit;
 use self::scope::Scope;
 use crate::catalog::DatabasePath;
-use crate::error::SqlError;
-use crate::expr::call_site::CallSite;
-use crate::expr::watermark::CURRENT_WATERMARK;
-use crate::expr::{EvalContext, ScalarExpr, cast, common_type};
-use crate::parser::rules::TableRules;
 use crate::plan::features::Feature;
 use crate::plan::volatile::{has_unlabelled_calls, label_calls};
 use crate::plan::{Column, Node, Plan, Table, all_columns};
-use crate::planning::spend;
 
 /// The table or view that a name in FROM resolves to.
 pub enum ResolvedRelation {
@@ -243,7 +243,7 @@ impl<'a> Binder<'a> {
 
     /// Binds a query.
     pub fn query(&mut self, query: &ast::Query) -> Result<Plan, SqlError> {
-        if crate::parser::postgres_source(query).is_some() {
+        if streamkeeper_sql_parser::parser::postgres_source(query).is_some() {
             return self.postgres_query(query, &[]);
         }
 
@@ -367,8 +367,12 @@ impl<'a> Binder<'a> {
             return self.postgres_scalar(expr, scope, None);
         }
         let names = NestedScope { scope, outer: &self.outer };
-        let bound = crate::expr::bind::bind_expr(&self.names.settings().with_casts(expr), &names, self.ctx)?;
-        Ok(crate::expr::fold(&bound, self.ctx))
+        let bound = streamkeeper_sql_expr::expr::bind::bind_expr(
+            &self.names.settings().with_casts(expr),
+            &names,
+            self.ctx,
+        )?;
+        Ok(streamkeeper_sql_expr::expr::fold(&bound, self.ctx))
     }
 
     /// Binds a condition.
@@ -379,7 +383,11 @@ impl<'a> Binder<'a> {
         clause: &str,
     ) -> Result<ScalarExpr, SqlError> {
         let bound = match self.is_postgres {
-            true => self.postgres_scalar(expr, scope, Some(crate::expr::postgres::PgType::Boolean))?,
+            true => self.postgres_scalar(
+                expr,
+                scope,
+                Some(streamkeeper_sql_expr::expr::postgres::PgType::Boolean),
+            )?,
             false => self.scalar(expr, scope)?,
         };
         match bound.data_type().kind {
@@ -419,7 +427,7 @@ impl NestedScope<'_> {
     }
 }
 
-impl crate::expr::bind::Scope for NestedScope<'_> {
+impl streamkeeper_sql_expr::expr::bind::Scope for NestedScope<'_> {
     fn resolve(&self, parts: &[ast::Ident]) -> Result<(ScalarExpr, usize), SqlError> {
         let error = match self.scope.resolve(parts) {
             // Prefer an enclosing query's table over a column of the same name that has no fields.

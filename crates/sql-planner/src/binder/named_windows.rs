@@ -4,12 +4,12 @@
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, Ident, NamedWindowDefinition, NamedWindowExpr, Spanned, WindowSpec, WindowType};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::clause_marker;
+use streamkeeper_sql_parser::planning::spend;
 
 use super::extended_frame::offset;
 use super::extraction::{Order, has_subquery, visit_own_expressions};
-use crate::error::SqlError;
-use crate::parser::clause_marker;
-use crate::planning::spend;
 
 /// Replaces the references to named windows in an expression with their specifications.
 pub(super) fn inline_windows(expr: &mut Expr, windows: &[NamedWindowDefinition]) -> Result<(), SqlError> {

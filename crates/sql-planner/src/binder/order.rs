@@ -7,17 +7,18 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, LimitClause, OrderByExpr, OrderByKind, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::postgres::PgType;
+use streamkeeper_sql_expr::expr::{ScalarExpr, call, literal_bigint};
+use streamkeeper_sql_expr::spec::{Bound, Frame, SortKey, number_call};
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
 use super::extraction::{Order, visit_own_expressions};
 use super::scope::Scope;
 use super::select::{SelectListExpr, SelectListItem};
-use crate::error::SqlError;
-use crate::expr::postgres::PgType;
-use crate::expr::{ScalarExpr, call, literal_bigint};
-use crate::plan::spec::{AggregateFunction, Bound, Frame, SortKey};
-use crate::plan::{Column, Node, Plan, PlanRef, column, number_call};
+use crate::plan::{Column, Node, Plan, PlanRef, column};
 
 /// The ORDER BY, OFFSET and FETCH clauses of a query.
 #[derive(Debug, Default, Clone, Copy)]

@@ -8,12 +8,12 @@
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, Ident, Spanned, TableFactor, Visit, Visitor};
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_parser::parser::walk;
 
 use super::aggregate::is_aggregate;
 use super::extraction::{ExtractedSubquery, Subquery, has_subquery};
 use super::scope::{Relation, Scope};
-use crate::expr::ScalarExpr;
-use crate::parser::walk;
 
 fn column_name(number: usize) -> String {
     format!("$enclosing{number}")

@@ -11,6 +11,12 @@ use sqlparser::ast::{
     self, Expr, Ident, Spanned, WindowFrameBound, WindowFrameUnits, WindowSpec, WindowType,
 };
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::aggregate::{AggregateFunction as F, aggregate};
+use streamkeeper_sql_expr::expr::types::is_numeric;
+use streamkeeper_sql_expr::spec::{Bound, ExtendedFrame, Frame, SortKey};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::walk;
 use streamkeeper_types::schema::TypeKind;
 
 use super::Binder;
@@ -20,12 +26,6 @@ use super::postgres::built_in_name;
 use super::scope::{Relation, Scope};
 use super::select::{SelectListExpr, SelectListItem};
 use super::user_functions::unknown_function;
-use crate::error::SqlError;
-use crate::expr::ScalarExpr;
-use crate::expr::aggregate::aggregate;
-use crate::expr::types::is_numeric;
-use crate::parser::walk;
-use crate::plan::spec::{AggregateFunction as F, Bound, ExtendedFrame, Frame, SortKey};
 use crate::plan::{Column, Node, Plan, PlanRef, is_same_expr};
 
 /// A bound OVER window specification.
@@ -288,7 +288,7 @@ impl Binder<'_> {
                 | TypeKind::Int
                 | TypeKind::BigInt
                 | TypeKind::IntervalDayTime => {
-                    crate::integer_columns::widen(value).map(|value| (value[0].into(), 0))
+                    streamkeeper_sql_expr::integer_columns::widen(value).map(|value| (value[0].into(), 0))
                 }
                 TypeKind::Decimal { scale, .. } => {
                     Some((value.as_primitive::<Decimal128Type>().value(0), scale))

@@ -4,13 +4,13 @@
 use sqlparser::ast::{self, FunctionArg, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::config::parse_duration;
+use streamkeeper_sql_expr::expr::types::is_string;
+use streamkeeper_sql_expr::models::{MAX_CONCURRENCY, PredictOptions, Prediction};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser;
 
 use super::Binder;
 use super::window::{descriptor_column, ordered_arguments};
-use crate::error::SqlError;
-use crate::expr::types::is_string;
-use crate::models::{MAX_CONCURRENCY, PredictOptions, Prediction};
-use crate::parser;
 use crate::plan::{Column, Node, Plan, PlanRef};
 
 const FUNCTION: &str = "ML_PREDICT";

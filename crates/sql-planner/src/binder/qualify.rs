@@ -3,12 +3,12 @@
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, Spanned};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::walk;
 
 use super::extraction::{Order, visit_own_expressions};
 use super::select::{SelectListExpr, SelectListItem};
-use crate::error::SqlError;
-use crate::parser::walk;
 
 /// Wraps the condition in a select list item, so that it is rewritten along with the select list. Aliases are
 /// replaced by their expressions, and take precedence over input columns.

@@ -4,12 +4,12 @@
 //! A non-nullable field receives NULL only when a value does not fit the target type of a cast.
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::implicit_cast;
 use super::insert::{format_columns, is_implicitly_castable};
 use super::scope::suggestion;
-use crate::error::SqlError;
 use crate::plan::{Column, Plan, column};
 
 /// Projects the plan to the fields of `record`, matching columns by name.

@@ -5,12 +5,12 @@
 
 use sqlparser::ast::{self, Spanned, TableSampleKind};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::{FunctionError, call, literal_int};
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::scope::Scope;
 use super::{Binder, implicit_cast};
-use crate::error::SqlError;
-use crate::expr::{FunctionError, call, literal_int};
 use crate::optimizer::optimize;
 use crate::plan::batch::settled;
 use crate::plan::changelog::is_changelog;

@@ -4,11 +4,11 @@
 
 use sqlparser::ast::Ident;
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::{ScalarExpr, call, literal_string};
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use crate::error::SqlError;
-use crate::expr::{ScalarExpr, call, literal_string};
 use crate::plan::{Schema, column};
 
 /// A relation in FROM.

@@ -8,7 +8,11 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, Ident, Select, SelectItem, SelectItemQualifiedWildcardKind, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::parameter::Parameters;
+use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{self, walk};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::aggregate::{AggregationPlan, BoundAggregate, count, grouping_input, is_aggregate};
@@ -23,10 +27,6 @@ use super::scope::{Relation, Scope};
 use super::state_ttl::StateTtl;
 use super::user_functions::unknown_function;
 use super::{Binder, join_hints, outer_aggregates, qualify};
-use crate::error::SqlError;
-use crate::expr::parameter::Parameters;
-use crate::expr::{ScalarExpr, conjuncts};
-use crate::parser::{self, walk};
 use crate::plan::features::Feature;
 use crate::plan::{Column, Plan, column, is_same_expr};
 

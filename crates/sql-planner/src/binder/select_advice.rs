@@ -7,10 +7,9 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, GroupByExpr, Select, SelectItem, Spanned, Value};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
-
-use crate::error::SqlError;
-use crate::parser::{to_sql, walk};
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{to_sql, walk};
 
 /// Adds a suggested fix, if there is one, to an error from binding `select`.
 pub(super) fn with_advice(mut error: SqlError, select: &Select) -> SqlError {

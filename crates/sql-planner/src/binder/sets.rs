@@ -4,13 +4,14 @@
 
 use sqlparser::ast::{SetExpr, SetOperator, SetQuantifier};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::{FunctionError, ScalarExpr, call, common_type, literal_int, literal_null};
+use streamkeeper_sql_expr::spec::AggregateCall;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::aggregate::AggregationPlan;
 use super::{Binder, cast_columns};
-use crate::error::SqlError;
-use crate::expr::{FunctionError, ScalarExpr, call, common_type, literal_int, literal_null};
-use crate::plan::spec::{AggregateCall, AggregateFunction};
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column};
 
 impl Binder<'_> {

@@ -5,10 +5,10 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use sqlparser::ast::{self, CastKind, Expr, Ident, ObjectName};
+use streamkeeper_sql_expr::spec::Firing;
+use streamkeeper_sql_parser::parser::{data_type, walk};
 use streamkeeper_types::schema::TypeKind;
 
-use crate::parser::{data_type, walk};
-use crate::plan::Firing;
 use crate::plan::features::PlanFeatures;
 use crate::plan::table::{Metadata, Table};
 

@@ -10,10 +10,10 @@ use std::time::Duration;
 use sqlparser::ast::Select;
 use sqlparser::tokenizer::{Span, Token, Word};
 use streamkeeper_dataflow::config::parse_duration;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{is_word, tokenize};
 
 use super::scope::{Relation, Scope};
-use crate::error::SqlError;
-use crate::parser::{is_word, tokenize};
 use crate::plan::{Node, Plan};
 
 /// The `STATE_TTL` hints of one SELECT.

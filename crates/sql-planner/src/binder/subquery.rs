@@ -6,6 +6,14 @@
 
 use sqlparser::ast::{Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Query, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::error_values::{
+    as_check, cardinality_error, checked, error_if, first_error, is_error,
+};
+use streamkeeper_sql_expr::expr::{
+    ScalarExpr, and_all, call, conjuncts, fold, literal_bigint, literal_boolean, literal_null,
+};
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
@@ -15,11 +23,6 @@ use super::extraction::{
     subquery,
 };
 use super::scope::{Relation, Scope};
-use crate::error::SqlError;
-use crate::expr::error_values::{as_check, cardinality_error, checked, error_if, first_error, is_error};
-use crate::expr::{
-    ScalarExpr, and_all, call, conjuncts, fold, literal_bigint, literal_boolean, literal_null,
-};
 use crate::plan::correlated::{
     DecorrelatedPlan, EmptyGroup, OUTER_PREFIX, Requirements, as_correlated, computed_row, decorrelate,
     decorrelate_exists, enter_subquery, equalities, has_one_row, is_correlated, is_correlated_plan,
@@ -27,7 +30,6 @@ use crate::plan::correlated::{
 };
 use crate::plan::features::Feature;
 use crate::plan::keys::Keys;
-use crate::plan::spec::JoinKind;
 use crate::plan::subquery_errors::{Consumer, SubqueryUse};
 use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, all_columns, column};
 

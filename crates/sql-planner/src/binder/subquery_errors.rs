@@ -4,16 +4,16 @@
 use std::cell::LazyCell;
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::error_values::{checked, first_error};
+use streamkeeper_sql_expr::expr::{ScalarExpr, literal_boolean};
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
 
 use super::Binder;
 use super::aggregate::any_value;
 use super::subquery::{aggregate_per_outer_row, left_join};
-use crate::error::SqlError;
-use crate::expr::error_values::{checked, first_error};
-use crate::expr::{ScalarExpr, literal_boolean};
 use crate::plan::correlated::{DecorrelatedPlan, join, on_joined_row};
 use crate::plan::features::Feature;
-use crate::plan::spec::JoinKind;
 use crate::plan::subquery_errors::{
     CaptureContext, CapturedPlan, Consumer, SubqueryUse, UncheckedPlan, capture_errors, has_fallible_results,
     require_inner_results, require_results, with_strict_results,

@@ -10,18 +10,18 @@ use std::sync::Arc;
 use arrow::array::TimestampMillisecondArray;
 use sqlparser::ast::{self, Spanned, TableFactor, TableVersion};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::float_keys::with_stored_equality;
+use streamkeeper_sql_expr::expr::{ScalarExpr, literal};
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::scope::Scope;
 use super::{Binder, RelationResolver};
-use crate::error::SqlError;
-use crate::expr::float_keys::with_stored_equality;
-use crate::expr::{ScalarExpr, literal};
 use crate::optimizer::optimize;
 use crate::plan::changelog::is_changelog;
 use crate::plan::join::equalities;
 use crate::plan::join_keys::{lookup_keys, narrowed_equality};
-use crate::plan::spec::JoinKind;
 use crate::plan::versions::{hides_versions, projected_table, row_key, unique_key};
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns};
 

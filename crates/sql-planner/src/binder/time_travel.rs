@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, ObjectName, Spanned, TableVersion};
+use streamkeeper_sql_expr::expr::{ScalarExpr, evaluate_constant, fold};
+use streamkeeper_sql_expr::integer_columns::widen;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::walk;
 use streamkeeper_types::schema::TypeKind;
 
 use super::scope::Scope;
 use super::{Binder, implicit_cast};
-use crate::error::SqlError;
-use crate::expr::{ScalarExpr, evaluate_constant, fold};
-use crate::integer_columns::widen;
-use crate::parser::walk;
 use crate::plan::versions::projected_table;
 use crate::plan::{Plan, Table};
 

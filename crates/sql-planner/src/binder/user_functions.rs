@@ -12,21 +12,21 @@ use sqlparser::ast::{
     TableFactor,
 };
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::aggregate::aggregate;
+use streamkeeper_sql_expr::expr::functions::lookup;
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_expr::udf::{UdfKind, UserFunction};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{is_json_function, plain_call, walk};
 
 use super::Binder;
 use super::from::UnnestCall;
 use super::scope::Scope;
-use crate::error::SqlError;
-use crate::expr::aggregate::aggregate;
-use crate::expr::functions::lookup;
-use crate::parser::{is_json_function, plain_call, walk};
 use crate::plan::Plan;
-use crate::plan::spec::JoinKind;
-use crate::udf::{UdfKind, UserFunction};
 
 /// Flink's error for an unknown function.
 pub(super) fn unknown_function(name: &str, span: Span) -> SqlError {
-    SqlError::validation(crate::expr::equivalents::unknown_function(name), span)
+    SqlError::validation(streamkeeper_sql_expr::expr::equivalents::unknown_function(name), span)
 }
 
 /// Qualifier that marks an aggregate UDF call whose arguments are collected with ARRAY_AGG.

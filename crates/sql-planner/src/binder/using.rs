@@ -5,13 +5,13 @@
 
 use sqlparser::ast::{Ident, TableFactor};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::call;
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
 
 use super::Binder;
 use super::from::join_plans;
 use super::scope::{Relation, Scope};
-use crate::error::SqlError;
-use crate::expr::call;
-use crate::plan::spec::JoinKind;
 use crate::plan::{Plan, all_columns, column};
 
 impl Binder<'_> {

@@ -6,14 +6,14 @@ use arrow::array::AsArray;
 use arrow::datatypes::Int64Type;
 use sqlparser::ast::{self, FunctionArg, FunctionArgExpr, FunctionArguments, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::{Firing, WindowKind, WindowProperty};
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
 use super::scope::Scope;
-use crate::error::SqlError;
-use crate::expr::ScalarExpr;
-use crate::plan::spec::{WindowKind, WindowProperty};
-use crate::plan::{Column, Firing, Node, Plan, PlanRef, Window, property_column};
+use crate::plan::{Column, Node, Plan, PlanRef, Window, property_column};
 
 impl Binder<'_> {
     /// Binds a table-valued function such as `TUMBLE(TABLE t, DESCRIPTOR(ts), size [, offset])`, with

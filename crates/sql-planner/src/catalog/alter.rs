@@ -1,13 +1,13 @@
 //! Executes `ALTER TABLE` and `ALTER VIEW`: changes to options, names, columns, keys and watermarks.
 
 use sqlparser::ast::{Ident, ObjectName, Spanned as _};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{AlterTable, AlterView, ColumnPosition, TableElements, to_sql, walk};
 use streamkeeper_types::schema::Field;
 
 use super::table::{CatalogTable, Column, set_options};
 use super::{Catalog, CatalogObject, ObjectPath, Result};
-use crate::error::SqlError;
-use crate::parser::{AlterTable, AlterView, ColumnPosition, TableElements, to_sql, walk};
 
 impl Catalog {
     /// Executes `ALTER TABLE`. New computed columns have no type until the binder sets it.

@@ -4,13 +4,13 @@
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, Ident, ObjectName};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::postgres::rules::TableRules;
+use streamkeeper_sql_parser::parser::{ColumnChange, ColumnChanges, CreateTable, TableAction, walk};
 
 use super::alter::{apply_operation, drop_column};
 use super::{CatalogTable, ColumnSource, Result};
-use crate::error::{ErrorKind, SqlError};
-use crate::parser::rules::TableRules;
-use crate::parser::{ColumnChange, ColumnChanges, CreateTable, TableAction, walk};
 
 /// A column that the table had before the statement.
 #[derive(Debug, Clone)]

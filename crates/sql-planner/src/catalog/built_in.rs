@@ -4,7 +4,9 @@
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::catalog::{Change, ColumnChange, ExternalCatalog, ExternalTable};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::AlterTable;
 use streamkeeper_types::schema::Field;
 
 use super::external::CachedExternalCatalog;
@@ -12,8 +14,6 @@ use super::{
     CatalogObject, CatalogTable, Column, ColumnSource, CreateOutcome, ExternalChanges, ObjectPath, Result,
     UniqueKey,
 };
-use crate::error::SqlError;
-use crate::parser::AlterTable;
 
 /// A handle to an external catalog whose implementation is built in, and does not come from a JAR.
 #[derive(Clone, Copy)]

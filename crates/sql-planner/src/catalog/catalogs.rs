@@ -9,14 +9,14 @@ use sqlparser::ast::{Ident, ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::catalog::{IN_MEMORY, open_linked};
 use streamkeeper_connector_api::connector::OptionMap;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{AlterCatalog, Drop};
 use streamkeeper_types::ConnectorError;
 
 use super::external::{Backend, CachedExternalCatalog};
 use super::table::set_options;
 use super::{Catalog, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, ObjectPath, Result, name_parts, show};
-use crate::error::SqlError;
-use crate::parser::{AlterCatalog, Drop};
 
 /// The full name of a database.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,12 +2,12 @@
 
 use sqlparser::ast::{ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::Drop;
 
 use super::objects::Objects;
 use super::{Catalog, DatabasePath, ExternalChanges, Result, name_parts, table};
-use crate::error::SqlError;
-use crate::parser::Drop;
 
 /// A database.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::catalog::{Change, ExternalCatalog, ProcedureArguments, ProcedureResult};
 use streamkeeper_connector_api::jar::{HostedCatalog, JarChange};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::DropKind;
 use streamkeeper_types::ConnectorError;
 
 use super::built_in::{BuiltIn, from_external};
 use super::jar::JarBacked;
 use super::{Catalog, CatalogObject, CreateOutcome, Database, ObjectPath, Result};
-use crate::error::SqlError;
-use crate::parser::DropKind;
 
 /// How a session handles DDL statements that modify an external catalog.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -5,10 +5,10 @@
 
 use sqlparser::ast::{Ident, Spanned};
 use streamkeeper_connector_api::catalog::ExternalTable;
+use streamkeeper_sql_parser::parser::{ColumnDef, ColumnKind, CreateTable, PrimaryKey, TypeName};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::table::{CatalogTable, ColumnSource};
-use crate::parser::{ColumnDef, ColumnKind, CreateTable, PrimaryKey, TypeName};
 
 /// The table option that lists the inferred clauses and options, separated by `;`. No connector receives it.
 pub const INFERRED_OPTION: &str = "schema.inferred";

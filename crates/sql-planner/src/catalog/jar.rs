@@ -10,7 +10,9 @@ use streamkeeper_connector_api::jar::{
     CATALOG_OPTION_PREFIX, HostedCatalog, JarChange, NewColumn, NewColumnSource, NewDistribution, NewTable,
     ObjectKind, StoredObject,
 };
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{AlterTable, CreateView, DropKind, Statement, parse_statement};
 use streamkeeper_types::schema::Field;
 
 use super::external::CachedExternalCatalog;
@@ -19,8 +21,6 @@ use super::{
     Catalog, CatalogObject, CatalogTable, CatalogView, Column, ColumnSource, CreateOutcome, ExternalChanges,
     ObjectPath, Result,
 };
-use crate::error::SqlError;
-use crate::parser::{AlterTable, CreateView, DropKind, Statement, parse_statement};
 
 /// A handle to an external catalog whose implementation comes from a JAR.
 #[derive(Clone, Copy)]
@@ -184,7 +184,10 @@ fn parse_object(path: &ObjectPath, stored: StoredObject) -> Result<CatalogObject
 fn view_schema(create: &CreateView, types: &[String]) -> Result<Vec<Field>> {
     let mut fields = Vec::new();
     for (column, text) in create.columns.iter().zip(types) {
-        fields.push(Field::new(&column.value, crate::udf::type_of(text).map_err(SqlError::catalog)?));
+        fields.push(Field::new(
+            &column.value,
+            streamkeeper_sql_expr::udf::type_of(text).map_err(SqlError::catalog)?,
+        ));
     }
     Ok(fields)
 }

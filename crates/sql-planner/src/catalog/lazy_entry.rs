@@ -9,8 +9,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
+use streamkeeper_sql_parser::error::SqlError;
+
 use super::{Catalog, CatalogObject, ObjectPath, Result};
-use crate::error::SqlError;
 
 /// A permanent table or view, as text.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,11 +3,11 @@
 
 use sqlparser::ast::Spanned as _;
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{ColumnKind, CreateTable, LikeFeature, LikeStrategy};
 
 use super::table::{CatalogTable, Column, ColumnSource, set_options};
-use crate::error::SqlError;
-use crate::parser::{ColumnKind, CreateTable, LikeFeature, LikeStrategy};
 
 type Result<T> = std::result::Result<T, SqlError>;
 

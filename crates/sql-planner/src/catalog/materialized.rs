@@ -6,13 +6,13 @@
 use std::fmt::Write as _;
 
 use sqlparser::ast::{Expr, ObjectName, Query, Spanned as _};
-use streamkeeper_dataflow::sql_state::SqlState;
-pub use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Drop, to_sql};
 
 use super::lazy_entry::LazyEntry;
 use super::{Catalog, CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath, ObjectPath, Result};
-use crate::error::SqlError;
-use crate::parser::{Drop, to_sql};
 
 /// Name of the connector through which jobs read a materialized table.
 pub const CONNECTOR: &str = "materialized";

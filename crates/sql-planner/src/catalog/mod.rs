@@ -42,8 +42,10 @@ use std::fmt;
 
 use sqlparser::ast::{ObjectName, Query, Spanned as _};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{CreateTable, CreateView, Drop, DropKind};
 use streamkeeper_types::schema::Field;
 
 use self::catalogs::CatalogEntry;
@@ -59,8 +61,6 @@ pub use self::materialized::MaterializedTableDefinition;
 use self::objects::AttachedSnapshot;
 pub use self::objects::{CatalogSnapshot, ListedObject};
 pub use self::permanent::permanent_path;
-use crate::error::SqlError;
-use crate::parser::{CreateTable, CreateView, Drop, DropKind};
 pub use show::DescribeRow;
 pub use table::{CatalogTable, Column, ColumnSource, UniqueKey};
 

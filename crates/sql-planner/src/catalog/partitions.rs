@@ -4,10 +4,10 @@
 //! reads, creates or deletes data, and scans ignore this metadata. A JAR catalog lists its own partitions.
 
 use sqlparser::ast::{Expr, ObjectName, Spanned as _};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{AnalyzeColumns, PartitionValue, to_sql};
 
 use super::{Catalog, CatalogObject, CatalogTable, ColumnSource, ObjectPath, Result};
-use crate::error::SqlError;
-use crate::parser::{AnalyzeColumns, PartitionValue, to_sql};
 
 /// A partition specification: the partition keys of a table in order, each with its value if one is given.
 struct PartitionSpec {

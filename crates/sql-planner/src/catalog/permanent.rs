@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sqlparser::ast::Query;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_sql_parser::parser::{CreateView, to_sql};
 use streamkeeper_types::schema::Field;
 
 use super::lazy_entry::{Definition, DefinitionParser, LazyEntry};
@@ -14,7 +15,6 @@ use super::{
     Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath,
     ObjectPath, show,
 };
-use crate::parser::{CreateView, to_sql};
 
 impl ObjectPath {
     /// The name of a database in backquotes.

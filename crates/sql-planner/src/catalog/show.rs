@@ -4,11 +4,11 @@ use std::fmt::Write as _;
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, Ident, VisitorMut};
+use streamkeeper_sql_parser::parser::{quote, to_sql, walk};
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::table::{CatalogTable, Column, ColumnSource};
 use super::{CatalogView, ObjectPath};
-use crate::parser::{quote, to_sql, walk};
 
 /// A row of `DESCRIBE`. The fields are Flink's columns, in order; the `comment` column is shown only if some
 /// column has a comment.

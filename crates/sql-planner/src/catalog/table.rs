@@ -4,11 +4,12 @@ use std::collections::HashSet;
 
 use sqlparser::ast::{Expr, FunctionArguments, Ident, Spanned as _};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::intrinsics::is_proctime_name;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{
+    ColumnDef, ColumnKind, CreateTable, Distribution, PrimaryKey, Watermark,
+};
 use streamkeeper_types::schema::{DataType, TypeKind};
-
-use crate::error::SqlError;
-use crate::expr::intrinsics::is_proctime_name;
-use crate::parser::{ColumnDef, ColumnKind, CreateTable, Distribution, PrimaryKey, Watermark};
 
 type Result<T> = std::result::Result<T, SqlError>;
 

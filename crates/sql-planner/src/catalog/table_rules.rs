@@ -1,4 +1,4 @@
-//! Validates and edits the [rules](crate::parser::rules) of plain tables.
+//! Validates and edits the [rules](streamkeeper_sql_parser::parser::postgres::rules) of plain tables.
 //!
 //! Invariant: a stored rule spells names as the catalog does. A stored foreign key lists its referenced columns,
 //! which are a key of a plain table in the same schema.
@@ -7,16 +7,18 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, Ident};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::postgres::PgType;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::postgres::rules::{
+    Constraint, ForeignKey, TableRules, is_rule_option, parse_rule_expression,
+};
+use streamkeeper_sql_parser::parser::{TextType, walk};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::{
     Catalog, CatalogObject, CatalogTable, ColumnSource, DEFAULT_DATABASE, DatabasePath, ObjectPath, Result,
 };
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::postgres::PgType;
-use crate::parser::rules::{Constraint, ForeignKey, TableRules, is_rule_option, parse_rule_expression};
-use crate::parser::{TextType, walk};
 
 fn invalid(state: SqlState, message: impl AsRef<str>) -> SqlError {
     SqlError::new(ErrorKind::Validation, state.tag(message))

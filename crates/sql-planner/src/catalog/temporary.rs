@@ -2,10 +2,10 @@
 //! names are used verbatim, without parsing.
 
 use sqlparser::ast::{Ident, ObjectName, Query};
+use streamkeeper_sql_parser::parser::to_sql;
 use streamkeeper_types::schema::Field;
 
 use super::{Catalog, CatalogObject, CatalogTable, CatalogView, Result};
-use crate::parser::to_sql;
 
 impl Catalog {
     /// The session's temporary tables and views.

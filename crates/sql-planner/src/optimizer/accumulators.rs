@@ -8,13 +8,15 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use crate::expr::error_values::attempted;
-use crate::expr::failed_results::{ResultFailure, valid_result};
-use crate::expr::{ScalarExpr, cast};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::error_values::attempted;
+use streamkeeper_sql_expr::expr::failed_results::{ResultFailure, valid_result};
+use streamkeeper_sql_expr::expr::{ScalarExpr, cast};
+use streamkeeper_sql_expr::spec::AggregateCall;
+use streamkeeper_sql_expr::udf::{UserFunction, row_of_group};
+
 use crate::plan::changelog::is_changelog;
-use crate::plan::spec::{AggregateCall, AggregateFunction};
 use crate::plan::{Column, Node, Plan, column, is_same_expr};
-use crate::udf::{UserFunction, row_of_group};
 
 /// Applies the rule to one node. Column pruning later removes the ARRAY_AGG calls that become unused.
 pub(super) fn use_accumulators(mut plan: Plan) -> Plan {

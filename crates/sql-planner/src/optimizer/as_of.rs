@@ -10,20 +10,21 @@
 //!
 //! Invariant: the rule only removes rows that the Top-N or the aggregation, which stays in place, would ignore.
 
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::infallible::{marked, marked_operand};
+use streamkeeper_sql_expr::expr::ordinals::{INFINITY, has_distinct_ordinals, ordinal};
+use streamkeeper_sql_expr::expr::types::{is_approximate, is_integer};
+use streamkeeper_sql_expr::expr::{ScalarExpr, call, literal_int};
+use streamkeeper_sql_expr::spec::{AggregateCall, Bound, Frame, JoinKind, SortKey, number_call};
 use streamkeeper_types::schema::TypeKind;
 
 use super::calc::{calc_over, is_movable};
-use crate::expr::infallible::{marked, marked_operand};
-use crate::expr::ordinals::{INFINITY, has_distinct_ordinals, ordinal};
-use crate::expr::types::{is_approximate, is_integer};
-use crate::expr::{ScalarExpr, call, literal_int};
 use crate::plan::correlated::join;
 use crate::plan::join::{has_exact_equality, is_append_join};
 use crate::plan::join_indexes::Inequality;
 use crate::plan::join_keys::{has_few_rows, side_of, split_equality};
-use crate::plan::spec::{AggregateCall, AggregateFunction, Bound, Frame, JoinKind, SortKey};
 use crate::plan::volatile::contains_volatile;
-use crate::plan::{Column, Node, Plan, PlanRef, all_columns, column, is_same_expr, number_call};
+use crate::plan::{Column, Node, Plan, PlanRef, all_columns, column, is_same_expr};
 
 const NEIGHBOR_COLUMN: &str = "$neighbor";
 

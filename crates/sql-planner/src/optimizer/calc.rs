@@ -1,6 +1,7 @@
 //! Builds and merges the nodes that filter and project, and measures their expressions.
 
-use crate::expr::{ScalarExpr, and_all, conjuncts};
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, conjuncts};
+
 use crate::plan::join::has_exact_equality;
 use crate::plan::{Node, Plan, PlanRef, Schema, all_columns};
 

@@ -7,8 +7,9 @@
 //! implied for a:  a.x = 1 OR a.x = 3
 //! ```
 
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, operands, or_all};
+
 use super::calc::is_movable;
-use crate::expr::{ScalarExpr, and_all, operands, or_all};
 use crate::plan::is_same_expr;
 
 /// Factors the conjuncts that all branches of an OR share out of it: `(a AND b) OR (a AND c)` becomes

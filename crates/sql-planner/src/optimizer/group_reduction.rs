@@ -15,14 +15,16 @@
 //! Invariant: the reused join has each row of a group exactly once, or no row of it. In the second case, the
 //! other input has no row with the group's key.
 
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, conjuncts};
+use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind};
+
 use super::calc::calc_over;
 use super::decisions::{Decisions, shape};
-use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::changelog::is_changelog;
 use crate::plan::digest::digest;
 use crate::plan::join::{JoinStrategy, classify, has_exact_equality};
 use crate::plan::keys::Keys;
-use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind};
 use crate::plan::{Column, Node, Plan, PlanRef, all_columns, is_same_expr};
 
 /// Restricts each eligible aggregation below a join to the groups that the join can match.

@@ -3,10 +3,11 @@
 //! In `a LEFT JOIN b … WHERE b.x > 0`, no padded row passes the filter. As an inner join, the join can be
 //! reordered, lets the filter move into `b`, and emits no retractions of padded rows.
 
+use streamkeeper_sql_expr::expr::{ScalarExpr, call, operands};
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::calc::is_movable;
-use crate::expr::{ScalarExpr, call, operands};
 use crate::plan::features::PlanFeatures;
-use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, column};
 
 /// The simplest join kind that returns the same rows as `kind` once `filters` are applied.

@@ -3,10 +3,12 @@
 //! A join with keys is quadratic only if many rows of both inputs share a key. Without statistics that is unknown,
 //! so only `EXPLAIN PLAN_ADVICE` mentions the join, and its operator warns if it happens.
 
+use streamkeeper_sql_expr::expr::error_values::split_checked;
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all};
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::MAX_FEW_ROWS_PER_KEY;
 use super::estimates::{Estimator, is_unique};
-use crate::expr::error_values::split_checked;
-use crate::expr::{ScalarExpr, and_all};
 use crate::plan::changelog::is_changelog;
 use crate::plan::exists_extremes::compares_with_extreme;
 use crate::plan::features::{Feature, PlanFeatures};
@@ -17,7 +19,6 @@ use crate::plan::join_keys::{
     JoinKeys, all_keys, has_few_rows, is_key, nested_loop_advice, side_of, split_equality,
 };
 use crate::plan::ordinal_index::{BareComparison, OrdinalIndex};
-use crate::plan::spec::JoinKind;
 use crate::plan::subquery_summaries::compares_with_summary;
 use crate::plan::{Node, Plan};
 

@@ -2,13 +2,14 @@
 
 use arrow::array::AsArray;
 use arrow::datatypes::{Int32Type, Int64Type};
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{Bound, Frame, SortKey, WindowProperty, number_call};
 use streamkeeper_types::schema::TypeKind;
 
 use super::calc::{calc_over, partition_pushable, with_filter};
-use crate::expr::ScalarExpr;
 use crate::plan::changelog::is_changelog;
-use crate::plan::spec::{AggregateFunction, Bound, Frame, SortKey, WindowProperty};
-use crate::plan::{Node, Plan, PlanRef, all_columns, column, number_call};
+use crate::plan::{Node, Plan, PlanRef, all_columns, column};
 
 /// Converts `ROW_NUMBER()` with an upper bound into a Top-N, a window Top-N or a deduplication.
 /// `push_down` receives the input, and the conditions that remove whole partitions.
@@ -64,7 +65,7 @@ pub(super) fn plan_rank(
             let input_schema = input.schema.clone();
             let first = !sort_key.descending;
             let mut projection = all_columns(&input_schema);
-            projection.push(crate::expr::literal_bigint(1));
+            projection.push(streamkeeper_sql_expr::expr::literal_bigint(1));
             let node = Node::Deduplicate { input: PlanRef::new(input), keys: partition, time, first };
             let deduplicated = Plan { node, schema: input_schema };
             return with_filter(calc_over(deduplicated, None, projection, schema), remaining);
@@ -94,8 +95,8 @@ pub(super) fn plan_rank(
         let mut conditions = remaining;
         let rank = column(&schema, rank_column);
         let limit = |op, value: u64| {
-            let value = crate::expr::literal_bigint(i64::try_from(value).unwrap_or(i64::MAX));
-            crate::expr::call(op, vec![rank.clone(), value]).ok()
+            let value = streamkeeper_sql_expr::expr::literal_bigint(i64::try_from(value).unwrap_or(i64::MAX));
+            streamkeeper_sql_expr::expr::call(op, vec![rank.clone(), value]).ok()
         };
         if first > 1 {
             conditions.extend(limit(">=", first));

@@ -5,14 +5,14 @@
 //!
 //! Invariant: a copied predicate is redundant. It removes only rows that have no effect on the result.
 
+use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts};
+use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_types::schema::DataType;
 
 use super::calc::{calc_over, is_movable, node_count, partition_pushable, with_filter};
 use super::filters::{admits_filters, common_conditions, push_through, remaining_conditions};
 use super::sharing::{TopDownRule, Walk};
-use crate::expr::{ScalarExpr, conjuncts};
 use crate::plan::join::{JoinStrategy, classify, drops_unmatched_rows, has_exact_equality};
-use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, PlanRef, Schema, column, is_same_expr};
 
 /// The maximum number of predicates that are tracked for a relation.

@@ -6,9 +6,11 @@
 //!
 //! Invariant: the filter on the rank is retained, so the final rows are the same as in batch mode.
 
-use crate::expr::{ScalarExpr, conjuncts};
-use crate::plan::spec::{AggregateFunction, Bound, Frame};
-use crate::plan::{Node, Plan, number_call};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts};
+use streamkeeper_sql_expr::spec::{Bound, Frame, number_call};
+
+use crate::plan::{Node, Plan};
 
 /// Plans each Top-N whose N is not a constant.
 pub fn rank_by_variable_bounds(plan: Plan) -> Plan {

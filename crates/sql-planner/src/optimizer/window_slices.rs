@@ -5,9 +5,11 @@
 //! Invariant: the rule applies only if the window columns serve solely as the aggregation's window. Each
 //! window therefore has the same rows as before.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::{AggregateCall, WindowKind};
+
 use super::calc::calc_over;
-use crate::expr::ScalarExpr;
-use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowKind};
 use crate::plan::{Node, Plan, PlanRef, Window, WindowSource, all_columns, column};
 
 /// How a column depends on the window of its row.

@@ -2,9 +2,10 @@
 //! used as grouping keys, the aggregation slices time itself, and rows need not be duplicated for each
 //! window.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::WindowKind;
+
 use super::calc::calc_over;
-use crate::expr::ScalarExpr;
-use crate::plan::spec::WindowKind;
 use crate::plan::{Node, Plan, PlanRef, WindowSource, all_columns, column};
 
 /// Fuses a window aggregation with the window function below it.

@@ -6,12 +6,14 @@
 
 use std::sync::Arc;
 
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::literal_int;
+use streamkeeper_sql_expr::spec::{Bound, Frame};
+
 use super::changelog::is_changelog;
 use super::features::{Feature, PlanFeatures};
 use super::join::is_append_join;
 use super::{Column, JoinAlgorithm, Node, Plan, PlanRef};
-use crate::expr::literal_int;
-use crate::plan::spec::{AggregateFunction, Bound, Frame};
 
 /// Rewrites the plan to emit only final rows.
 pub fn finalize(plan: Plan, features: PlanFeatures) -> Plan {
@@ -47,7 +49,7 @@ fn finalize_node(plan: Plan, features: PlanFeatures) -> Plan {
         Node::RowNumber { input, function, partition, order } => {
             let rows = function == AggregateFunction::RowNumber;
             let frame = Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
-            let calls = vec![super::number_call(function)];
+            let calls = vec![streamkeeper_sql_expr::spec::number_call(function)];
             with_buffer(Plan {
                 node: Node::Over {
                     input,

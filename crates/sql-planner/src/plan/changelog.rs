@@ -1,8 +1,9 @@
 //! Changelog mode inference: determines which relations update or delete rows that they have emitted.
 
+use streamkeeper_sql_expr::spec::{Bound, Frame, JoinKind, SortKey};
+
 use super::join::is_assertion;
 use super::{JoinAlgorithm, Node, Plan, PlanRef};
-use crate::plan::spec::{Bound, Frame, JoinKind, SortKey};
 
 /// Whether the relation's stream has a row-kind column.
 pub fn is_changelog(plan: &Plan) -> bool {

@@ -4,10 +4,11 @@
 //! Such a series becomes an unbounded input of its own: an Unnest of a [`ClockSeries`] over one row without
 //! columns. [`Node::Shared`] keeps the optimizer from changing that form.
 
-use super::spec::JoinKind;
+use streamkeeper_sql_expr::expr::postgres::ClockSeries;
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::{JoinAlgorithm, Node, Plan, PlanRef, Schema};
-use crate::expr::postgres::ClockSeries;
-use crate::expr::{EvalContext, ScalarExpr};
 
 /// Rewrites each eligible `generate_series` so that it grows with the clock. Any other unnested collection
 /// that reads the clock causes a warning.

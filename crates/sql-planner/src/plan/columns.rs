@@ -6,9 +6,10 @@
 //!
 //! Invariant: input positions index the concatenated columns of all inputs, as in a join condition.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::{AggregateCall, SortKey, WindowKind};
+
 use super::{Node, Plan, WindowSource};
-use crate::expr::ScalarExpr;
-use crate::plan::spec::{AggregateCall, SortKey, WindowKind};
 
 /// A node's reference to input columns.
 pub(crate) enum ColumnUse<'a> {

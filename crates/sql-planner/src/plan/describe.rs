@@ -4,14 +4,17 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::pattern::PatternElement;
+use streamkeeper_sql_expr::spec::{
+    AggregateCall, Bound, Frame, JoinKind, JoinSide, SortKey, WindowKind, WindowProperty,
+};
+
 use super::hash_join::{HashJoinStrategy, hash_join_strategy};
 use super::join::{JoinStrategy, classify, equalities};
 use super::join_keys::{JoinKeys, computed_keys};
-use super::pattern::PatternElement;
-use super::spec::{AggregateCall, Bound, Frame, JoinKind, JoinSide, SortKey, WindowKind, WindowProperty};
 use super::versions::projected_table;
 use super::{Column, Node, Plan, Window, WindowSource};
-use crate::expr::ScalarExpr;
 
 /// Formats one node, without its inputs.
 pub fn describe(plan: &Plan) -> String {

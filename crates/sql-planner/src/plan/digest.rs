@@ -10,21 +10,21 @@ use std::time::Duration;
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float64Type};
-use streamkeeper_types::schema::{DataType, Field, TypeKind};
-
-use crate::expr::ScalarExpr;
-use crate::expr::call_site::split_label;
-use crate::expr::failed_results::OnFailure;
-use crate::expr::infallible::marked_operand;
-use crate::expr::intrinsics::had_integer_arguments;
-use crate::expr::types::is_approximate;
-use crate::integer_columns::widen;
-use crate::plan::pattern::{
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::call_site::split_label;
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
+use streamkeeper_sql_expr::expr::infallible::marked_operand;
+use streamkeeper_sql_expr::expr::intrinsics::had_integer_arguments;
+use streamkeeper_sql_expr::expr::types::is_approximate;
+use streamkeeper_sql_expr::integer_columns::widen;
+use streamkeeper_sql_expr::pattern::{
     Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
 };
-use crate::plan::spec::{
+use streamkeeper_sql_expr::spec::{
     AggregateCall, Bound, Frame, JoinKind, JoinSide, SortKey, WindowKind, WindowProperty,
 };
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+
 use crate::plan::{BuildSide, JoinAlgorithm, Node, Plan, PlanRef, Table, Window, WindowSource};
 
 /// Returns a hash of everything that the rows of `plan` depend on. The digests of its inputs are cached, so

@@ -13,13 +13,14 @@
 //!
 //! Invariant: a rewritten join has the same rows, and each of its left rows has at most one match per group.
 
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::call;
+
 use super::changelog::is_changelog;
 use super::join_indexes::{BoundedValue, streaming_ranges};
 use super::retractions::RetractionAnalysis;
-use super::spec::AggregateFunction;
 use super::subquery_summaries::{SubqueryJoin, aggregate};
 use super::{Node, Plan};
-use crate::expr::call;
 
 const EXTREME_COLUMN: &str = "$extreme";
 

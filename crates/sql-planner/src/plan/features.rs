@@ -9,7 +9,7 @@
 //!
 //! Invariant: the features of a released version never change.
 
-use streamkeeper_dataflow::plan::LATEST_VERSION;
+use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 
 /// Declares each feature as `Name since VERSION: "description",`, with `as "rule-name"` after the version if it
 /// can be switched off.

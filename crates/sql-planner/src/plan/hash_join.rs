@@ -1,12 +1,13 @@
 //! Describes how a hash join runs: which input it stores, how the inputs are distributed, and which of its
 //! conditions an index can apply. The job graph and EXPLAIN both use this module.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSide};
+
 use super::join::classify;
 use super::join_indexes::{BoundedValue, IndexedInput, residual_conditions};
 use super::join_keys::computed_keys;
-use super::spec::{JoinKind, JoinSide};
 use super::{BuildSide, JoinAlgorithm, Node, Plan};
-use crate::expr::ScalarExpr;
 
 /// The execution strategy of a hash join. Each expression reads the columns of one input.
 #[derive(Debug, Clone)]

@@ -2,12 +2,12 @@
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::Int64Type;
+use streamkeeper_sql_expr::expr::error_values::split_checked;
+use streamkeeper_sql_expr::expr::types::{is_approximate, is_string};
+use streamkeeper_sql_expr::expr::{ScalarExpr, literal_boolean};
+use streamkeeper_sql_expr::spec::{JoinKind, WindowProperty};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use crate::expr::error_values::split_checked;
-use crate::expr::types::{is_approximate, is_string};
-use crate::expr::{ScalarExpr, literal_boolean};
-use crate::plan::spec::{JoinKind, WindowProperty};
 use crate::plan::{Node, Plan};
 
 /// A join's strategy, equi-join keys and residual condition. Right-side indices are relative to the right

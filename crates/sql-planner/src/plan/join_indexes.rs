@@ -5,13 +5,13 @@
 //! positions in that input.
 
 use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::integer_columns::is_integer_like;
+use streamkeeper_sql_expr::spec::JoinSide;
 
 use super::join::{JoinStrategy, classify};
 use super::join_keys::{computed_keys, side_of};
-use super::spec::JoinSide;
 use super::{Node, Plan, is_same_expr};
-use crate::expr::ScalarExpr;
-use crate::integer_columns::is_integer_like;
 
 /// An expression on the indexed input, with the range bounds that each probe row supplies for it.
 #[derive(Debug, Clone)]

@@ -6,17 +6,17 @@
 //! Invariant: two rows satisfy the original conditions exactly if their keys are equal and not NULL, and they
 //! satisfy the residual conditions.
 
+use streamkeeper_sql_expr::expr::error_values::selects_errors;
+use streamkeeper_sql_expr::expr::types::{is_approximate, is_integer};
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, call, cast, literal_int, literal_null, operands};
+use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_types::schema::TypeKind;
 
 use super::features::PlanFeatures;
 use super::hash_join::{hash_join_strategy, is_hash_join};
 use super::join::{JoinStrategy, classify, equalities, is_assertion};
 use super::ordinal_index::OrdinalIndex;
-use super::spec::JoinKind;
 use super::{Node, Plan, is_same_expr};
-use crate::expr::error_values::selects_errors;
-use crate::expr::types::{is_approximate, is_integer};
-use crate::expr::{ScalarExpr, and_all, call, cast, literal_int, literal_null, operands};
 
 const NULL_SAFE_EQUALS: &str = "IS NOT DISTINCT FROM";
 

@@ -38,22 +38,21 @@ pub mod volatile;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use streamkeeper_sql_expr::spec::{Firing, OpMapping, count_call, number_call};
-pub use streamkeeper_sql_expr::{pattern, spec};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, intrinsics};
+use streamkeeper_sql_expr::models::Prediction;
+use streamkeeper_sql_expr::pattern::Pattern;
+use streamkeeper_sql_expr::spec::{
+    self, AggregateCall, Firing, Frame, JoinKind, JoinSide, OpMapping, SortKey, WindowKind, WindowProperty,
+};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::planning::{spend, spend_visit};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 pub use self::dag::PlanRef;
-use self::pattern::Pattern;
 use self::retractions::RowIdentity;
 pub use self::table::Table;
 use self::temporal_filter::TemporalCondition;
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::{ScalarExpr, and_all, intrinsics};
-use crate::models::Prediction;
-use crate::plan::spec::{
-    AggregateCall, AggregateFunction, Frame, JoinKind, JoinSide, SortKey, WindowKind, WindowProperty,
-};
-use crate::planning::{spend, spend_visit};
 
 /// A column of a relation.
 #[derive(Debug, Clone, PartialEq)]

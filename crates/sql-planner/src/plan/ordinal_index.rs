@@ -2,7 +2,7 @@
 //! can fail, NOT IN beside other conditions, and `<>`.
 //!
 //! A row on which `CAST(s AS INT) = id` fails has no key. It must meet all rows that the other conditions accept,
-//! and raise its error only then. So each row gets an interval of [ordinals](crate::expr::ordinals), and the join's
+//! and raise its error only then. So each row gets an interval of [ordinals](streamkeeper_sql_expr::expr::ordinals), and the join's
 //! range index finds the pairs whose intervals overlap:
 //!
 //! | row                               | low end               | high end             |
@@ -16,20 +16,23 @@
 //! Invariant: the index finds every pair that the condition accepts, or on which an indexed equality fails. The
 //! join still evaluates its whole condition, and its state is the same without the index.
 
+use streamkeeper_sql_expr::expr::error_values::{
+    calls_udf, captured_operand, is_error, is_null, or_else, split_checked, unconditional_error,
+};
+use streamkeeper_sql_expr::expr::infallible::never_fails;
+use streamkeeper_sql_expr::expr::ordinals::{
+    INFINITY, has_distinct_ordinals, is_hashable, literal_ordinal, ordinal,
+};
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, call, literal_int, or_all};
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSide};
+
 use super::changelog::is_changelog;
 use super::features::{Feature, PlanFeatures};
 use super::hash_join::hash_join_strategy;
 use super::join::{JoinStrategy, classify};
 use super::join_indexes::{BoundedValue, IndexedInput, Inequality, ValueBound, residual_conditions};
 use super::join_keys::{is_key, key_pair, side_of, split_equality};
-use super::spec::{JoinKind, JoinSide};
 use super::{Node, Plan};
-use crate::expr::error_values::{
-    calls_udf, captured_operand, is_error, is_null, or_else, split_checked, unconditional_error,
-};
-use crate::expr::infallible::never_fails;
-use crate::expr::ordinals::{INFINITY, has_distinct_ordinals, is_hashable, literal_ordinal, ordinal};
-use crate::expr::{ScalarExpr, and_all, call, literal_int, or_all};
 
 /// The index of one join.
 pub struct OrdinalIndex {

@@ -7,8 +7,9 @@
 //!
 //! Invariant: any updating node that [`is_replay_safe`] does not list counts as unsafe.
 
+use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind};
+
 use super::changelog::is_changelog;
-use super::spec::{AggregateCall, JoinKind};
 use super::versions::unique_key;
 use super::{Node, Plan, Table};
 

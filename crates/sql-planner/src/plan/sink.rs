@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::collect::CollectSink;
-use streamkeeper_dataflow::results::Results;
+use streamkeeper_dataflow::api::results::Results;
+use streamkeeper_sql_parser::parser::OnConflict;
 
 use super::{Node, Plan, Table};
-use crate::parser::OnConflict;
 
 /// The path of the pseudo table that receives the rows of a query.
 pub const RESULT_TABLE: [&str; 3] = ["default_catalog", "default_database", "collect"];

@@ -22,14 +22,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use streamkeeper_sql_expr::expr::{ScalarExpr, call, literal_boolean};
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::changelog::is_changelog;
 use super::dag::Rewrites;
 use super::join::{JoinStrategy, classify};
 use super::keys::Keys;
 use super::retractions::{Multiplicity, RetractionAnalysis, RowIdentity, has_unverified_retractions};
-use super::spec::JoinKind;
 use super::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, all_columns, column, join_schema};
-use crate::expr::{ScalarExpr, call, literal_boolean};
 
 /// The plan decision that disables the star join rewrite for a job. The planner records it for a job that
 /// starts with a state TTL, because only a chain of joins can join the retraction of an expired row.

@@ -12,16 +12,18 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::error_values::is_null;
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, call, literal_null, or_all};
+use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind, JoinSide, number_call};
+
 use super::changelog::is_changelog;
 use super::join::compares_times;
 use super::join_indexes::{IndexedInput, residual_conditions};
 use super::join_keys::is_key;
 use super::keys::partition_columns;
 use super::retractions::RetractionAnalysis;
-use super::spec::{AggregateCall, AggregateFunction, JoinKind, JoinSide};
-use super::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, all_columns, column, number_call};
-use crate::expr::error_values::is_null;
-use crate::expr::{ScalarExpr, and_all, call, literal_null, or_all};
+use super::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, all_columns, column};
 
 const SUMMARY_COLUMN: &str = "$summary";
 

@@ -8,10 +8,10 @@ use streamkeeper_connector_api::capabilities::{Capabilities, ResolvedConnector};
 use streamkeeper_connector_api::connector::Connector;
 use streamkeeper_connector_api::jar::HostedTable;
 use streamkeeper_dataflow::graph::Port;
+use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_types::schema::Field;
 
 use crate::catalog::{materialized, plain};
-use crate::expr::ScalarExpr;
 
 /// Option that selects how a materialized table is read: as a snapshot, or as a snapshot followed by its
 /// changes.

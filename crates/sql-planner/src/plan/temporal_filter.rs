@@ -5,14 +5,14 @@
 //! function of the clock alone. Any other use of the clock is rejected.
 
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::clock_bound::ClockBound;
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, cast, common_type, compile, conjuncts};
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::TypeKind;
 
-use super::spec::JoinKind;
 use super::{Node, Plan, PlanRef, all_columns};
-use crate::error::SqlError;
-use crate::expr::clock_bound::ClockBound;
-use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, conjuncts};
 
 /// The comparison of a column with a bound that grows with the clock.
 #[derive(Debug, Clone)]

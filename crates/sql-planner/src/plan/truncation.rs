@@ -6,15 +6,16 @@
 //! Invariant: values of declared tables, and values that the query casts to an integer type, cause no
 //! warning.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::expr::types::is_integer;
+use streamkeeper_sql_expr::pattern::{Condition, MatchValue, Pattern};
+use streamkeeper_sql_expr::spec::AggregateCall;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::columns::ColumnUse;
 use super::dag::Rewrites;
-use super::pattern::{Condition, MatchValue, Pattern};
-use super::spec::{AggregateCall, AggregateFunction as F};
 use super::{Node, Plan};
-use crate::expr::ScalarExpr;
-use crate::expr::types::is_integer;
 
 /// Maximum number of expressions that the warning lists.
 const MAX_LISTED_EXPRESSIONS: usize = 3;

@@ -11,9 +11,10 @@
 //! Invariant: the updating form has the same columns. Its current rows are what the original operator would
 //! compute from the input's current rows if none of them were late.
 
-use super::spec::{SortKey, WindowKind, WindowProperty};
+use streamkeeper_sql_expr::expr::{ScalarExpr, call, cast, literal_interval_day_time};
+use streamkeeper_sql_expr::spec::{SortKey, WindowKind, WindowProperty};
+
 use super::{Column, Node, Plan, PlanRef, Window, WindowSource, column, property_column};
-use crate::expr::{ScalarExpr, call, cast, literal_interval_day_time};
 
 /// Rewrites a node that waits for watermarks to one that updates its results. Returns `None` if the node has
 /// no such form.

@@ -6,9 +6,10 @@
 
 use std::sync::Arc;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::{WindowKind, WindowProperty};
+
 use super::{Node, Plan, PlanRef, Table, changelog};
-use crate::expr::ScalarExpr;
-use crate::plan::spec::{WindowKind, WindowProperty};
 
 /// The columns by which a row replaces an earlier one: a primary key, a deduplication key or the grouping
 /// keys.

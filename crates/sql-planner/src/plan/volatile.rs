@@ -8,12 +8,13 @@
 
 use std::collections::HashMap;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::call_site::{CallSite, has_label, lacks_label, with_default_owner};
+
 use super::columns::ColumnUse;
 use super::dag::Rewrites;
 use super::digest::{digest, input_digest};
 use super::{Node, Plan, PlanRef};
-use crate::expr::ScalarExpr;
-use crate::expr::call_site::{CallSite, has_label, lacks_label, with_default_owner};
 
 /// Whether the top node has a labelled call.
 pub(crate) fn is_volatile(plan: &Plan) -> bool {

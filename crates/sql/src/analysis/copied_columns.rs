@@ -1,10 +1,9 @@
 //! Traces the columns that a query copies from its tables.
 
-use streamkeeper_connectors::bad_rows::KeyOnlyRetractions;
-use streamkeeper_connectors::connector::changes_by_format;
-
-use crate::expr::ScalarExpr;
-use crate::plan::{Node, Plan};
+use streamkeeper_connector_api::bad_rows::KeyOnlyRetractions;
+use streamkeeper_connector_api::connector::changes_by_format;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_planner::plan::{Node, Plan};
 
 /// The first node below the projections and filters of `plan`.
 pub(crate) fn origin(plan: &Plan) -> &Plan {

@@ -1,9 +1,10 @@
 //! Finds the queries that copy CDC tables row by row, and the columns that a second reader would reproduce.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_planner::plan::retractions::identifies_origin;
+use streamkeeper_sql_planner::plan::{Node, Plan, PlanRef, Table};
+
 use super::mirrors::is_snapshotted;
-use crate::expr::ScalarExpr;
-use crate::plan::retractions::identifies_origin;
-use crate::plan::{Node, Plan, PlanRef, Table};
 
 /// Why a second run of a query may have other rows than the first.
 pub(crate) type Irreproducible = &'static str;

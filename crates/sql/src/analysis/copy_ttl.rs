@@ -5,12 +5,13 @@
 
 use std::collections::HashMap;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::live_config::documents;
+use streamkeeper_sql_planner::plan::digest::digest;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use super::delivery::{Delivery, SinkKind};
-use crate::expr::ScalarExpr;
-use crate::expr::live_config::documents;
-use crate::plan::digest::digest;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan};
 
 /// What a copy needs from its source in order to delete a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

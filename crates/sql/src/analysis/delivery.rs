@@ -1,23 +1,24 @@
 //! Decides how a query's changelog is delivered to its sink, so that the sink ends up with the query's result.
 //!
 //! A keyed sink applies each change to the row with its key. That is correct only if the key includes an
-//! [upsert key](crate::plan::keys) of the query. Otherwise the sink needs a materializer, which stores all
+//! [upsert key](streamkeeper_sql_planner::plan::keys) of the query. Otherwise the sink needs a materializer, which stores all
 //! rows of each key, so that a late retraction removes the old row and not the new one.
 
-use streamkeeper_connectors::table::{ChangelogSupport, sink_keys, sink_moves_rows};
+use streamkeeper_connector_api::table::ChangelogSupport;
+use streamkeeper_connectors::table::{sink_keys, sink_moves_rows};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::OnConflict;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::keys::Keys;
+use streamkeeper_sql_planner::plan::retractions::{Retractions, RowIdentity};
+use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
+use streamkeeper_sql_planner::plan::versions::{row_key, update_key};
+use streamkeeper_sql_planner::plan::{Node, Plan};
 use streamkeeper_types::row_kind::{UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::table_keys::shape;
 use super::tables::{descriptor, sink_accepts};
-use crate::error::{ErrorKind, SqlError};
-use crate::parser::OnConflict;
-use crate::plan::changelog::is_changelog;
-use crate::plan::features::Feature;
-use crate::plan::keys::Keys;
-use crate::plan::retractions::{Retractions, RowIdentity};
-use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::plan::versions::{row_key, update_key};
-use crate::plan::{Node, Plan};
 use crate::planner_config::{PlannerConfig, UpsertMaterialize};
 
 /// How a sink applies changes.

@@ -8,17 +8,19 @@
 //!
 //! Invariant: an aggregation meets the highest demand of all its consumers.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::AggregateCall;
+use streamkeeper_sql_operators::aggregate::sums_floats;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
+use streamkeeper_sql_planner::plan::keys::Keys;
+use streamkeeper_sql_planner::plan::replay::is_replay_safe;
+use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use super::delivery::{Delivery, SinkKind};
 use super::tables::has_bounded_input;
-use crate::expr::ScalarExpr;
-use crate::operators::aggregate::sums_floats;
-use crate::plan::changelog::is_changelog;
-use crate::plan::join::{JoinStrategy, classify};
-use crate::plan::keys::Keys;
-use crate::plan::replay::is_replay_safe;
-use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::plan::spec::{AggregateCall, AggregateFunction as F};
-use crate::plan::{Node, Plan};
 use crate::planner_config::PlannerConfig;
 
 /// How much of a changelog a consumer needs. Each level includes the lower ones.

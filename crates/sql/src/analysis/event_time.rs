@@ -5,17 +5,16 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::time::Timestamp;
-
-use crate::expr::watermark::reads_watermark;
-use crate::plan::changelog::is_changelog;
-use crate::plan::columns::RowDependency;
-use crate::plan::dag::Visited;
-use crate::plan::digest::table_text;
-use crate::plan::join::{JoinStrategy, classify};
-use crate::plan::spec::WindowKind;
-use crate::plan::versions::rows_of_versions;
-use crate::plan::{Node, Plan};
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_sql_expr::expr::watermark::reads_watermark;
+use streamkeeper_sql_expr::spec::WindowKind;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::columns::RowDependency;
+use streamkeeper_sql_planner::plan::dag::Visited;
+use streamkeeper_sql_planner::plan::digest::table_text;
+use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
+use streamkeeper_sql_planner::plan::versions::rows_of_versions;
+use streamkeeper_sql_planner::plan::{Node, Plan};
 
 /// How a query depends on a table's watermarks. This determines the rows whose order relative to a watermark
 /// affects the result.

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_connector_api::sharing::SNAPSHOT_ID;
 use streamkeeper_connectors::resnapshot::{stores_rows, takes_snapshot};
-use streamkeeper_connectors::sharing::SNAPSHOT_ID;
+use streamkeeper_sql_planner::plan::Table;
+use streamkeeper_sql_planner::plan::digest::fingerprint;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 use super::tables::tables;
-use crate::plan::Table;
-use crate::plan::digest::fingerprint;
-use crate::plan::sink::SinkPlan;
 use crate::planner_config::PlannerConfig;
 
 /// Whether a CDC snapshot reproduces all rows of the table. This is false for a table that exposes its

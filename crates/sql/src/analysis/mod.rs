@@ -29,7 +29,7 @@ pub(crate) mod rank_limit;
 pub(crate) mod readers;
 pub(crate) mod source_rows;
 pub(crate) mod star_ttl;
-pub(crate) mod subscriptions;
+pub mod subscriptions;
 pub(crate) mod table_keys;
 pub(crate) mod tables;
 pub(crate) mod usage;

@@ -4,14 +4,15 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_planner::plan::correlated::OUTER_PREFIX;
+use streamkeeper_sql_planner::plan::dag::Visited;
+use streamkeeper_sql_planner::plan::digest::digest;
+use streamkeeper_sql_planner::plan::join::classify;
+use streamkeeper_sql_planner::plan::join_keys::computed_keys;
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use super::demand::{Demand, demand_on_inputs};
-use crate::plan::correlated::OUTER_PREFIX;
-use crate::plan::dag::Visited;
-use crate::plan::digest::digest;
-use crate::plan::join::classify;
-use crate::plan::join_keys::computed_keys;
-use crate::plan::spec::JoinKind;
-use crate::plan::{Node, Plan};
 
 /// What the consumers of a node need of its changelog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,8 @@
 //! Classifies OVER windows by how a stream can evaluate them.
 
-use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, Frame, SortKey};
-use crate::plan::{Node, Plan, changelog};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::{AggregateCall, Bound, Frame, SortKey};
+use streamkeeper_sql_planner::plan::{Node, Plan, changelog};
 
 /// The sort key of a window whose results depend only on earlier rows. For any other window, returns Flink's
 /// error message.

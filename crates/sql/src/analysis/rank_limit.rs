@@ -3,12 +3,11 @@
 //! The ranking operator may then skip the ranks that the filter would drop. The plan, the operator's uid
 //! and its state stay the same.
 
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts};
 use streamkeeper_sql_planner::optimizer::rank_bounds;
+use streamkeeper_sql_planner::plan::{Node, Plan};
 use streamkeeper_types::schema::TypeKind;
-
-use crate::expr::{ScalarExpr, conjuncts};
-use crate::plan::spec::AggregateFunction;
-use crate::plan::{Node, Plan};
 
 /// An upper bound of the ranks that pass a filter.
 #[derive(Debug, Clone, Copy)]

@@ -8,18 +8,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_connectors::sharing::MAX_CHECKPOINT_DELAY;
+use streamkeeper_connector_api::sharing::MAX_CHECKPOINT_DELAY;
 use streamkeeper_dataflow::config::parse_duration;
-use streamkeeper_dataflow::plan::{PlanRecord, READERS, SEPARATE_READERS};
+use streamkeeper_dataflow::snapshot::plan::{PlanRecord, READERS, SEPARATE_READERS};
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::digest::{fingerprint, table_text};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 
 use super::delivery::{Delivery, SinkKind};
 use super::mirrors::snapshot_id;
 use super::tables::tables;
-use crate::plan::changelog::is_changelog;
-use crate::plan::digest::{fingerprint, table_text};
-use crate::plan::features::Feature;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan, Table};
 use crate::planner_config::PlannerConfig;
 
 /// The hexadecimal digits of a table's id. Ids are short because a job's spec has one for each table.

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
+
 use super::copied_columns::copied_column;
-use crate::expr::ScalarExpr;
-use crate::plan::{Node, Plan, Table};
 
 /// Bounds the search in a plan whose shared subplans have exponentially many paths.
 const MAX_VISITED_NODES: usize = 1000;

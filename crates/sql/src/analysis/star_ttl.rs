@@ -1,4 +1,4 @@
-//! Decides which state of a [star join](crate::plan::star_join) may expire.
+//! Decides which state of a [star join](streamkeeper_sql_planner::plan::star_join) may expire.
 //!
 //! A job keeps its star joins if it gets a state TTL later. A multi-way join cannot look up the matches of an
 //! expired row, so the retraction of that row has NULL in their place.
@@ -7,11 +7,12 @@
 
 use std::collections::HashSet;
 
+use streamkeeper_sql_expr::expr::{ScalarExpr, operands};
+use streamkeeper_sql_planner::plan::digest::digest;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use super::delivery::{Delivery, SinkKind};
-use crate::expr::{ScalarExpr, operands};
-use crate::plan::digest::digest;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan};
 use crate::planner_config::PlannerConfig;
 
 const RETAINED_ROWS_WARNING: &str = "the rows of a star join do not expire, because this job started without a \

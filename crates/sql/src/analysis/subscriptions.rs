@@ -6,20 +6,20 @@
 //! Invariant: the decision stays for as long as the job keeps its state.
 
 use streamkeeper_connectors::change_logs::is_copyable;
-use streamkeeper_dataflow::plan::PlanRecord;
+use streamkeeper_dataflow::snapshot::plan::PlanRecord;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::keys::Keys;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan};
+use streamkeeper_types::zone::Zone;
 
 use super::delivery::Delivery;
 use super::event_time::EventTimeUse;
 use super::readers::Readers;
 use super::tables::tables;
 use super::usage::JobUsage;
-use crate::error::{ErrorKind, SqlError};
-use crate::plan::keys::Keys;
-use crate::plan::sink::SinkPlan;
-use crate::plan::spec::AggregateFunction;
-use crate::plan::{Node, Plan};
 use crate::planner_config::{PlannerConfig, ReaderRole};
-use crate::zone::Zone;
 
 /// The decision that records whether the job subscribes to shared readers.
 const DECISION_KEY: &str = "subscribes";

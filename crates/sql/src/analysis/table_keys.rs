@@ -2,12 +2,12 @@
 
 use arrow::array::{Array, ArrayRef, UInt32Array};
 use arrow::compute::{concat, take};
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_planner::catalog::materialized::{KEY, key_positions};
+use streamkeeper_sql_planner::plan::Table;
 
 use super::pushdown::InListPredicate;
 use super::tables::descriptor;
-use crate::catalog::materialized::{KEY, key_positions};
-use crate::operators::materialized_table::Shape;
-use crate::plan::Table;
 
 /// Maximum number of keys that are read by lookup. With more keys, the whole table is scanned.
 pub(crate) const MAX_LOOKUP_KEYS: usize = 1 << 16;

@@ -1,18 +1,19 @@
 //! Describes the tables that a plan reads and writes.
 
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::table::{ChangelogSupport, ScanRequest, TableDescriptor, create_source};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_connector_api::table::{ChangelogSupport, ScanRequest, TableDescriptor};
+use streamkeeper_connectors::table::create_source;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_formats::file::files::local_path;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::catalog::inferred::INFERRED_OPTION;
+use streamkeeper_sql_planner::plan::clock_series::has_clock_series;
+use streamkeeper_sql_planner::plan::table::Metadata;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::MetadataColumn;
 
 use super::watermark_options;
-use crate::catalog::inferred::INFERRED_OPTION;
-use crate::error::{ErrorKind, SqlError};
-use crate::plan::clock_series::has_clock_series;
-use crate::plan::table::Metadata;
-use crate::plan::{Node, Plan, Table};
 
 /// Builds the table description that connectors receive.
 pub(crate) fn descriptor(table: &Table, base_dir: &std::path::Path) -> TableDescriptor {

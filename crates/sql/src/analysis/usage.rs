@@ -5,6 +5,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use streamkeeper_sql_planner::plan::digest::{digest, table_text};
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::zone::Zone;
 
@@ -15,9 +18,6 @@ use super::needs::{Needs, count_uses, propagate_needs};
 use super::star_ttl::nodes_exempt_from_ttl;
 use super::watermark_column::WatermarkColumns;
 use super::{demand, pushdown};
-use crate::plan::digest::{digest, table_text};
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan, Table};
 use crate::planner_config::PlannerConfig;
 
 /// How the consumers of a node use it.

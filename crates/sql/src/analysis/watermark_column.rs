@@ -10,14 +10,14 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::digest::{digest, table_text};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::schema::{DataType, Field};
 
 use super::event_time::{EventTimeUse, LateRows, remaining_uses};
-use crate::expr::ScalarExpr;
-use crate::plan::changelog::is_changelog;
-use crate::plan::digest::{digest, table_text};
-use crate::plan::features::Feature;
-use crate::plan::{Node, Plan, Table};
 use crate::planner_config::PlannerConfig;
 
 const COLUMN_NAME: &str = "$watermark";

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use streamkeeper_dataflow::api::source::WatermarkAlignment;
 use streamkeeper_dataflow::config::parse_duration;
-use streamkeeper_dataflow::source::WatermarkAlignment;
 use streamkeeper_formats::warnings::Warnings;
-
-use crate::error::{ErrorKind, SqlError};
-use crate::plan::Table;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::Table;
 
 const OPTION_PREFIX: &str = "scan.watermark.";
 

@@ -1,15 +1,15 @@
 //! Declares the SQL configuration keys, with their defaults and checks.
 
-use streamkeeper_dataflow::bad_rows::DEAD_LETTER_TABLE;
+use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::config::{Kind, Setting, ignored, parse_memory_size, setting};
-use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
-use streamkeeper_dataflow::plan::LATEST_VERSION;
+use streamkeeper_dataflow::data::key_group::MAX_MAX_PARALLELISM;
+use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
+use streamkeeper_sql_expr::models::MAX_CONCURRENCY;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_types::zone::Zone;
 
 use super::zone::{HOST_ZONE, JVM_ZONE, TIME_ZONE};
-use crate::models::MAX_CONCURRENCY;
-use crate::plan::features::Feature;
 use crate::planner_config::CONVERT_EQUALITY_DELETES;
-use crate::zone::Zone;
 
 /// TABLE, CHANGELOG or TABLEAU: how a SELECT is shown at a terminal.
 pub const RESULT_MODE: &str = "sql-client.execution.result-mode";
@@ -78,7 +78,7 @@ pub const MAX_RESULT_ROWS: &str = "sql-client.execution.max-table-result.rows";
 /// The SQL configuration options.
 pub const SETTINGS: &[Setting] = &[
     setting(
-        crate::parser::DIALECT_KEY,
+        streamkeeper_sql_parser::parser::DIALECT_KEY,
         Kind::Text,
         "default",
         "`postgres` reads queries in the [PostgreSQL dialect](../guides/postgres-dialect.md); any other value selects Flink SQL",

@@ -6,8 +6,10 @@ mod zone;
 
 use std::time::Duration;
 
-use streamkeeper_dataflow::config::parse_memory_size;
-pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
+use streamkeeper_dataflow::config::{Config, parse_memory_size};
+use streamkeeper_sql_operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use streamkeeper_sql_planner::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
+use streamkeeper_sql_planner::plan::features::{Feature, PlanFeatures};
 
 pub use self::keys::PLAN_VERSION;
 use self::keys::{
@@ -27,9 +29,6 @@ pub(crate) use self::runtimes::{
 pub use self::zone::time_zone;
 pub use self::zone::{TIME_ZONE, jvm_zone, pin_time_zone};
 pub(crate) use self::zone::{has_time_zone, unset_zone_warning};
-use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
-use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
-use crate::plan::features::{Feature, PlanFeatures};
 use crate::planner_config::{
     AggregatePhases, CONVERT_EQUALITY_DELETES, SinkSettings, UpsertMaterialize, WriteAheadMode,
     WriteAheadSettings,
@@ -90,8 +89,11 @@ pub(crate) fn aggregate_phases(config: &Config) -> AggregatePhases {
 }
 
 /// The SQL dialect in which a session's statements are parsed.
-pub fn dialect(config: &Config) -> crate::parser::Dialect {
-    config.get(crate::parser::DIALECT_KEY).map(crate::parser::Dialect::named).unwrap_or_default()
+pub fn dialect(config: &Config) -> streamkeeper_sql_parser::parser::Dialect {
+    config
+        .get(streamkeeper_sql_parser::parser::DIALECT_KEY)
+        .map(streamkeeper_sql_parser::parser::Dialect::named)
+        .unwrap_or_default()
 }
 
 /// The parallelism of SQL jobs: `table.exec.resource.default-parallelism`, or else `parallelism.default`.

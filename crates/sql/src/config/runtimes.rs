@@ -7,6 +7,8 @@ use std::time::Duration;
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_flink_connectors::JarSettings;
+use streamkeeper_sql_expr::models::PredictOptions;
+use streamkeeper_sql_expr::udf::{java, python};
 
 use super::keys::{
     ASYNC_CONCURRENCY, ASYNC_RETRIES, ASYNC_RETRY_DELAY, ASYNC_RETRY_STRATEGY, ASYNC_TIMEOUT, JARS,
@@ -15,8 +17,6 @@ use super::keys::{
     PYTHON_PATH, PYTHON_REQUIREMENTS, PYTHON_TIMEOUT,
 };
 use super::separated;
-use crate::models::PredictOptions;
-use crate::udf::{java, python};
 
 /// The settings of Python UDFs. The module search path consists of the entries of `python.files` (for a `.py`
 /// file, its directory), `base_dir` and the entries of `python.pythonpath`.

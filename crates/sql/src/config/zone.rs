@@ -5,8 +5,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::config::Config;
-
-use crate::zone::Zone;
+use streamkeeper_types::zone::Zone;
 
 /// The key of the session time zone.
 pub const TIME_ZONE: &str = "table.local-time-zone";

@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 
-use crate::operators::write_ahead::UndoScope;
+use streamkeeper_sql_operators::write_ahead::UndoScope;
+
 use crate::physical::dag::PhysicalPlan;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{Distribution, Edge, NodeId, PhysicalNode};

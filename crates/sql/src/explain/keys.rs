@@ -3,14 +3,15 @@
 
 use std::fmt::Write as _;
 
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::describe::{at, describe};
+use streamkeeper_sql_planner::plan::keys::{Key, Keys, partition_columns};
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use super::reuse::Reuse;
 use crate::analysis::delivery::Delivery;
 use crate::physical::distribution::distribution;
-use crate::plan::changelog::is_changelog;
-use crate::plan::describe::{at, describe};
-use crate::plan::keys::{Key, Keys, partition_columns};
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan};
 
 /// Renders the EXPLAIN section that shows the keys for one job's sinks. It is empty if no sink receives
 /// updates.

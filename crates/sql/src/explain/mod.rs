@@ -7,17 +7,17 @@ mod reuse;
 use std::fmt::Write as _;
 
 use streamkeeper_dataflow::graph::{JobGraph, Vertex};
+use streamkeeper_sql_parser::parser::ExplainDetail;
+use streamkeeper_sql_planner::plan::Plan;
+use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
+use streamkeeper_sql_planner::plan::describe::{describe, names};
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 use self::execution::execution_plan;
 use self::keys::keys_section;
 use self::reuse::Reuse;
 use crate::optimizer::OptimizedJob;
-use crate::parser::ExplainDetail;
 use crate::physical::dag::PhysicalPlan;
-use crate::plan::Plan;
-use crate::plan::changelog::{self, ChangelogMode};
-use crate::plan::describe::{describe, names};
-use crate::plan::sink::SinkPlan;
 
 /// The extra information that is printed with each operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

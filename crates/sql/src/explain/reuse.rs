@@ -3,8 +3,8 @@
 
 use std::collections::HashMap;
 
-use crate::plan::Plan;
-use crate::plan::digest::{digest, input_digest};
+use streamkeeper_sql_planner::plan::Plan;
+use streamkeeper_sql_planner::plan::digest::{digest, input_digest};
 
 /// A plan with up to this many nodes is printed in full, without references to repeated subplans.
 const MAX_EXPANDED_NODES: usize = 200;

@@ -2,20 +2,20 @@
 
 use std::collections::HashMap;
 
-use streamkeeper_connectors::table::ChangelogSupport;
+use streamkeeper_connector_api::table::ChangelogSupport;
+use streamkeeper_sql_planner::plan::batch::{final_rows, into_hash_join, settled};
+use streamkeeper_sql_planner::plan::changelog::{self, is_changelog};
+use streamkeeper_sql_planner::plan::dag::Rewrites;
+use streamkeeper_sql_planner::plan::digest::digest;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::join::is_assertion;
+use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
+use streamkeeper_sql_planner::plan::volatile::is_shared_volatile;
+use streamkeeper_sql_planner::plan::{Node, Plan, PlanRef};
 
 use crate::analysis::demand::{Demand, demand_of_client, is_regular_join};
 use crate::analysis::needs::{Needs, propagate_needs};
 use crate::analysis::tables::{descriptor, has_bounded_input, reads_only_files, sink_accepts, tables};
-use crate::plan::batch::{final_rows, into_hash_join, settled};
-use crate::plan::changelog::is_changelog;
-use crate::plan::dag::Rewrites;
-use crate::plan::digest::digest;
-use crate::plan::features::Feature;
-use crate::plan::join::is_assertion;
-use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::plan::volatile::is_shared_volatile;
-use crate::plan::{Node, Plan, PlanRef, changelog};
 use crate::planner_config::PlannerConfig;
 
 /// Whether the sink receives only the final rows of a bounded, updating query. This applies to insert-only

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::backfill::{FIRST_GENERATION, Generations};
+use streamkeeper_dataflow::snapshot::generations::{FIRST_GENERATION, Generations};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Column, Node, Plan, PlanRef};
 
 use super::{OptimizedJob, Purpose, optimize};
 use crate::analysis::readers::Readers;
 use crate::analysis::subscriptions;
-use crate::error::SqlError;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Column, Node, Plan, PlanRef};
 use crate::planner_config::PlannerConfig;
 
 /// The generations of a job. There is at least one.

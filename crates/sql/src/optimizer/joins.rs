@@ -1,15 +1,16 @@
 //! Applies the join rules that a state TTL rules out: [star joins](star_join), [`exists_extremes`] and
 //! [`subquery_summaries`].
 
-use streamkeeper_dataflow::plan::PlanRecord;
+use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_sql_planner::optimizer::Optimizer;
+use streamkeeper_sql_planner::plan::digest::digest;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::star_join::{self, CHAINS_DECISION};
+use streamkeeper_sql_planner::plan::subquery_summaries;
+use streamkeeper_sql_planner::plan::{Plan, exists_extremes};
 
 use crate::analysis::needs::count_uses;
-use crate::plan::digest::digest;
-use crate::plan::features::Feature;
-use crate::plan::sink::SinkPlan;
-use crate::plan::star_join::CHAINS_DECISION;
-use crate::plan::{Plan, exists_extremes, star_join, subquery_summaries};
 use crate::planner_config::PlannerConfig;
 
 /// Adds [`CHAINS_DECISION`] to the plan record of a new job that has joins and a TTL, so that its join chains

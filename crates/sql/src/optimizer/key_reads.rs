@@ -8,17 +8,17 @@
 
 use std::sync::Arc;
 
+use streamkeeper_sql_expr::expr::live_config::documents;
+use streamkeeper_sql_expr::expr::{ScalarExpr, call};
+use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_sql_planner::optimizer::calc_over;
+use streamkeeper_sql_planner::plan::join::equalities;
+use streamkeeper_sql_planner::plan::join_keys::lookup_keys;
+use streamkeeper_sql_planner::plan::{Column, Node, Plan, PlanRef, Table, all_columns, column};
 
 use crate::analysis::pushdown::{column_of, in_lists};
 use crate::analysis::table_keys::{KEY_READ, MAX_LOOKUP_KEYS, enumerate_keys, shape};
 use crate::analysis::tables::tables;
-use crate::expr::live_config::documents;
-use crate::expr::{ScalarExpr, call};
-use crate::plan::join::equalities;
-use crate::plan::join_keys::lookup_keys;
-use crate::plan::spec::JoinKind;
-use crate::plan::{Column, Node, Plan, PlanRef, Table, all_columns, column};
 
 /// Rewrites an optimized batch plan to read materialized tables by key instead of scanning them, where
 /// possible.

@@ -1,7 +1,8 @@
 //! Rewrites ORDER BY with LIMIT for unbounded input, whose first rows are never final.
 
+use streamkeeper_sql_planner::plan::{Node, Plan, changelog};
+
 use crate::analysis::tables::has_bounded_input;
-use crate::plan::{Node, Plan, changelog};
 
 /// Rewrites a LIMIT on unbounded input as a Top-N, if later changes can displace the first rows.
 pub(super) fn unbounded_limits_to_top_n(plan: Plan, base_dir: &std::path::Path) -> Plan {

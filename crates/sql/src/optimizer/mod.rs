@@ -3,7 +3,7 @@
 //! | step | rules |
 //! |---|---|
 //! | 1 | the [relational rules](streamkeeper_sql_planner::optimizer), which know neither sinks nor sources |
-//! | 2 | for the runtime mode: [`limits`], [`key_reads`], and the [batch forms](crate::plan::batch) |
+//! | 2 | for the runtime mode: [`limits`], [`key_reads`], and the [batch forms](streamkeeper_sql_planner::plan::batch) |
 //! | 3 | for each sink: [`times`], [`final_results`], [`over`], and exact retractions |
 //! | 4 | for the whole job: [`scans`] and [`joins`] |
 //!
@@ -20,18 +20,18 @@ mod scans;
 mod statistics;
 mod times;
 
+use streamkeeper_sql_expr::spec::AggregateCall;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::optimizer::{JoinAdvice, Optimizer, rank_by_variable_bounds};
+use streamkeeper_sql_planner::plan::Plan;
+use streamkeeper_sql_planner::plan::batch::{finalize, limit_sorts, scan_snapshots};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 use self::final_results::{is_insert_only, receives_final_rows};
 use self::statistics::ConnectorStatistics;
 use crate::analysis::delivery::Delivery;
 use crate::analysis::tables::check_batch_sources;
-use crate::error::SqlError;
-use crate::plan::Plan;
-use crate::plan::batch::{finalize, limit_sorts, scan_snapshots};
-use crate::plan::features::Feature;
-use crate::plan::sink::SinkPlan;
-use crate::plan::spec::AggregateCall;
 use crate::planner_config::PlannerConfig;
 
 /// What a job is planned for.

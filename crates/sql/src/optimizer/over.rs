@@ -3,13 +3,14 @@
 //! A running rank is not the standard one, and recomputing a partition for each row takes quadratic time. The
 //! rest of the query stays in streaming mode, so it reads changelogs and drops late rows as before.
 
+use streamkeeper_sql_planner::plan::batch::{settled, with_buffer};
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use crate::analysis::over::{has_nonstandard_rank, is_better_in_batch_mode};
 use crate::analysis::rank_limit::RankLimit;
 use crate::analysis::tables::has_bounded_input;
-use crate::plan::batch::{settled, with_buffer};
-use crate::plan::changelog::is_changelog;
-use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::plan::{Node, Plan};
 use crate::planner_config::PlannerConfig;
 
 /// Buffers the windows that need it. Returns whether there were any.

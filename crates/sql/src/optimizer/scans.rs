@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_dataflow::backfill::ScannedColumns;
+use streamkeeper_dataflow::snapshot::sink_results::ScannedColumns;
 use streamkeeper_sql_planner::optimizer::calc_over;
+use streamkeeper_sql_planner::plan::digest::table_text;
+use streamkeeper_sql_planner::plan::{Column, Node, Plan, column};
 use streamkeeper_types::schema::Field;
-
-use crate::plan::digest::table_text;
-use crate::plan::{Column, Node, Plan, column};
 
 /// Makes all scans of a table read the same columns. These are the columns that any of the scans or the
 /// watermark needs, and the `pinned` ones.

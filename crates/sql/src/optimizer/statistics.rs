@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::table::{TableStatistics, sample, statistics};
+use streamkeeper_connector_api::statistics::TableStatistics;
+use streamkeeper_connectors::table::{sample, statistics};
 use streamkeeper_sql_planner::optimizer::StatisticsSource;
+use streamkeeper_sql_planner::plan::Table;
 
 use super::Purpose;
 use crate::analysis::tables::descriptor;
-use crate::plan::Table;
 
 pub(super) struct ConnectorStatistics {
     pub(super) base_dir: PathBuf,

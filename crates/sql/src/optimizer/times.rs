@@ -4,7 +4,7 @@
 //! If an operator waits for the watermark of such a column, the first of these remedies applies:
 //!
 //! 1. The join's other input is bounded. Its watermark is held back until it ends, and the column stays valid.
-//! 2. The operator has an [updating form](crate::plan::updating_forms), and the sink accepts updates.
+//! 2. The operator has an [updating form](streamkeeper_sql_planner::plan::updating_forms), and the sink accepts updates.
 //! 3. Flink runs the query. The operator drops the rows that the join emits late, and the job has a warning.
 //!
 //! Otherwise the query is rejected.
@@ -12,17 +12,17 @@
 //! Invariant: without that warning, no operator that waits for watermarks receives a lost attribute.
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::spec::{JoinKind, WindowKind};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::batch::settled;
+use streamkeeper_sql_planner::plan::dag::Rewrites;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
+use streamkeeper_sql_planner::plan::updating_forms::updating_form;
+use streamkeeper_sql_planner::plan::{Column, Node, Plan, PlanRef, WindowSource};
 
 use super::limits::unbounded_limits_to_top_n;
 use crate::analysis::tables::{has_bounded_input, tables};
-use crate::error::SqlError;
-use crate::plan::batch::settled;
-use crate::plan::dag::Rewrites;
-use crate::plan::features::Feature;
-use crate::plan::join::{JoinStrategy, classify};
-use crate::plan::spec::{JoinKind, WindowKind};
-use crate::plan::updating_forms::updating_form;
-use crate::plan::{Column, Node, Plan, PlanRef, WindowSource};
 use crate::planner_config::PlannerConfig;
 
 const LATE_ROWS_WARNING: &str = "a window or temporal join after a regular join of unbounded inputs waits for the \

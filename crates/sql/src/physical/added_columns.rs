@@ -6,15 +6,15 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_parser::parser::OnConflict;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::schema::Field;
 
 use super::kind::OperatorKind;
 use super::meaning;
 use super::narrower_layout::{NarrowerLayout, narrower_layouts};
-use crate::expr::ScalarExpr;
-use crate::parser::OnConflict;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan, Table};
 
 pub(super) fn is_cdc(table: &Table) -> bool {
     table.capabilities().is_cdc

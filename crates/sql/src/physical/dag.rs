@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use streamkeeper_connectors::table::TableDescriptor;
+use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_dataflow::api::results::Results;
+use streamkeeper_dataflow::api::shared_source::SharedSource;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::pacing::PacingSettings;
-use streamkeeper_dataflow::plan::{ChangelogConsumer, PlanInfo};
-use streamkeeper_dataflow::results::Results;
-use streamkeeper_dataflow::shared_source::SharedSource;
+use streamkeeper_dataflow::processing::pacing::PacingSettings;
+use streamkeeper_dataflow::snapshot::plan::{ChangelogConsumer, PlanInfo};
+use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
 
 use super::kind::{RowKinds, StateKind};
 use super::node::{Edge, NodeId, PhysicalNode};
-use crate::plan::changelog::ChangelogMode;
 
 /// Everything that the planner has decided about the job of a statement.
 #[derive(Default)]

@@ -2,14 +2,14 @@
 //!
 //! Invariant: rows that must be processed together have equal values in the partitioning columns.
 
-use crate::plan::changelog::is_changelog;
-use crate::plan::columns::RowDependency;
-use crate::plan::join::{JoinStrategy, classify, equalities};
-use crate::plan::{Node, Plan, WindowSource};
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::columns::RowDependency;
+use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify, equalities};
+use streamkeeper_sql_planner::plan::{Node, Plan, WindowSource};
 
 /// The columns by which each input of `plan` is hash-partitioned. An empty list sends all rows to one
 /// subtask. Returns `None` if the operator needs no exchange. A join may have [computed
-/// keys](crate::plan::join_keys) as well.
+/// keys](streamkeeper_sql_planner::plan::join_keys) as well.
 pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
     // Rows without a key are partitioned by their window.
     let or_window = |keys: &[usize], window: Option<(usize, usize)>| match window {

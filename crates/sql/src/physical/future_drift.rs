@@ -5,8 +5,8 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use streamkeeper_dataflow::notice;
-use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
 use streamkeeper_types::zone::Zone;
 
 /// How far ahead of the clock a row may move the watermark.

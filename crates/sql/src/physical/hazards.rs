@@ -7,21 +7,22 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use streamkeeper_connectors::table::sink_moves_rows;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind, WindowKind};
+use streamkeeper_sql_operators::aggregate::{has_expiring_values, retains_all_values};
+use streamkeeper_sql_operators::over::has_bounded_reach;
+use streamkeeper_sql_planner::plan::digest::{digest, table_text};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
+use streamkeeper_sql_planner::plan::keys::{Keys, has_one_match};
+use streamkeeper_sql_planner::plan::retractions::Multiplicity;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Column, Node, Plan, Table, Window, changelog};
 
 use crate::analysis::delivery::Delivery;
 use crate::analysis::table_keys::has_key;
 use crate::analysis::tables::descriptor;
-use crate::expr::ScalarExpr;
-use crate::operators::aggregate::{has_expiring_values, retains_all_values};
-use crate::operators::over::has_bounded_reach;
-use crate::plan::digest::{digest, table_text};
-use crate::plan::features::Feature;
-use crate::plan::join::{JoinStrategy, classify};
-use crate::plan::keys::{Keys, has_one_match};
-use crate::plan::retractions::Multiplicity;
-use crate::plan::sink::SinkPlan;
-use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind, WindowKind};
-use crate::plan::{Column, Node, Plan, Table, Window, changelog};
 use crate::planner_config::PlannerConfig;
 
 /// The hazards that a relation's consumers are exposed to. Each field holds an upstream table that causes the

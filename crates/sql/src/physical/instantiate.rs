@@ -7,9 +7,20 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port, VertexId};
-use streamkeeper_dataflow::operator::OperatorFactory;
-use streamkeeper_dataflow::shared_source::{ScanChain, SharedTable, TableRouter};
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::OperatorFactory;
+use streamkeeper_dataflow::base::ids::VertexId;
+use streamkeeper_dataflow::graph::shared_source::ScanChain;
+use streamkeeper_dataflow::graph::{Input, JobGraph, Port};
+use streamkeeper_dataflow::task::table_router::{SharedTable, TableRouter};
+use streamkeeper_dataflow::transport::exchange::Exchange;
+use streamkeeper_sql_expr::spec::JoinSide;
+use streamkeeper_sql_operators::account::{AccountedOperator, Footprint};
+use streamkeeper_sql_operators::join::hash::BUILD_STATE;
+use streamkeeper_sql_operators::keyed::EditedKeys;
+use streamkeeper_sql_operators::keys::HashKeys;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::features::Feature;
 
 use super::dag::{PhysicalPlan, Task};
 use super::kind::{OperatorKind, StateKind};
@@ -18,13 +29,6 @@ use super::named_keys::NamedKeys;
 use super::node::{
     Distribution, Implementation, JoinLayout, NodeId, OperatorSettings, PhysicalNode, SourceSpec,
 };
-use crate::error::{ErrorKind, SqlError};
-use crate::operators::account::{AccountedOperator, Footprint};
-use crate::operators::join::hash::BUILD_STATE;
-use crate::operators::keyed::EditedKeys;
-use crate::operators::keys::HashKeys;
-use crate::plan::features::Feature;
-use crate::plan::spec::JoinSide;
 
 /// A table of a reader that is in the graph.
 struct SharedScan {

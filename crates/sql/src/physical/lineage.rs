@@ -6,17 +6,18 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_connectors::backfill::decodes_by_position;
-use streamkeeper_dataflow::config::secret::names_secret;
+use streamkeeper_connector_api::backfill::decodes_by_position;
+use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::call_site::split_label;
+use streamkeeper_sql_expr::expr::error_values::recorded_names;
+use streamkeeper_sql_expr::expr::infallible::marked_operand;
+use streamkeeper_sql_expr::spec::AggregateCall;
+use streamkeeper_sql_planner::plan::digest::{
+    connector_text, expression, fingerprint, kind_name, list, node_text, quoted,
+};
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::schema::DataType;
-
-use crate::expr::ScalarExpr;
-use crate::expr::call_site::split_label;
-use crate::expr::error_values::recorded_names;
-use crate::expr::infallible::marked_operand;
-use crate::plan::digest::{connector_text, expression, fingerprint, kind_name, list, node_text, quoted};
-use crate::plan::spec::AggregateCall;
-use crate::plan::{Node, Plan, Table};
 
 /// Describes how the rows of a plan are derived from its tables.
 #[derive(Clone, Default)]

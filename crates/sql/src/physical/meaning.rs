@@ -7,25 +7,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
-use streamkeeper_dataflow::plan::CanonicalState;
+use streamkeeper_dataflow::snapshot::entry::StateSemantics;
+use streamkeeper_dataflow::snapshot::plan::CanonicalState;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind, WindowKind};
+use streamkeeper_sql_parser::parser::OnConflict;
+use streamkeeper_sql_planner::plan::describe::{describe, function};
+use streamkeeper_sql_planner::plan::digest::{
+    build_side_text, columns as positions, connector_text, expression, expressions, fields_text, fingerprint,
+    frame_text, kind_name, list, pattern_text, property_name, quoted, sort_keys, window_text,
+};
+use streamkeeper_sql_planner::plan::features::PlanFeatures;
+use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{JoinAlgorithm, Node, Plan, Table, WindowSource, changelog, fields};
 use streamkeeper_types::schema::Field;
 
 use super::kind::{OperatorKind, StateKind};
 use super::lineage::Lineage;
 use super::narrower_layout::NarrowerLayout;
-use crate::expr::ScalarExpr;
-use crate::parser::OnConflict;
-use crate::plan::describe::{describe, function};
-use crate::plan::digest::{
-    build_side_text, columns as positions, connector_text, expression, expressions, fields_text, fingerprint,
-    frame_text, kind_name, list, pattern_text, property_name, quoted, sort_keys, window_text,
-};
-use crate::plan::features::PlanFeatures;
-use crate::plan::join::{JoinStrategy, classify};
-use crate::plan::sink::SinkPlan;
-use crate::plan::spec::{AggregateCall, JoinKind, WindowKind};
-use crate::plan::{JoinAlgorithm, Node, Plan, Table, WindowSource, changelog, fields};
 
 /// Maximum length of an operator's description. It is truncated because every checkpoint and every leader
 /// stores it.

@@ -3,12 +3,11 @@
 use arrow::array::RecordBatch;
 use serde_json::Value;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::config::secret::hidden;
-use streamkeeper_dataflow::key_group::KeySelector;
+use streamkeeper_dataflow::data::key_group::KeySelector;
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_formats::encode::{RowEncoder, TextForm, columns_of};
+use streamkeeper_sql_operators::keys::HashKeys;
 use streamkeeper_types::schema::Field;
-
-use crate::operators::keys::HashKeys;
 
 /// Like [`HashKeys`], but can also format each key as text.
 pub(super) struct NamedKeys(pub(super) HashKeys);

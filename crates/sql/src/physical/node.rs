@@ -5,23 +5,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::bad_rows::{BadRowPolicy, ErrorTimeout};
-use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
-use streamkeeper_dataflow::graph::{OperatorNode, Port};
-use streamkeeper_dataflow::pacing::PacedOperator;
-use streamkeeper_dataflow::plan::{CanonicalState, ChangelogConsumer};
-use streamkeeper_dataflow::source::{Source, WatermarkStrategy};
+use streamkeeper_dataflow::api::bad_rows::{BadRowPolicy, ErrorTimeout};
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::source::{Source, WatermarkStrategy};
+use streamkeeper_dataflow::graph::Port;
+use streamkeeper_dataflow::processing::pacing::PacedOperator;
+use streamkeeper_dataflow::snapshot::entry::StateSemantics;
+use streamkeeper_dataflow::snapshot::plan::{CanonicalState, ChangelogConsumer};
+use streamkeeper_sql_operators::account::{SqlOperator, TtlOptions};
+use streamkeeper_sql_operators::input_screen::InputScreen;
+use streamkeeper_sql_operators::join::StoredKeys;
+use streamkeeper_sql_operators::result_screen::ResultScreenSpec;
+use streamkeeper_sql_operators::write_ahead::UndoScope;
+use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
+use streamkeeper_sql_planner::plan::describe::describe;
+use streamkeeper_sql_planner::plan::{BuildSide, Plan};
 use streamkeeper_types::pushdown::Pushdown;
 
 use super::kind::{Lateness, OperatorKind};
-use crate::operators::account::{SqlOperator, TtlOptions};
-use crate::operators::input_screen::InputScreen;
-use crate::operators::join::StoredKeys;
-use crate::operators::result_screen::ResultScreenSpec;
-use crate::operators::write_ahead::UndoScope;
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::describe::describe;
-use crate::plan::{BuildSide, Plan};
 
 /// The position of a node in its plan.
 pub(crate) type NodeId = usize;
@@ -84,7 +85,7 @@ pub(crate) enum Distribution {
     Hash(Vec<usize>),
 }
 
-/// Whether and how an operator is [paced](streamkeeper_dataflow::pacing).
+/// Whether and how an operator is [paced](streamkeeper_dataflow::processing::pacing).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Pacing {
     /// The operator's input queue, if it can have one.

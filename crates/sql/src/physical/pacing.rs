@@ -1,24 +1,24 @@
-//! Decides which operators are [paced](streamkeeper_dataflow::pacing): those that call user code or an external
+//! Decides which operators are [paced](streamkeeper_dataflow::processing::pacing): those that call user code or an external
 //! system, and those that multiply rows, which would otherwise flood the queue of a slow operator.
 //!
 //! Invariant: no operator whose state depends on the watermark is paced, so its subtasks agree on the watermark
 //! at each checkpoint.
 
-use streamkeeper_connectors::sharing::MAX_CHECKPOINT_DELAY;
+use streamkeeper_connector_api::sharing::MAX_CHECKPOINT_DELAY;
 use streamkeeper_dataflow::config::parse_duration;
-use streamkeeper_dataflow::pacing::PacedOperator;
+use streamkeeper_dataflow::processing::pacing::PacedOperator;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::live_config::documents;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::describe::describe;
+use streamkeeper_sql_planner::plan::digest::{fields_text, fingerprint};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table, fields};
 
 use super::kind::OperatorKind;
 use super::node::Pacing;
 use crate::analysis::tables::tables;
-use crate::expr::ScalarExpr;
-use crate::expr::live_config::documents;
-use crate::plan::changelog::is_changelog;
-use crate::plan::describe::describe;
-use crate::plan::digest::{fields_text, fingerprint};
-use crate::plan::features::Feature;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan, Table, fields};
 use crate::planner_config::PlannerConfig;
 
 /// The maximum rows per slice of an input batch for a paced lookup or sink, whose calls have a high fixed

@@ -2,8 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_dataflow::backfill::SinkResult;
-use streamkeeper_dataflow::config::secret::names_secret;
+use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
+use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_sql_operators::sink_kinds::TypeLengthEnforcer;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::digest::{fingerprint, list, quoted, table_text};
+use streamkeeper_sql_planner::plan::replay::is_replay_safe;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
+use streamkeeper_types::zone::Zone;
 
 use super::dag::PhysicalPlan;
 use super::kind::OperatorKind;
@@ -13,16 +20,9 @@ use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::event_time::{EventTimeUse, watermark_uses};
 use crate::analysis::mirrors::snapshot_id;
 use crate::analysis::tables::{input_paths, tables};
-use crate::operators::sink_kinds::TypeLengthEnforcer;
 use crate::optimizer::OptimizedJob;
 use crate::optimizer::generations::can_combine;
-use crate::plan::changelog::is_changelog;
-use crate::plan::digest::{fingerprint, list, quoted, table_text};
-use crate::plan::replay::is_replay_safe;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan, Table};
 use crate::planner_config::PlannerConfig;
-use crate::zone::Zone;
 
 /// Describes each table that `job` writes. `bound` holds the INSERTs as the user wrote them.
 pub(crate) fn describe(

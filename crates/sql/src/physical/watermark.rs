@@ -17,18 +17,18 @@ use arrow::datatypes::{
     DataType as ArrowType, Field as ArrowField, Int8Type, Schema, TimeUnit, TimestampMicrosecondType,
     TimestampMillisecondType, TimestampNanosecondType,
 };
-use streamkeeper_dataflow::source::{
+use streamkeeper_dataflow::api::source::{
     WatermarkAlignment, WatermarkCut, WatermarkGenerator, WatermarkStrategy,
 };
-use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::{ColumnarValue, ExprRef};
+use streamkeeper_sql_operators::row_kinds::missing_row_kind;
 use streamkeeper_types::row_kind::DELETE;
 use streamkeeper_types::schema::Field;
 
 use super::future_drift::FutureDriftLimit;
 use crate::analysis::event_time::{EventTimeUse, LateRows};
-use crate::expr::{ColumnarValue, ExprRef};
-use crate::operators::calc::missing_row_kind;
 
 /// A session that ends at a row's time is closed by a watermark one millisecond before that time. A watermark that
 /// trails by this much therefore affects no row of the same time or later.
@@ -219,9 +219,9 @@ fn with_watermark_column(
 }
 
 fn evaluate(expression: &ExprRef, batch: &RecordBatch) -> OperatorResult<ArrayRef> {
-    let value = expression
-        .eval(batch)
-        .map_err(|e| crate::udf::task_failure(format!("the watermark cannot be computed: {e}")))?;
+    let value = expression.eval(batch).map_err(|e| {
+        streamkeeper_sql_expr::udf::task_failure(format!("the watermark cannot be computed: {e}"))
+    })?;
     Ok(match value {
         ColumnarValue::Array(array) | ColumnarValue::Scalar(array) => array,
     })

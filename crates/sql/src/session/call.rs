@@ -1,14 +1,14 @@
 //! Executes `CALL`. A catalog's procedure runs in the session's process, without a job.
 
 use sqlparser::ast::{Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Spanned, Value};
-use streamkeeper_connectors::catalog::{ProcedureArgument, ProcedureArguments};
+use streamkeeper_connector_api::catalog::{ProcedureArgument, ProcedureArguments};
 use streamkeeper_dataflow::config::state_memory;
 use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::map_elements;
+use streamkeeper_sql_planner::binder::Binder;
 
 use super::{Result, Session, StatementResult, show, tables};
-use crate::binder::Binder;
-use crate::error::SqlError;
-use crate::parser::map_elements;
 
 impl Session {
     pub(super) fn call(&self, call: &Expr) -> Result<StatementResult> {

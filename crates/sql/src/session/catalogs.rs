@@ -5,18 +5,18 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connectors::catalog;
-use streamkeeper_connectors::connector::OptionMap;
 use streamkeeper_flink_connectors::{JarCatalog, JarConnectors};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{AlterCatalog, AlterTable, CreateView};
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::catalog::{Backend, CatalogObject, CatalogTable};
 use streamkeeper_types::ConnectorError;
 
 use super::tables::{self, CatalogResolver};
 use super::{Result, Session, StatementResult, lock_lookups, show};
-use crate::binder::Binder;
-use crate::catalog::{Backend, CatalogObject, CatalogTable};
 use crate::config;
-use crate::error::SqlError;
-use crate::parser::{AlterCatalog, AlterTable, CreateView};
 
 /// The locations of a new catalog's implementation and files.
 struct CatalogSources {

@@ -3,11 +3,11 @@
 use std::sync::PoisonError;
 
 use streamkeeper_connectors::change_logs::{describe_release, release};
+use streamkeeper_sql_parser::parser::{Drop, DropKind};
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::plan::{Node, Plan};
 
 use super::Session;
-use crate::binder::Binder;
-use crate::parser::{Drop, DropKind};
-use crate::plan::{Node, Plan};
 use crate::planner_config::RefreshJobSources;
 
 /// Maximum number of characters of a table's name that are used in its replication slot names.

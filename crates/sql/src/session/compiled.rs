@@ -7,14 +7,14 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::plan::PlanRecord;
+use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_files::private;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{Statement, parse_script};
 
 use super::dispatch::unsupported;
 use super::{Result, Session, StatementResult};
 use crate::config::forces_recompile;
-use crate::error::{ErrorKind, SqlError};
-use crate::parser::{Statement, parse_script};
 
 /// Format version of the plan file.
 const PLAN_FILE_VERSION: u32 = 1;
@@ -106,7 +106,7 @@ impl Session {
         let mut session = Self::new(self.config.clone());
         session.plan_choice = self.plan_choice.for_compiled(plan.plan)?;
         session.set_base_directory(self.base_dir.clone());
-        session.set_external_changes(super::ExternalChanges::Refused);
+        session.set_external_changes(streamkeeper_sql_planner::catalog::ExternalChanges::Refused);
 
         let script = format!("{};\n{}", plan.definitions.join(";\n"), plan.statement);
         let statements =

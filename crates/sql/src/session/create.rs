@@ -5,18 +5,20 @@ use std::collections::BTreeMap;
 
 use sqlparser::ast::{ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::EvalContext;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{AlterView, CreateTable, CreateView};
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::catalog::{
+    CatalogObject, CatalogTable, CatalogView, CreateOutcome, DEFAULT_CATALOG, ObjectPath,
+};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::fields;
 use streamkeeper_types::schema::Field;
 
 use super::tables::CatalogResolver;
 use super::{Result, Session, tables};
-use crate::binder::Binder;
-use crate::catalog::plain::Storage;
-use crate::catalog::{CatalogObject, CatalogTable, CatalogView, CreateOutcome, DEFAULT_CATALOG, ObjectPath};
-use crate::error::SqlError;
-use crate::expr::EvalContext;
-use crate::parser::{AlterView, CreateTable, CreateView};
-use crate::plan::features::Feature;
-use crate::plan::fields;
 
 /// The columns of a view.
 pub(super) fn view_fields(
@@ -26,7 +28,7 @@ pub(super) fn view_fields(
 ) -> Result<Vec<Field>> {
     let plan = Binder::new(names, ctx).query(&create.query)?;
     let columns: Vec<String> = create.columns.iter().map(|c| c.value.clone()).collect();
-    let plan = crate::binder::rename(plan, &columns, create.name.span())?;
+    let plan = streamkeeper_sql_planner::binder::rename(plan, &columns, create.name.span())?;
     Ok(fields(&plan.schema))
 }
 

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use sqlparser::ast::Expr;
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::bad_rows::DEAD_LETTER_TABLE;
+use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
+use streamkeeper_sql_parser::parser::parse_expression;
+use streamkeeper_sql_planner::binder::{RelationResolver, ResolvedRelation};
+use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG, ObjectPath, stand_in};
+use streamkeeper_sql_planner::plan::Table;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 use super::{Result, Session};
-use crate::binder::{RelationResolver, ResolvedRelation};
-use crate::catalog::{CatalogObject, DEFAULT_CATALOG, ObjectPath, stand_in};
-use crate::parser::parse_expression;
 use crate::physical::lower::dead_letter_table_error;
-use crate::plan::Table;
-use crate::plan::sink::SinkPlan;
 
 impl Session {
     /// The dead-letter table of a job with these sinks. A query that writes no table has none. Resolving the

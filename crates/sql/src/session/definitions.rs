@@ -12,20 +12,20 @@ use std::sync::{Arc, Mutex};
 use sqlparser::ast::Spanned;
 use sqlparser::tokenizer::Span;
 use streamkeeper_flink_connectors::JarConnectors;
+use streamkeeper_sql_expr::expr::EvalContext;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{CreateView, Statement, parse_statement};
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::binder::settings::QuerySettings;
+use streamkeeper_sql_planner::catalog::{
+    Catalog, CatalogObject, CatalogSnapshot, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database,
+    DatabasePath, Definition, DefinitionParser, ObjectPath, ParsedDefinition, permanent_path, stand_in,
+};
 
 use super::plain::PlainScope;
 use super::tables::CatalogResolver;
 use super::{Result, Session, materialized, tables};
-use crate::binder::settings::QuerySettings;
-use crate::catalog::{
-    Catalog, CatalogObject, CatalogSnapshot, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database,
-    DatabasePath, Definition, DefinitionParser, ObjectPath, ParsedDefinition, permanent_path, stand_in,
-};
 use crate::config::query_settings;
-use crate::error::SqlError;
-use crate::expr::EvalContext;
-use crate::parser::{CreateView, Statement, parse_statement};
-use crate::planning::bounded;
 
 impl Session {
     /// The databases, with comment and options.
@@ -298,9 +298,10 @@ fn push_use_statement(current: &mut DatabasePath, database: &DatabasePath, state
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_sql_parser::parser::parse_script;
+
     use super::*;
     use crate::config;
-    use crate::parser::parse_script;
     use crate::session::StatementResult;
 
     fn run(session: &mut Session, script: &str) -> Vec<StatementResult> {

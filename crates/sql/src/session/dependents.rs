@@ -4,22 +4,25 @@
 //! rejected without CASCADE, as in PostgreSQL. A change that affects only materialized tables is allowed with
 //! a warning, as in earlier releases.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use sqlparser::ast::{ObjectName, Query, Spanned};
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::EvalContext;
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Drop, DropKind, Statement, parse_statement};
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::catalog::materialized::CONNECTOR;
+use streamkeeper_sql_planner::catalog::{
+    CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath, ObjectPath,
+};
+use streamkeeper_sql_planner::plan::{Node, Plan};
 
 use super::tables::CatalogResolver;
 use super::{Result, Session, StatementLookups};
-use crate::binder::Binder;
-use crate::catalog::materialized::{CONNECTOR, Shape};
-use crate::catalog::{CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath, ObjectPath};
-use crate::error::SqlError;
-use crate::expr::EvalContext;
-use crate::parser::{Drop, DropKind, Statement, parse_statement};
-use crate::plan::{Node, Plan};
 
 /// Maximum number of dependents that a message names.
 const MAX_NAMED_DEPENDENTS: usize = 20;

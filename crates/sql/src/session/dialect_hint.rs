@@ -3,12 +3,13 @@
 //! Invariant: the hint is added only if that dialect gets past the stage that has failed, so no list of
 //! PostgreSQL's constructs has to be maintained.
 
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Dialect, ParameterValues, Spanned, Statement, parse_script_in};
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::binder::Binder;
+
 use super::postgres::stored_query;
 use super::{Result, Session};
-use crate::binder::Binder;
-use crate::error::SqlError;
-use crate::parser::{Dialect, ParameterValues, Spanned, Statement, parse_script_in};
-use crate::planning::bounded;
 
 /// How the user of a client selects the PostgreSQL dialect, as an imperative clause.
 #[derive(Debug, Clone, Copy)]

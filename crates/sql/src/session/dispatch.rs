@@ -2,10 +2,12 @@
 
 use sqlparser::ast::Spanned;
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{
+    AlterMaterializedTable, DescribeObject, DropKind, ExplainDetail, ShowKind, Statement,
+};
 
 use super::{Result, Session, StatementResult, functions, show};
-use crate::error::{ErrorKind, SqlError};
-use crate::parser::{AlterMaterializedTable, DescribeObject, DropKind, ExplainDetail, ShowKind, Statement};
 
 impl Session {
     pub(super) fn execute_on_current_thread(&mut self, statement: &Statement) -> Result<StatementResult> {
@@ -73,7 +75,7 @@ impl Session {
             }
             Statement::CreateView(create) => self.create_view(create).and_then(|()| ok()),
             Statement::CreateDatabase { if_not_exists, name, comment, options } => {
-                let mut database = crate::catalog::Database::default();
+                let mut database = streamkeeper_sql_planner::catalog::Database::default();
                 database.comment.clone_from(comment);
                 database.options.clone_from(options);
                 self.catalog.create_database(name, *if_not_exists, database).and_then(|()| ok())

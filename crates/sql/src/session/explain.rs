@@ -6,16 +6,16 @@
 use std::sync::Arc;
 
 use streamkeeper_dataflow::job::fit;
-use streamkeeper_dataflow::plan::PlanInfo;
+use streamkeeper_dataflow::snapshot::plan::PlanInfo;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{ExplainDetail, Statement};
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan};
 
 use super::dispatch::unsupported;
 use super::{Result, Session, StatementResult};
-use crate::error::{ErrorKind, SqlError};
 use crate::explain::{explain, json_execution_plan};
 use crate::optimizer::Purpose;
-use crate::parser::{ExplainDetail, Statement};
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan};
 
 impl Session {
     pub(super) fn explain(

@@ -10,15 +10,17 @@ use std::sync::Mutex;
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_formats::infer::{InferredTable, infer_table_with_warnings};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{Watermark, parse_expression};
+use streamkeeper_sql_planner::binder::quoted;
+use streamkeeper_sql_planner::binder::scope::suggestion;
+use streamkeeper_sql_planner::catalog::{
+    Catalog, CatalogObject, CatalogTable, Column, ColumnSource, DatabasePath, ObjectPath,
+};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::{Result, Session, StatementLookups};
-use crate::binder::quoted;
-use crate::binder::scope::suggestion;
-use crate::catalog::{Catalog, CatalogObject, CatalogTable, Column, ColumnSource, DatabasePath, ObjectPath};
-use crate::error::{ErrorKind, SqlError};
-use crate::parser::{Watermark, parse_expression};
 
 /// Maximum number of directory entries that are searched for a "did you mean" suggestion.
 const MAX_SUGGESTION_CANDIDATES: usize = 10_000;
@@ -155,6 +157,6 @@ impl Session {
         if catalog.object(&catalog.path(name)?).is_none() {
             catalog.add_temporary_table(path, table)?;
         }
-        Ok(Some((catalog, crate::binder::file_stem(path).to_owned())))
+        Ok(Some((catalog, streamkeeper_sql_planner::binder::file_stem(path).to_owned())))
     }
 }

@@ -1,14 +1,14 @@
 //! Implements SHOW FUNCTIONS and DESCRIBE FUNCTION from the tables of built-in functions.
 
 use sqlparser::ast::{ObjectName, Spanned};
+use streamkeeper_sql_expr::expr::aggregate::{TABLE as AGGREGATES, aggregate};
+use streamkeeper_sql_expr::expr::functions::signature::{Function, Volatility};
+use streamkeeper_sql_expr::expr::functions::{lookup, named};
+use streamkeeper_sql_expr::udf::UserFunctions;
+use streamkeeper_sql_parser::error::SqlError;
 
 use super::StatementResult;
 use super::show::table_result;
-use crate::error::SqlError;
-use crate::expr::aggregate::{TABLE as AGGREGATES, aggregate};
-use crate::expr::functions::signature::{Function, Volatility};
-use crate::expr::functions::{lookup, named};
-use crate::udf::UserFunctions;
 
 /// The names of all built-in functions, in upper case and sorted.
 pub fn function_names() -> Vec<&'static str> {

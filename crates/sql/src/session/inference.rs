@@ -1,12 +1,13 @@
 //! Asks the connector of a `CREATE TABLE` without columns for the schema of its source.
 
-use streamkeeper_connectors::table::{TableDescriptor, infer_schema};
+use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_connectors::table::infer_schema;
+use streamkeeper_sql_parser::parser::CreateTable;
+use streamkeeper_sql_planner::catalog::inferred::{has_physical_columns, with_schema};
+use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable};
 use streamkeeper_types::ConnectorError;
 
 use super::Session;
-use crate::catalog::inferred::{has_physical_columns, with_schema};
-use crate::catalog::{CatalogObject, CatalogTable};
-use crate::parser::CreateTable;
 
 impl Session {
     /// Returns the statement with the columns of its source, or `None` if it has its own or cannot infer any.

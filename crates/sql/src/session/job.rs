@@ -3,9 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use streamkeeper_connectors::table::{TableDescriptor, earlier_output};
+use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_connectors::table::earlier_output;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_dataflow::job::max_parallelism;
+use streamkeeper_sql_parser::parser::Insert;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_types::schema::Field;
 
 use super::statement_plan::StatementPlan;
@@ -13,8 +16,6 @@ use super::{PlannedWrite, Result, Session, StatementResult};
 use crate::analysis::tables::{descriptor, input_paths};
 use crate::config;
 use crate::optimizer::Purpose;
-use crate::parser::Insert;
-use crate::plan::sink::SinkPlan;
 
 /// A job that is ready to run.
 pub struct PlannedJob {

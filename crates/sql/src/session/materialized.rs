@@ -11,35 +11,35 @@ use std::time::Duration;
 use arrow::array::AsArray;
 use arrow::datatypes::Int64Type;
 use sqlparser::ast::{Expr, ObjectName, Query, Spanned};
-use streamkeeper_dataflow::bad_rows::DEAD_LETTER_TABLE;
-use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config};
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_flink_connectors::JarConnectors;
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{
+    AlterMaterializedTable, CreateMaterializedTable, CreateTable, Statement, parse_statement, to_sql,
+};
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::binder::scope::Scope;
+use streamkeeper_sql_planner::catalog::materialized::{DIRECTORY, KEY, key_positions};
+use streamkeeper_sql_planner::catalog::{
+    Catalog, CatalogObject, CatalogTable, DatabasePath, MaterializedTableDefinition, ObjectPath,
+};
+use streamkeeper_sql_planner::plan::Plan;
+use streamkeeper_sql_planner::plan::clock_series::with_clock_series;
+use streamkeeper_sql_planner::plan::correlated::{with_empty_group_rows, with_fallible_seed_rows};
+use streamkeeper_sql_planner::plan::features::{Feature, PlanFeatures};
+use streamkeeper_sql_planner::plan::keys::Keys;
+use streamkeeper_sql_planner::plan::table::{CHANGES, SCAN_MODE, SNAPSHOT};
+use streamkeeper_sql_planner::plan::temporal_filter::{time_dependent_expression, with_temporal_filters};
+use streamkeeper_sql_planner::plan::versions::row_key;
 use streamkeeper_types::schema::TypeKind;
 
 use super::dependents::is_materialized_view;
 use super::table_as::insert_by_column_name;
 use super::{PlannedJob, Result, Session, StatementResult, tables};
-use crate::binder::Binder;
-use crate::binder::scope::Scope;
-use crate::catalog::materialized::{DIRECTORY, KEY, key_positions};
-use crate::catalog::{
-    Catalog, CatalogObject, CatalogTable, DatabasePath, MaterializedTableDefinition, ObjectPath,
-};
-use crate::config::{Config, RUNTIME_MODE};
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::{EvalContext, ScalarExpr};
-use crate::parser::{
-    AlterMaterializedTable, CreateMaterializedTable, CreateTable, Statement, parse_statement, to_sql,
-};
-use crate::plan::Plan;
-use crate::plan::clock_series::with_clock_series;
-use crate::plan::correlated::{with_empty_group_rows, with_fallible_seed_rows};
-use crate::plan::features::{Feature, PlanFeatures};
-use crate::plan::keys::Keys;
-use crate::plan::table::{CHANGES, SCAN_MODE, SNAPSHOT};
-use crate::plan::temporal_filter::{time_dependent_expression, with_temporal_filters};
-use crate::plan::versions::row_key;
+use crate::config::RUNTIME_MODE;
 
 /// The default and the maximum checkpoint interval of a materialized table's job. There is a maximum because
 /// readers see only checkpointed data, and the table retains replaced rows until the next checkpoint.
@@ -505,7 +505,7 @@ fn derived_key(plan: &Plan, features: PlanFeatures) -> Vec<usize> {
         return key;
     }
     // Older plans cannot order the changes of such a key, and an append-only source may repeat its declared key.
-    if !features.has(Feature::UpsertKeys) || !crate::plan::changelog::is_changelog(plan) {
+    if !features.has(Feature::UpsertKeys) || !streamkeeper_sql_planner::plan::changelog::is_changelog(plan) {
         return Vec::new();
     }
     let keys = Keys::of(plan);

@@ -59,11 +59,28 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sqlparser::ast::Query;
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::collect::{CollectSink, RowConsumer};
-use streamkeeper_dataflow::results::Results;
+use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
+use streamkeeper_dataflow::api::results::Results;
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_files::settings::{configure, is_setting};
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_formats::warnings::Warnings;
+use streamkeeper_sql_expr::expr::EvalContext;
+use streamkeeper_sql_expr::models::Models;
+use streamkeeper_sql_expr::udf::closure::ScalarFunction;
+use streamkeeper_sql_expr::udf::java::JavaRuntime;
+use streamkeeper_sql_expr::udf::python::PythonRuntime;
+use streamkeeper_sql_expr::udf::{LanguageRuntimes, UserFunctions};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{Insert, Statement};
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::catalog::{Catalog, CatalogTable, ExternalChanges, ObjectPath};
+use streamkeeper_sql_planner::plan::Plan;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
+use streamkeeper_types::zone::Zone;
 
 pub use self::dependents::materialized_inputs;
 pub use self::dialect_hint::DialectHint;
@@ -73,8 +90,8 @@ pub use self::materialized::differ_only_in_query;
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::plain::PlainTables;
 pub use self::plain::{
-    CopyError, CreatedTable, DdlMode, PlannedWrite, PreparedWrite, RowsRequest, SessionObjects, StagedNames,
-    TableRewrite, Transaction, WriteArguments, WriteOutcome, write_summary,
+    CopyError, CreatedTable, DdlMode, PlannedWrite, PreparedWrite, RowsRequest, SessionObjects, TableRewrite,
+    Transaction, WriteArguments, WriteOutcome, write_summary,
 };
 use self::plan_choice::PlanChoice;
 use self::streams::RegisteredStream;
@@ -82,26 +99,8 @@ pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 use self::tables::CatalogResolver;
 pub use self::tables::DENIED;
 pub use self::verification::{CopiedTable, JobCopies, TableCopy};
-pub use crate::analysis::subscriptions::has_subscriptions;
-use crate::binder::Binder;
-pub use crate::binder::file_stem;
-use crate::catalog::plain::Storage;
-use crate::catalog::{Catalog, CatalogTable, ObjectPath};
-pub use crate::catalog::{Definition, ExternalChanges};
-use crate::config::{self, Config};
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::EvalContext;
-use crate::models::Models;
-use crate::parser::{Insert, Statement};
-use crate::plan::Plan;
-use crate::plan::features::Feature;
-use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::planning::bounded;
-use crate::udf::closure::ScalarFunction;
-use crate::udf::java::JavaRuntime;
-use crate::udf::python::PythonRuntime;
-use crate::udf::{LanguageRuntimes, UserFunctions};
-use crate::zone::Zone;
+use crate::config;
+pub use crate::local_tables::StagedNames;
 
 /// The result of executing a statement.
 #[derive(Debug)]
@@ -412,7 +411,7 @@ impl Session {
     /// # use streamkeeper_sql::{config, session::Session};
     /// let mut session = Session::new(config::new());
     /// session.create_temporary_function("plus", |a: i64, b: Option<i64>| a + b.unwrap_or(0))?;
-    /// # Ok::<(), streamkeeper_sql::error::SqlError>(())
+    /// # Ok::<(), streamkeeper_sql_parser::error::SqlError>(())
     /// ```
     ///
     /// # Errors

@@ -3,9 +3,9 @@
 //! Invariant: the built-in functions are available whatever the state of `core`, which only SHOW reflects.
 
 use sqlparser::ast::Ident;
+use streamkeeper_sql_parser::error::SqlError;
 
 use super::{Result, StatementResult, show};
-use crate::error::SqlError;
 
 const CORE: &str = "core";
 

@@ -4,12 +4,12 @@
 //! depends on the inputs of both of its queries.
 
 use sqlparser::ast::Query;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Statement, parse_statement};
+use streamkeeper_sql_planner::catalog::{DatabasePath, Definition, ObjectPath};
 
 use super::{Result, Session, TableJobAction};
-use crate::catalog::{DatabasePath, Definition, ObjectPath};
-use crate::error::SqlError;
-use crate::parser::{Statement, parse_statement};
 
 /// A materialized table whose pending query reads a relation.
 pub(super) struct PendingReader {

@@ -1,4 +1,4 @@
-//! Chooses the [plan version](crate::plan::features) of each job that a session plans.
+//! Chooses the [plan version](streamkeeper_sql_planner::plan::features) of each job that a session plans.
 //!
 //! The version comes from the first of these that has one: `table.plan.version`, the cluster's job spec, the
 //! restored state, the compiled plan. Otherwise the newest version is used.
@@ -6,17 +6,17 @@
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use streamkeeper_dataflow::backfill::restore_warnings;
+use streamkeeper_dataflow::checkpoint::backfill::restore_warnings;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{choose_plan, open};
-use streamkeeper_dataflow::plan::{LATEST_VERSION, PlanRecord};
+use streamkeeper_dataflow::snapshot::plan::{LATEST_VERSION, PlanRecord};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::features::{Feature, PlanFeatures};
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 use super::{Result, Session};
 use crate::config;
-use crate::error::{ErrorKind, SqlError};
 use crate::optimizer::Purpose;
-use crate::plan::features::{Feature, PlanFeatures};
-use crate::plan::sink::SinkPlan;
 
 /// The inputs that determine a session's plan version, apart from the configuration.
 #[derive(Debug, Default)]

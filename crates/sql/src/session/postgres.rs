@@ -3,20 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sqlparser::ast::{ObjectName, ObjectNamePart, Query, Spanned};
+use streamkeeper_sql_expr::expr::EvalContext;
+use streamkeeper_sql_expr::expr::parameter::Parameters;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{
+    AlterMaterializedTable, AlterView, Dialect, Statement, postgres_source,
+};
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::binder::postgres::differences::differences;
+use streamkeeper_sql_planner::binder::postgres::{with_interval_texts, with_record_texts};
+use streamkeeper_sql_planner::catalog::{Catalog, DatabasePath};
+use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_types::schema::DataType;
 
 use super::{Result, Session};
-use crate::binder::Binder;
-use crate::binder::postgres::differences::differences;
-use crate::binder::postgres::{with_interval_texts, with_record_texts};
-use crate::catalog::{Catalog, DatabasePath};
 use crate::config::dialect;
-use crate::error::SqlError;
-use crate::expr::EvalContext;
-use crate::expr::parameter::Parameters;
-use crate::parser::{AlterMaterializedTable, AlterView, Dialect, Statement, postgres_source};
-use crate::plan::Plan;
-use crate::planning::bounded;
 
 /// Restores the catalog's letter case in the unquoted parts of a table name. The parser has folded these
 /// parts to lower case. If the first of three parts is not a catalog but the client's database, it is removed.

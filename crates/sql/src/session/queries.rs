@@ -6,24 +6,24 @@ use std::sync::Arc;
 
 use sqlparser::ast::{Query, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::parameter::Parameters;
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::Statement;
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::sink::{RESULT_TABLE, ResultDestination, SinkPlan};
+use streamkeeper_sql_planner::plan::table::{Table, TableColumn};
+use streamkeeper_sql_planner::plan::{Node, Plan, fields};
 use streamkeeper_types::schema::{DataType, Field};
 
 use super::statement_plan::StatementPlan;
 use super::{PlannedJob, QueryRows, Result, Session, StatementResult};
 use crate::analysis::over::is_better_in_batch_mode;
 use crate::analysis::tables::{reads_only_files, reads_only_table_snapshots};
-use crate::binder::Binder;
 use crate::config::{self, RUNTIME_MODE};
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::parameter::Parameters;
-use crate::expr::{EvalContext, ScalarExpr};
 use crate::optimizer::Purpose;
-use crate::parser::Statement;
-use crate::plan::features::Feature;
-use crate::plan::sink::{RESULT_TABLE, ResultDestination, SinkPlan};
-use crate::plan::table::{Table, TableColumn};
-use crate::plan::{Node, Plan, fields};
-use crate::planning::bounded;
 
 impl PlannedJob {
     /// The LIMIT of a query that only filters and projects a changelog source, such as a CDC table. At any
@@ -163,7 +163,7 @@ impl Session {
         result
     }
 
-    /// Returns the columns of a query, and the types inferred for its [parameters](crate::expr::parameter).
+    /// Returns the columns of a query, and the types inferred for its [parameters](streamkeeper_sql_expr::expr::parameter).
     ///
     /// # Errors
     /// When the query is invalid.

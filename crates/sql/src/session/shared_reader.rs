@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::bad_rows::DEAD_LETTER_TABLE;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{Statement, parse_statement};
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::catalog::materialized::CONNECTOR;
+use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable, DEFAULT_DATABASE, permanent_path};
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 use super::{PlannedJob, Result, Session, tables};
-use crate::binder::Binder;
-use crate::catalog::materialized::CONNECTOR;
-use crate::catalog::{CatalogObject, CatalogTable, DEFAULT_DATABASE, permanent_path};
 use crate::config::STATE_TTL;
-use crate::error::{ErrorKind, SqlError};
-use crate::parser::{Statement, parse_statement};
-use crate::plan::sink::SinkPlan;
 use crate::planner_config::ReaderRole;
 
 /// The option by which an upgrade tells the copies apart.

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table as connectors;
-use streamkeeper_dataflow::config::secret::{HIDDEN, hidden, shown};
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_diagnostics::secret::{HIDDEN, hidden, shown};
+use streamkeeper_sql_expr::models::{Model, Models};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Show, ShowKind, ShowLike, Statement};
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::catalog::{Catalog, CatalogObject, CatalogTable, DescribeRow};
 
 use super::{Session, StatementResult};
-use crate::binder::Binder;
-use crate::catalog::{Catalog, CatalogObject, CatalogTable, DescribeRow};
-use crate::config::Config;
-use crate::error::SqlError;
-use crate::models::{Model, Models};
-use crate::parser::{Show, ShowKind, ShowLike, Statement};
 
 type Result<T> = std::result::Result<T, SqlError>;
 

@@ -1,21 +1,22 @@
 //! The one path from bound queries to a physical plan. Tables, results, streams and EXPLAIN all take it.
 
-use streamkeeper_dataflow::backfill::FIRST_GENERATION;
+use streamkeeper_dataflow::config::ZOOKEEPER_QUORUM;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_dataflow::job::max_parallelism;
+use streamkeeper_dataflow::snapshot::generations::FIRST_GENERATION;
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Plan, changelog, truncation};
 use streamkeeper_types::schema::TypeKind;
 
 use super::{Result, Session};
-use crate::catalog::plain::Storage;
-use crate::config::{self, ZOOKEEPER_QUORUM};
+use crate::config;
 use crate::local_tables::configure_memory;
 use crate::optimizer::generations::OptimizedGenerations;
 use crate::optimizer::{OptimizedJob, Purpose, optimize_for_inspection};
 use crate::physical::dag::PhysicalPlan;
 use crate::physical::lower::lower;
 use crate::physical::sink_results;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Plan, changelog, truncation};
 use crate::planner_config::PlannerConfig;
 
 /// A statement at each stage of its planning.

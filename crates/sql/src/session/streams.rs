@@ -10,20 +10,20 @@ use arrow::array::RecordBatch;
 use sqlparser::ast::{Expr, Ident, ObjectName, Query, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::graph::{JobGraph, Port};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{Insert, Statement, Watermark, plain_call};
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::binder::record::to_record;
+use streamkeeper_sql_planner::catalog::{CatalogTable, Column, ColumnSource, UniqueKey};
+use streamkeeper_sql_planner::plan::sink::ResultDestination;
+use streamkeeper_sql_planner::plan::table::StreamInput;
+use streamkeeper_sql_planner::plan::{Plan, changelog, fields};
 use streamkeeper_types::schema::Field;
 
 use super::queries::result_sink;
 use super::statement_plan::StatementPlan;
 use super::{Result, Session};
-use crate::binder::record::to_record;
-use crate::catalog::{CatalogTable, Column, ColumnSource, UniqueKey};
-use crate::error::{ErrorKind, SqlError};
 use crate::optimizer::Purpose;
-use crate::parser::{Insert, Statement, Watermark, plain_call};
-use crate::plan::sink::ResultDestination;
-use crate::plan::table::StreamInput;
-use crate::plan::{Plan, changelog, fields};
-use crate::planning::bounded;
 
 /// A stream to be registered as a table.
 #[derive(Debug, Clone)]

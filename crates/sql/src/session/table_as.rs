@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use sqlparser::ast::{Ident, ObjectName, Query, Spanned};
 use sqlparser::tokenizer::Span;
-
-use super::{Result, Session, StatementResult, tables};
-use crate::binder::Binder;
-use crate::catalog::CreateOutcome;
-use crate::error::SqlError;
-use crate::parser::{
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{
     ColumnDef, ColumnKind, CreateTable, Drop as DropObject, DropKind, Insert, Statement, TypeName,
 };
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Column, Plan, fields};
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::catalog::CreateOutcome;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Column, Plan, fields};
+
+use super::{Result, Session, StatementResult, tables};
 
 impl Session {
     /// Creates a table with the columns of a query, and plans the INSERT that populates it.

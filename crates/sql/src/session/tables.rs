@@ -8,33 +8,34 @@ use std::sync::{Arc, Mutex};
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::connector::{Capabilities, Connector};
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::Connector;
 use streamkeeper_connectors::resolution;
 use streamkeeper_connectors::table::{metadata_keys, metadata_type};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_flink_connectors::{
     JarConnectors, JarTable, LAKE_TARGET_OPTIONS, TableDefinition, is_built_in,
 };
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, cast};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::CreateTable;
+use streamkeeper_sql_parser::parser::postgres::rules::{TableRules, is_rule_option};
+use streamkeeper_sql_planner::binder::scope::Scope;
+use streamkeeper_sql_planner::binder::settings::QuerySettings;
+use streamkeeper_sql_planner::binder::{Binder, RelationResolver, ResolvedRelation};
+use streamkeeper_sql_planner::catalog::materialized::CONNECTOR;
+use streamkeeper_sql_planner::catalog::plain::{STORAGE, Storage};
+use streamkeeper_sql_planner::catalog::{
+    Catalog, CatalogObject, CatalogTable, ColumnSource, DEFAULT_CATALOG, DatabasePath, ObjectPath,
+};
+use streamkeeper_sql_planner::plan::batch::scan_snapshots;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::table::{Metadata, Table, TableColumn, Watermark};
+use streamkeeper_sql_planner::plan::{Column, Plan, column};
 use streamkeeper_text::nearest;
 use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 
 use crate::analysis::tables::has_bounded_input;
-use crate::binder::scope::Scope;
-use crate::binder::settings::QuerySettings;
-use crate::binder::{Binder, RelationResolver, ResolvedRelation};
-use crate::catalog::materialized::CONNECTOR;
-use crate::catalog::plain::{STORAGE, Storage};
-use crate::catalog::{
-    Catalog, CatalogObject, CatalogTable, ColumnSource, DEFAULT_CATALOG, DatabasePath, ObjectPath,
-};
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::{EvalContext, ScalarExpr, cast};
-use crate::parser::CreateTable;
-use crate::parser::rules::{TableRules, is_rule_option};
-use crate::plan::batch::scan_snapshots;
-use crate::plan::features::Feature;
-use crate::plan::table::{Metadata, Table, TableColumn, Watermark};
-use crate::plan::{Column, Plan, column};
 use crate::session::materialized::scan_hints;
 use crate::session::plain::PlainScope;
 use crate::session::postgres::respell;
@@ -504,7 +505,7 @@ fn resolve_metadata(table: &CatalogTable, types: MetadataTypes<'_>) -> Result<Ve
             }
             MetadataTypes::Jar(readable) => {
                 match readable.iter().find(|(readable_key, _)| *readable_key == key) {
-                    Some((_, text)) => crate::udf::type_of(text).map_err(invalid)?,
+                    Some((_, text)) => streamkeeper_sql_expr::udf::type_of(text).map_err(invalid)?,
                     None => declared.clone(),
                 }
             }

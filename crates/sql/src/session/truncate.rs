@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use sqlparser::ast::{ObjectName, Spanned};
 use streamkeeper_connectors::resnapshot::truncate;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::catalog::{CatalogObject, ExternalChanges};
 
-use super::{ExternalChanges, Result, Session, tables};
+use super::{Result, Session, tables};
 use crate::analysis::tables::descriptor;
-use crate::catalog::CatalogObject;
-use crate::error::SqlError;
 
 impl Session {
     pub(super) fn truncate(&self, name: &ObjectName) -> Result<()> {

@@ -6,8 +6,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::collect::{CollectSink, RowConsumer};
+use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_parser::parser::Insert;
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
+use streamkeeper_sql_planner::plan::{Column, Node, Plan, Table, column};
 use streamkeeper_types::schema::Field;
 
 use super::queries::result_sink;
@@ -16,10 +20,6 @@ use crate::analysis::copies::{Irreproducible, reproducible_columns};
 use crate::analysis::tables::{has_bounded_input, tables};
 use crate::config::CDC_EVENTS_DUPLICATE;
 use crate::optimizer::Purpose;
-use crate::parser::Insert;
-use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::plan::{Column, Node, Plan, Table, column};
-use crate::planning::bounded;
 
 /// A sink that copies CDC tables.
 pub struct TableCopy {

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use streamkeeper_dataflow::base::time::MAX_WATERMARK;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::time::MAX_WATERMARK;
-use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec};
+use streamkeeper_sql_operators::group_aggregate::GroupAggregate;
+use streamkeeper_sql_operators::harness::{Harness, batch};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::run_support::changed_entry_sizes;
@@ -47,7 +48,7 @@ fn run(spec: GroupAggregateSpec, lines: &[&str]) -> Vec<String> {
 
 #[test]
 fn each_input_row_emits_an_update_of_its_group() {
-    use AggregateFunction::{Avg, Count, Max, Sum};
+    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::{Avg, Count, Max, Sum};
     let input = input();
     let calls = || {
         let count = call(&input, Count, &[], false);
@@ -88,7 +89,9 @@ fn unchanged_aggregate_result_is_not_emitted() {
 
 #[test]
 fn retractions_revert_results_and_retracting_the_last_row_deletes_the_group() {
-    use AggregateFunction::{Count, FirstValue, LastValue, ListAgg, Max, Min, Sum};
+    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::{
+        Count, FirstValue, LastValue, ListAgg, Max, Min, Sum,
+    };
     let input = input();
     let calls = || {
         let value_calls = [Sum, Min, Max, FirstValue, LastValue].map(|f| call(&input, f, &[1], false));
@@ -203,7 +206,7 @@ fn random_rows(random: &mut Random, changelog: bool) -> Vec<String> {
 
 #[test]
 fn results_do_not_depend_on_batch_boundaries_or_restores() {
-    use AggregateFunction::*;
+    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::*;
     let input = input();
     let mut calls = [Sum, Avg, Min, Max, FirstValue, LastValue, Count]
         .map(|function| call(&input, function, &[1], false))
@@ -257,7 +260,7 @@ fn materialize(table: &mut BTreeSet<String>, changes: &[String]) {
 
 #[test]
 fn a_mini_batch_emits_the_net_change_of_each_group() {
-    use AggregateFunction::*;
+    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::*;
     let input = input();
     let mut all =
         [Sum, Avg, Min, Max, FirstValue, LastValue, Count].map(|f| call(&input, f, &[1], false)).to_vec();
@@ -308,7 +311,7 @@ fn push_lines(operator: &mut Harness, changelog: bool, lines: &[String]) -> Vec<
 
 /// A mix of aggregate calls, including DISTINCT calls on the same column and on different columns.
 fn distinct_calls() -> Vec<AggregateCall> {
-    use AggregateFunction::{Count, ListAgg, Max};
+    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::{Count, ListAgg, Max};
     let input = input();
     vec![
         call(&input, Count, &[], false),
@@ -367,7 +370,9 @@ fn end_of_input_leaves_distinct_state_unchanged() {
 /// `SELECT v, COUNT(*) AS c … GROUP BY v`, with the input 1, 2, 1, 1, 2.
 #[test]
 fn nested_aggregation_changelog_matches_flink() {
-    use AggregateFunction::{Count, FirstValue, LastValue, ListAgg, Max};
+    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::{
+        Count, FirstValue, LastValue, ListAgg, Max,
+    };
     let input = input();
     let calls = vec![
         call(&input, Max, &[1], false),
@@ -434,7 +439,7 @@ fn incremental_checkpoint_omits_unchanged_spilled_groups() {
 
 #[test]
 fn spilled_groups_emit_the_same_changes_as_groups_in_memory() {
-    use AggregateFunction::*;
+    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::*;
     let input = input();
     let calls = [Sum, Avg, Min, Max, Count, VarPop].map(|function| call(&input, function, &[1], false));
     let [tiny, unlimited] =

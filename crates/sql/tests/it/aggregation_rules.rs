@@ -3,13 +3,13 @@
 use std::fmt::Write as _;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::time::MAX_WATERMARK;
-use streamkeeper_sql::operators::group_aggregate::{GroupAggregate, LocalGroupAggregate};
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::spec::AggregateFunction::{self, Count, Max, Sum};
-use streamkeeper_sql::operators::spec::GroupAggregateSpec;
-use streamkeeper_sql::parser::parse_script;
+use streamkeeper_dataflow::base::time::MAX_WATERMARK;
 use streamkeeper_sql::session::StatementResult;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::{self, Count, Max, Sum};
+use streamkeeper_sql_expr::spec::GroupAggregateSpec;
+use streamkeeper_sql_operators::group_aggregate::{GroupAggregate, LocalGroupAggregate};
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_parser::parser::parse_script;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::join_support::{Random, bigint, sorted, string};

@@ -1,10 +1,10 @@
 use std::sync::Arc;
 
 use arrow::array::{Int64Array, RecordBatch};
-use streamkeeper_sql::expr::{ColumnarValue, EvalError, Expr, ExprRef};
-use streamkeeper_sql::operators::calc::Calc;
-use streamkeeper_sql::operators::harness::{Harness, batch, rows};
-use streamkeeper_sql::operators::spec::CalcSpec;
+use streamkeeper_sql_expr::expr::{ColumnarValue, EvalError, Expr, ExprRef};
+use streamkeeper_sql_expr::spec::CalcSpec;
+use streamkeeper_sql_operators::calc::Calc;
+use streamkeeper_sql_operators::harness::{Harness, batch, rows};
 use streamkeeper_types::schema::DataType;
 
 use crate::join_support::{Column, Less, bigint, string};

@@ -1,5 +1,5 @@
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::sink_kinds::{ConstraintEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::sink_kinds::{ConstraintEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::join_support::{bigint, string};

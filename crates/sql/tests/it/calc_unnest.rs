@@ -5,9 +5,9 @@ use arrow::array::{
     StringBuilder, StructBuilder,
 };
 use arrow::datatypes::Field as ArrowField;
-use streamkeeper_sql::operators::harness::Harness;
-use streamkeeper_sql::operators::spec::UnnestSpec;
-use streamkeeper_sql::operators::unnest::Unnest;
+use streamkeeper_sql_expr::spec::UnnestSpec;
+use streamkeeper_sql_operators::harness::Harness;
+use streamkeeper_sql_operators::unnest::Unnest;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use crate::join_support::{Column, bigint, string};
@@ -50,7 +50,7 @@ fn unnest(
         let compared_columns = (0..batch.num_columns()).filter(|column| *column != 1).collect::<Vec<_>>();
         batch.project(&compared_columns).unwrap()
     });
-    streamkeeper_sql::operators::harness::rows(&rows.collect::<Vec<_>>())
+    streamkeeper_sql_operators::harness::rows(&rows.collect::<Vec<_>>())
 }
 
 fn map(entries: &[Option<&[(&str, i32)]>]) -> ArrayRef {

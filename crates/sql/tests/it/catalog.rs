@@ -1,9 +1,9 @@
 //! Compares the catalog's behaviour with that of Flink 2.3 for the same statements.
 
 use expect_test::{Expect, expect};
-use streamkeeper_sql::catalog::{Catalog, CatalogObject, Database, DatabasePath};
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Statement, parse_script};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Statement, parse_script};
+use streamkeeper_sql_planner::catalog::{Catalog, CatalogObject, Database, DatabasePath};
 
 fn execute(catalog: &mut Catalog, statement: &Statement) -> Result<(), SqlError> {
     match statement {
@@ -31,7 +31,7 @@ fn run(catalog: &mut Catalog, script: &str) -> Result<(), String> {
 
 fn show_create_table(catalog: &Catalog, name: &str) -> String {
     let text = format!("SHOW CREATE TABLE {name}");
-    let Statement::Show(show) = streamkeeper_sql::parser::parse_statement(&text).unwrap().node else {
+    let Statement::Show(show) = streamkeeper_sql_parser::parser::parse_statement(&text).unwrap().node else {
         panic!()
     };
     let (path, object) = catalog.resolve(show.name.as_ref().unwrap()).unwrap();
@@ -43,7 +43,8 @@ fn show_create_table(catalog: &Catalog, name: &str) -> String {
 
 fn describe(catalog: &Catalog, name: &str) -> String {
     let text = format!("DESCRIBE {name}");
-    let Statement::Describe { name, .. } = streamkeeper_sql::parser::parse_statement(&text).unwrap().node
+    let Statement::Describe { name, .. } =
+        streamkeeper_sql_parser::parser::parse_statement(&text).unwrap().node
     else {
         panic!()
     };

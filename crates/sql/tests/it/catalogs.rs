@@ -1,8 +1,9 @@
 //! Tests of sessions with several catalogs, and of the definitions that a job carries.
 
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
-use streamkeeper_sql::session::{ExternalChanges, PlannedJob, Session, StatementResult};
+use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
+use streamkeeper_sql_planner::catalog::ExternalChanges;
 
 /// Runs a script, and returns the result of its last statement.
 fn run(session: &mut Session, script: &str) -> Result<StatementResult, String> {

@@ -1,4 +1,4 @@
-//! Detects quadratic behaviour by counting the operators' [steps](streamkeeper_sql::work), not time.
+//! Detects quadratic behaviour by counting the operators' [steps](streamkeeper_sql_expr::work), not time.
 //!
 //! The step counter is process-wide, so the test reruns itself in a child process.
 #![cfg(debug_assertions)]
@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::process::Command;
 
-use streamkeeper_sql::work::steps;
+use streamkeeper_sql_expr::work::steps;
 
 use crate::join_support::{Random, at};
 use crate::session::run;

@@ -5,8 +5,8 @@
 use std::fmt::Write as _;
 
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 use tempfile::TempDir;
 
 use crate::join_support::{Random, at};

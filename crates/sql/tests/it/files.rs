@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 use crate::session::{lines, run_job};
 

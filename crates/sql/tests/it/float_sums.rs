@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::spec::{AggregateCall, AggregateFunction as F, GroupAggregateSpec};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec};
+use streamkeeper_sql_operators::group_aggregate::GroupAggregate;
+use streamkeeper_sql_operators::harness::{Harness, batch};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::join_support::{Random, at, bigint};

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::datatypes::{DataType, Field, TimeUnit};
-use streamkeeper_sql::operators::spec::{AggregateFunction, WindowInput, WindowKind};
-use streamkeeper_sql::parser::OnConflict;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{WindowInput, WindowKind};
+use streamkeeper_sql_parser::parser::OnConflict;
 
 /// Asserts the text of each expression. The texts are literals, so that renaming a variant leaves them unchanged.
 macro_rules! assert_texts {

@@ -1,8 +1,8 @@
 //! Checks the declared NULL propagation of functions against their kernels, and its use by the optimizer.
 
 use arrow::array::{Array, RecordBatch, new_null_array};
-use streamkeeper_dataflow::plan::LATEST_VERSION;
-use streamkeeper_sql::expr::{
+use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
+use streamkeeper_sql_expr::expr::{
     EvalContext, ScalarExpr, call, cast, compile, evaluate_constant, functions, literal_boolean, literal_int,
     literal_null, literal_string,
 };

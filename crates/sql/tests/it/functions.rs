@@ -12,11 +12,11 @@ use arrow::array::{Array, AsArray, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::Schema;
 use sqlparser::ast::Ident;
 use streamkeeper_sql::config;
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::expr::bind::{Scope, bind_expr};
-use streamkeeper_sql::expr::{ColumnarValue, EvalContext, ScalarExpr, cast, compile};
-use streamkeeper_sql::parser::{parse_expression, parse_script};
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_expr::expr::bind::{Scope, bind_expr};
+use streamkeeper_sql_expr::expr::{ColumnarValue, EvalContext, ScalarExpr, cast, compile};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{parse_expression, parse_script};
 use streamkeeper_types::schema::DataType;
 
 struct NoColumns;

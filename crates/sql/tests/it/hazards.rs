@@ -1,7 +1,7 @@
 //! A job warns of each documented hazard that it is exposed to, and a similar job that is safe does not.
 
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::MaterializedTableMode;
+use streamkeeper_sql_parser::parser::parse_script;
 
 use crate::script_support::Scripts;
 

@@ -2,9 +2,9 @@ use std::sync::Arc;
 
 use arrow::array::AsArray;
 use arrow::datatypes::TimestampMillisecondType;
-use streamkeeper_sql::operators::harness::{Harness, batch, rows};
-use streamkeeper_sql::operators::join::IntervalJoin;
-use streamkeeper_sql::operators::spec::{IntervalJoinSpec, JoinKind, JoinSpec};
+use streamkeeper_sql_expr::spec::{IntervalJoinSpec, JoinKind, JoinSpec};
+use streamkeeper_sql_operators::harness::{Harness, batch, rows};
+use streamkeeper_sql_operators::join::IntervalJoin;
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Less, Random, at, bigint, lines, sorted, string, timestamp};

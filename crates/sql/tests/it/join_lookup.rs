@@ -3,12 +3,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arrow::array::{AsArray, RecordBatch};
-use streamkeeper_connectors::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
+use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::join::LookupJoin;
-use streamkeeper_sql::operators::spec::{CalcSpec, JoinKind, JoinSpec, LookupJoinSpec};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_sql_expr::spec::{CalcSpec, JoinKind, JoinSpec, LookupJoinSpec};
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::join::LookupJoin;
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Column, Less, bigint, string};
@@ -275,15 +275,15 @@ fn table_projections_and_filters_apply_before_the_lookup() {
 #[derive(Debug)]
 struct GreaterThanOne;
 
-impl streamkeeper_sql::expr::Expr for GreaterThanOne {
+impl streamkeeper_sql_expr::expr::Expr for GreaterThanOne {
     fn eval(
         &self,
         batch: &RecordBatch,
-    ) -> Result<streamkeeper_sql::expr::ColumnarValue, streamkeeper_sql::expr::EvalError> {
+    ) -> Result<streamkeeper_sql_expr::expr::ColumnarValue, streamkeeper_sql_expr::expr::EvalError> {
         use arrow::array::AsArray;
         let n = batch.column(1).as_primitive::<arrow::datatypes::Int64Type>();
         let mask = arrow::array::BooleanArray::from_iter(n.iter().map(|n| n.map(|n| n > 1)));
-        Ok(streamkeeper_sql::expr::ColumnarValue::Array(Arc::new(mask)))
+        Ok(streamkeeper_sql_expr::expr::ColumnarValue::Array(Arc::new(mask)))
     }
 
     fn data_type(&self) -> &streamkeeper_types::schema::DataType {

@@ -1,9 +1,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use streamkeeper_sql::operators::harness::{Harness, batch, rows};
-use streamkeeper_sql::operators::join::RegularJoin;
-use streamkeeper_sql::operators::spec::{JoinKind, JoinSpec, RegularJoinSpec};
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSpec, RegularJoinSpec};
+use streamkeeper_sql_operators::harness::{Harness, batch, rows};
+use streamkeeper_sql_operators::join::RegularJoin;
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Less, Random, bigint, lines, sorted, string};

@@ -4,13 +4,13 @@
 use arrow::array::{AsArray, BooleanArray, RecordBatch};
 use arrow::compute::kernels::cmp;
 use arrow::datatypes::Int64Type;
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
-use streamkeeper_dataflow::operator::Operator;
-use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_sql::expr::{ColumnarValue, EvalError, Expr};
-use streamkeeper_sql::operators::harness::Harness;
-use streamkeeper_sql::operators::keys::HashKeys;
+use streamkeeper_dataflow::api::operator::Operator;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
+use streamkeeper_sql_expr::expr::{ColumnarValue, EvalError, Expr};
+use streamkeeper_sql_operators::harness::Harness;
+use streamkeeper_sql_operators::keys::HashKeys;
 pub(crate) use streamkeeper_test_rounds::Random64 as Random;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 

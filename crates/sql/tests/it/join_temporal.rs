@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::join::TemporalJoin;
-use streamkeeper_sql::operators::spec::{JoinKind, JoinSpec, TemporalJoinSpec};
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSpec, TemporalJoinSpec};
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::join::TemporalJoin;
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Less, Random, at, bigint, lines, sorted, string, timestamp};

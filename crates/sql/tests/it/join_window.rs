@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::join::WindowJoin;
-use streamkeeper_sql::operators::spec::{JoinKind, JoinSpec, WindowJoinSpec};
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSpec, WindowJoinSpec};
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::join::WindowJoin;
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Less, Random, at, bigint, lines, sorted, string, timestamp};
@@ -99,7 +99,7 @@ fn window_join_matches_nested_loops_across_rescaling() {
         cluster.watermark(i64::MAX);
         for batch in cluster.take_batches() {
             assert!(batch.num_rows() <= 8192);
-            emitted.extend(streamkeeper_sql::operators::harness::rows(&[batch]));
+            emitted.extend(streamkeeper_sql_operators::harness::rows(&[batch]));
         }
         assert_eq!(sorted(emitted), sorted(nested_loops(&spec, &sides)), "seed {seed}");
     }

@@ -3,8 +3,8 @@
 
 use crate::session::{lines, run};
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 /// Filters a table of the ids 1 to 9 and a NULL, and returns the ids that satisfy `condition`.
 fn matching_ids(condition: &str) -> String {

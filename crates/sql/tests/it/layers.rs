@@ -3,7 +3,7 @@
 //!
 //! Each list names all top-level modules of a crate, from the lowest layer up. A module may use the modules of
 //! earlier entries. Modules that share an entry may use each other. Comments and inline unit tests are
-//! not checked. A first entry with many names lists the modules that `lib.rs` imports from other crates.
+//! not checked.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,7 +14,6 @@ use crate::import_graph::crate_paths;
 const PARSER: &[&str] = &["error", "planning", "parser"];
 
 const EXPR: &[&str] = &[
-    "error parser planning zone",
     "work",
     "batch_size",
     "gather",
@@ -28,11 +27,9 @@ const EXPR: &[&str] = &[
     "shape",
 ];
 
-const PLANNER: &[&str] =
-    &["error expr integer_columns models parser planning udf", "catalog", "plan", "optimizer", "binder"];
+const PLANNER: &[&str] = &["catalog", "plan", "optimizer", "binder"];
 
 const SQL: &[&str] = &[
-    "binder catalog error expr models operators parser plan planning udf zone",
     "local_tables",
     "session_rows",
     "planner_config",
@@ -45,7 +42,6 @@ const SQL: &[&str] = &[
 ];
 
 const CONNECTORS: &[&str] = &[
-    "api",
     // Shared by several connectors.
     "at_least_once",
     "buffered_rows",
@@ -67,22 +63,18 @@ const CONNECTORS: &[&str] = &[
     "filesystem",
     "iceberg",
     "kafka",
-    "openai",
     "print",
     "zookeeper",
     // The list of connectors, and its public entry points.
     "registry",
     "catalog",
     "change_logs",
-    "connector",
     "table",
     "resnapshot",
     "resolution",
 ];
 
 const DATAFLOW: &[&str] = &[
-    // The codes of errors, and the redaction of their messages.
-    "sql_state config/secret",
     "base",
     "data",
     "spill",
@@ -122,7 +114,7 @@ fn connectors_have_no_backward_imports() {
 #[test]
 fn a_backward_import_is_reported() {
     let reversed: Vec<&str> = SQL.iter().rev().copied().collect();
-    assert!(violations("sql", &reversed).contains("session/mod.rs uses `binder`"));
+    assert!(violations("sql", &reversed).contains("session/mod.rs uses `config`"));
 }
 
 #[test]

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use arrow::array::{AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::Int64Type;
-use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
-use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::api::operator::Operator;
+use streamkeeper_dataflow::data::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_sql::config;
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::expr::{EvalContext, ScalarExpr, call, cast, literal_string};
-use streamkeeper_sql::operators::calc::Calc;
-use streamkeeper_sql::operators::spec::{CalcSpec, LiveCalc};
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, call, cast, literal_string};
+use streamkeeper_sql_expr::spec::{CalcSpec, LiveCalc};
+use streamkeeper_sql_operators::calc::Calc;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::parse_script;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 const DDL: &str = "

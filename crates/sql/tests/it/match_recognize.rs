@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext};
-use streamkeeper_dataflow::state::{RestoredState, StateWriter};
-use streamkeeper_dataflow::time::ManualClock;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::match_recognize::pattern::{PatternElement, SkipStrategy};
-use streamkeeper_sql::operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::base::time::ManualClock;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateWriter};
+use streamkeeper_sql_expr::pattern::{PatternElement, SkipStrategy};
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::join_support::{Cluster, Random, at, lines, sorted, string, timestamp};

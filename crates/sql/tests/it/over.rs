@@ -1,11 +1,12 @@
 use std::collections::BTreeMap;
 
-use streamkeeper_sql::operators::first_rows::FirstRows;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::over::OverSpec;
-use streamkeeper_sql::operators::over::sorted::SortedOver;
-use streamkeeper_sql::operators::over::timed::TimedOver;
-use streamkeeper_sql::operators::spec::{AggregateCall, AggregateFunction, Bound, Frame, SortKey};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{AggregateCall, Bound, Frame, SortKey};
+use streamkeeper_sql_operators::first_rows::FirstRows;
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::over::OverSpec;
+use streamkeeper_sql_operators::over::sorted::SortedOver;
+use streamkeeper_sql_operators::over::timed::TimedOver;
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Random, at, bigint, lines, sorted, string, timestamp};

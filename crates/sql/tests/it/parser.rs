@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use sqlparser::ast::{Expr, visit_expressions_mut};
-use streamkeeper_sql::parser::{parse_expression, parse_script, parse_statement};
+use streamkeeper_sql_parser::parser::{parse_expression, parse_script, parse_statement};
 
 const STATEMENTS: &str = include_str!("../cases/statements/statements.sql");
 

@@ -1,8 +1,8 @@
 //! Deeply nested statements fail with an error, never with a stack overflow. Accepted ones are processed on a
 //! planner thread, as in a session.
 
-use streamkeeper_sql::parser::parse_script;
-use streamkeeper_sql::planning::bounded;
+use streamkeeper_sql_parser::parser::parse_script;
+use streamkeeper_sql_parser::planning::bounded;
 
 fn assert_rejected(what: &str, text: &str) {
     let error = parse_script(text).err().unwrap_or_else(|| panic!("{what} is accepted"));

@@ -1,7 +1,7 @@
 //! Syntax errors show the source location, the line with a caret, and a remedy.
 
 use expect_test::{Expect, expect};
-use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql_parser::parser::parse_script;
 
 fn check(text: &str, expected: &Expect) {
     let error = parse_script(text).expect_err(text);

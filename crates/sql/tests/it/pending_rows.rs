@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::schema::Field;
-use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::api::operator::Operator;
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, ManualClock};
+use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_dataflow::time::{MAX_WATERMARK, ManualClock};
-use streamkeeper_sql::operators::first_rows::FirstRows;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::join::TemporalJoin;
-use streamkeeper_sql::operators::match_recognize::MatchRecognize;
-use streamkeeper_sql::operators::over::timed::TimedOver;
-use streamkeeper_sql::operators::spec::{Bound, Frame, JoinKind, JoinSpec, TemporalJoinSpec};
+use streamkeeper_sql_expr::spec::{Bound, Frame, JoinKind, JoinSpec, TemporalJoinSpec};
+use streamkeeper_sql_operators::first_rows::FirstRows;
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::join::TemporalJoin;
+use streamkeeper_sql_operators::match_recognize::MatchRecognize;
+use streamkeeper_sql_operators::over::timed::TimedOver;
 use streamkeeper_test_rounds::sample;
+use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Random, at, lines, sorted};
 use crate::{match_recognize, over};

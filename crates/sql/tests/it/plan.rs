@@ -1,9 +1,9 @@
 //! Tests of query plans as EXPLAIN shows them, and of planning errors.
 
 use streamkeeper_sql::config;
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::parse_script;
 
 const DDL: &str = "
 CREATE TABLE bid (

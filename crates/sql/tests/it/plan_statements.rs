@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 /// Declares the tables that the statements refer to.
 const DDL: &str = "

@@ -1,8 +1,8 @@
 //! Tests of the plans of temporal and lookup joins as EXPLAIN shows them, and of their planning errors.
 
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 const DDL: &str = "
 CREATE TABLE orders (

@@ -6,9 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use sqlparser::ast::Ident;
-use streamkeeper_connectors::connector::all_names;
-use streamkeeper_sql::catalog::Catalog;
-use streamkeeper_sql::expr::functions::lookup;
+use streamkeeper_connectors::registry::all_names;
+use streamkeeper_sql_expr::expr::functions::lookup;
+use streamkeeper_sql_planner::catalog::Catalog;
 
 use crate::layers::rust_files;
 

@@ -1,9 +1,9 @@
 use std::collections::BTreeMap;
 
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::rank::{Rank, RankSpec};
-use streamkeeper_sql::operators::spec::{SortKey, WindowRankSpec};
-use streamkeeper_sql::operators::window_rank::WindowRank;
+use streamkeeper_sql_expr::spec::{SortKey, WindowRankSpec};
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::rank::{Rank, RankSpec};
+use streamkeeper_sql_operators::window_rank::WindowRank;
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Random, at, bigint, lines, sorted, string, timestamp};

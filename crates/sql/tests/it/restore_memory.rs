@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::api::operator::Operator;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::match_recognize::MatchRecognize;
-use streamkeeper_sql::operators::over::timed::TimedOver;
-use streamkeeper_sql::operators::spec::{Bound, Frame};
+use streamkeeper_sql_expr::spec::{Bound, Frame};
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::match_recognize::MatchRecognize;
+use streamkeeper_sql_operators::over::timed::TimedOver;
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{at, lines, sorted};

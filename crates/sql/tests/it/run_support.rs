@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::shared_file::{ListedFile, Uploader};
+use streamkeeper_dataflow::base::shared_file::{ListedFile, Uploader};
+use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::spill::runs::{KeyRange, RunStore};
-use streamkeeper_dataflow::state::StateSegment;
 
 pub(crate) fn has_runs(state: &[StateSegment]) -> bool {
     state.iter().any(|segment| !segment.files().is_empty())

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::path::Path;
 use std::time::Duration;
 
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, new_lineage, start};
+use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 /// Runs a job to its end.
 pub(crate) fn run_job(job: PlannedJob) {

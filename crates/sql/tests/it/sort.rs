@@ -1,8 +1,8 @@
 //! ORDER BY, OFFSET and FETCH of a whole result.
 
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::sort::{Sort, SortSpec};
-use streamkeeper_sql::operators::spec::SortKey;
+use streamkeeper_sql_expr::spec::SortKey;
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::sort::{Sort, SortSpec};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::join_support::{Cluster, Random, at, bigint, lines, string, timestamp};

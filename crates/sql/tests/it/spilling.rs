@@ -5,20 +5,21 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::api::operator::Operator;
+use streamkeeper_dataflow::base::time::MAX_WATERMARK;
 use streamkeeper_dataflow::spill::machine::MemoryLimit;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::time::MAX_WATERMARK;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::over::OverSpec;
-use streamkeeper_sql::operators::over::whole::BatchOver;
-use streamkeeper_sql::operators::sort::{Sort, SortSpec};
-use streamkeeper_sql::operators::spec::{
-    AggregateFunction, Bound, Frame, SortKey, WindowAggregateSpec, WindowInput, WindowKind, WindowRankSpec,
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{
+    Bound, Frame, SortKey, WindowAggregateSpec, WindowInput, WindowKind, WindowRankSpec,
     WindowTableFunctionSpec,
 };
-use streamkeeper_sql::operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
-use streamkeeper_sql::operators::window_rank::WindowRank;
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::over::OverSpec;
+use streamkeeper_sql_operators::over::whole::BatchOver;
+use streamkeeper_sql_operators::sort::{Sort, SortSpec};
+use streamkeeper_sql_operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
+use streamkeeper_sql_operators::window_rank::WindowRank;
 
 use crate::join_support::{Random, at, bigint, lines, sorted, string, timestamp};
 use crate::window::call;

@@ -6,8 +6,9 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::job::{JobHandle, new_lineage};
+use streamkeeper_dataflow::job::JobHandle;
 
 use crate::join_support::Random;
 use crate::optimizer::plan_job;

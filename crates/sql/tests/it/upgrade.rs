@@ -6,16 +6,16 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
-use streamkeeper_dataflow::checkpoint::manifest::{Manifest, StateEntry, VERSION};
-use streamkeeper_dataflow::element::BarrierKind;
+use streamkeeper_dataflow::data::element::BarrierKind;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
-use streamkeeper_dataflow::state::StateKind;
+use streamkeeper_dataflow::snapshot::manifest::{Manifest, StateEntry, VERSION};
+use streamkeeper_dataflow::snapshot::state::StateKind;
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::parser::{Statement, parse_script};
 
 fn session(directory: &Path) -> Session {
     let mut session = Session::new(config::new());

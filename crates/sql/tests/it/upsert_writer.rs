@@ -3,11 +3,12 @@
 use std::sync::{Arc, Mutex};
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::table::{SinkRequest, merging_updates};
+use streamkeeper_connector_api::table::SinkRequest;
+use streamkeeper_connectors::upsert::merging_updates;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
-use streamkeeper_sql::operators::harness::{batch, rows};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_sql_operators::harness::{batch, rows};
 use streamkeeper_types::schema::{DataType, Field};
 
 #[derive(Clone, Default)]

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use arrow::array::{AsArray, RecordBatch};
-use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 use crate::session::run_job;
 

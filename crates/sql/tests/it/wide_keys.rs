@@ -5,14 +5,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::api::operator::Operator;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::join::RegularJoin;
-use streamkeeper_sql::operators::spec::{
-    AggregateCall, AggregateFunction, GroupAggregateSpec, JoinKind, JoinSpec, RegularJoinSpec,
-};
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec, JoinKind, JoinSpec, RegularJoinSpec};
+use streamkeeper_sql_operators::group_aggregate::GroupAggregate;
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::join::RegularJoin;
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Less, Random, bigint, lines, sorted, string};

@@ -1,13 +1,13 @@
 //! Window aggregation and the window table functions.
 
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_dataflow::time::MAX_WATERMARK;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::spec::{
-    AggregateCall, AggregateFunction, WindowAggregateSpec, WindowInput, WindowKind, WindowProperty,
-    WindowTableFunctionSpec,
+use streamkeeper_dataflow::base::time::MAX_WATERMARK;
+use streamkeeper_dataflow::snapshot::state::StateSegment;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{
+    AggregateCall, WindowAggregateSpec, WindowInput, WindowKind, WindowProperty, WindowTableFunctionSpec,
 };
-use streamkeeper_sql::operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 pub(crate) fn field(name: &str, kind: TypeKind) -> Field {
@@ -71,7 +71,7 @@ const CUMULATE: WindowKind = WindowKind::Cumulate { step_ms: 2000, max_size_ms: 
 const SESSION: WindowKind = WindowKind::Session { gap_ms: 2000 };
 
 fn mixed_aggregates(input: &[Field]) -> Vec<AggregateCall> {
-    use AggregateFunction::*;
+    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::*;
     let mut calls = vec![call(input, Count, &[], false), call(input, Count, &[1], false)];
     for function in [Sum, Avg, Min, Max, FirstValue, LastValue] {
         calls.push(call(input, function, &[1], false));
@@ -319,9 +319,11 @@ fn run_stage(
     steps: &[Step],
     rows: &mut Vec<String>,
 ) -> Vec<StateSegment> {
-    use streamkeeper_dataflow::batch::Batch;
-    use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
-    use streamkeeper_sql::operators::keys::HashKeys;
+    use streamkeeper_dataflow::data::batch::Batch;
+    use streamkeeper_dataflow::data::key_group::{
+        DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of,
+    };
+    use streamkeeper_sql_operators::keys::HashKeys;
 
     let mut subtasks = (0..parallelism)
         .map(|subtask| Harness::restore(make(), state, subtask, parallelism).unwrap())
@@ -421,7 +423,7 @@ fn result_types_match_flink() {
 fn two_phase_aggregation_matches_one_phase() {
     let input = input();
     for (number, kind) in [tumble(2000), HOP, CUMULATE].into_iter().enumerate() {
-        use AggregateFunction::*;
+        use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::*;
         let mut calls =
             [Count, Sum, Avg, Min, Max].map(|function| call(&input, function, &[1], false)).to_vec();
         calls.push(call(&input, Sum, &[1], true));

@@ -1,11 +1,11 @@
 //! Incremental HOP aggregation returns the same results as recomputing each window from its rows.
 
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::spec::AggregateFunction::*;
-use streamkeeper_sql::operators::spec::{
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::*;
+use streamkeeper_sql_expr::spec::{
     AggregateCall, WindowAggregateSpec, WindowInput, WindowKind, WindowProperty,
 };
-use streamkeeper_sql::operators::window::WindowAggregate;
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::window::WindowAggregate;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::join_support::{Random, at, lines, sorted};

@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::checkpoint::undo_log::StoredUndoLogs;
-use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, range_of};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, range_of};
+use streamkeeper_dataflow::snapshot::state::{StateSegment, StateWriter};
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::{StateSegment, StateWriter};
-use streamkeeper_sql::operators::harness::{Harness, batch, rows};
-use streamkeeper_sql::operators::keys::HashKeys;
-use streamkeeper_sql::operators::upserts::{ToUpserts, UpdateHalves};
-use streamkeeper_sql::operators::write_ahead::{UndoScope, WriteAhead, WriteAheadSpec};
-use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql_operators::harness::{Harness, batch, rows};
+use streamkeeper_sql_operators::keys::HashKeys;
+use streamkeeper_sql_operators::upserts::{ToUpserts, UpdateHalves};
+use streamkeeper_sql_operators::write_ahead::{UndoScope, WriteAhead, WriteAheadSpec};
+use streamkeeper_sql_parser::parser::parse_script;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::join_support::Random;

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_sql::config;
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::session::{BoundQuery, QueryStream, Session, StatementResult};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Statement, parse_script};
 
 /// A query, and the statements that precede it.
 pub(super) struct Case {

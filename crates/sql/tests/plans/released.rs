@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_sql::error::SqlError;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::digest::fingerprint;
 use streamkeeper_test_rounds::sample;
 

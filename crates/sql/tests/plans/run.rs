@@ -5,17 +5,21 @@ use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::collect::{CollectSink, RowConsumer};
-use streamkeeper_connectors::connector::{Connector, SinkConnector, register};
+use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
+use streamkeeper_connector_api::connector::{Connector, SinkConnector};
+use streamkeeper_connectors::registry::register;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::sink;
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph};
-use streamkeeper_dataflow::job::{JobConfig, JobStatus, new_lineage, start};
+use streamkeeper_dataflow::graph::{Input, JobGraph};
+use streamkeeper_dataflow::job::{JobConfig, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::{OperatorResult, sink};
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::operators::harness::rows;
+use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_sql::session::Session;
+use streamkeeper_sql_operators::harness::rows;
+use streamkeeper_sql_parser::error::SqlError;
 
 use super::cases::{Case, graph_of};
 

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::{parse_script, parse_statement};
 use streamkeeper_sql::session::Session;
+use streamkeeper_sql_parser::parser::{parse_script, parse_statement};
 
 /// Returns the lines of the file `name` from every release's directory.
 fn released_lines(name: &str) -> Vec<String> {

@@ -12,7 +12,7 @@ use streamkeeper_coordination::config::edit::{Edit, SchemaEdit};
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_keeper::server::{Keeper, ServerOptions};
 use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 

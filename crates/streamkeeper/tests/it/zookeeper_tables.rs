@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, new_lineage, start};
+use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_keeper::server::{Keeper, ServerOptions};
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 use streamkeeper_zookeeper::{CreateMode, Options, WatchMode, ZooKeeper, block_on};
 
 pub(crate) struct Fixture {

@@ -5,21 +5,22 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::{Batch, Records};
-use streamkeeper_dataflow::config::Config;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{self, Committable, Sink, SinkWriter};
-use streamkeeper_dataflow::source::{
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{self, Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::api::source::{
     Assignment, Poll, Source, SourceReader, Split, SplitEnumerator, WatermarkGenerator, WatermarkStrategy,
 };
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::data::batch::{Batch, Records};
+use streamkeeper_dataflow::graph::{Input, JobGraph};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
+use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_datastream::StreamInputs;
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::session::{BoundQuery, Session};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Statement, parse_script};
 use streamkeeper_table::bridge::{Output, register};
 use streamkeeper_types::record::StreamRow;
 

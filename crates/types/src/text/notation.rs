@@ -4,7 +4,7 @@
 //! Invariant: a value is rewritten only if nothing is lost except a currency symbol, a percent sign and digit
 //! group separators.
 
-use super::time::days_from_civil;
+use streamkeeper_text::calendar::days_from_civil;
 
 /// The number and date notation of a text; `None` means the standard machine-readable form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -437,7 +437,7 @@ fn epoch_days(year: u32, month: u32, day: u32) -> Option<i64> {
     }
 
     let days = days_from_civil(i64::from(year), month, day);
-    (super::time::civil_from_days(days) == (i64::from(year), month, day)).then_some(days)
+    (streamkeeper_text::calendar::civil_from_days(days) == (i64::from(year), month, day)).then_some(days)
 }
 
 /// Parses a date or timestamp. Returns the days since 1970, the nanoseconds of the day if there is a time,

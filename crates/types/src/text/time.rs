@@ -4,7 +4,7 @@
 //! is the following midnight.
 
 pub(crate) use streamkeeper_text::calendar::days_in_month;
-pub use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
+use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
 
 use super::digits::write_padded;
 

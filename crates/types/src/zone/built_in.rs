@@ -5,9 +5,10 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 
 use chrono::{DateTime, Offset, TimeZone};
 use chrono_tz::Tz;
+use streamkeeper_text::calendar::days_from_civil;
 
 use super::rules::Rules;
-use crate::text::time::{DAY_MS, days_from_civil};
+use crate::text::time::DAY_MS;
 
 static CACHE: LazyLock<Mutex<HashMap<Tz, &'static Rules>>> = LazyLock::new(Mutex::default);
 

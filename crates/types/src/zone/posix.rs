@@ -1,7 +1,9 @@
 //! Parses and evaluates POSIX time zone rules for future daylight saving transitions:
 //! `CET-1CEST,M3.5.0,M10.5.0/3`.
 
-use crate::text::time::{days_from_civil, days_in_month};
+use streamkeeper_text::calendar::days_from_civil;
+
+use crate::text::time::days_in_month;
 
 const HOUR_SECONDS: i64 = 3600;
 

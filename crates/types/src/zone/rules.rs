@@ -3,8 +3,10 @@
 //!
 //! Invariant: every read from a file is bounds-checked, and no file is larger than [`MAX_TZIF_BYTES`].
 
+use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
+
 use super::posix::Rule;
-use crate::text::time::{DAY_MS, civil_from_days, days_from_civil};
+use crate::text::time::DAY_MS;
 
 /// Maximum size of a TZif file: ten times the largest in the time zone database.
 pub(super) const MAX_TZIF_BYTES: usize = 64 << 10;

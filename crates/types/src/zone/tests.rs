@@ -1,5 +1,6 @@
+use streamkeeper_text::calendar::days_from_civil;
+
 use super::*;
-use crate::text::time::days_from_civil;
 
 /// Builds a version 2 TZif file from transitions, offsets in seconds (the first applies initially), and the
 /// rule for later times.

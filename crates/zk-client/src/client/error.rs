@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::jute::JuteError;
-use crate::proto::{Code, op};
+use crate::proto::Code;
+use crate::proto::numbers::op;
 
 /// Why a request could not be sent, or did not get the expected response.
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Result;
 use super::wire::Writer;
 use crate::jute::Write;
-use crate::proto::{op, xid};
+use crate::proto::numbers::{op, xid};
 
 /// A thread that pings while nothing else is sent. It ends with the connection.
 #[derive(Debug)]

@@ -29,7 +29,8 @@ pub use security::{Exchange, Login, Security, Tls, explained, server_name, tls_c
 pub use wire::Wire;
 
 use crate::jute::{JuteError, Reader, Write};
-use crate::proto::{ConnectRequest, ConnectResponse, ReplyHeader, Request, op, xid};
+use crate::proto::numbers::{op, xid};
+use crate::proto::{ConnectRequest, ConnectResponse, ReplyHeader, Request};
 use chroot::Chroot;
 use keep_alive::KeepAlive;
 

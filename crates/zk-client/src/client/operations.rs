@@ -5,7 +5,8 @@ use std::borrow::Cow;
 use super::{Client, Error, Identity, MultiResult, Reply, ResponseBody, Result};
 use crate::acl::{Acl, Acls};
 use crate::jute::Write;
-use crate::proto::{Code, CreateRequest, Request, SetWatches, Stat, WatcherType, op};
+use crate::proto::numbers::op;
+use crate::proto::{Code, CreateRequest, Request, SetWatches, Stat, WatcherType};
 
 /// What kind of znode to create.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

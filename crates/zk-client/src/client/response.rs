@@ -2,7 +2,8 @@
 
 use crate::acl::{Acl, read_acls};
 use crate::jute::{Reader, Result};
-use crate::proto::{EventType, MultiHeader, Stat, op};
+use crate::proto::numbers::op;
+use crate::proto::{EventType, MultiHeader, Stat};
 
 /// The server's response to one request.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,14 +10,15 @@ use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
 use streamkeeper_kerberos::sasl::Client as GssapiClient;
 use streamkeeper_net::stream::Stream;
-use streamkeeper_tls::SettingNames;
 use streamkeeper_tls::reload::Reloadable;
+use streamkeeper_tls::{Secret, SettingNames, Settings as TlsSettings};
 
 use super::{Error, Result};
-use crate::config::{ClientSettings, Secret, TlsSettings};
+use crate::config::ClientSettings;
 use crate::jute::{Reader, Write};
 use crate::kerberos::Kerberos;
-use crate::proto::{Code, ReplyHeader, Request, op};
+use crate::proto::numbers::op;
+use crate::proto::{Code, ReplyHeader, Request};
 use crate::sasl::SaslClient;
 
 /// The error for a TLS handshake with a plaintext port, which closes the connection or sends an invalid

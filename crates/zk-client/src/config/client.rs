@@ -4,11 +4,12 @@
 use std::path::Path;
 
 use streamkeeper_kerberos::settings::Settings as KerberosSettings;
-use streamkeeper_tls::{HostCheck, Settings as TlsSettings};
+use streamkeeper_net::certificates::HostCheck;
+use streamkeeper_tls::{Secret, Settings as TlsSettings};
 
 use super::security::{JaasConfig, tls};
 use super::settings::{Origin, Setting, Settings};
-use super::{ConfigError, Result, Secret, read_file};
+use super::{ConfigError, Result, read_file};
 use crate::kerberos::{Kerberos, Role};
 
 /// The default JAAS section for clients.

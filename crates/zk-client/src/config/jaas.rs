@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-pub use streamkeeper_kerberos::jaas::{JaasSyntaxError, Module, parse, parse_module};
-
-use super::Secret;
+use streamkeeper_kerberos::jaas::Module;
+use streamkeeper_tls::Secret;
 
 /// Returns the users and passwords that the modules' `user_<name>` options define.
 pub fn users(modules: &[Module]) -> BTreeMap<String, Secret> {
@@ -16,6 +15,8 @@ pub fn users(modules: &[Module]) -> BTreeMap<String, Secret> {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_kerberos::jaas::{parse, parse_module};
+
     use super::*;
 
     #[test]

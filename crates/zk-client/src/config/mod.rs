@@ -16,8 +16,6 @@ pub mod settings;
 
 use std::path::Path;
 
-pub use streamkeeper_tls::{Secret, Settings as TlsSettings};
-
 pub use self::client::ClientSettings;
 pub use self::error::{ConfigError, InvalidValue, Result, Warning};
 pub use self::settings::Origin;

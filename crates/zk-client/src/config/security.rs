@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use streamkeeper_kerberos::Login as KerberosLogin;
-use streamkeeper_tls::{ClientAuth, Settings as TlsSettings, Store, StoreKind};
+use streamkeeper_tls::{ClientAuth, Secret, Settings as TlsSettings, Store, StoreKind};
 
 use super::settings::{Setting, Settings};
-use super::{ConfigError, Result, Secret, jaas, read_file};
+use super::{ConfigError, Result, jaas, read_file};
 
 /// A JAAS configuration: the file that `java.security.auth.login.config` names, or the text of
 /// `sasl.jaas.config`.
@@ -16,13 +16,13 @@ pub struct JaasConfig {
     pub setting: Setting,
     /// The file, for messages.
     pub path: PathBuf,
-    sections: BTreeMap<String, Vec<jaas::Module>>,
+    sections: BTreeMap<String, Vec<streamkeeper_kerberos::jaas::Module>>,
     /// The modules of a configuration without sections. They apply to every section name.
-    sectionless_modules: Option<Vec<jaas::Module>>,
+    sectionless_modules: Option<Vec<streamkeeper_kerberos::jaas::Module>>,
 }
 
 /// The DIGEST-MD5 login modules of a JAAS section.
-pub struct DigestModules(Vec<jaas::Module>);
+pub struct DigestModules(Vec<streamkeeper_kerberos::jaas::Module>);
 
 impl DigestModules {
     /// The users that may authenticate, with their passwords.
@@ -52,7 +52,7 @@ impl JaasConfig {
             false => String::from_utf8_lossy(&read_file("the JAAS configuration", &path)?).into_owned(),
         };
 
-        let syntax_error = |problem: jaas::JaasSyntaxError| ConfigError::Jaas {
+        let syntax_error = |problem: streamkeeper_kerberos::jaas::JaasSyntaxError| ConfigError::Jaas {
             path: path.clone(),
             line: problem.line,
             problem: problem.text,
@@ -60,8 +60,11 @@ impl JaasConfig {
         let mut sections = BTreeMap::new();
         let mut sectionless_modules = None;
         match inline && !text.contains('{') {
-            true => sectionless_modules = Some(vec![jaas::parse_module(&text).map_err(syntax_error)?]),
-            false => sections = jaas::parse(&text).map_err(syntax_error)?,
+            true => {
+                sectionless_modules =
+                    Some(vec![streamkeeper_kerberos::jaas::parse_module(&text).map_err(syntax_error)?])
+            }
+            false => sections = streamkeeper_kerberos::jaas::parse(&text).map_err(syntax_error)?,
         }
         Ok(Some(JaasConfig { setting, path, sections, sectionless_modules }))
     }
@@ -72,7 +75,7 @@ impl JaasConfig {
     }
 
     /// The login modules of a section.
-    pub fn modules(&self, section: &str) -> Option<&Vec<jaas::Module>> {
+    pub fn modules(&self, section: &str) -> Option<&Vec<streamkeeper_kerberos::jaas::Module>> {
         self.sectionless_modules.as_ref().or_else(|| self.sections.get(section))
     }
 
@@ -91,7 +94,7 @@ impl JaasConfig {
     /// The DIGEST-MD5 modules of a section. Fails if the section is missing or has none.
     pub fn digest(&self, section: &str) -> Result<DigestModules> {
         let modules = self.modules(section).ok_or_else(|| self.wrong(section, "is missing"))?;
-        let digest: Vec<jaas::Module> =
+        let digest: Vec<streamkeeper_kerberos::jaas::Module> =
             modules.iter().filter(|module| module.class.ends_with("DigestLoginModule")).cloned().collect();
         match digest.is_empty() {
             true => Err(self.wrong(

@@ -7,7 +7,7 @@ use crate::jute::{Reader, Result, Write};
 pub struct RequestHeader {
     /// The request id, which the client assigns.
     pub xid: i32,
-    /// The request's opcode, one of [`op`](super::op).
+    /// The request's opcode, one of [`op`](crate::proto::numbers::op).
     pub op: i32,
 }
 
@@ -52,7 +52,7 @@ impl ReplyHeader {
 /// The header of each operation in a multi request or response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MultiHeader {
-    /// The operation's opcode, one of [`op`](super::op).
+    /// The operation's opcode, one of [`op`](crate::proto::numbers::op).
     pub op: i32,
     /// Whether this header marks the end of the multi.
     pub done: bool,

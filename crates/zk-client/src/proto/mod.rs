@@ -4,7 +4,7 @@
 mod code;
 mod connect;
 mod header;
-mod numbers;
+pub mod numbers;
 mod request;
 mod stat;
 mod watch;
@@ -12,7 +12,6 @@ mod watch;
 pub use self::code::Code;
 pub use self::connect::{ConnectRequest, ConnectResponse};
 pub use self::header::{MultiHeader, ReplyHeader, RequestHeader};
-pub use self::numbers::{op, xid};
 pub use self::request::{CreateMode, CreateRequest, Reconfiguration, Request, SetWatches};
 pub use self::stat::{Stat, StatPersisted};
 pub use self::watch::{EventType, STATE_SYNC_CONNECTED, WatcherType};

@@ -2,9 +2,10 @@
 
 use std::borrow::Cow;
 
-use super::{MultiHeader, op};
+use super::MultiHeader;
 use crate::acl::{Acls, read_acls};
 use crate::jute::{JuteError, Reader, Result, Write, length_as_int};
+use crate::proto::numbers::op;
 
 /// The decoded flags of a create request, as in ZooKeeper's `CreateMode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

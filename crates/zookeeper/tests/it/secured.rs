@@ -6,9 +6,12 @@ use std::time::Duration;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use streamkeeper_keeper::config::Config;
 use streamkeeper_keeper::server::Keeper;
+use streamkeeper_tls::Secret;
+use streamkeeper_zk_client::client::{Login, Security};
+use streamkeeper_zk_client::config::ClientSettings;
 use streamkeeper_zookeeper::{
-    Access, ClientSettings, CreateMode, Error, Login, Options, Secret, Security, State, WatchEvent,
-    WatchMode, ZooKeeper, block_on, four_letter_word_by,
+    Access, CreateMode, Error, Options, State, WatchEvent, WatchMode, ZooKeeper, block_on,
+    four_letter_word_by,
 };
 
 use super::{is_connected, wait_for};

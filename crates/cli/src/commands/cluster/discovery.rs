@@ -102,7 +102,9 @@ pub(super) struct RestAddress {
 
 /// Looks up the leader in ZooKeeper. Returns `None` if ZooKeeper is slow to respond and a JobManager is
 /// reachable at the configured address instead.
-fn leader_unless_slow(cluster: &ClusterConfig) -> Option<streamkeeper_cluster::Result<Option<String>>> {
+fn leader_unless_slow(
+    cluster: &ClusterConfig,
+) -> Option<streamkeeper_cluster_common::error::Result<Option<String>>> {
     let (sender, receiver) = mpsc::channel();
     let config = cluster.clone();
     let look_up = move || drop(sender.send(leader_address(&config)));
@@ -125,7 +127,7 @@ fn leader_unless_slow(cluster: &ClusterConfig) -> Option<streamkeeper_cluster::R
 }
 
 /// Looks up the leader's REST address in ZooKeeper.
-fn leader_address(cluster: &ClusterConfig) -> streamkeeper_cluster::Result<Option<String>> {
+fn leader_address(cluster: &ClusterConfig) -> streamkeeper_cluster_common::error::Result<Option<String>> {
     let layout = cluster.layout()?;
     let zookeeper = block_on(ZooKeeper::connect(cluster.zookeeper()?))?;
     let found = block_on(Cluster::at(zookeeper.clone(), layout).watch_leader());

@@ -6,9 +6,9 @@
 use serde_json::{Value, json};
 use streamkeeper_cluster::documents::{self, DocumentPatch, DocumentUpdate, write};
 use streamkeeper_coordination::Error;
-use streamkeeper_coordination::config::document::VERSION;
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::config::{Document, Scope};
+use streamkeeper_coordination::document::VERSION;
 use streamkeeper_net::blocking::{Method, StatusCode};
 use streamkeeper_net::form::encode_component;
 use streamkeeper_node::live_config;

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 use streamkeeper_dataflow::checkpoint::flink::FlinkRestore;
-use streamkeeper_dataflow::checkpoint::manifest::Manifest;
-use streamkeeper_dataflow::element::BarrierKind;
+use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_dataflow::job::open;
+use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::encode::TextForm;
 

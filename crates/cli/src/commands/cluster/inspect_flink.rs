@@ -2,7 +2,7 @@
 //! would lose.
 
 use serde_json::{Value, json};
-use streamkeeper_dataflow::checkpoint::flink::{FlinkSavepoint, PartitionOffset, StartOffset};
+use streamkeeper_flink_savepoint::{FlinkSavepoint, PartitionOffset, StartOffset};
 
 use crate::output::results::grid::table;
 

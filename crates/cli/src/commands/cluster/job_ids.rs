@@ -1,6 +1,6 @@
 //! Resolves job ids on the command line: a full id, or a unique prefix.
 
-use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::client::Client;
 use crate::Failure;

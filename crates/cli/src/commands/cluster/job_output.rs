@@ -8,7 +8,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use streamkeeper_cluster::logs::printed_by;
+use streamkeeper_cluster_common::logs::printed_by;
 
 use super::client::Client;
 use super::jobs::{array_field, int_field, is_terminal_state, str_field};

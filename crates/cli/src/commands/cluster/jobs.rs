@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
-use streamkeeper_connectors::slots::Slot;
+use streamkeeper_connectors::db::postgres::cdc::orphaned_slots::Slot;
 use streamkeeper_node::timestamp::time;
 use streamkeeper_text::one_line;
 
@@ -386,6 +386,11 @@ fn replication_slots(response: &Value) -> Vec<Slot> {
     };
     listed
         .iter()
-        .map(|slot| streamkeeper_connectors::slots::slot(str_field(slot, "name"), str_field(slot, "place")))
+        .map(|slot| {
+            streamkeeper_connectors::db::postgres::cdc::orphaned_slots::slot(
+                str_field(slot, "name"),
+                str_field(slot, "place"),
+            )
+        })
         .collect()
 }

@@ -1,7 +1,7 @@
 //! Submits a pipeline to a cluster, or replaces the pipeline of a job. The leader then follows its source.
 
 use serde_json::{Value, json};
-use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_mirror::{JobObservation, Rereads, printable_script};
 use streamkeeper_node::sql::pipelines::set_revision;

@@ -13,9 +13,9 @@ use arrow::array::RecordBatch;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
-use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::data::batch::Batch;
 use streamkeeper_net::backoff::Backoff;
 
 use super::client::Client;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use serde_json::Value;
-use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;

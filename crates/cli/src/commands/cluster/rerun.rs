@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::{Value, json};
-use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
 use streamkeeper_node::timestamp::time;
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use streamkeeper_cluster::JobId;
-use streamkeeper_dataflow::config::{foreign_scheme, without_scheme};
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::location::without_scheme;
+use streamkeeper_dataflow::config::foreign_scheme;
 
 use super::client::Client;
 use super::inspect::{InspectArgs, inspect};

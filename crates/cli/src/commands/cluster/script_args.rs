@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use streamkeeper_sql::config::{Config, dialect};
-use streamkeeper_sql::parser::DIALECT_KEY;
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_sql::config::dialect;
 use streamkeeper_sql::session::Session;
+use streamkeeper_sql_parser::parser::DIALECT_KEY;
 
 use super::submit::{Submission, plan_script, plan_submissions};
 use crate::Failure;

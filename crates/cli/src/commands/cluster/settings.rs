@@ -1,6 +1,6 @@
 //! Fetches the settings that a cluster adds to its jobs, so that the client plans, validates and warns with them.
 
-use streamkeeper_dataflow::config::secret::is_secret;
+use streamkeeper_diagnostics::secret::is_secret;
 use streamkeeper_sql::config::{TIME_ZONE, jvm_zone};
 
 use super::client::Client;

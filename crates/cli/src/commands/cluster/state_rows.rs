@@ -11,14 +11,14 @@ use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Schema, SchemaRef};
 use arrow::error::ArrowError;
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::checkpoint::manifest::{Manifest, StateEntry};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::snapshot::manifest::{Manifest, StateEntry};
+use streamkeeper_dataflow::snapshot::state::{Frame, RestoredState, StateKind, StateSegment};
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::{Frame, RestoredState, StateKind, StateSegment};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::encode::{RowEncoder, TextForm, columns_of};
-use streamkeeper_sql::operators::keyed::{AppendedRows, EditedKeys, StoredRuns};
+use streamkeeper_sql_operators::keyed::{AppendedRows, EditedKeys, StoredRuns};
 
 use crate::Failure;
 use crate::output::print_verbatim;
@@ -293,8 +293,8 @@ fn projection_and_encoder(schema: &Arc<Schema>, form: TextForm) -> Result<(Vec<u
 #[cfg(test)]
 mod tests {
     use arrow::array::Int64Array;
-    use streamkeeper_dataflow::state::StateWriter;
-    use streamkeeper_dataflow::time::MAX_WATERMARK;
+    use streamkeeper_dataflow::base::time::MAX_WATERMARK;
+    use streamkeeper_dataflow::snapshot::state::StateWriter;
 
     use super::*;
 

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use streamkeeper_cluster::JobId;
 use streamkeeper_cluster::tables::plain::WriteMarker;
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::config::dialect;
-use streamkeeper_sql::parser::Statement;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::parser::Statement;
 
 use super::client::Client;
 use super::job_files;

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::{Value, json};
-use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
-use streamkeeper_sql::session::ExternalChanges;
+use streamkeeper_sql_planner::catalog::ExternalChanges;
 
 use super::client::Client;
 use super::jobs::{array_field, str_field};

@@ -3,19 +3,19 @@
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use streamkeeper_cluster::JobId;
 use streamkeeper_cluster::pipeline::MAX_FAILED_STARTS;
-use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, RECOVERY_PATH};
+use streamkeeper_dataflow::api::source::blocks_checkpoints;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config, RECOVERY_PATH};
 use streamkeeper_dataflow::job::trigger::Reply;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
-use streamkeeper_dataflow::source::blocks_checkpoints;
-use streamkeeper_dataflow::table_status::TableStatus;
+use streamkeeper_dataflow::monitoring::table_status::TableStatus;
 use streamkeeper_mirror::{
     Controller, ErrorKind, FailedVersion, JobObservation, Rereads, Revision, State, short_name,
 };
-use streamkeeper_sql::config::{Config, RESNAPSHOT};
-use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 use super::state_directory::StateDirectory;
 use super::status::StatusPrinter;

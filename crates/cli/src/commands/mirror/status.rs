@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::table_status::{TablePhase, TableStatus};
+use streamkeeper_dataflow::monitoring::table_status::{TablePhase, TableStatus};
 
 use crate::output::numbers::count;
 use crate::output::progress::WaitIndicator;

@@ -16,12 +16,12 @@ use std::path::{Path, PathBuf};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_files::durable::sync_parent;
 use streamkeeper_node::sql::scan::pieces;
-use streamkeeper_sql::catalog::CatalogObject;
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{
+use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{
     AlterView, CreateTable, Statement, canonical_query, parse_query, parse_script, postgres_source, quote,
 };
-use streamkeeper_sql::session::{ExternalChanges, Session, StatementResult};
+use streamkeeper_sql_planner::catalog::{CatalogObject, ExternalChanges};
 use streamkeeper_text::one_line;
 
 use self::lock::StatementLock;

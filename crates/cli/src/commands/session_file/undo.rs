@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use streamkeeper_dataflow::fault;
+use streamkeeper_dataflow::base::fault;
 use streamkeeper_files::durable::{sync_directory, sync_parent};
 
 /// The file in the undo directory that has the session file's length, a line break, and the text to be appended.

@@ -18,15 +18,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arrow::array::{ArrayRef, RecordBatch, StringArray};
 use clap::ValueEnum;
-use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connector_api::collect::RowConsumer;
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::encode::{RowEncoder, TextForm};
-use streamkeeper_sql::config::{self, Config, MAX_RESULT_ROWS, RESULT_MODE};
-use streamkeeper_sql::operators::materialized::MaterializedChangelog;
-use streamkeeper_sql::parser::Dialect;
+use streamkeeper_sql::config::{self, MAX_RESULT_ROWS, RESULT_MODE};
 use streamkeeper_sql::session::QueryRows;
-use streamkeeper_sql::zone::Zone;
+use streamkeeper_sql_operators::materialized::MaterializedChangelog;
+use streamkeeper_sql_parser::parser::Dialect;
 use streamkeeper_types::schema::{DataType, Field, to_arrow_schema};
+use streamkeeper_types::zone::Zone;
 
 use self::chart::{ChartFormat, ChartWriter};
 use self::table::TableWriter;

@@ -3,12 +3,12 @@
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{Float64Type, Int8Type};
 use streamkeeper_formats::encode::plain_number;
-use streamkeeper_sql::expr::postgres::shown_in_postgres;
-use streamkeeper_sql::expr::shown;
-use streamkeeper_sql::parser::Dialect;
-use streamkeeper_sql::zone::Zone;
+use streamkeeper_sql_expr::expr::postgres::shown_in_postgres;
+use streamkeeper_sql_expr::expr::shown;
+use streamkeeper_sql_parser::parser::Dialect;
 use streamkeeper_text::one_line;
 use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::zone::Zone;
 
 use super::grid::{self, Column};
 use crate::output::numbers::count;

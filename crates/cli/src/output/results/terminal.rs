@@ -2,7 +2,7 @@
 
 use std::io::{IsTerminal, Result, Stdout, Write};
 
-use streamkeeper_sql::config::Config;
+use streamkeeper_dataflow::config::Config;
 
 use super::{Format, Settings};
 

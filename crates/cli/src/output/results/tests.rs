@@ -1,7 +1,7 @@
 use std::sync::{Arc, Mutex};
 
 use arrow::array::{ArrayRef, Int8Array, Int64Array, StringArray};
-use streamkeeper_connectors::table::ROW_KIND_COLUMN;
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::*;

@@ -5,19 +5,19 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 
 use streamkeeper_cluster_network::in_process::{Endpoint, IoLoop, connect, disconnect};
+use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
+use streamkeeper_dataflow::base::time::ManualClock;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::{CheckpointStorage, CheckpointStore};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker, WorkerId};
+use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker};
 use streamkeeper_dataflow::executor::stepped::SteppedExecutor;
 use streamkeeper_dataflow::executor::{ExecutionPlan, ExecutorSetup, TaskExecutor, metrics_of};
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::job::stepped::SteppedMaster;
+use streamkeeper_dataflow::job::master::stepped::SteppedMaster;
 use streamkeeper_dataflow::job::workers::{Adoption, LeadershipLost, Workers};
 use streamkeeper_dataflow::job::{JobConfig, JobHandle, MasterSetup, StartMode};
+use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::stall::BlockedTasks;
-use streamkeeper_dataflow::time::ManualClock;
 
 use super::probe::INJECTED;
 use super::scenario::{IdleTable, Scenario};

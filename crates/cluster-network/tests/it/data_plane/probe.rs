@@ -7,15 +7,17 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::graph::{Exchange, Input as Edge, JobGraph, OperatorNode, Port};
-use streamkeeper_dataflow::key_group::{KeySelector, key_group};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::pacing::{PacedOperator, PacingPlan};
-use streamkeeper_dataflow::source::WatermarkStrategy;
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::source::WatermarkStrategy;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::data::key_group::{KeySelector, key_group};
+use streamkeeper_dataflow::graph::{Input as Edge, JobGraph, Port};
+use streamkeeper_dataflow::processing::pacing::{PacedOperator, PacingPlan};
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
+use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_test_rounds::mix;
 

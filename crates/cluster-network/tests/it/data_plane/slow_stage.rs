@@ -5,10 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::graph::OperatorNode;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::time::Clock;
-use streamkeeper_dataflow::{OperatorResult, monotonic};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::monotonic;
+use streamkeeper_dataflow::base::time::Clock;
 
 use super::probe::{Ledger, ensure};
 use super::scenario::RowCost;

@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{
     Assignment, Poll, Source, SourceReader, Split, SplitEnumerator, WatermarkAlignment, WatermarkCut,
     WatermarkGenerator, WatermarkStrategy,
 };
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_test_rounds::mix;
 
 use super::scenario::{IdleTable, POSITION_ADVANCE_MS, SourceSpec};

@@ -6,13 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::base::ids::{CheckpointId, TaskId};
+use streamkeeper_dataflow::base::monotonic;
+use streamkeeper_dataflow::base::time::{Clock, ManualClock};
 use streamkeeper_dataflow::executor::order::{Order, Report};
 use streamkeeper_dataflow::executor::stepped::SteppedTask;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
-use streamkeeper_dataflow::monotonic;
-use streamkeeper_dataflow::task::TaskId;
-use streamkeeper_dataflow::time::{Clock, ManualClock};
 use streamkeeper_test_rounds::Random;
 
 use super::cluster::{Cluster, Message, cancel_all};

@@ -5,12 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::backfill::{
-    Backfill, FIRST_GENERATION, Generations, SinkAction, SinkChange, SinkResult, SourceProgress,
-    compare_sinks, has_unpublished_backfill, inheriting_operators, unneeded_operators,
+use streamkeeper_dataflow::checkpoint::backfill::{
+    SourceProgress, has_unpublished_backfill, inheriting_operators, unneeded_operators,
 };
-use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::snapshot::generations::{Backfill, FIRST_GENERATION, Generations};
+use streamkeeper_dataflow::snapshot::manifest::Manifest;
+use streamkeeper_dataflow::snapshot::sink_results::{SinkAction, SinkChange, SinkResult, compare_sinks};
 
 use crate::job_files::files_of;
 use crate::jobmanager::documents::shadow_spec::BackfillVersion;

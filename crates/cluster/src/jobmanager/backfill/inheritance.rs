@@ -4,19 +4,19 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_cluster_common::error::Result;
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{Job, JobResult};
-use streamkeeper_dataflow::backfill::SinkResult;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
-use crate::error::Result;
-use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::last_upgrade;
 use crate::jobmanager::documents::retained_spec::RESUMES_KEY;
 use crate::jobmanager::handle::JobManagerHandle;
-use crate::time::now_ms;
 
 /// For how long after a job's end every check searches for its heir. Later, only the idle checks do.
 const EAGER_SEARCH_MS: i64 = 600_000;

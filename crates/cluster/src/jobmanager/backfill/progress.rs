@@ -1,8 +1,9 @@
 //! Reports the progress of a backfill that the leader itself has requested.
 
+use streamkeeper_cluster_common::error::Result;
+use streamkeeper_dataflow::base::job_id::JobId;
+
 use super::phases::{Outcome, Phase};
-use crate::error::Result;
-use crate::job_id::JobId;
 use crate::jobmanager::handle::JobManagerHandle;
 
 /// How far a backfill has come.

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::backfill::SinkChange;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::snapshot::sink_results::SinkChange;
 
 use super::phases::{Phase, Takeover};
-use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{SpecDigest, UpgradeRequest};
 use crate::plan_version::{generations, store_generations};
 use crate::planner::ReplicationSlot;

@@ -5,21 +5,24 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobStore};
-use streamkeeper_dataflow::backfill::{Generations, SinkAction, SinkChange, SourceProgress, source_progress};
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::backfill::{SourceProgress, source_progress};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
 use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::snapshot::generations::Generations;
+use streamkeeper_dataflow::snapshot::sink_results::{SinkAction, SinkChange};
 use streamkeeper_zookeeper::block_on;
 
 use super::analysis::{Analysis, BackfillScope, CurrentVersion, results};
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
-use crate::error::{Error, Result};
-use crate::job_id::JobId;
 use crate::jobmanager::default_interval;
 use crate::jobmanager::documents::desired::{
     SpecDigest, UpgradeRequest, UpgradeState, UpgradeStatus, last_upgrade, pending_upgrade,
@@ -32,7 +35,6 @@ use crate::plan_version::{self, generations};
 use crate::planner::{JobPlan, ReplicationSlot};
 use crate::tables::subscriptions::ReaderMarker;
 use crate::tables::{TableMarker, generation};
-use crate::time::now_ms;
 
 /// The first plan version whose processes can run backfills, for jobs of any version.
 const BACKFILL_VERSION: u32 = 4;

@@ -6,28 +6,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
-use streamkeeper_dataflow::backfill::{
-    SinkAction, SinkResult, StaleCause, StaleSink, find_stale_sinks, source_progress,
-};
-use streamkeeper_dataflow::checkpoint::manifest::Manifest;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::checkpoint::undo_log::{StaleCause, StaleSink, find_stale_sinks};
 use streamkeeper_dataflow::config::{
     JobSettings, RECOVERY_PATH, RESET_EVENT_TIME, STALE_SINKS, StaleSinkPolicy,
 };
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::open;
+use streamkeeper_dataflow::snapshot::manifest::Manifest;
+use streamkeeper_dataflow::snapshot::sink_results::{SinkAction, SinkResult};
 
 use super::analysis::{Analysis, BackfillScope, CurrentVersion, results};
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
-use crate::error::{Error, Result};
-use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::UpgradeRequest;
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::pipeline::PIPELINE;
 use crate::tables::{TableMarker, generation};
-use crate::time::now_ms;
 
 /// A backfill is stored before its job. It is abandoned if the job does not follow within this time.
 const SUBMISSION_TIMEOUT_MS: i64 = 300_000;

@@ -4,10 +4,14 @@
 
 use std::path::{Path, PathBuf};
 
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobSpec, JobState, JobStore};
-use streamkeeper_dataflow::backfill::{graft, is_caught_up};
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::backfill::{graft, is_caught_up};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::{commit_checkpoint, has_pending_output};
@@ -16,16 +20,12 @@ use streamkeeper_zookeeper::block_on;
 use super::analysis::BackfillScope;
 use super::phases::{Outcome, Phase, Shadow, Step, Target, next_step};
 use super::record::BackfillRecord;
-use crate::error::{Error, Result};
-use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, last_upgrade};
 use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
 use crate::jobmanager::documents::shadow_spec::{BackfillVersion, shadow_spec};
 use crate::jobmanager::documents::{AssignmentDetails, restore_point, retained_spec, shadow_checkpoint};
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::slot_releases::ReleaseCondition;
-use crate::journal::{JournalEntry, Kind};
-use crate::time::now_ms;
 
 /// A backfill ends if one of its new jobs restarts this often without completing any checkpoint.
 const MAX_INITIAL_RESTARTS: u32 = 5;
@@ -168,7 +168,7 @@ impl JobManagerHandle {
             _ => {}
         }
         tracing::info!("the backfill of job {job} enters the phase {:?}", record.phase);
-        streamkeeper_dataflow::fault::point("backfill-phase");
+        streamkeeper_dataflow::base::fault::point("backfill-phase");
         record.phase_since_ms = now_ms();
         self.store_backfill(record, Some(version))
     }

@@ -8,19 +8,19 @@
 
 use std::path::PathBuf;
 
+use streamkeeper_cluster_common::error::Result;
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{Job, JobSpec};
-use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardQuery, TableName};
+use streamkeeper_dataflow::backend::queryable::{ExpectedSchema, ShardError, ShardQuery, TableName};
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::phases::{Outcome, Shadow, Target};
 use super::record::BackfillRecord;
-use crate::error::Result;
-use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::UpgradeRequest;
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::table_supervisor::{TableEntry, describe_ending};
 use crate::tables::{Replacement, Staleness, TableDetails};
-use crate::time::now_ms;
 
 /// How long a table's shadow job may take to catch up with its input. After that it takes over anyway.
 const FILL_TIMEOUT_MS: i64 = 3_600_000;

@@ -4,7 +4,8 @@
 
 use std::collections::VecDeque;
 
-use crate::job_id::JobId;
+use streamkeeper_dataflow::base::job_id::JobId;
+
 use crate::jobmanager::job::ManagedJob;
 
 /// Maximum number of archived jobs.

@@ -3,16 +3,16 @@
 //! Invariant: a TaskManager is blocked before the job master learns of the failure, so the restart that follows
 //! already avoids it.
 
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::executor::order::{Report, WorkerId};
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_scheduler::placement::blocklist::Incident;
+use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::Report;
 
 use super::Dispatcher;
-use crate::job_id::JobId;
 use crate::jobmanager::job::phase::Phase;
 use crate::jobmanager::view::CheckpointOutcome;
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
-use crate::placement::blocklist::Incident;
 
 /// Failures within this time before the loss of a TaskManager are attributed to the loss.
 const LOSS_DETECTION_MS: u64 = 20_000;

@@ -9,19 +9,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_scheduler::placement::options::resource_id;
 use streamkeeper_coordination::drains::Drains;
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobStatus;
 
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::phase::Phase;
 use crate::jobmanager::slot_manager::{DrainMode, SlotManager};
 use crate::jobmanager::view::placement::{PlacementState, PlacementView, TaskManagerPlacement};
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
-use crate::placement::options::resource_id;
 use crate::rpc::message::Command;
 
 /// How often the progress of a drain is checked.

@@ -2,16 +2,16 @@
 //!
 //! Invariant: a job has ended only once its result is stored. If ZooKeeper rejects that write, it is retried.
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::JobState;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobStatus;
 
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::{MasterCommand, MasterId};
 use crate::jobmanager::job::phase::{PendingTermination, Phase, Termination};
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
 use crate::rpc::message::Command;
 
 impl Dispatcher {

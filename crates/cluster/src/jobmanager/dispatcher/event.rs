@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
+use streamkeeper_cluster_common::journal::JournalEntry;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::jobs::{JobSpec, JobsView};
 use streamkeeper_coordination::membership::TaskManagers;
+use streamkeeper_dataflow::api::results;
+use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::JobSettings;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::executor::order::WorkerId;
 use streamkeeper_dataflow::job::JobStatus;
-use streamkeeper_dataflow::results;
 
 use super::operations::OperationKind;
-use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::UpgradeStatus;
 use crate::jobmanager::documents::{RecoveredJob, SharedStatus};
 use crate::jobmanager::job::backoff::StartError;
@@ -23,7 +23,6 @@ use crate::jobmanager::job::phase::Termination;
 use crate::jobmanager::job::start::{StartRequest, StartedJob};
 use crate::jobmanager::view::placement::PlacementView;
 use crate::jobmanager::view::scaling::ScalingView;
-use crate::journal::JournalEntry;
 use crate::rpc::message::{Command, FromTaskManager, LogReply, LogRequest};
 use crate::storage_probe::{ProbeResults, StorageProbe};
 

@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::slot_manager::{SlotManager, describe_unshared};
-use crate::journal::{JournalEntry, Kind};
 use crate::leader_report::Reachability;
-use crate::lock::lock;
 use crate::rpc::message::Command;
 use crate::storage_probe::{ProbeResponse, ProbeResults, StorageProbe};
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::mpsc::Sender;
 
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_dataflow::base::ids::WorkerId;
 
 use crate::storage_probe::ProbeResponse;
 

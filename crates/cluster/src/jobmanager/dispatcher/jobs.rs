@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_coordination::jobs::{DesiredState, Job, JobsView};
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::documents::desired;
 use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::phase::Phase;
 use crate::jobmanager::job::scaling::ResourceRequest;
-use crate::journal::{JournalEntry, Kind};
 
 impl Dispatcher {
     pub(super) fn on_jobs_changed(&mut self, jobs: Arc<JobsView>) {

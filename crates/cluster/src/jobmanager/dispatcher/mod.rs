@@ -47,10 +47,15 @@ mod upgrade;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use streamkeeper_cluster_common::journal::JournalEntry;
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_coordination::jobs::JobsView;
 use streamkeeper_coordination::membership::TaskManagers;
-use streamkeeper_dataflow::executor::order::WorkerId;
-use streamkeeper_dataflow::results;
+use streamkeeper_dataflow::api::results;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use self::archive::JobArchive;
 use self::drain::DrainProgress;
@@ -64,12 +69,7 @@ use super::job::ManagedJob;
 use super::job::messages::{MasterCommand, MasterId};
 use super::job::phase::Phase;
 use super::slot_manager::SlotManager;
-use crate::job_id::JobId;
-use crate::journal::JournalEntry;
-use crate::lock::lock;
-use crate::process::ProcessStatus;
 use crate::rpc::message::{Command, LogReply};
-use crate::time::ClockReading;
 
 /// The state machine that manages a leader's jobs and TaskManagers.
 pub(crate) struct Dispatcher {

@@ -7,19 +7,20 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::executor::order::{Inventory, WorkerId};
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_scheduler::placement::load::SlotSample;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::Inventory;
 
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::documents::RecoveredJob;
 use crate::jobmanager::job::rescale::RescaleStep;
 use crate::jobmanager::job::start::are_paused;
 use crate::jobmanager::job::{ManagedJob, journal_entries};
 use crate::jobmanager::slot_manager::{MovableJobs, PlannedMove};
 use crate::jobmanager::view::metrics::busy_time_index;
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
-use crate::placement::load::SlotSample;
 
 /// The interval between load samples, unless the stabilization timeout is shorter.
 const SAMPLE_INTERVAL_MS: u64 = 1_000;

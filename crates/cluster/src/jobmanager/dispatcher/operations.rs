@@ -6,11 +6,10 @@
 
 use std::collections::VecDeque;
 
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::trigger::Trigger;
-
-use crate::job_id::JobId;
-use crate::journal::{JournalEntry, Kind};
 
 /// Maximum number of operations that are retained.
 pub(crate) const MAX_OPERATIONS: usize = 256;

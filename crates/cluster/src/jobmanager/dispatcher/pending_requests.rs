@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::mpsc::Sender;
 
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_dataflow::base::ids::WorkerId;
 
 /// Maximum number of outstanding requests.
 const MAX_PENDING: usize = 64;

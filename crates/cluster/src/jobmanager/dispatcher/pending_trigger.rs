@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::trigger::Trigger;
 
-use crate::job_id::JobId;
 use crate::jobmanager::job::fallback::{FallbackTimer, Obstacle};
 use crate::jobmanager::job::messages::MasterId;
 

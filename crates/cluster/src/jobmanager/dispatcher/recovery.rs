@@ -5,12 +5,15 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::{DesiredState, JobState};
-use streamkeeper_dataflow::executor::order::{Order, WorkerId};
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::Order;
 use streamkeeper_dataflow::job::JobStatus;
 
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::documents::RecoveredJob;
 use crate::jobmanager::documents::desired::stored_upgrade_status;
 use crate::jobmanager::job::ManagedJob;
@@ -20,8 +23,6 @@ use crate::jobmanager::job::phase::{InventoryStatus, Phase};
 use crate::jobmanager::job::rescale::RescaleStep;
 use crate::jobmanager::job::start::{StartRequest, StartedJob};
 use crate::jobmanager::job::upgrade::NextVersion;
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
 use crate::rpc::message::Command;
 use crate::tables::TableMarker;
 use crate::tables::subscriptions::ReaderMarker;

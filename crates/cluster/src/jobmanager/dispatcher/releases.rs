@@ -3,14 +3,15 @@
 //! Invariant: a job neither fails nor uses a restart attempt because a TaskManager plans it differently, or is
 //! too old to plan it or to read its state. The job moves to other TaskManagers, or waits for them.
 
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::OperatorError;
-use streamkeeper_dataflow::executor::order::{Report, WorkerId};
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::Report;
 
 use super::Dispatcher;
-use crate::job_id::JobId;
 use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::phase::Phase;
-use crate::lock::lock;
 use crate::planner::PLAN_MISMATCH;
 use crate::rpc::version::is_previous_release;
 

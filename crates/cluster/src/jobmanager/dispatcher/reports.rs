@@ -3,10 +3,11 @@
 //! Invariant: an unexpected task inventory either describes tasks that were already told to stop, or predates
 //! later commands. Every report reaches the job's master, or else the job gets a new master.
 
-use streamkeeper_dataflow::executor::order::{Inventory, Report, WorkerId};
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::{Inventory, Report};
 
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::{MasterAction, MasterCommand, MasterId};
 use crate::jobmanager::job::phase::Phase;

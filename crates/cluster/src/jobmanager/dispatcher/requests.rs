@@ -5,13 +5,12 @@
 
 use std::sync::mpsc::Sender;
 
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::executor::order::WorkerId;
-use streamkeeper_dataflow::results;
+use streamkeeper_dataflow::api::results;
+use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::operations::OperationKind;
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::job::messages::TriggerPurpose;
 use crate::rpc::message::{Command, LogReply, LogRequest};
 

@@ -10,16 +10,16 @@
 //! whether or not the rescale succeeds. A job that is waiting for slots that the new parallelism does not
 //! need is rescaled from its latest checkpoint, because its tasks cannot take a new one.
 
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::trigger::Trigger;
 
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::job::messages::{MasterCommand, MasterId, TriggerPurpose};
 use crate::jobmanager::job::phase::Phase;
 use crate::jobmanager::job::rescale::RescaleStep;
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
 
 impl Dispatcher {
     /// Starts the pending rescales and rebalances that can proceed now.

@@ -6,16 +6,17 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_scheduler::scaling::adaptive::{Bounds, JobResources, reactive_shares};
+use streamkeeper_cluster_scheduler::scaling::autoscaler::{Autoscaler, Decision};
+use streamkeeper_dataflow::base::job_id::JobId;
+
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::documents::desired;
 use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::phase::Phase;
 use crate::jobmanager::view::scaling::{AutoscalerView, JobScalingView, ScalingView};
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
-use crate::scaling::adaptive::{Bounds, JobResources, reactive_shares};
-use crate::scaling::autoscaler::{Autoscaler, Decision};
 
 /// How often elastic jobs are evaluated.
 const INTERVAL_MS: u64 = 250;

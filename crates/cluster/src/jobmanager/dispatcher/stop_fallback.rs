@@ -5,14 +5,14 @@
 
 use std::path::PathBuf;
 
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::trigger::Trigger;
 
 use super::operations::OperationKind;
 use super::pending_trigger::{PendingTrigger, StopFallback};
 use super::triggers::new_savepoint_path;
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::job::fallback::Obstacle;
 
 impl PendingTrigger {

@@ -7,17 +7,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::membership::TaskManagers;
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use super::{Dispatcher, Effect, TaskManager};
-use crate::job_id::JobId;
 use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::messages::MasterCommand;
 use crate::jobmanager::job::phase::Phase;
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
-use crate::process::ProcessStatus;
 use crate::rpc::message::{Command, Registration};
 
 /// A process that uses this share of its host's CPU is considered busy enough to slow down its jobs.

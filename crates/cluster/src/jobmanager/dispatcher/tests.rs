@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::jobs::{Assignment, Job, JobSpec, RegionAssignment};
 use streamkeeper_coordination::membership::TaskManagerDocument;
+use streamkeeper_dataflow::base::ids::TaskId;
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_dataflow::element::BarrierKind;
+use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_dataflow::executor::order::{Inventory, Report, Worker};
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::job::trigger::Trigger;
-use streamkeeper_dataflow::task::TaskId;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use super::operations::OperationKind;
 use super::*;
@@ -18,7 +19,6 @@ use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
 use crate::jobmanager::job::known_documents::ActiveSpec;
 use crate::jobmanager::job::messages::{MasterAction, TriggerPurpose};
 use crate::jobmanager::job::start::StartedJob;
-use crate::process::ProcessStatus;
 use crate::rpc::message::{FromTaskManager, Registration};
 
 const JOB: JobId = JobId([1; 16]);

@@ -7,14 +7,14 @@
 use std::path::{Path, PathBuf};
 
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::job::trigger::Trigger;
 
 use super::operations::OperationKind;
 use super::pending_trigger::{PendingTrigger, StopFallback, TriggerStep};
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::job::fallback::{FallbackTimer, Obstacle};
 use crate::jobmanager::job::messages::{MasterCommand, TriggerPurpose};
 use crate::jobmanager::job::phase::Phase;

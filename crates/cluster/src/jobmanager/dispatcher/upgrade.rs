@@ -11,13 +11,15 @@
 
 use std::path::PathBuf;
 
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::job::trigger::Trigger;
 
 use super::triggers::new_savepoint_path;
 use super::{Dispatcher, Effect};
-use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{
     UpgradeRequest, UpgradeState, UpgradeStatus, stored_upgrade_status, with_upgrade_status,
 };
@@ -27,8 +29,6 @@ use crate::jobmanager::job::fallback::{FallbackTimer, Obstacle};
 use crate::jobmanager::job::messages::{MasterCommand, MasterId, TriggerPurpose};
 use crate::jobmanager::job::phase::Phase;
 use crate::jobmanager::job::upgrade::{SwitchPoint, UpgradeStep};
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
 
 impl Dispatcher {
     /// Starts the pending upgrades that can proceed now.

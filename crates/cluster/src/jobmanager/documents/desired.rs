@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use streamkeeper_coordination::jobs::{Desired, DesiredState, Job, JobSpec, JobStatus};
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::base::ids::CheckpointId;
 
 /// The key of the requested parallelism.
 const PARALLELISM: &str = "parallelism";

@@ -27,10 +27,10 @@ use streamkeeper_coordination::jobs::{
     Assignment, CheckpointPointer, Job, JobSpec, JobState, JobStatus, RegionAssignment,
 };
 use streamkeeper_coordination::layout::JobPart;
+use streamkeeper_dataflow::base::ids::{CheckpointId, VertexId, WorkerId};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
-use streamkeeper_dataflow::graph::{JobGraph, VertexId};
+use streamkeeper_dataflow::executor::order::Worker;
+use streamkeeper_dataflow::graph::JobGraph;
 
 use crate::planner::JobCheckpointLocation;
 

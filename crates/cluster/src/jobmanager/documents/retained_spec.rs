@@ -91,7 +91,9 @@ mod tests {
 
         let large = JobSpec { statements: vec!["x".repeat(MAX_BYTES)], ..spec.clone() };
         assert_eq!(load(&result(JobState::Failed, &large)), Some(large));
-        let statements = (0..MAX_BYTES / 16).map(|_| crate::JobId::random().to_string()).collect();
+        let statements = (0..MAX_BYTES / 16)
+            .map(|_| streamkeeper_dataflow::base::job_id::JobId::random().to_string())
+            .collect();
         assert!(!is_retained(&result(JobState::Failed, &JobSpec { statements, ..spec.clone() })));
 
         let rerun = for_rerun(spec.clone(), Some("/c/l/chk-7"));

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::backfill::{SourceProgress, source_progress};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::checkpoint::backfill::{SourceProgress, source_progress};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, RECOVERY_PATH, RESET_EVENT_TIME};
-use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::JobGraph;
 
 use super::retained_spec::RESUMES_KEY;

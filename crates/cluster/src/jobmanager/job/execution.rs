@@ -1,8 +1,8 @@
 //! The leader's record of an execution: one attempt of a subtask. Performs no I/O.
 
-use streamkeeper_dataflow::calls::LongRunningCall;
-use streamkeeper_dataflow::executor::order::WorkerId;
-use streamkeeper_dataflow::hot_key::HotKey;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::monitoring::calls::LongRunningCall;
+use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 
 /// Minimum window over which rates are computed.
 const RATE_WINDOW_MS: u64 = 5_000;

@@ -7,15 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::checkpoint::coordinator::{DECLINED, Subtask};
-use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
+use streamkeeper_cluster_common::time::ClockReading;
+use streamkeeper_dataflow::base::ids::{CheckpointId, Subtask, TaskId, VertexId, WorkerId};
+use streamkeeper_dataflow::base::notice::Notice;
+use streamkeeper_dataflow::checkpoint::coordinator::DECLINED;
 use streamkeeper_dataflow::config::JobSettings;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::executor::order::{Report, TaskState, WorkerId};
-use streamkeeper_dataflow::graph::VertexId;
-use streamkeeper_dataflow::notice::Notice;
-use streamkeeper_dataflow::pacing::overtaken_operator;
-use streamkeeper_dataflow::task::TaskId;
+use streamkeeper_dataflow::executor::order::{Report, TaskState};
+use streamkeeper_dataflow::processing::pacing::overtaken_operator;
+use streamkeeper_dataflow::snapshot::manifest::StateEntry;
 
 use super::execution::Execution;
 use super::messages::MasterAction;
@@ -23,7 +22,6 @@ use crate::jobmanager::view::{
     CheckpointHistory, CheckpointedSize, Failure, Failures, NoticeHistory, VertexDescription,
 };
 use crate::rpc::TaskProgress;
-use crate::time::ClockReading;
 
 /// A job's tasks and their history. It outlives individual job masters.
 pub(crate) struct ExecutionGraph {

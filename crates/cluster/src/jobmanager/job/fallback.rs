@@ -4,11 +4,11 @@
 
 use std::fmt;
 
+use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::SAVEPOINT_FALLBACK_TIMEOUT;
 
 use crate::spec_details::duration_setting;
-use crate::time::ClockReading;
 
 /// How long a request waits for a job that is down. A single restart usually takes less.
 pub(crate) const GRACE_PERIOD_MS: u64 = 3_000;

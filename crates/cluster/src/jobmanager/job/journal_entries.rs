@@ -3,15 +3,16 @@
 //! Invariant: routine events are not recorded: completed checkpoints, tasks that finish without an error, and
 //! commands that repeat an earlier one.
 
-use streamkeeper_dataflow::executor::order::{Report, Worker, WorkerId};
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::notice::Notice;
+use streamkeeper_dataflow::executor::order::{Report, Worker};
 use streamkeeper_dataflow::job::JobStatus;
-use streamkeeper_dataflow::notice::Notice;
 
 use super::ManagedJob;
 use super::messages::MasterAction;
-use crate::job_id::JobId;
 use crate::jobmanager::view::CheckpointOutcome;
-use crate::journal::{JournalEntry, Kind};
 
 /// Maximum number of slots that an event lists. The rest are only counted.
 const MAX_LISTED_SLOTS: usize = 32;
@@ -145,13 +146,13 @@ pub(crate) fn describe_moves(before: &[Option<WorkerId>], after: &[Option<Worker
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_cluster_common::time::ClockReading;
     use streamkeeper_dataflow::OperatorError;
-    use streamkeeper_dataflow::element::BarrierKind;
-    use streamkeeper_dataflow::notice;
-    use streamkeeper_dataflow::task::TaskId;
+    use streamkeeper_dataflow::base::ids::TaskId;
+    use streamkeeper_dataflow::base::notice;
+    use streamkeeper_dataflow::data::element::BarrierKind;
 
     use super::*;
-    use crate::time::ClockReading;
 
     const JOB: JobId = JobId([1; 16]);
 

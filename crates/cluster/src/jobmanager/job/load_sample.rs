@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_dataflow::source::{ASSIGNED_SPLITS, PENDING_RECORDS};
+use streamkeeper_cluster_scheduler::scaling::load::{JobSample, SubtaskSample, VertexRole, VertexSample};
+use streamkeeper_cluster_scheduler::scaling::operators::OperatorSample;
+use streamkeeper_dataflow::api::source::{ASSIGNED_SPLITS, PENDING_RECORDS};
 
 use super::execution::Execution;
 use super::execution_graph::ExecutionGraph;
 use crate::jobmanager::view::CallView;
 use crate::jobmanager::view::metrics::{named_values, operator_views};
-use crate::scaling::load::{JobSample, SubtaskSample, VertexRole, VertexSample};
-use crate::scaling::operators::OperatorSample;
 
 impl ExecutionGraph {
     /// Samples the job's load. Returns `None` until all tasks have reported, and for a job with bounded

@@ -2,15 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::element::{BarrierKind, CheckpointId};
-use streamkeeper_dataflow::executor::order::{Report, WorkerId};
-use streamkeeper_dataflow::graph::VertexId;
+use streamkeeper_dataflow::base::ids::{CheckpointId, TaskId, VertexId, WorkerId};
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::notice::Notice;
+use streamkeeper_dataflow::data::element::BarrierKind;
+use streamkeeper_dataflow::executor::order::Report;
 use streamkeeper_dataflow::job::trigger::Trigger;
-use streamkeeper_dataflow::notice::Notice;
-use streamkeeper_dataflow::stall::BlockedTasks;
-use streamkeeper_dataflow::task::TaskId;
-
-use crate::job_id::JobId;
+use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
 
 /// The generation number of a job master under one leader. A job gets a new number whenever it needs a new
 /// master. Messages from or to an earlier generation are stale, and are ignored.

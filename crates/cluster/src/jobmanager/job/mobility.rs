@@ -1,11 +1,11 @@
 //! Tests whether a job can move to other TaskManagers, and where its tasks are. Performs no I/O.
 
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::JobState;
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_dataflow::base::ids::WorkerId;
 
 use super::ManagedJob;
 use super::phase::Phase;
-use crate::lock::lock;
 
 impl ManagedJob {
     /// Whether a move can begin now. A query never moves, because its TaskManager holds its result rows.

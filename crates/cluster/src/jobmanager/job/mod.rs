@@ -35,8 +35,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_coordination::jobs::{Job, JobState};
-use streamkeeper_dataflow::executor::order::{Inventory, WorkerId};
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::executor::order::Inventory;
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::job::handover::Handover;
 
@@ -50,8 +53,6 @@ use self::scaling::JobScaling;
 use self::start::{StartedJob, has_live_tasks};
 use self::upgrade::Upgrade;
 use super::documents::RecoveredJob;
-use crate::lock::lock;
-use crate::time::ClockReading;
 
 /// A job, with the data that is common to all phases.
 pub(crate) struct ManagedJob {

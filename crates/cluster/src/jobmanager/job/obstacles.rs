@@ -3,15 +3,15 @@
 //! Invariant: a running job without periodic checkpoints never falls back to a checkpoint, because its tasks hold
 //! the only copy of its state.
 
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::ClockReading;
+use streamkeeper_dataflow::api::source::blocks_checkpoints;
 use streamkeeper_dataflow::job::JobStatus;
-use streamkeeper_dataflow::source::blocks_checkpoints;
 
 use super::ManagedJob;
 use super::fallback::{FallbackTimer, GRACE_PERIOD_MS, Obstacle};
 use super::phase::Phase;
 use crate::jobmanager::view::CheckpointOutcome;
-use crate::lock::lock;
-use crate::time::ClockReading;
 
 /// How many checkpoints may precede a requested savepoint. They do while in-flight rows are replayed.
 const MAX_PRECEDING_CHECKPOINTS: usize = 5;

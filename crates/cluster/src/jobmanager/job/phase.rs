@@ -14,11 +14,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use streamkeeper_coordination::jobs::JobState;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::JobSettings;
-use streamkeeper_dataflow::executor::order::{Inventory, WorkerId};
+use streamkeeper_dataflow::executor::order::Inventory;
 
 use super::messages::MasterCommand;
-use crate::job_id::JobId;
 use crate::jobmanager::documents::RecoveredJob;
 
 /// How long a job waits for disconnected TaskManagers that may run its tasks.

@@ -2,7 +2,7 @@
 //!
 //! `dispatcher/rescale.rs` drives it.
 
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_dataflow::base::ids::WorkerId;
 
 /// Delay before a rescale is retried after its checkpoint failed.
 const RETRY_DELAY_MS: u64 = 1_000;

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::scaling::adaptive::{AdaptiveScheduler, Bounds, JobResources};
-use crate::scaling::autoscaler::Autoscaler;
-use crate::scaling::settings::ScalingSettings;
+use streamkeeper_cluster_scheduler::scaling::adaptive::{AdaptiveScheduler, Bounds, JobResources};
+use streamkeeper_cluster_scheduler::scaling::autoscaler::Autoscaler;
+use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 
 /// The scaling properties of an elastic job, determined by planning it.
 #[derive(Debug, Clone, PartialEq)]

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::JobSettings;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::executor::order::{Inventory, TaskState, WorkerId};
+use streamkeeper_dataflow::executor::order::{Inventory, TaskState};
 use streamkeeper_dataflow::job::handover::Handover;
-use streamkeeper_dataflow::plan::PlanInfo;
+use streamkeeper_dataflow::snapshot::plan::PlanInfo;
 
 use super::known_documents::ActiveSpec;
 use super::messages::MasterId;
 use super::scaling::Elasticity;
 use super::upgrade::NextVersion;
-use crate::job_id::JobId;
 use crate::jobmanager::documents::{RecoveredJob, SharedStatus};
 use crate::jobmanager::view::VertexDescription;
 

@@ -6,8 +6,7 @@
 use std::path::PathBuf;
 
 use streamkeeper_coordination::jobs::JobStatus;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::task::TaskId;
+use streamkeeper_dataflow::base::ids::{CheckpointId, TaskId};
 
 use super::fallback::{FallbackTimer, Obstacle};
 use crate::jobmanager::documents::desired::{

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_cluster_common::lock::lock;
+
 use super::ManagedJob;
-use crate::lock::lock;
 
 /// Cancelled tasks are reported as a wait reason only if they take longer than this to stop.
 const REPORT_DELAY_MS: u64 = 2_000;

@@ -28,20 +28,20 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::executor::order::{Inventory, Worker, WorkerId};
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_scheduler::placement;
+use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::{Inventory, Worker};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::StartMode;
 use streamkeeper_dataflow::job::workers::Adoption;
 
 use super::LeaderContext;
-use crate::job_id::JobId;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
 use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::start::are_paused;
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
-use crate::placement;
 
 /// Why a job master's plan differs from its predecessor's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -187,8 +187,8 @@ fn preferred_slot_hosts(
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_dataflow::base::ids::TaskId;
     use streamkeeper_dataflow::executor::order::{TaskInventory, TaskState};
-    use streamkeeper_dataflow::task::TaskId;
 
     use super::*;
 

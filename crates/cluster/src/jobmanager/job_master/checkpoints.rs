@@ -10,22 +10,22 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_dataflow::Error as RuntimeError;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::flink::FlinkRestore;
 use streamkeeper_dataflow::checkpoint::import::import;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::JobSettings;
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{check_adoptable_from, check_state_files, job_config};
-use streamkeeper_dataflow::live_config::ConfigSnapshot;
 
 use super::LeaderContext;
-use crate::job_id::JobId;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::services::Services;
-use crate::journal::{JournalEntry, Kind};
 use crate::lineage_owner::LineageOwner;
 use crate::planner::JobCheckpointLocation;
 

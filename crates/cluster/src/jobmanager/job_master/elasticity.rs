@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::graph::{JobGraph, Vertex};
 
 use super::LeaderContext;
-use crate::job_id::JobId;
 use crate::jobmanager::job::scaling::Elasticity;
-use crate::journal::{JournalEntry, Kind};
 use crate::planner::PlanError;
-use crate::scaling::settings::ScalingSettings;
 
 /// Determines how a job can be rescaled. Returns `None` if it uses the default scheduler or cannot be
 /// rescaled. `graph` is the plan of `spec` at `parallelism`, where 0 means the spec's parallelism.

@@ -8,20 +8,24 @@
 
 use std::path::Path;
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::now_ms;
+use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobResult, JobSpec, JobState};
 use streamkeeper_coordination::layout::JobPart;
 use streamkeeper_dataflow::Error as RuntimeError;
-use streamkeeper_dataflow::backfill::recorded_generations;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::backfill::recorded_generations;
 use streamkeeper_dataflow::checkpoint::export;
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::config::{JobSettings, Retention};
-use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 
 use super::marker::CompletionMarker;
 use super::{LeaderContext, checkpoints};
-use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
 use crate::jobmanager::documents::{
@@ -32,14 +36,10 @@ use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::phase::Termination;
 use crate::jobmanager::leader_store::StoreError;
 use crate::jobmanager::view::CheckpointSettingsView;
-use crate::journal::{JournalEntry, Kind};
 use crate::lineage_owner::{self, LineageOwner};
-use crate::lock::lock;
 use crate::plan_version::generations;
 use crate::planner::{JobCheckpointLocation, QUERY, is_query};
-use crate::scaling::settings::ScalingSettings;
 use crate::tables::plain;
-use crate::time::now_ms;
 
 /// Maximum length of the error text in a job's result.
 const MAX_ERROR_BYTES: usize = 32 << 10;

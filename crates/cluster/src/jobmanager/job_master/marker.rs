@@ -6,9 +6,9 @@
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec};
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::checkpoint::listing::LineageListing;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::element::CheckpointId;
 
 /// The content of the file `chk-N/_completed`.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -24,6 +24,9 @@ use std::path::PathBuf;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
+use streamkeeper_cluster_common::journal::{Journal, JournalEntry};
+use streamkeeper_dataflow::base::job_id::JobId;
+
 use super::checkpoint_format::SharedFilesGate;
 use super::connections::Connections;
 use super::dispatcher;
@@ -31,8 +34,6 @@ use super::event::Event;
 use super::leader_store::LeaderStore;
 use super::services::Services;
 use super::slot_manager::SlotManager;
-use crate::job_id::JobId;
-use crate::journal::{Journal, JournalEntry};
 use crate::lineage_owner::LineageOwner;
 use crate::planner::Planner;
 

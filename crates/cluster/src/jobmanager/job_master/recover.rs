@@ -1,18 +1,18 @@
 //! The leader's ZooKeeper reads and writes for a job that do not go through its job master.
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::{JobSpec, JobUpdate};
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::LeaderContext;
-use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgrade_status};
 use crate::jobmanager::documents::{RecoveredJob, SharedStatus};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::messages::MasterId;
 use crate::jobmanager::leader_store::StoreError;
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
 
 /// Reads a job's documents for the given master generation, and sends them to the dispatcher.
 pub(crate) fn recover(context: &LeaderContext, job: JobId, master: MasterId) {

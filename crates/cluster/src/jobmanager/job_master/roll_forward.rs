@@ -6,17 +6,17 @@
 
 use std::path::Path;
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::jobs::CheckpointPointer;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::listing::LineageListing;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 
 use super::LeaderContext;
 use super::checkpoints::ExistingTasks;
 use super::marker::CompletionMarker;
-use crate::job_id::JobId;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
-use crate::journal::{JournalEntry, Kind};
 use crate::planner::JobCheckpointLocation;
 
 /// How many attempt numbers are skipped, to cover any restarts that happened after the newest checkpoint.

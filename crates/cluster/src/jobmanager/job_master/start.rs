@@ -9,9 +9,12 @@
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex};
 
+use streamkeeper_cluster_common::journal::JobJournal;
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::executor::metrics_of;
+use streamkeeper_dataflow::graph::pacing::aligned_timeout;
 use streamkeeper_dataflow::job::{MasterSetup, job_config};
-use streamkeeper_dataflow::pacing::aligned_timeout;
 
 use super::LeaderContext;
 use super::adoption::{self, AdoptionPlan, ReplanReason};
@@ -19,7 +22,6 @@ use super::checkpoints::{self, ExistingTasks, JobCheckpoints};
 use super::version::{self, JobVersion};
 use super::workers::{JobWorkers, PointerInZooKeeper};
 use super::{elasticity, roll_forward};
-use crate::job_id::JobId;
 use crate::jobmanager::dispatcher;
 use crate::jobmanager::documents::retained_spec::RESUMES_KEY;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob, is_suspended};
@@ -29,8 +31,6 @@ use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::start::{StartRequest, StartedJob, are_paused, has_live_tasks};
 use crate::jobmanager::masters::StartedMaster;
 use crate::jobmanager::view::vertices::describe_vertices;
-use crate::journal::JobJournal;
-use crate::lock::lock;
 use crate::planner::JobPlan;
 use crate::rpc::message::{Command, OpenJob};
 use crate::sealed;

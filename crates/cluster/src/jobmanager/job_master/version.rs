@@ -7,9 +7,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::Error as RuntimeError;
-use streamkeeper_dataflow::backfill::graft;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::backfill::graft;
 use streamkeeper_dataflow::checkpoint::export::{check_target, export};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
@@ -20,7 +23,6 @@ use streamkeeper_dataflow::job::{
 use super::LeaderContext;
 use super::recover::write_upgrade_status;
 use crate::job_files;
-use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{SpecDigest, UpgradeState, UpgradeStatus, stored_upgrade_status};
 use crate::jobmanager::documents::retained_spec::inherit_restore_path;
 use crate::jobmanager::documents::shadow_spec::BackfillVersion;
@@ -28,8 +30,6 @@ use crate::jobmanager::documents::{PreviousVersion, RecoveredJob, SharedStatus, 
 use crate::jobmanager::job::fallback::Obstacle;
 use crate::jobmanager::job::known_documents::ActiveSpec;
 use crate::jobmanager::job::upgrade::{NextVersion, SwitchPoint};
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
 use crate::pending_output::{self, FirstCommitter};
 use crate::plan_version::{self, plan_record};
 use crate::planner::{JobCheckpointLocation, JobPlan, PlanError};

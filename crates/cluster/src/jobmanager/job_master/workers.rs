@@ -6,20 +6,22 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobUpdate};
+use streamkeeper_dataflow::base::ids::{CheckpointId, TaskId, VertexId, WorkerId};
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::notice::{self, NoticeListener};
 use streamkeeper_dataflow::checkpoint::storage::{CheckpointStorage, CheckpointStore, Pointer};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::executor::order::{Deployment, Order, Worker, WorkerId};
-use streamkeeper_dataflow::graph::{JobGraph, VertexId};
+use streamkeeper_dataflow::executor::order::{Deployment, Order, Worker};
+use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::handover::Handover;
 use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::job::workers::{LeadershipLost, Workers};
-use streamkeeper_dataflow::notice::{self, NoticeListener};
-use streamkeeper_dataflow::task::TaskId;
 
 use super::LeaderContext;
 use super::marker::CompletionMarker;
-use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgrade_status};
 use crate::jobmanager::documents::{self, PreviousVersion, SharedStatus, start_positions};
@@ -28,11 +30,8 @@ use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::MasterAction;
 use crate::jobmanager::leader_store::{LeaderStore, StoreError};
 use crate::jobmanager::view::WAITS_FOR_SLOTS;
-use crate::journal::{JournalEntry, Kind};
-use crate::lock::lock;
 use crate::planner::JobCheckpointLocation;
 use crate::rpc::message::{Command, OpenJob};
-use crate::time::now_ms;
 
 /// The TaskManagers of one job master.
 pub(super) struct JobWorkers {

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_files::simulated::WriteFault;
 
@@ -12,7 +13,6 @@ use super::STEPS;
 use super::maintenance::for_each_seed;
 use super::world::Simulation;
 use super::zookeeper::ZooKeeper;
-use crate::lock::lock;
 
 /// A backup of ZooKeeper, with the parallelism upper bound that a client had requested at that time.
 struct Backup {

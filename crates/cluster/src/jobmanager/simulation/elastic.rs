@@ -2,9 +2,10 @@
 //!
 //! Invariant: once the faults stop, the job runs at its upper bound, or on all slots if they are fewer.
 
+use streamkeeper_cluster_common::lock::lock;
+
 use super::worker::SLOTS;
 use super::world::Simulation;
-use crate::lock::lock;
 
 /// The configuration entry that selects the job's scheduler, indexed by the seed modulo 4.
 pub(super) const SCHEDULERS: [Option<(&str, &str)>; 4] =

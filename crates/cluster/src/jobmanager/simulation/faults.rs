@@ -1,9 +1,10 @@
 //! Fault injection for the simulation.
 
+use streamkeeper_cluster_common::lock::lock;
+
 use super::world::Simulation;
 use crate::jobmanager::dispatcher;
 use crate::jobmanager::event::Event;
-use crate::lock::lock;
 
 impl Simulation {
     /// Lets ZooKeeper or a leader detect dead processes.

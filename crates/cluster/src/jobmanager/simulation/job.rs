@@ -8,16 +8,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::batch::Records;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, node};
+use streamkeeper_dataflow::api::source::{Assignment, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, node};
-use streamkeeper_dataflow::source::{Assignment, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::graph::{Input, JobGraph};
+use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use crate::lock::lock;
 use crate::planner::{JobPlan, PlanError, Planner};
 
 const SPLITS: u64 = 24;

@@ -8,13 +8,15 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_scheduler::placement::options::PlacementOptions;
 use streamkeeper_coordination::election::ElectionEvent;
 use streamkeeper_dataflow::Error;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::job::stepped::SteppedMaster;
+use streamkeeper_dataflow::job::master::stepped::SteppedMaster;
 use streamkeeper_dataflow::job::{JobHandle, MasterSetup};
-use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_test_rounds::Random;
 
 use super::job::SimulatedJob;
@@ -25,8 +27,6 @@ use crate::jobmanager::main_thread::{MainThread, MainThreadOptions};
 use crate::jobmanager::services::Services;
 use crate::jobmanager::watches::JobManagerWatches;
 use crate::lineage_owner::LineageOwner;
-use crate::lock::lock;
-use crate::placement::options::PlacementOptions;
 use crate::planner::JobCheckpointLocation;
 use crate::rpc::Heartbeat;
 
@@ -124,7 +124,7 @@ impl JobManager {
         });
 
         let options = MainThreadOptions {
-            journal: crate::journal::Journal::in_memory("simulated"),
+            journal: streamkeeper_cluster_common::journal::Journal::in_memory("simulated"),
             rpc_address: id.clone(),
             id: id.clone(),
             cluster: "/c".into(),
@@ -150,7 +150,11 @@ impl JobManager {
     /// Lets the main thread handle its next event or a timer tick.
     pub(super) fn step(&mut self) {
         let event = self.inbox.try_recv().ok();
-        let due = self.thread.simulated().next_tick().is_some_and(|due| due <= crate::time::monotonic_ms());
+        let due = self
+            .thread
+            .simulated()
+            .next_tick()
+            .is_some_and(|due| due <= streamkeeper_cluster_common::time::monotonic_ms());
         if event.is_some() || due {
             self.thread.simulated().handle_event_or_tick(event);
         }

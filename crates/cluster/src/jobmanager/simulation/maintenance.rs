@@ -3,12 +3,12 @@
 //! Mixed with faults, these events must preserve the simulation's invariants. Without faults, the tests here
 //! also check that planned maintenance restarts nothing and repeats no row.
 
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::drains::DrainRequest;
 
 use super::STEPS;
 use super::job::TOTAL_NUMBERS;
 use super::world::Simulation;
-use crate::lock::lock;
 
 impl Simulation {
     /// Begins planned maintenance on a TaskManager, or makes its tasks fail.

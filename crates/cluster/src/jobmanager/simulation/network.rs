@@ -2,18 +2,18 @@
 
 use std::collections::VecDeque;
 
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::simulate;
 use streamkeeper_coordination::membership::TaskManagerDocument;
-use streamkeeper_dataflow::time::Clock;
+use streamkeeper_dataflow::base::time::Clock;
 
 use super::wire::SimulatedConnection;
 use super::worker::SLOTS;
 use super::world::Simulation;
 use crate::jobmanager::event::Event;
-use crate::lock::lock;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromLeader};
 use crate::taskmanager::link;
-use crate::time::simulate;
 
 impl Simulation {
     fn is_partitioned(&self, jm: &str, tm: &str) -> bool {

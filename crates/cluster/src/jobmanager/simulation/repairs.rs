@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 
 use serde_json::json;
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::SAVEPOINT_FALLBACK_TIMEOUT;
 
@@ -14,7 +15,6 @@ use super::job::version_of;
 use super::maintenance::for_each_seed;
 use super::world::Simulation;
 use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus, last_upgrade};
-use crate::lock::lock;
 
 impl Simulation {
     /// Rotates the sink's password, or makes the sink hang, for the versions before `version`.

@@ -5,22 +5,22 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::OperatorError;
+use streamkeeper_dataflow::api::sink::Committer;
+use streamkeeper_dataflow::api::source::Assignment;
+use streamkeeper_dataflow::base::ids::TaskId;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::element::BarrierKind;
+use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_dataflow::executor::order::{
     Deployment, Inventory, Order, Report, TaskInventory, TaskState, Worker,
 };
+use streamkeeper_dataflow::job::master::stepped::{ModelState, write_model_state};
 use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
-use streamkeeper_dataflow::job::stepped::{ModelState, write_model_state};
-use streamkeeper_dataflow::sink::Committer;
-use streamkeeper_dataflow::source::Assignment;
-use streamkeeper_dataflow::task::TaskId;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use super::job::{NumberRange, SINK, SOURCE, SimulatedJob, Transaction, version_of};
 use crate::jobmanager::view::metrics::busy_time_index;
-use crate::lock::lock;
-use crate::process::ProcessStatus;
 use crate::rpc::message::{Command, FromLeader, FromTaskManager, OpenJob, Registration, TaskProgress};
 use crate::taskmanager::link::{Effect, Event, LeaderLink};
 

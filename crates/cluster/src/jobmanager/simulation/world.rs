@@ -4,9 +4,12 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_cluster_common::time::simulate;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::time::Clock;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::job::stepped::SteppedMaster;
-use streamkeeper_dataflow::time::Clock;
+use streamkeeper_dataflow::job::master::stepped::SteppedMaster;
 use streamkeeper_files::simulated::SimulatedObjectStore;
 use streamkeeper_test_rounds::Random;
 
@@ -16,9 +19,6 @@ use super::job_manager::JobManager;
 use super::wire::SimulatedConnection;
 use super::worker::TaskManager;
 use super::zookeeper::ZooKeeper;
-use crate::job_id::JobId;
-use crate::lock::lock;
-use crate::time::simulate;
 
 const JOB_MANAGERS: usize = 3;
 const TASK_MANAGERS: usize = 3;

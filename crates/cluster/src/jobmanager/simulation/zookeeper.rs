@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::election::LeaderDocument;
@@ -15,17 +16,16 @@ use streamkeeper_coordination::jobs::{
     Assignment, CheckpointPointer, Desired, Job, JobResult, JobSpec, JobUpdate, JobsView,
 };
 use streamkeeper_coordination::membership::{TaskManagerDocument, TaskManagers};
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::job::stepped::committables;
+use streamkeeper_dataflow::job::master::stepped::committables;
 
 use super::job::{SimulatedJob, Transaction, version_of};
-use crate::job_id::JobId;
 use crate::jobmanager::documents::AssignmentDetails;
 use crate::jobmanager::documents::desired::{
     UpgradeRequest, parallelism, with_parallelism, with_upgrade_request, with_vertex_bounds,
 };
 use crate::jobmanager::leader_store::{LeaderStore, StoreError};
-use crate::lock::lock;
 
 /// The panic payload that aborts a deposed leader's write. A real write would block until the process learns
 /// that it was deposed.

@@ -7,15 +7,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_cluster_scheduler::placement::PlacementCandidate;
+use streamkeeper_cluster_scheduler::placement::load::SlotLoad;
+use streamkeeper_cluster_scheduler::placement::options::{ZONE_KEY, resource_id};
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::membership::TaskManagers;
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::SlotManager;
-use crate::job_id::JobId;
-use crate::placement::PlacementCandidate;
-use crate::placement::load::SlotLoad;
-use crate::placement::options::{ZONE_KEY, resource_id};
 
 /// How a drain treats jobs that fit on no other TaskManager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -233,12 +233,12 @@ fn free_slot_count(candidates: &[PlacementCandidate]) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_cluster_scheduler::placement::blocklist::Incident;
+    use streamkeeper_cluster_scheduler::placement::options::PlacementOptions;
     use streamkeeper_coordination::drains::DrainRequest;
     use streamkeeper_dataflow::executor::order::Worker;
 
     use super::*;
-    use crate::placement::blocklist::Incident;
-    use crate::placement::options::PlacementOptions;
 
     const JOB: JobId = JobId([1; 16]);
 

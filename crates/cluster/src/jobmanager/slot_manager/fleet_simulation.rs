@@ -4,13 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
+use streamkeeper_cluster_scheduler::placement::load::SlotSample;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::Worker;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 use streamkeeper_test_rounds::Random;
 
 use super::{MovableJobs, SlotManager};
-use crate::job_id::JobId;
-use crate::placement::load::SlotSample;
-use crate::process::ProcessStatus;
 
 const HOSTS: usize = 200;
 const JOBS: usize = 1_000;

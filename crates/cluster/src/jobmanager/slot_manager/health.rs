@@ -6,12 +6,12 @@
 
 use std::cmp::Reverse;
 
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_cluster_scheduler::placement::PlacementCandidate;
+use streamkeeper_cluster_scheduler::placement::zones::place_by_zone;
+use streamkeeper_dataflow::base::ids::WorkerId;
 
 use super::SlotManager;
 use super::path_health::describe_unshared;
-use crate::placement::PlacementCandidate;
-use crate::placement::zones::place_by_zone;
 
 /// Bounds the search for TaskManagers that all reach each other. It is exhaustive for up to ten suspects,
 /// which are the TaskManagers that belong to a broken pair.
@@ -98,10 +98,10 @@ impl SlotManager {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_dataflow::base::job_id::JobId;
     use streamkeeper_dataflow::executor::order::Worker;
 
     use super::*;
-    use crate::job_id::JobId;
 
     const JOB: JobId = JobId([1; 16]);
 

@@ -5,12 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_dataflow::executor::order::WorkerId;
+use streamkeeper_cluster_scheduler::placement::balance::{
+    self, BalanceHost, BalanceJob, HORIZON_MS, MIN_GAIN_CORES, Transfer,
+};
+use streamkeeper_cluster_scheduler::placement::{place, rebalance, zones};
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::SlotManager;
-use crate::job_id::JobId;
-use crate::placement::balance::{self, BalanceHost, BalanceJob, HORIZON_MS, MIN_GAIN_CORES, Transfer};
-use crate::placement::{place, rebalance, zones};
 
 /// The number of TaskManagers per transfer allowed in a round. This bounds how many jobs pause at once.
 const HOSTS_PER_TRANSFER: usize = 2;

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use streamkeeper_dataflow::executor::order::WorkerId;
-
-use crate::job_id::JobId;
+use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 /// The known faults between TaskManagers, and between them and the checkpoint storage.
 #[derive(Debug, Default)]

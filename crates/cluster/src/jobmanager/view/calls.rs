@@ -1,6 +1,6 @@
 //! Describes in words the long-running call that a task is in. Performs no I/O.
 
-use streamkeeper_dataflow::calls::{CallPurpose, LongRunningCall};
+use streamkeeper_dataflow::monitoring::calls::{CallPurpose, LongRunningCall};
 
 use super::VertexDescription;
 

@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
-use streamkeeper_dataflow::element::{BarrierKind, CheckpointId};
-use streamkeeper_dataflow::graph::VertexId;
+use streamkeeper_dataflow::base::ids::{CheckpointId, Subtask, VertexId};
+use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_dataflow::task::BarrierTimings;
 
 /// Number of checkpoints in the history: Flink's `web.checkpoints.history`.

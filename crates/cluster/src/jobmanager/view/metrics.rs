@@ -1,6 +1,6 @@
 //! A task's metrics, under Flink's names. Performs no I/O.
 
-use streamkeeper_dataflow::metrics::TaskMetrics;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 
 /// An operator's metrics, under Flink's names.
 #[derive(Debug, Clone, PartialEq)]

@@ -21,10 +21,12 @@ pub(crate) mod vertices;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::election::LeaderDocument;
 use streamkeeper_coordination::jobs::{Job, JobResult, JobState};
 use streamkeeper_dataflow::config::JobSettings;
-use streamkeeper_dataflow::hot_key::HotKey;
+use streamkeeper_dataflow::monitoring::hot_key::HotKey;
+use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 pub use self::calls::CallView;
 pub use self::checkpointing::CheckpointSettingsView;
@@ -40,9 +42,7 @@ use super::documents::desired::last_upgrade;
 pub use super::documents::desired::{UpgradeState, UpgradeStatus};
 use super::documents::expiry;
 use crate::planner;
-pub use crate::process::ProcessStatus;
 use crate::tables::TableMarker;
-use crate::time::now_ms;
 
 /// The prefix of the problem that a job reports when it lacks slots. [`JobView::problems`] is a public list
 /// of plain strings, so callers recognize a slot shortage by this prefix.

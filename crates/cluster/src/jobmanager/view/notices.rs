@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::notice::{Kind, MAX_TEXTS, Notice, show};
-use streamkeeper_dataflow::plan::PlanInfo;
+use streamkeeper_dataflow::base::notice::{Kind, MAX_TEXTS, Notice, show};
+use streamkeeper_dataflow::snapshot::plan::PlanInfo;
 
 use super::unaligned::UnalignedCheckpoints;
 

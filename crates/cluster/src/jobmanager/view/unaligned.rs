@@ -5,8 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::base::ids::{CheckpointId, Subtask};
 
 use super::history::MAX_CHECKPOINTS;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::graph::{ChainedOperator, JobGraph, Vertex};
+use streamkeeper_diagnostics::secret::hidden;
 
 /// The static description of a job vertex.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

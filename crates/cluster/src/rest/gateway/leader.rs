@@ -11,12 +11,12 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::Value;
 use streamkeeper_coordination::jobs::JobState;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_zookeeper::block_on;
 
 use super::super::api::{ApiState, JSON, Reply, RestError, RestHandler, RestRequest};
 use super::super::{results, savepoints};
 use super::operation::{FetchedBatches, JobAccess};
-use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
 
 /// Timeout of a request to the leader. The request blocks a handler thread until then.

@@ -22,6 +22,7 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use streamkeeper_cluster_common::lock::lock;
 
 use self::leader::LeaderClient;
 use self::operation::Operation;
@@ -30,7 +31,6 @@ use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::cluster::FLINK_VERSION;
 use super::scripts::console;
 use crate::console::{RowFormat, Settings, StatementOutcome};
-use crate::lock::lock;
 
 /// The accepted path prefixes. All versions behave the same.
 pub(super) const VERSIONS: [&str; 4] = ["/v1", "/v2", "/v3", "/v4"];

@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
+use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::JobState;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::super::reply::{Reply, RestError};
 use super::super::running_writes::{RESPONSE_DELAY, Write};
 use super::cursor::{Cursor, PageRequest};
 use super::page::{PageAddress, ResultHeader, ResultTable};
 use crate::console::RowSerializer;
-use crate::error::Error;
-use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
 
 /// How long a job's status may be unavailable before the client gets an error. It is longer than the failover

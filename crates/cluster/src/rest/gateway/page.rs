@@ -3,10 +3,10 @@
 
 use axum::body::Body;
 use serde_json::{Value, json};
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::super::reply::{JSON, Reply, RestError};
 use crate::console::{Row, RowFormat};
-use crate::job_id::JobId;
 
 /// The page and row format that a request asks for.
 pub(super) struct PageAddress<'a> {

@@ -8,14 +8,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::super::options::GatewayLimits;
 use super::super::reply::RestError;
 use super::operation::Operation;
 use crate::console;
-use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
-use crate::lock::lock;
 
 /// Maximum number of operations per session. Beyond it, or beyond [`MAX_RESULT_BYTES`] of results, the oldest
 /// finished operations are evicted.

@@ -5,8 +5,11 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use streamkeeper_cluster_access::audit::catalog_object;
+use streamkeeper_cluster_common::journal::{self, JournalEntry};
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_files::path::uri;
 
 use super::super::api::{ApiState, RestError, RestRequest};
@@ -14,10 +17,7 @@ use super::super::ownership;
 use super::leader;
 use super::operation::{AwaitedEvent, Operation, cancel};
 use super::page::{ColumnKind, ResultTable};
-use crate::access::audit::catalog_object;
 use crate::console::{Session, Settings, StatementError, StatementOutcome};
-use crate::job_id::JobId;
-use crate::journal::{self, JournalEntry};
 use crate::rest::writes;
 use crate::tables::plain::WriteMarker;
 

@@ -6,12 +6,12 @@
 use std::io;
 
 use serde_json::Value;
+use streamkeeper_dataflow::api::results::Reply;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::executor::order::{Order, Report};
-use streamkeeper_dataflow::results::Reply;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::{Event, TaskManagerThread};
-use crate::job_id::JobId;
 use crate::leader_report::UNSHARED_STORAGE_KEY;
 use crate::planner::JobPlan;
 use crate::rpc::message::{Command, FromTaskManager, LogRequest, OpenJob};

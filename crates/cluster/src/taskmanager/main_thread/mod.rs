@@ -12,11 +12,16 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
+use streamkeeper_cluster_common::logs::LogFiles;
+use streamkeeper_cluster_common::time::{monotonic_ms, now_ms};
+use streamkeeper_cluster_network::{NetworkEnvironment, tls_mismatch};
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::membership::TaskManagerDocument;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::executor::cancellation::left_behind;
 use streamkeeper_dataflow::executor::order::Worker;
-use streamkeeper_dataflow::network::Network;
+use streamkeeper_dataflow::monitoring::process::ProcessMeter;
+use streamkeeper_dataflow::transport::network::Network;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_zookeeper::block_on;
 use tokio::sync::watch;
@@ -28,12 +33,8 @@ use super::pending::PendingJob;
 use super::shutdown::DrainStatus;
 use super::survey::{SurveySchedule, survey};
 use crate::cluster_key::{ClusterKey, sign_message};
-use crate::job_id::JobId;
 use crate::leader_report::{REACHABILITY_KEY, Reachability, UNSHARED_STORAGE_KEY};
-use crate::logs::LogFiles;
-use crate::network::NetworkEnvironment;
 use crate::planner::{JobPlan, Planner};
-use crate::process::ProcessMeter;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{
@@ -43,8 +44,6 @@ use crate::rpc::server::{describe_incompatibility, is_protocol_rejection, negoti
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::rpc::version::{Message, PROTOCOL};
 use crate::storage_probe;
-use crate::time::{monotonic_ms, now_ms};
-use crate::tls_mismatch;
 
 /// The key under which the TaskManager's document lists abandoned tasks, which did not stop when cancelled.
 pub(crate) const ABANDONED_TASKS_KEY: &str = "left_behind";

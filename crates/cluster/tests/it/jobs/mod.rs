@@ -16,14 +16,16 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use streamkeeper_cluster::jobmanager::view::JobView;
-use streamkeeper_cluster::network::{NetworkEnvironment, NetworkSettings, TlsSettings};
 use streamkeeper_cluster::{
-    Error, Heartbeat, JobId, JobManager, JobManagerHandle, JobManagerOptions, TaskManager, TaskManagerOptions,
+    Heartbeat, JobManager, JobManagerHandle, JobManagerOptions, TaskManager, TaskManagerOptions,
 };
+use streamkeeper_cluster_common::error::Error;
+use streamkeeper_cluster_network::{NetworkEnvironment, NetworkSettings, TlsSettings};
 use streamkeeper_coordination::jobs::{JobState, SubmitOutcome};
 use streamkeeper_coordination::layout::Layout;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_keeper::server::{AnyDisk, Keeper, ServerOptions, StorageOptions};
-use streamkeeper_keeper::storage::sim::SimDisk;
+use streamkeeper_keeper_database::storage::sim::SimDisk;
 use streamkeeper_zookeeper::{Options, block_on};
 use tokio::runtime::{Builder, Runtime};
 

@@ -4,8 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use streamkeeper_cluster::gc::{self, GcOptions};
-use streamkeeper_cluster::{Error, JobId, JobManager, JobManagerHandle};
+use streamkeeper_cluster::{JobManager, JobManagerHandle};
+use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::jobs::{JobSpec, JobState};
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::numbers::{TOTAL_NUMBERS, spec};
 use super::{JOB, TestCluster, finish, is_leader, job, wait_for, wait_for_state, wait_for_tasks};

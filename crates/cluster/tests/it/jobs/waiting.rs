@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use streamkeeper_cluster::journal::{ClusterEvent, EventFilter, Kind};
 use streamkeeper_cluster::{JobManager, JobManagerHandle};
+use streamkeeper_cluster_common::journal::{ClusterEvent, EventFilter, Kind};
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_coordination::layout::{JobPart, Layout};
 use streamkeeper_zookeeper::block_on;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use streamkeeper_cluster::RestOptions;
-use streamkeeper_cluster::logs::LogFiles;
+use streamkeeper_cluster_common::logs::LogFiles;
 
 use super::client::{get, json as get_json, read, send, try_read};
 use super::leader::{ServedJobManager, submit};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use streamkeeper_cluster::RestOptions;
-use streamkeeper_cluster::access::audit::AuditOptions;
-use streamkeeper_cluster::access::{AccessSettings, Authenticator};
+use streamkeeper_cluster_access::audit::AuditOptions;
+use streamkeeper_cluster_access::{AccessSettings, Authenticator};
 
 use super::client::{HttpResponse, send_with};
 use super::leader::ServedJobManager;

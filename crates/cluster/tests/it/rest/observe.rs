@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::{Value, json};
 use streamkeeper_cluster::RestOptions;
-use streamkeeper_cluster::journal::JournalOptions;
-use streamkeeper_cluster::logs::LogFiles;
+use streamkeeper_cluster_common::journal::JournalOptions;
+use streamkeeper_cluster_common::logs::LogFiles;
 
 use super::client::{get, json as get_json, send, send_with};
 use super::leader::{ServedJobManager, wait_for_tasks};

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use streamkeeper_dataflow::batch::{Batch, Records};
+use streamkeeper_dataflow::data::batch::{Batch, Records};
 
 use super::client::{HttpResponse, get, json as get_json, send};
 use super::leader::{ServedJobManager, wait_for_tasks};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use streamkeeper_cluster::RestOptions;
-use streamkeeper_cluster::logs::LogFiles;
+use streamkeeper_cluster_common::logs::LogFiles;
 
 use super::client::json as get_json;
 use super::leader::{ServedJobManager, submit, wait_for_tasks};

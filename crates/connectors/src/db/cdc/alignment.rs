@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::base::notice;
 
 use super::MAX_CHECKPOINT_DELAY;
 

@@ -10,14 +10,14 @@ use arrow::array::{ArrayRef, AsArray, BooleanArray, Int8Array, RecordBatch, Stri
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema};
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
-use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_connector_api::bad_rows::{row_ids, to_json};
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::data::key_group::hash_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_BEFORE};
 use streamkeeper_types::schema::{DataType, Field};
 
 use super::rows::CdcProjection;
-use crate::api::bad_rows::{row_ids, to_json};
 
 /// The name of the last column of a batch that has bad rows. It holds their [`Failure`]s as JSON.
 const FAILURE_COLUMN: &str = "$failure";

@@ -2,7 +2,7 @@
 
 use std::num::Wrapping;
 
-use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::data::key_group::hash_bytes;
 
 /// The sum of the rows' hashes. It depends neither on the order of the columns, nor on those that are NULL.
 pub(crate) type Checksum = Wrapping<u64>;

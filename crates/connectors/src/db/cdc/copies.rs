@@ -1,7 +1,8 @@
 //! Divides the options of a CDC table between a shared reader of materialized tables and its copy of the table.
 
+use streamkeeper_connector_api::connector::OptionMap;
+
 use super::{DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID, is_rereadable};
-use crate::api::connector::OptionMap;
 
 /// The options with which a user controls the reader itself.
 const READER_OPTIONS: [&str; 4] =

@@ -2,7 +2,8 @@
 
 use std::fmt::Display;
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 

@@ -10,16 +10,16 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use streamkeeper_dataflow::channel::Signal;
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
 use super::rows::CdcProjection;
 use super::table_store::TableStore;
-use crate::api::connector::OptionMap;
-use crate::api::table::{ScanRequest, TableDescriptor};
 
 /// Reads a snapshot of a database's captured tables, and then their change log (WAL or binlog).
 ///

@@ -22,10 +22,10 @@ mod stages;
 mod status;
 mod table_store;
 
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_connector_api::sharing;
 use streamkeeper_formats::declared::{OptionSpec, flag, text};
 
-use crate::api::connector::OptionMap;
-use crate::api::sharing;
 pub(crate) use checksum::{Checksum, ChecksumBuilder};
 pub(crate) use divergence::{DIVERGENCE_MODE, DivergenceMode, RESNAPSHOT};
 pub(crate) use follow::{ChangeLogReader, ChangeSender, ReaderSignals};

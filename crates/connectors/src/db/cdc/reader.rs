@@ -6,14 +6,16 @@ use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::notice::{self, Notices};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::shared_source::TableBatch;
-use streamkeeper_dataflow::source::{CHECKPOINTS_BLOCKED, Poll, SourceReader, Split};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_connector_api::sharing::ReaderObserver;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::shared_source::TableBatch;
+use streamkeeper_dataflow::api::source::{CHECKPOINTS_BLOCKED, Poll, SourceReader, Split};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::notice::{self, Notices};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::SNAPSHOT_ID;
@@ -22,8 +24,6 @@ use super::follow::{ChangeLogReader, ChangeSender, Event, ReaderSignals, run};
 use super::stages::{CapturedTable, Stage, StoredProgress};
 use super::status::StatusPublisher;
 use super::table_store::TableStore;
-use crate::api::connector::OptionMap;
-use crate::api::sharing::ReaderObserver;
 
 const SPLIT_ID: &str = "log";
 

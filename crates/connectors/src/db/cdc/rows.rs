@@ -7,9 +7,10 @@ use arrow::array::{
 };
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
-use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::data::key_group::hash_bytes;
 use streamkeeper_formats::codec::{BATCH_ROWS, shorten};
 use streamkeeper_formats::column::Column;
 use streamkeeper_types::ConnectorError;
@@ -18,7 +19,6 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::bad_rows::{Failures, attach_failures};
 use super::checksum::ChecksumBuilder;
-use crate::api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
 use crate::db::values::{Fit, ReadRules, ReadWarning, remedy};
 
 /// A metadata column of a CDC table.

@@ -5,13 +5,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
+use streamkeeper_connector_api::capabilities::ResolvedConnector;
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_connector_api::create;
+use streamkeeper_connector_api::sharing::ReaderRequest;
+use streamkeeper_connector_api::table::{ScanRequest, ScanTable, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::shared_source::{
-    FREQUENT_CUT_ROWS, SharedReader, SharedSource, TableBatch, TableRouter,
-};
-use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::shared_source::{FREQUENT_CUT_ROWS, SharedReader, SharedSource, TableBatch};
+use streamkeeper_dataflow::api::source::{Assignment, Split, SplitEnumerator};
+use streamkeeper_dataflow::task::table_router::TableRouter;
 use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -20,11 +24,6 @@ use super::follow::ChangeLogReader;
 use super::reader::{Reader, ReaderSpec, log_split};
 use super::stages::{CapturedTable, encode_progress};
 use super::{BLOCKS_CHECKPOINTS, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
-use crate::api::capabilities::ResolvedConnector;
-use crate::api::connector::OptionMap;
-use crate::api::create;
-use crate::api::sharing::ReaderRequest;
-use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::split_queue::SplitQueue;
 
 /// A transaction is read only once it has committed, so the wait for its end is bounded by its size.

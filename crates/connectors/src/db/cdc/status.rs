@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::table_status::{TableGauges, TablePhase, TableStatus};
-use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::user_metrics::UserMetrics;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::monitoring::table_status::{TableGauges, TablePhase, TableStatus};
+use streamkeeper_dataflow::monitoring::user_metrics::UserMetrics;
 
 use super::follow::ChangeLogReader;
 use super::stages::{Stage, StoredProgress};

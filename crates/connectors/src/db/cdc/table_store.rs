@@ -9,12 +9,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use streamkeeper_dataflow::byte_state::ByteState;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::byte_state::ByteState;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::runs::{KeyRange, OwnedKey, RunReader, WriteBatch};
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 /// The name and fingerprint of the state.
 const STATE: (&str, &str) = ("source-rows", "source rows v1");

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
+use streamkeeper_connector_api::catalog::{Change, ExternalCatalog, ExternalTable, only_options};
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_types::ConnectorError;
 
 use super::mysql::quoted as mysql_quoted;
-use crate::api::catalog::{Change, ExternalCatalog, ExternalTable, only_options};
-use crate::api::connector::OptionMap;
 use crate::db::TargetServerType;
 use crate::db::definition::{Rows, Vendor};
 use crate::db::mysql::client as mysql;

@@ -8,7 +8,8 @@
 use std::fmt;
 
 use arrow::datatypes::DataType as ArrowType;
-use streamkeeper_types::filter::{Comparison, Filter};
+use streamkeeper_types::comparison::Comparison;
+use streamkeeper_types::filter::Filter;
 use streamkeeper_types::predicate::{Domain, Predicate, Value};
 use streamkeeper_types::schema::Field;
 use xxhash_rust::xxh3::xxh3_64;

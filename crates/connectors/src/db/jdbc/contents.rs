@@ -6,11 +6,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use streamkeeper_connector_api::contents::TableContents;
 use streamkeeper_dataflow::OperatorResult;
 
 use super::database::JdbcTable;
 use super::dialect::{Dialect, JdbcWriteTarget, Session};
-use crate::api::contents::TableContents;
 use crate::db::DatabaseError;
 
 /// Numbers the staging tables, because several share a connection.

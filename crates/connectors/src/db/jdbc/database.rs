@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::infinity::InfinityMode;
@@ -15,7 +16,6 @@ use super::dialect::{Dialect, Session};
 use super::mysql::MySql;
 use super::postgres::Postgres;
 use super::stored::StoredTable;
-use crate::api::table::TableDescriptor;
 use crate::column_types::is_supported;
 use crate::db::DatabaseError;
 use crate::db::mysql::client as mysql;

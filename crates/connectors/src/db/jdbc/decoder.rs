@@ -3,7 +3,7 @@
 use arrow::array::{RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_formats::codec::{BATCH_ROWS, shorten};
 use streamkeeper_formats::column::Column;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use arrow::array::{AsArray, RecordBatch, UInt32Array};
 use arrow::datatypes::Int64Type;
+use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable, Matches};
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_formats::declared::{OptionSpec, choice, fixed, flag, needless, only, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -19,8 +21,6 @@ use super::decoder::{RowDecoder, select_list};
 use super::dialect::RETRY_DELAY;
 use super::dialect::{LookupQuery, Session};
 use super::stored::StoredTable;
-use crate::api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable, Matches};
-use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::full_cache::{RELOAD_INTERVAL_OPTION, ReloadingLookupSource, is_full_cache_option};
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
@@ -268,7 +268,7 @@ impl KeyLookupTable for KeyLookupClient {
                 Err(error) if error.is_recoverable() && attempt < self.key_lookup.retries => {
                     attempt += 1;
                     tracing::warn!("{error}; retrying");
-                    streamkeeper_dataflow::interrupt::sleep(RETRY_DELAY * attempt)?;
+                    streamkeeper_dataflow::processing::interrupt::sleep(RETRY_DELAY * attempt)?;
                 }
                 result => return result,
             }

@@ -38,7 +38,15 @@ mod target;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_connector_api::backfill::Rereading;
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::catalog::ExternalTable;
+use streamkeeper_connector_api::connector::{Connector, Lookup, SinkConnector};
+use streamkeeper_connector_api::contents::ContentsSupport;
+use streamkeeper_connector_api::table::{
+    ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor,
+};
+use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_formats::declared::{OptionSpec, choice, fixed, ignored, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
 use streamkeeper_formats::options::Options;
@@ -50,12 +58,6 @@ use self::database::JdbcTable;
 use self::scan_partitions::ScanPartitioning;
 use self::sink::{CASCADE, JdbcSink, LAG_TIMEOUT, ON_TIMEOUT, RELATED_TABLES};
 use self::source::JdbcSource;
-use crate::api::backfill::Rereading;
-use crate::api::capabilities::Capabilities;
-use crate::api::catalog::ExternalTable;
-use crate::api::connector::{Connector, Lookup, SinkConnector};
-use crate::api::contents::ContentsSupport;
-use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::db::definition::{Vendor, common_definition};
 use crate::db::values::LEGACY_CONVERSIONS;
 use crate::upsert::merging_updates;

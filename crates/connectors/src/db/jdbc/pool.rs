@@ -9,8 +9,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use streamkeeper_dataflow::interrupt;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_db_client::AbortHandle;
 
 use super::database::JdbcTable;

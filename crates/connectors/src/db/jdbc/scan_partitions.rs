@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
+use streamkeeper_dataflow::api::source::{Assignment, Split, SplitEnumerator};
 
 use super::condition::Constant;
 use super::dialect::Session;

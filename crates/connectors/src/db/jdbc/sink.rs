@@ -41,9 +41,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
+use streamkeeper_connector_api::bad_rows::RowScreen;
+use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Sink, SinkWriter};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Sink, SinkWriter};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
@@ -60,8 +62,6 @@ use super::contents::create_staging;
 use super::database::JdbcTable;
 use super::dialect::JdbcWriteTarget;
 use super::pool::{ConnectionPool, Purpose};
-use crate::api::bad_rows::RowScreen;
-use crate::api::table::{SinkRequest, TableDescriptor};
 use crate::flush_size::{FlushInterval, FlushSize};
 
 #[derive(Clone)]

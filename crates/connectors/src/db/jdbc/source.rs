@@ -11,11 +11,12 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::Duration;
 
 use arrow::array::{Array, RecordBatch};
-use streamkeeper_dataflow::bad_rows::{BadRow, NumberedRows};
-use streamkeeper_dataflow::notice::{self, Notices};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::api::bad_rows::{BadRow, NumberedRows};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::notice::{self, Notices};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::predicate::Predicate;
@@ -28,7 +29,6 @@ use super::decoder::SelectedColumn;
 use super::dialect::Session;
 use super::scan_partitions::{ScanPartition, ScanPartitioning, SharedSnapshotEnumerator};
 use super::stored::StoredTable;
-use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::split_queue::SplitQueue;
 
 /// Timeout for exporting the snapshot that all partitions share.

@@ -1,6 +1,7 @@
 //! A table's real columns, as the database describes them.
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::cells::TypedArray;
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_types::schema::Field;

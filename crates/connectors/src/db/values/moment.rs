@@ -1,10 +1,9 @@
 //! Dates and times as databases print them. Unlike the parsers of file formats, these correct nothing: February
 //! 30 is invalid.
 
+use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
 use streamkeeper_types::text::number::parse_i64;
-use streamkeeper_types::text::time::{
-    DAY_MS, civil_from_days, days_from_civil, parse_iso_time, write_date, write_time,
-};
+use streamkeeper_types::text::time::{DAY_MS, parse_iso_time, write_date, write_time};
 use streamkeeper_types::zone::Zone;
 
 use super::Fit;

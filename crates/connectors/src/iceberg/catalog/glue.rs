@@ -3,6 +3,7 @@
 //! Invariant: every update is conditional on the Glue table's `VersionId`.
 
 use serde_json::{Value, json};
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::super::format::metadata::texts;
@@ -11,7 +12,6 @@ use super::MAX_PAGES;
 use super::glue_client::GlueClient;
 use super::hive_columns::{hive_comment, hive_type};
 use super::metastore::{Metastore, NextMetadata, TablePointer};
-use crate::api::connector::OptionMap;
 
 const NOT_FOUND: &str = "EntityNotFoundException";
 const ALREADY_EXISTS: &str = "AlreadyExistsException";

@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::{Body, Client, Method, Request, Server, Uri};
 use streamkeeper_net::client::{ClientSettings, trusting};
 use streamkeeper_net::failure::{FailureKind, ServiceId};
@@ -14,7 +16,6 @@ use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 use super::super::format::metadata::MAX_DOCUMENT_BYTES;
 use super::rest_client::{REQUEST_TIMEOUT, RETRY_DELAYS_MS};
 use super::signer::RequestSigner;
-use crate::api::connector::OptionMap;
 use crate::sigv4::Headers;
 
 /// Transient errors that Glue reports with status 400.

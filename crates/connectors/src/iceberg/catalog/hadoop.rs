@@ -6,9 +6,10 @@
 
 use std::path::Path;
 
-use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_files::disk::Kind;
+use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::path::is_remote;
 
 use super::super::format::metadata::{Metadata, NewTable};
@@ -16,7 +17,6 @@ use super::super::random_uuid_text;
 use super::super::storage::Storage;
 use super::super::table::Table;
 use super::{Catalog, History, MetadataChange};
-use crate::api::connector::OptionMap;
 
 /// Suffixes of metadata files. New files use the first.
 const METADATA_SUFFIXES: [&str; 2] = [".metadata.json", ".gz.metadata.json"];
@@ -97,7 +97,7 @@ impl HadoopCatalog {
         let hint = format!("{table}/metadata/version-hint.text");
         let removed = checksum.iter().chain(obsolete).try_for_each(|file| self.storage.remove(file));
         if let Err(error) = self.storage.write(&hint, version.to_string().into()).and(removed) {
-            streamkeeper_dataflow::notice::warn(format_args!(
+            streamkeeper_dataflow::base::notice::warn(format_args!(
                 "the commit succeeded, but the cleanup after it failed: {error}"
             ));
         }

@@ -6,15 +6,16 @@
 use std::path::Path;
 
 use serde_json::Value;
-use streamkeeper_dataflow::time::{Clock, SystemClock};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::super::format::metadata::{Metadata, NewTable};
 use super::super::random_uuid_text;
 use super::super::storage::Storage;
 use super::super::table::Table;
 use super::{Catalog, History, MetadataChange};
-use crate::api::connector::OptionMap;
 
 /// A table's entry in a metastore, at one moment.
 pub(super) struct TablePointer {

@@ -25,7 +25,10 @@ mod vended;
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_connector_api::catalog::ADDED_COLUMNS;
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, secret, text};
 use streamkeeper_formats::options::Options;
@@ -43,9 +46,6 @@ use super::format::metadata::NewTable;
 use super::format::update::TableUpdate;
 use super::storage_options::ignored_options;
 use super::table::Table;
-use crate::api::catalog::ADDED_COLUMNS;
-use crate::api::connector::OptionMap;
-use crate::api::table::TableDescriptor;
 
 /// Maximum number of pages in a paginated listing.
 const MAX_PAGES: usize = 10_000;

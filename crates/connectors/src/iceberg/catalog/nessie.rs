@@ -4,6 +4,7 @@
 //! if that key has changed since.
 
 use serde_json::{Value, json};
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::Method;
 use streamkeeper_net::form::encode_component;
@@ -15,7 +16,6 @@ use super::super::random_uuid_text;
 use super::MAX_PAGES;
 use super::metastore::{Metastore, NextMetadata, TablePointer};
 use super::rest_client::RestClient;
-use crate::api::connector::OptionMap;
 
 const NAMESPACE: &str = "NAMESPACE";
 const TABLE: &str = "ICEBERG_TABLE";

@@ -6,10 +6,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::form;
-
-use crate::api::connector::OptionMap;
 
 /// A token is renewed after nine tenths of its lifetime, but at most this long before it expires.
 const MAX_RENEWAL_MARGIN: Duration = Duration::from_secs(300);

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::Method;
 use streamkeeper_net::form::encode_component;
@@ -14,7 +15,6 @@ use super::super::table::Table;
 use super::rest_client::RestClient;
 use super::vended::table_storage;
 use super::{Catalog, History, MAX_PAGES, MetadataChange};
-use crate::api::connector::OptionMap;
 
 pub(super) struct RestCatalog {
     client: Arc<RestClient>,

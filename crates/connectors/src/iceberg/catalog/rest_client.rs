@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::{Body, Client, Method, Request, Server, Uri};
 use streamkeeper_net::client::{ClientSettings, RequestError, trusting};
@@ -19,7 +20,6 @@ use super::super::storage_options::s3_settings;
 use super::History;
 use super::oauth::OAuthSession;
 use super::signer::RequestSigner;
-use crate::api::connector::OptionMap;
 use crate::sigv4::Headers;
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -230,7 +230,7 @@ impl RestClient {
                 && method == Method::GET
                 && let Some(delay) = delays.next()
             {
-                streamkeeper_dataflow::interrupt::sleep(Duration::from_millis(*delay))?;
+                streamkeeper_dataflow::processing::interrupt::sleep(Duration::from_millis(*delay))?;
                 continue;
             }
             return response.map_err(|error| {

@@ -1,11 +1,12 @@
 //! Signs requests to a REST catalog with AWS Signature Version 4, as AWS Glue and S3 Tables require.
 
 use chrono::Utc;
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_files::logins::{AwsKeys, process_credentials};
+use streamkeeper_files::aws::AwsKeys;
+use streamkeeper_files::logins::process_credentials;
 use streamkeeper_net::blocking::{Method, Uri};
 
-use crate::api::connector::OptionMap;
 use crate::sigv4::{Headers, Signer, sha256};
 
 pub(super) struct RequestSigner {

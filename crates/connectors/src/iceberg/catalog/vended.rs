@@ -7,9 +7,11 @@ use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde_json::Value;
-use streamkeeper_dataflow::time::{Clock, SystemClock};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
-use streamkeeper_files::logins::{AwsKeys, CredentialVendor};
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::aws::{AwsKeys, CredentialVendor};
 
 use super::super::format::metadata::texts;
 use super::super::format::schema::items;
@@ -17,7 +19,6 @@ use super::super::storage::{Storage, StorageScope, has_prefix};
 use super::super::storage_options::{ignored_options, s3_settings};
 use super::History;
 use super::rest_client::RestClient;
-use crate::api::connector::OptionMap;
 
 const KEY_ID: &str = "s3.access-key-id";
 const SECRET_KEY: &str = "s3.secret-access-key";

@@ -10,8 +10,9 @@ use arrow::array::{Array, ArrayRef, AsArray, BooleanArray};
 use arrow::datatypes::Int64Type;
 use arrow::row::{RowConverter, SortField};
 use roaring::RoaringTreemap;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
 use streamkeeper_types::schema::Field;
 
 use super::super::format::literal::Partition;

@@ -1,6 +1,7 @@
 //! Finds the rows that a job may have read from an Iceberg table, but that a new scan would lack.
 
-use streamkeeper_dataflow::backfill::SourceProgress;
+use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 
@@ -9,7 +10,6 @@ use super::incremental::{ReadPosition, deletes_rows};
 use super::metadata_tables::MetadataTable;
 use super::reader::IcebergSplit;
 use super::snapshot_selection::{SnapshotRange, SnapshotSelection};
-use crate::api::table::TableDescriptor;
 
 /// Describes the missing rows, if there are any. A scan from an expired snapshot id reports its gap itself.
 pub(crate) fn find_gap(

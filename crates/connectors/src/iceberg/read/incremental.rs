@@ -3,7 +3,8 @@
 //! Invariant: the result has every append after the read position, or is an error. A snapshot without a
 //! parent id need not be the table's first, because PyIceberg clears that id when the parent expires.
 
-use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::notice;
 
 use super::super::format::metadata::{Metadata, Snapshot};
 use super::super::table::{Table, is_compaction};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, Int64Array};
 use arrow::datatypes::Int64Type;
+use streamkeeper_connector_api::connector::MetadataKeys;
 use streamkeeper_types::schema::TypeKind;
 
-use crate::api::connector::MetadataKeys;
 use crate::iceberg::format::schema::{Column, LAST_UPDATED_SEQUENCE, ROW_ID, lineage_columns};
 
 pub(in crate::iceberg) const METADATA_KEYS: MetadataKeys = MetadataKeys {

@@ -10,9 +10,9 @@ use arrow::array::{
     ArrayRef, BooleanArray, Int64Array, MapBuilder, RecordBatch, RecordBatchOptions, StringArray,
     StringBuilder, TimestampMillisecondArray,
 };
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::parquet::held;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};

@@ -25,9 +25,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
+use streamkeeper_connector_api::table::{ScanRequest, ScanTable, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Source, SourceReader, SplitEnumerator};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Source, SourceReader, SplitEnumerator};
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -45,7 +46,6 @@ pub(super) use self::rows::{DataFileReader, constant_array, lossless_fields};
 use self::snapshot_selection::SnapshotSelection;
 pub(crate) use self::statistics::statistics;
 use super::catalog::IcebergTableRef;
-use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::split_queue::SplitQueue;
 
 pub(super) const OPTIONS: &[OptionSpec] = &[

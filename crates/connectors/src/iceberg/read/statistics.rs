@@ -2,6 +2,8 @@
 //! opened.
 
 use arrow::array::ArrayRef;
+use streamkeeper_connector_api::statistics::TableStatistics;
+use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_formats::parquet::ChunkStatistics;
@@ -12,8 +14,6 @@ use super::super::format::manifest::{ContentFile, Manifest};
 use super::super::format::schema::Column;
 use super::metadata_tables::MetadataTable;
 use super::snapshot_selection::{SnapshotRange, SnapshotSelection};
-use crate::api::statistics::TableStatistics;
-use crate::api::table::TableDescriptor;
 use crate::statistics::{column_statistics, sample_indices};
 
 const MAX_SAMPLED_MANIFESTS: usize = 4;

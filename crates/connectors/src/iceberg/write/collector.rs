@@ -8,10 +8,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use arrow::array::{AsArray, RecordBatch};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::super::format::manifest::{Content, ContentFile};

@@ -1,7 +1,8 @@
 //! Maps a job's columns to those of the table's data files and partition fields.
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
-use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::notice;
 
 use super::IcebergWriteTarget;
 use crate::iceberg::format::literal::{Literal, literals};

@@ -8,8 +8,8 @@
 use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::sink::Committable;
+use streamkeeper_dataflow::api::sink::Committable;
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::super::format::manifest::{ContentFile, ManifestEntry};

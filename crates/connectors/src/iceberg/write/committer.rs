@@ -9,9 +9,12 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::sink::{Committable, Committer};
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::api::sink::{Committable, Committer};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::super::catalog::{History, IcebergTableRef};
 use super::super::format::manifest::{Content, ContentFile};
@@ -27,7 +30,6 @@ use super::initial_load::InitialLoad;
 use super::resolve::{self, DeleteResolver, rebuild_commit};
 use super::snapshot::{FileChanges, PendingSnapshot, check_overwritable, has_other_spec};
 use super::{IcebergWriteTarget, UNKNOWN_COMMIT, UnknownCommit, check_writable, isolation, retry_delay};
-use crate::api::connector::OptionMap;
 
 /// Maximum retries of a commit after conflicts. [`MAX_FAILURES`] limits the retries after transient catalog
 /// or storage failures. The job restarts when either limit is exceeded.
@@ -454,11 +456,11 @@ impl Committer for IcebergCommitter {
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use streamkeeper_connector_api::catalog::ExternalTable;
     use streamkeeper_types::schema::{Field, TypeKind};
 
     use super::super::expire::ExpiryOptions;
     use super::*;
-    use crate::api::catalog::ExternalTable;
     use crate::iceberg::random_uuid;
 
     /// This thread's I/O so far: the bytes read and written, and the number of read and write calls.

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use streamkeeper_connector_api::contents::{ContentsSupport, TableContents};
+use streamkeeper_connector_api::table::SinkRequest;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::sink::Committer;
+use streamkeeper_dataflow::api::sink::Committer;
 
 use super::super::format::manifest::{Content, ContentFile};
 use super::super::random_uuid;
@@ -11,8 +13,6 @@ use super::IcebergWriteTarget;
 use super::collector::IcebergSink;
 use super::commit::Commit;
 use super::committer::IcebergCommitter;
-use crate::api::contents::{ContentsSupport, TableContents};
-use crate::api::table::SinkRequest;
 
 pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
     open: |table, options| {

@@ -8,7 +8,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;

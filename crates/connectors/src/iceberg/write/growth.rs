@@ -1,6 +1,6 @@
 //! Warns of the metadata and the files that accumulate in a table without maintenance.
 
-use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::base::notice;
 
 use super::snapshot::PendingSnapshot;
 use super::{DELETE_OLD_METADATA, compaction, expire};

@@ -13,8 +13,9 @@ use std::collections::HashSet;
 
 use arrow::array::{ArrayRef, BooleanArray};
 use arrow::compute::filter;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::file::{Layout, OpenFile};

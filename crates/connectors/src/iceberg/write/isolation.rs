@@ -6,7 +6,8 @@
 use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::commit::Commit;

@@ -43,10 +43,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
+use streamkeeper_connector_api::bad_rows::RowScreen;
+use streamkeeper_connector_api::catalog::ExternalTable;
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_connector_api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::config::secret::is_secret;
-use streamkeeper_dataflow::operator::OperatorFactory;
-use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_dataflow::api::operator::OperatorFactory;
+use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_diagnostics::secret::is_secret;
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_net::backoff::Backoff;
@@ -62,10 +66,6 @@ use super::catalog::{IcebergTableRef, is_catalog_option};
 use super::definition::new_table;
 use super::format::metadata::MAIN;
 use super::table::Table;
-use crate::api::bad_rows::RowScreen;
-use crate::api::catalog::ExternalTable;
-use crate::api::connector::OptionMap;
-use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
     flag(
@@ -265,7 +265,7 @@ impl IcebergWriteTarget {
             request.warn_of_emptied(table, options);
         }
 
-        for name in crate::api::catalog::added_columns(&table.options) {
+        for name in streamkeeper_connector_api::catalog::added_columns(&table.options) {
             if table.columns.iter().all(|column| column.name != name) {
                 options.warn(format_args!(
                     "the INSERT omits the added column `{name}`, which is NULL in the rows that it writes, \

@@ -9,8 +9,10 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
-use streamkeeper_files::disk::{self, Kind};
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::disk;
+use streamkeeper_files::metadata::Kind;
 
 use super::check_writable;
 use super::expire::check_not_copied;

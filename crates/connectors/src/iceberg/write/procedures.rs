@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use streamkeeper_dataflow::time::{Clock, SystemClock};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
+use streamkeeper_connector_api::catalog::{ProcedureArgument, ProcedureArguments, ProcedureResult};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::compaction::{Compaction, CompactionOptions};
 use super::expire::{MAX_SNAPSHOTS, commit_expiry};
 use super::{check_writable, orphans, retry_delay};
-use crate::api::catalog::{ProcedureArgument, ProcedureArguments, ProcedureResult};
 use crate::iceberg::catalog::{Catalog, History, IcebergTableRef};
 use crate::iceberg::format::metadata::MAIN;
 use crate::iceberg::format::retention::RetentionPolicy;

@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 
 use super::super::format::literal::Partition;
 use super::super::format::manifest::{Content, Manifest, ManifestEntry, Status, write_table_list};
@@ -17,7 +18,6 @@ use super::super::table::Table;
 use super::listing::FileListing;
 use super::merge::{MAX_ENTRIES, ManifestSize, MergePolicy};
 use super::position_deletes::{copy_vector, stranded_vectors};
-use crate::api::connector::OptionMap;
 
 /// A snapshot whose manifests are written, but which is not yet committed.
 pub(super) struct PendingSnapshot {

@@ -17,7 +17,8 @@ use arrow::datatypes::Int8Type;
 use arrow::error::ArrowError;
 use arrow::row::{RowConverter, Rows, SortField};
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_connector_api::bad_rows::RowScreen;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_types::map_entries::reject_null_keys;
@@ -31,7 +32,6 @@ use super::columns::{partition_sources, values_at, warn_of_other_key, written_co
 use super::file::{Layout, OpenFile};
 use super::storage_types::{WriteDefaults, to_storage_type};
 use super::{IcebergWriteTarget, check_format, is_upsert};
-use crate::api::bad_rows::RowScreen;
 
 /// Maximum file size. A file is buffered in memory until it is closed.
 pub(super) const MAX_FILE_BYTES: usize = 128 << 20;

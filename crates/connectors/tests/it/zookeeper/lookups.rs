@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
-use streamkeeper_connectors::lookup::LookupTable;
-use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_lookup};
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_connector_api::lookup::LookupTable;
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_connectors::table::create_lookup;
+use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_types::schema::{DataType, Field};
 use streamkeeper_zookeeper::{CreateMode, block_on};
 

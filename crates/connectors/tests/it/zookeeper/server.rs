@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use streamkeeper_connectors::zookeeper::ZNode;
 use streamkeeper_dataflow::OperatorError;
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, Split};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split};
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_keeper::server::{Keeper, ServerOptions, StorageOptions};
 use streamkeeper_zookeeper::{CreateMode, Options, ZooKeeper, block_on};
 

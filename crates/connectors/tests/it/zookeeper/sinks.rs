@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int8Array, Int64Array, RecordBatch, StringArray};
-use streamkeeper_connectors::table::{SinkRequest, TableDescriptor, create_sink};
-use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
+use streamkeeper_connectors::table::create_sink;
+use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_keeper::server::Keeper;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 

@@ -1,8 +1,8 @@
 //! Tests that the typed ZooKeeper source always delivers the latest state of each znode.
 
 use streamkeeper_connectors::zookeeper::{ZNode, ZooKeeperSource};
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::source::{Assignment, Source};
+use streamkeeper_dataflow::api::source::{Assignment, Source};
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_zookeeper::{CreateMode, Options, ZooKeeper, block_on};
 
 use super::server::{ExternalClient, ReaderDriver, quorum, start_server};

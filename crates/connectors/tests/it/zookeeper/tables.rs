@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Int8Type, Int32Type, Int64Type};
-use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source};
-use streamkeeper_dataflow::source::Source;
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_connectors::table::create_source;
+use streamkeeper_dataflow::api::source::Source;
 use streamkeeper_keeper::server::Keeper;
 use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 

@@ -232,7 +232,7 @@ impl KeyedShare {
         Self::adopt(store, context, None)
     }
 
-    /// Reassigns the store to another subtask: see [`crate::operator::Operator::reassign`].
+    /// Reassigns the store to another subtask: see [`crate::api::operator::Operator::reassign`].
     ///
     /// # Errors
     /// When the store cannot drop or restore key groups.

@@ -1,4 +1,4 @@
-//! Stores the [files](crate::shared_file) that the snapshots of one process list.
+//! Stores the [files](crate::base::shared_file) that the snapshots of one process list.
 //!
 //! A large file becomes an object of its own, once, in the directory of the next checkpoint. Small files are packed
 //! into the process's state object. A checkpoint also *reserves* the uploads that it does not list yet, such as the
@@ -72,7 +72,7 @@ struct State {
 /// The snapshots of a process for one barrier.
 pub(crate) struct ProcessSnapshot {
     pub(crate) checkpoint: CheckpointId,
-    /// The barrier's [`shared_files_base`](crate::element::Barrier::shared_files_base).
+    /// The barrier's [`shared_files_base`](crate::data::element::Barrier::shared_files_base).
     pub(crate) base: Option<CheckpointId>,
     pub(crate) operators: Vec<(String, SnapshotFn)>,
 }

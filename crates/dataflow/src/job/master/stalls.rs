@@ -1,4 +1,4 @@
-//! The master's part in [stall detection](crate::stall): a deadlock is a recoverable failure of its regions.
+//! The master's part in [stall detection](crate::monitoring::stall): a deadlock is a recoverable failure of its regions.
 
 use super::{Master, StopReason};
 use crate::base::error::Error;

@@ -1,4 +1,4 @@
-//! Lists [shared files](crate::shared_file) in a snapshot, and distributes them by key group on restore.
+//! Lists [shared files](crate::base::shared_file) in a snapshot, and distributes them by key group on restore.
 //!
 //! Invariant: the files of a key group are restored in the order in which they were listed.
 
@@ -13,7 +13,7 @@ impl StateWriter<'_> {
     }
 
     /// Whether the snapshot may list files. At the barrier, a call of
-    /// [`Operator::builds_on`](crate::operator::Operator::builds_on) says the same.
+    /// [`Operator::builds_on`](crate::api::operator::Operator::builds_on) says the same.
     pub fn takes_files(&self) -> bool {
         self.takes_files
     }

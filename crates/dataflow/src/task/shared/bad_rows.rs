@@ -1,4 +1,4 @@
-//! Applies the policy for [bad rows](crate::bad_rows) between a task's steps, at barriers and at the end.
+//! Applies the policy for [bad rows](crate::api::bad_rows) between a task's steps, at barriers and at the end.
 
 use super::TaskCore;
 use crate::api::bad_rows::DEAD_LETTERS_METRIC;

@@ -14,8 +14,8 @@ mod windows;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_test_rounds::{Xorshift, seeds};
 
 use self::on_disk::ConcatBatches;

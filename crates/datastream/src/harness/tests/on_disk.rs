@@ -8,9 +8,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::batch::{Either, Records};
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::{Either, Records};
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_test_rounds::{Xorshift, is_long, pairs, seeds};
 
 use super::{GENERATIONS, STEP_MS, WATERMARK_LAG_MS, state_bytes};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::state::{RestoredState, StateWriter};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Records;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateWriter};
 
 use super::on_disk::with_memory_budget;
 use crate::harness::OperatorHarness;

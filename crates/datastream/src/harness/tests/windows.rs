@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_test_rounds::Xorshift;
 
 use super::{check, check_in_memory, event_time, on_disk, single_record_batch};

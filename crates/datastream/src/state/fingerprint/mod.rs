@@ -7,7 +7,7 @@
 use std::any::type_name;
 
 use serde::de::DeserializeOwned;
-use streamkeeper_dataflow::codec::{Codec, Shape, shape_of};
+use streamkeeper_dataflow::data::codec::{Codec, Shape, shape_of};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::schema::{Primitive, Schema};

@@ -1,5 +1,5 @@
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind, StateWriter};
 
 use super::{Layout, Schema};
 use crate::Data;

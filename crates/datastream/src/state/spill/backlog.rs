@@ -1,6 +1,6 @@
 //! Decides when an operator writes changed keys ahead of a barrier, which would otherwise copy all of them.
 
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::spill::backlog::WriteBacklog;
 
 /// A step writes at least this many keys per record of a batch, so that it outruns the input.

@@ -8,9 +8,9 @@ use std::ops::Range;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use streamkeeper_dataflow::codec::{self, Codec, CodecError};
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::codec::{self, Codec, CodecError};
 use streamkeeper_dataflow::spill::runs::{Key, WriteBatch};
-use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 /// The earliest timer of each time domain.

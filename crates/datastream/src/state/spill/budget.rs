@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use foldhash::HashSet;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::key_group::hash_i64;
-use streamkeeper_dataflow::notice;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::data::key_group::hash_i64;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::{RETRY_INTERVAL, place};
 

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::codec::Codec;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::shared_file::Uploader;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::shared_file::Uploader;
+use streamkeeper_dataflow::data::codec::Codec;
+use streamkeeper_dataflow::snapshot::state::{Frame, RestoredState, SnapshotFn, StateWriter};
 use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::runs::{KeyRange, RunReader, RunSnapshot, RunStore};
-use streamkeeper_dataflow::state::{Frame, RestoredState, SnapshotFn, StateWriter};
 
 use super::batch::{for_each_entry, push_varint};
 use super::disk::{SpillStore, Spillable, StoreContext, StoredKeys};

@@ -25,9 +25,9 @@ mod size;
 mod timer_index;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 
 pub(crate) use self::backlog::Backlog;
 pub(crate) use self::batch::{EarliestTimers, NEVER_EXPIRES, SpillBatch, StateColumn, decode, decode_key};

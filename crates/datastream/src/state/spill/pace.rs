@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 
 /// Decides when a store takes its next step.
 pub(crate) struct Pace {

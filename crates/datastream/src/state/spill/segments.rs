@@ -5,7 +5,7 @@
 //! Invariant: a key's segment depends only on its address and on the segment count. Keys with the same address,
 //! which are stored together, are therefore in the same segment.
 
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 
 /// The bits that a key's hash and its address have in common.
 pub(super) const ADDRESS_BITS: u64 = u64::MAX >> 16;
@@ -117,7 +117,7 @@ impl SlotMoves {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_dataflow::key_group::{hash_i64, key_group};
+    use streamkeeper_dataflow::data::key_group::{hash_i64, key_group};
     use streamkeeper_dataflow::spill::place;
 
     use super::*;

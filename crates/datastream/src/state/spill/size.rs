@@ -7,7 +7,7 @@
 use std::fmt::Display;
 
 use serde::ser::{self, Serialize};
-use streamkeeper_dataflow::key_group::hash_i64;
+use streamkeeper_dataflow::data::key_group::hash_i64;
 
 /// The number of elements that are sampled per collection.
 const SAMPLE_ELEMENTS: usize = 4;

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use foldhash::HashMap;
-use streamkeeper_dataflow::shared_file::ListedFile;
+use streamkeeper_dataflow::base::shared_file::ListedFile;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::runs::{Key, KeyRange, RunStore, WriteBatch};
-use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::segments::segment_of;
@@ -206,7 +206,7 @@ impl TimerIndex {
 mod tests {
     use std::sync::Arc;
 
-    use streamkeeper_dataflow::key_group::hash_i64;
+    use streamkeeper_dataflow::data::key_group::hash_i64;
     use streamkeeper_dataflow::spill::memory::StateMemory;
     use streamkeeper_dataflow::spill::place;
 

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 /// A key and its result.

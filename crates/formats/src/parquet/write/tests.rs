@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parquet::arrow::arrow_reader::{ArrowReaderOptions, ParquetRecordBatchReaderBuilder, RowSelector};
 use parquet::basic::{Compression, ZstdLevel};
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData};
-use streamkeeper_dataflow::key_group::hash_i64;
+use streamkeeper_dataflow::data::key_group::hash_i64;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind, to_arrow_schema};
 
 use crate::parquet::{ParquetEncoder, ParquetOptions};

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Create, Reply, ResponseBody, create_request};
-use streamkeeper_zk_client::proto::{Code, Request, op};
+use streamkeeper_zk_client::proto::numbers::op;
+use streamkeeper_zk_client::proto::{Code, Request};
 
 /// The names of the children of a writer's base znode. A name that starts with `e` is an ephemeral.
 const NAMES: [&str; 6] = ["a", "b", "e0", "c", "e1", "d"];

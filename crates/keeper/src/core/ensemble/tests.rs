@@ -1,6 +1,7 @@
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::proto::{CreateRequest, ReplyHeader};
+
 use super::*;
-use crate::acl::OPEN_ACL_UNSAFE;
-use crate::proto::{CreateRequest, ReplyHeader};
 
 const LEARNER_LINK: LinkId = 3;
 /// The link of an observer that replicates from the learner.

@@ -1,13 +1,15 @@
 //! The broadcast phase of Zab: the leader proposes transactions, and commits them once a quorum has
 //! acknowledged them.
 
+use streamkeeper_keeper_database::txns::Txns;
+use streamkeeper_keeper_database::zxid;
+
 use super::super::common::{CommonPeerState, Reason};
 use super::super::learners::{self, Step};
 use super::super::members::{Members, ServerId};
 use super::super::packet::Packet;
-use super::super::{Effect, reconfig, zxid};
+use super::super::{Effect, reconfig};
 use super::{Leader, Phase};
-use crate::txns::Txns;
 
 impl Leader {
     /// Logs transactions from this server's core, and proposes them to the followers.

@@ -1,9 +1,10 @@
 //! Decodes the byte stream between two servers into packets.
 
+use streamkeeper_keeper_database::txns::{Proposals, Txns};
+use streamkeeper_zk_client::acl::Id;
+use streamkeeper_zk_client::jute::{JuteError, Reader};
+
 use super::{ForwardedRequest, Packet, kind, zxid};
-use crate::acl::Id;
-use crate::jute::{JuteError, Reader};
-use crate::txns::{Proposals, Txns};
 
 /// Maximum size of a packet, which is also that of a transaction.
 const MAX_PACKET_BYTES: usize = 256 << 20;

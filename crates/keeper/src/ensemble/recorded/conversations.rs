@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use super::super::{
-    Effect, Epochs, Event, ForwardedRequest, Members, Packet, Peer, Role, Settings, Snapshot, Stored, Vote,
-    zxid,
-};
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+use streamkeeper_keeper_database::storage::snapshot_reader::ReceivedSnapshot as Snapshot;
+use streamkeeper_keeper_database::tree::Tree;
+use streamkeeper_keeper_database::txn::{LoggedTxn, Txn, TxnHeader};
+use streamkeeper_keeper_database::zxid;
+use streamkeeper_zk_client::proto::numbers::op;
+
+use super::super::{Effect, Event, ForwardedRequest, Members, Packet, Peer, Role, Settings, Stored, Vote};
 use super::{batch, elect};
-use crate::proto::op;
-use crate::tree::Tree;
-use crate::txn::{LoggedTxn, Txn, TxnHeader};
 
 /// One step of a conversation.
 enum Step {
@@ -41,7 +42,7 @@ fn members() -> Members {
     Members::parse(text).unwrap()
 }
 
-fn txns(zxid: i64) -> crate::txns::Txns {
+fn txns(zxid: i64) -> streamkeeper_keeper_database::txns::Txns {
     batch([(&zxid, &vec![0; 40])].into_iter()).unwrap()
 }
 

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::{Effect, Epochs, Event, LinkId, Packet, Peer, Role, Settings, State, Stored, Vote, zxid};
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+use streamkeeper_keeper_database::zxid;
+
+use super::super::{Effect, Event, LinkId, Packet, Peer, Role, Settings, State, Stored, Vote};
 use super::{
     RECORDINGS, RecordedPacket, batch, configurations, describe_wire_packet, elect, notification, packet,
     quorum_packet, read, transactions, wire_packets,

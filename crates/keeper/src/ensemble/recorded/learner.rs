@@ -1,10 +1,13 @@
 //! Replays the recordings with a peer in the role of each learner.
 
-use super::super::{Effect, Epochs, Event, Packet, Peer, Settings, Stored, Vote, zxid};
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+use streamkeeper_keeper_database::storage::snapshot_reader::read_stream;
+use streamkeeper_keeper_database::zxid;
+
+use super::super::{Effect, Event, Packet, Peer, Settings, Stored, Vote};
 use super::{
     RECORDINGS, RecordedPacket, configurations, describe_wire_packet, elect, packet, read, wire_packets,
 };
-use crate::storage::snapshot_reader::read_stream;
 
 /// The packet types that a learner sends on its own initiative, and not on behalf of its clients.
 const PROTOCOL_PACKET_TYPES: [&str; 4] = ["FOLLOWERINFO", "OBSERVERINFO", "ACKEPOCH", "ACK"];

@@ -17,8 +17,9 @@ mod synchronizations;
 use std::collections::BTreeMap;
 use std::io::Read;
 
+use streamkeeper_keeper_database::txns::{Proposals, Txns};
+
 use super::{Decoder, Effect, Event, Greeting, Members, Notification, Packet, Peer, ServerId, State, Vote};
-use crate::txns::{Proposals, Txns};
 
 const RECORDINGS: [&str; 14] = [
     "busy",
@@ -166,7 +167,11 @@ fn recorded_packets_round_trip_byte_for_byte() {
                 }
                 "NOTIFICATION" => notification(&line).unwrap().write(&mut reencoded),
                 "SNAPSHOT" => {
-                    let snapshot = crate::storage::snapshot_reader::read_stream(&line.bytes[..], 1, false);
+                    let snapshot = streamkeeper_keeper_database::storage::snapshot_reader::read_stream(
+                        &line.bytes[..],
+                        1,
+                        false,
+                    );
                     assert!(snapshot.unwrap().tree.get("/zookeeper").is_some());
                     continue;
                 }

@@ -1,10 +1,11 @@
 //! Tests the packets that a follower sends to its observers against those of Apache's `ObserverMaster`.
 
-use super::super::{
-    Effect, Epochs, Event, ForwardedRequest, LinkId, Members, Packet, Peer, Settings, Stored, Vote, zxid,
-};
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+use streamkeeper_keeper_database::zxid;
+use streamkeeper_zk_client::proto::numbers::op;
+
+use super::super::{Effect, Event, ForwardedRequest, LinkId, Members, Packet, Peer, Settings, Stored, Vote};
 use super::{batch, elect};
-use crate::proto::op;
 
 /// The follower's link to its leader.
 const LEADER_LINK: LinkId = 7;

@@ -5,7 +5,10 @@
 //! Where an original test's log has gaps within an epoch, the log here has none, because no real leader
 //! leaves any.
 
-use super::super::{Effect, Epochs, Event, Members, Packet, Peer, Settings, Stored, Vote, zxid};
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+use streamkeeper_keeper_database::zxid;
+
+use super::super::{Effect, Event, Members, Packet, Peer, Settings, Stored, Vote};
 use super::elect;
 
 /// Each case has Apache's test name, the leader's snapshot zxid and log, the learner's last zxid, and what

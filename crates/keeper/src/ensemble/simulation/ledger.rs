@@ -10,8 +10,10 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use super::super::{ServerId, zxid};
-use crate::txn::LoggedTxn;
+use streamkeeper_keeper_database::txn::LoggedTxn;
+use streamkeeper_keeper_database::zxid;
+
+use super::super::ServerId;
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::super::{Decoder, Event, LinkId, Notification, Packet, Snapshot};
+use streamkeeper_keeper_database::storage::snapshot_reader::ReceivedSnapshot as Snapshot;
+
+use super::super::{Decoder, Event, LinkId, Notification, Packet};
 use super::server::tree_of;
 use super::world::{ScheduledEvent, World};
 

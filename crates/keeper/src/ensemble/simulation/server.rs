@@ -2,12 +2,15 @@
 
 use std::collections::VecDeque;
 
-use super::super::{Configuration, Effect, Epochs, Members, Peer, Role, ServerId, Settings, Stored, zxid};
+use streamkeeper_keeper_database::storage::epochs::Epochs;
+use streamkeeper_keeper_database::tree::Tree;
+use streamkeeper_keeper_database::txn::{CreateKind, CreateTxn, LoggedTxn, Txn, TxnHeader};
+use streamkeeper_keeper_database::txns::{Proposals, Txns};
+use streamkeeper_keeper_database::zxid;
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+
+use super::super::{Configuration, Effect, Members, Peer, Role, ServerId, Settings, Stored};
 use super::ledger::Ledger;
-use crate::acl::OPEN_ACL_UNSAFE;
-use crate::tree::Tree;
-use crate::txn::{CreateKind, CreateTxn, LoggedTxn, Txn, TxnHeader};
-use crate::txns::{Proposals, Txns};
 
 /// The state that survives a power loss.
 #[derive(Debug, Default)]

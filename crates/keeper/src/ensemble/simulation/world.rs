@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_keeper_database::txns::Txns;
+use streamkeeper_keeper_database::zxid;
 use streamkeeper_test_rounds::Random;
 
-use super::super::{Effect, Event, Member, Members, Packet, Role, Settings, State, zxid};
+use super::super::{Effect, Event, Member, Members, Packet, Role, Settings, State};
 use super::ledger::Ledger;
 use super::network::{ElectionConnection, Item, Link, link_id, split_link_id};
 use super::server::Server;
-use crate::txns::Txns;
 
 /// A scheduled event. Servers are identified by their index, together with the server incarnation or
 /// connection generation that the event is meant for.

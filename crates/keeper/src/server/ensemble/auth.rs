@@ -11,12 +11,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_kerberos::sasl::MAX_TOKEN_BYTES;
+use streamkeeper_zk_client::jute::Write as _;
 use streamkeeper_zk_client::kerberos::Kerberos;
+use streamkeeper_zk_client::sasl::{SaslClient, Service};
 
 use super::stream::Stream;
 use crate::config::QuorumSasl;
-use crate::jute::Write as _;
-use crate::sasl::{SaslClient, Service};
 use crate::sasl_exchange::SaslExchange;
 
 /// The magic number of each authentication packet. No other message between servers starts with it.

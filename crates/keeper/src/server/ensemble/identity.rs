@@ -7,9 +7,10 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use streamkeeper_keeper_database::storage::{Disk, StorageError};
+
 use crate::ensemble::{Members, ServerId};
 use crate::server::ServerError;
-use crate::storage::{Disk, StorageError};
 
 const OWNER_FILE: &str = ".streamkeeper.member";
 const TEMPORARY_FILE: &str = ".streamkeeper.member.tmp";
@@ -91,8 +92,9 @@ pub(super) fn write(
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_keeper_database::storage::RealDisk;
+
     use super::*;
-    use crate::storage::RealDisk;
 
     #[test]
     fn data_directory_of_another_server_or_ensemble_is_rejected() {

@@ -9,13 +9,14 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use streamkeeper_keeper_database::storage::purge::kept_since;
+use streamkeeper_keeper_database::storage::{DataDirs, Disk, LogRange, StorageError, snapshot};
+use streamkeeper_keeper_database::tree::FrozenTree;
+
 use super::EventSender;
 use super::stream::Stream;
-use crate::core::LinkTraffic;
 use crate::ensemble::{Decoder, Event, LinkId, Packet};
-use crate::storage::purge::kept_since;
-use crate::storage::{DataDirs, Disk, LogRange, StorageError, snapshot};
-use crate::tree::FrozenTree;
+use crate::member_status::LinkTraffic;
 
 /// Size of the read buffer.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
@@ -251,8 +252,9 @@ fn write_queued(
 mod tests {
     use std::path::Path;
 
+    use streamkeeper_keeper_database::storage::sim::SimDisk;
+
     use super::*;
-    use crate::storage::sim::SimDisk;
 
     #[test]
     fn attempt_to_send_purged_transactions_reports_the_new_log_start() {

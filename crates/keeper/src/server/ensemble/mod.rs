@@ -31,8 +31,8 @@ use self::stream::Stream;
 use super::ServerError;
 use super::replica::NetworkAction;
 use crate::config::{DynamicFiles, QuorumSasl};
-use crate::core::LinkTraffic;
 use crate::ensemble::{Address, Configuration, Event, LinkId, Members, ServerId};
+use crate::member_status::LinkTraffic;
 use crate::tls::peers::PeerTls;
 
 /// Capacity of the event loop's queue. Each event may hold a run of transactions.
@@ -70,7 +70,7 @@ pub(super) struct NetworkOptions {
     pub(super) max_syncs: [usize; 2],
     /// The timeout for establishing a connection between a learner and the leader.
     pub(super) connect_timeout: Duration,
-    /// Whether TTL nodes are distinguished from ephemerals, see [`Tree::new`](crate::tree::Tree::new).
+    /// Whether TTL nodes are distinguished from ephemerals, see [`Tree::new`](streamkeeper_keeper_database::tree::Tree::new).
     pub(super) extended_types: bool,
 }
 

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use mio::net::TcpListener;
 use mio::{Interest, Registry, Token};
+use streamkeeper_keeper_database::storage::Disk;
 
 use super::super::{ServerError, StorageOptions};
 use super::{NetworkOptions, identity};
 use crate::ensemble::{Members, ServerId};
-use crate::storage::Disk;
 
 /// Delay before a failed bind is retried. Apache ZooKeeper uses the same delay.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);

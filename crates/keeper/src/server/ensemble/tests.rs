@@ -6,9 +6,11 @@ use std::net::{TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
+use streamkeeper_tls::{Secret, Settings as TlsSettings, Store};
+
 use super::auth;
 use super::stream::Stream;
-use crate::config::{QuorumSasl, QuorumTls, Secret, Store, TlsSettings};
+use crate::config::{QuorumSasl, QuorumTls};
 use crate::tls::peers::PeerTls;
 
 const TIMEOUT: Duration = Duration::from_secs(20);

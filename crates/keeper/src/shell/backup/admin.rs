@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use streamkeeper_keeper_database::storage::RecoveredState;
+use streamkeeper_keeper_database::storage::snapshot::{self, Compression};
 use streamkeeper_net::blocking::{Body, Client, Parts, Request, StatusCode};
 use streamkeeper_net::client::{ClientSettings, RequestError, Tls, trusting};
 use streamkeeper_net::transfer::{Reader, written};
+use streamkeeper_tls::Settings as TlsSettings;
 
 use super::CommandError;
-use crate::config::TlsSettings;
-use crate::storage::RecoveredState;
-use crate::storage::snapshot::{self, Compression};
 
 /// The default of `admin.serverPort`.
 const DEFAULT_PORT: u16 = 8080;
@@ -52,8 +52,8 @@ impl Admin {
     ) -> Result<Self, CommandError> {
         let urls = urls(address, servers);
         let tls: Tls = if urls.iter().any(|url| url.starts_with("https:")) {
-            let tls =
-                crate::client::tls_config(tls).map_err(|error| CommandError::Other(error.to_string()))?;
+            let tls = streamkeeper_zk_client::client::tls_config(tls)
+                .map_err(|error| CommandError::Other(error.to_string()))?;
             Arc::new(move || Ok(tls.clone()))
         } else {
             trusting(None)

@@ -9,9 +9,12 @@ mod time;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use streamkeeper_keeper_database::storage::backup::{
+    self, Backup, BackupError, BackupManifest, RestorePoint,
+};
+
 use super::words::{Arguments, OptionSpec};
 use super::{CommandError, Context};
-use crate::storage::backup::{self, Backup, BackupError, BackupManifest, RestorePoint};
 use admin::Admin;
 
 pub(super) const BACKUP_OPTIONS: &[OptionSpec] =
@@ -66,7 +69,7 @@ pub(super) fn backup(context: &mut Context, arguments: &Arguments) -> Result<(),
     let BackupManifest { zxid, since, since_ms, mismatches, .. } = manifest;
     writeln!(context.out, "{to} has all znodes of {from} as of transaction 0x{zxid:x}")?;
     if let Some(since_ms) = since_ms {
-        let time = crate::time::second(since_ms.div_euclid(1000));
+        let time = streamkeeper_keeper_database::time::second(since_ms.div_euclid(1000));
         writeln!(context.out, "and its log since transaction 0x{since:x}, {time}")?;
     }
     if mismatches > 0 {

@@ -6,19 +6,19 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamkeeper_keeper_database::storage::backup::{Backup, RestorePoint};
+use streamkeeper_keeper_database::storage::{Compression, LogOptions, RecoverOptions};
 use streamkeeper_net::http::ListenerTls;
+use streamkeeper_tls::{ClientAuth, Settings as TlsSettings, Store};
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Client, Create, Options};
 
 use super::super::CommandError;
 use super::super::commands::Command;
 use super::super::link::Link;
 use super::super::{Context, words};
-use crate::acl::OPEN_ACL_UNSAFE;
 use crate::admin::AdminOptions;
-use crate::client::{Client, Create, Options};
-use crate::config::{ClientAuth, Store, TlsSettings};
 use crate::server::{Keeper, ServerOptions, StorageOptions};
-use crate::storage::backup::{Backup, RestorePoint};
-use crate::storage::{Compression, LogOptions, RecoverOptions};
 use crate::tls::ServerTls;
 
 /// Runs a command, and returns its output or its error message.

@@ -6,14 +6,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_keeper::core::{Core, CoreOptions, Now, Phase};
-use streamkeeper_keeper::storage::{
+use streamkeeper_keeper_database::storage::{
     Compression, DataDirs, Disk, LogOptions, RecoverOptions, StorageError, TxnLog, purge, recover, snapshot,
 };
 use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Create, Reply, ResponseBody, create_request};
 use streamkeeper_zk_client::jute::{Reader, Write as _};
-use streamkeeper_zk_client::proto::{ConnectRequest, ConnectResponse, ReplyHeader, Request, op, xid};
+use streamkeeper_zk_client::proto::numbers::{op, xid};
+use streamkeeper_zk_client::proto::{ConnectRequest, ConnectResponse, ReplyHeader, Request};
 
 use super::oracle::{Effect, Oracle};
 use crate::driver::model::{Model, Outcome};

@@ -11,10 +11,9 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_keeper::storage::sim::SimDisk;
-use streamkeeper_keeper::storage::{Disk, DiskFile};
-
 use life::{Clients, Counts, Server, StopReason};
+use streamkeeper_keeper_database::storage::sim::SimDisk;
+use streamkeeper_keeper_database::storage::{Disk, DiskFile};
 
 /// The number of steps in the first run.
 const STEPS: usize = 36;

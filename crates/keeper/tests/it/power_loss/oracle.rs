@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_keeper::tree::Tree;
+use streamkeeper_keeper_database::tree::Tree;
 
 use crate::driver::model::{Model, Write};
 

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_cluster::job_files::{FileKind, PackedFile, SCRIPT_DIRECTORY, too_large};
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_sql::parser::{Statement, parse_script};
-use streamkeeper_sql::planning::bounded;
+use streamkeeper_sql_parser::parser::{Statement, parse_script};
+use streamkeeper_sql_parser::planning::bounded;
 
 use super::imports::{imported_modules, is_module_name};
 use super::{PYTHON_FILES_KEY, configured_archives, configured_jars, configured_requirements, resolve_path};

@@ -14,9 +14,9 @@ use streamkeeper_cluster::job_files::{FileKind, JobFile, files_of, store_of};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_sql::parser::Statement;
-use streamkeeper_sql::udf::ScratchDirectory;
-use streamkeeper_sql::udf::python::Requirements;
+use streamkeeper_sql_expr::udf::ScratchDirectory;
+use streamkeeper_sql_expr::udf::python::Requirements;
+use streamkeeper_sql_parser::parser::Statement;
 
 use super::{
     JARS_KEY, PYTHON_ARCHIVES_KEY, PYTHON_FILES_KEY, PYTHON_REQUIREMENTS_KEY, configured_archives,

@@ -10,7 +10,7 @@ mod imports;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_sql::udf::python::{Archive, Requirements};
+use streamkeeper_sql_expr::udf::python::{Archive, Requirements};
 
 pub use self::collect::{collect, set_script_directory, uses_files};
 pub(super) use self::copies::LocalCopies;

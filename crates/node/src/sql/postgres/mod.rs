@@ -13,31 +13,33 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use streamkeeper_cluster::access::Role;
-use streamkeeper_cluster::access::audit::{AuditEntry, catalog_object};
+use streamkeeper_cluster::JobManagerHandle;
 use streamkeeper_cluster::config::ClusterConfig;
 use streamkeeper_cluster::console::{Settings, StatementOutcome};
-use streamkeeper_cluster::journal::{JournalEntry, Kind};
 use streamkeeper_cluster::rest::SecurityContext;
-use streamkeeper_cluster::{JobId, JobManagerHandle};
+use streamkeeper_cluster_access::Role;
+use streamkeeper_cluster_access::audit::{AuditEntry, catalog_object};
+use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::JobState;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::job::{JobHandle, launch};
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_net::scram::Verifier;
 use streamkeeper_postgres::{
     AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, RelationCache, Server,
-    ServerConfig, StagedDdl, StatementOutput, Tables, Verifier, of_message, of_sql,
+    ServerConfig, StagedDdl, StatementOutput, Tables, of_message, of_sql,
 };
 use streamkeeper_sql::config::time_zone;
-use streamkeeper_sql::parser::parse_statement;
-use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::{
     CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session, WriteArguments,
 };
+use streamkeeper_sql_parser::parser::parse_statement;
+use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_types::schema::Field;
 
 use self::object_locks::LockTable;
@@ -108,7 +110,7 @@ struct PostgresState {
 }
 
 fn system_error(reason: impl ToString) -> Error {
-    of_message("58000", &streamkeeper_dataflow::config::secret::hidden(&reason.to_string()))
+    of_message("58000", &streamkeeper_diagnostics::secret::hidden(&reason.to_string()))
 }
 
 impl PostgresState {
@@ -280,7 +282,7 @@ impl PostgresClient {
         &mut self,
         action: &str,
         job: Option<JobId>,
-        work: impl FnOnce(&JobManagerHandle) -> streamkeeper_cluster::Result<T>,
+        work: impl FnOnce(&JobManagerHandle) -> streamkeeper_cluster_common::error::Result<T>,
     ) -> Result<(), Error> {
         self.affected_objects.extend(job.map(|job| format!("{action} job {job}")));
         work(&self.shared.handle).map_err(system_error)?;

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_cluster::access::Role;
 use streamkeeper_cluster::console::{Settings, StatementOutcome};
 use streamkeeper_cluster::tables::plain;
+use streamkeeper_cluster_access::Role;
 use streamkeeper_coordination::catalog::{Catalog, Change, ObjectName};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_postgres::{Error, of_sql};
-use streamkeeper_sql::parser::{Effect, Statement, parse_statement, postgres_source};
-use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::DdlMode;
+use streamkeeper_sql_parser::parser::{Effect, Statement, parse_statement, postgres_source};
+use streamkeeper_sql_parser::planning::bounded;
 
 use super::{POLL_INTERVAL, PostgresClient, system_error};
 use crate::sql::session::SavedObjects;

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use streamkeeper_cluster::access::audit::catalog_object;
 use streamkeeper_cluster::console::StatementOutcome;
+use streamkeeper_cluster_access::audit::catalog_object;
 use streamkeeper_coordination::catalog::{Catalog, Change};
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_postgres::{Error, StagedDdl, Tables};
 
 use super::object_locks::ObjectLocks;

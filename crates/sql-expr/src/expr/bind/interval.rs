@@ -3,8 +3,8 @@
 
 use sqlparser::ast::{DateTimeField, Expr as Ast, Interval, UnaryOperator, Value};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_parser::error::SqlError;
 
-use crate::error::SqlError;
 use crate::expr::{ScalarExpr, literal_interval_day_time, literal_interval_year_month};
 
 pub(super) fn bind(interval: &Interval, span: Span) -> Result<ScalarExpr, SqlError> {

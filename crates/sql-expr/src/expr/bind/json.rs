@@ -4,12 +4,12 @@
 
 use sqlparser::ast::{Expr as Ast, FunctionArg, FunctionArgExpr, FunctionArgumentList, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::{Binder, build, function_error};
-use crate::error::SqlError;
 use crate::expr::{ScalarExpr, cast, literal_null, literal_string};
-use crate::parser;
 
 /// The clauses of a JSON function call, such as RETURNING and ON ERROR.
 struct Clauses {

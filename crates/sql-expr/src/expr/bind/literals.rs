@@ -6,15 +6,15 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, BinaryArray, Decimal128Array, Float64Array};
 use sqlparser::ast::{DataType as AstType, Expr as Ast, Value};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use crate::error::SqlError;
 use crate::expr::cast_text::{parse_date, parse_timestamp};
 use crate::expr::{
     ColumnarValue, EvalContext, ScalarExpr, cast, compile, literal, literal_bigint, literal_boolean,
     literal_int, literal_null, literal_string,
 };
-use crate::parser;
 
 pub(super) fn bind_value(value: &Value, span: Span) -> Result<ScalarExpr, SqlError> {
     match value {

@@ -10,6 +10,7 @@ use arrow::datatypes::{Float32Type, Int32Type, Int64Type};
 use streamkeeper_text::base64;
 use streamkeeper_types::map_entries::{EntryRange, null_key_message};
 use streamkeeper_types::schema::{DataType, TypeKind};
+use streamkeeper_types::zone::Zone;
 
 use super::json_index::{IndexedPath, Lookup};
 use super::json_path::Path;
@@ -20,7 +21,6 @@ use super::string::string_column;
 use crate::expr::cast_text::{double_text, value_text};
 use crate::expr::eval::Args;
 use crate::expr::{EvalError, FunctionError, ScalarExpr};
-use crate::zone::Zone;
 
 /// The JSON functions. The arguments after the string and the path encode the ON EMPTY and ON ERROR behavior;
 /// see the binder's `json` module.

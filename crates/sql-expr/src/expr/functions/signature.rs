@@ -264,7 +264,7 @@ impl Function {
                 };
                 let mut kind = result(&args);
                 // A string that is derived from a `uuid` or `json` need not be one.
-                if crate::parser::TextType::of(&kind).is_some() {
+                if streamkeeper_sql_parser::parser::TextType::of(&kind).is_some() {
                     kind = DataType::string().kind;
                 }
                 Ok(typed_call(self.name, args, DataType { kind, nullable }))

@@ -8,7 +8,9 @@ use sqlparser::ast::{
     FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Spanned, Subscript, TrimWhereField,
     UnaryOperator, Value,
 };
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::casts::{cast_to, evaluate, fold_constant, narrowed_interval};
@@ -22,14 +24,12 @@ use super::operators::{
 use super::table::{call, resolve};
 use super::types::{PARAMETER, PgType, Target, kind_of, literal_text, no_overload_error};
 use super::{Bound, flink_call, functions, has_corrections, input, invalid, json, to_sql_error};
-use crate::error::{ErrorKind, SqlError};
 use crate::expr::bind::{Scope, bind_expr};
 use crate::expr::functions::lookup;
 use crate::expr::infer::typed_call;
 use crate::expr::{
     EvalContext, ScalarExpr, fold, literal, literal_bigint, literal_int, literal_null, literal_string,
 };
-use crate::parser;
 
 /// Internal functions for `value operator ANY (array)` and `ALL`. Their arguments are the value, the operator
 /// and the array.

@@ -7,8 +7,11 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArray};
 use arrow::datatypes::Schema;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::TextType;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
+use streamkeeper_types::zone::Zone;
 
 use super::datetime::{Unit, instant_to_local, local_to_instant};
 use super::interval::{Interval, is_interval};
@@ -22,15 +25,12 @@ use super::types::{
     literal_text, max_digits, without_trailing_zeros,
 };
 use super::{Bound, flink_call, has_corrections, input, invalid, output, to_sql_error};
-use crate::error::SqlError;
 use crate::expr::cast_text::decimal_text;
 use crate::expr::eval::Args;
 use crate::expr::infer::typed_call;
 use crate::expr::types::{MAX_PRECISION, exact_digits};
 use crate::expr::zone_use::cast_uses_zone;
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, fold, literal, literal_null};
-use crate::parser::TextType;
-use crate::zone::Zone;
 
 const CAST: &str = "cast";
 const UNPADDED: &str = "$unpadded";

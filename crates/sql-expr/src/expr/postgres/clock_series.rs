@@ -1,11 +1,11 @@
 //! A `generate_series` that ends at the current time, and so grows while a materialized view runs.
 
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::casts::{cast_to, constant_interval};
 use super::operators::arithmetic;
 use super::types::{Target, kind_of};
-use crate::error::SqlError;
 use crate::expr::clock_bound::ClockBound;
 use crate::expr::infer::typed_call;
 use crate::expr::{EvalContext, ScalarExpr, compile, fold};

@@ -4,8 +4,9 @@
 //! twice means the later instant, and a skipped local time uses the offset from before the DST change.
 
 use arrow::array::ArrayRef;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::zone::Zone;
 
 use super::input::{self, date_of, split_while};
 use super::interval::{Interval, round_to_i64};
@@ -17,7 +18,6 @@ use super::table::{INTEGER, INTERVAL, Overload, ResultTypeRule, overload};
 use super::types::{PgType, array_of, decimal, kind_of, literal_text};
 use crate::expr::temporal::{add_months, civil_from_days, days_from_civil, days_in_month};
 use crate::expr::{EvalError, ScalarExpr, budget};
-use crate::zone::Zone;
 
 const DATE: ResultTypeRule = ResultTypeRule::Type(PgType::Date);
 const TIME: ResultTypeRule = ResultTypeRule::Type(PgType::Time);

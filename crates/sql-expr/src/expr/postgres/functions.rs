@@ -1,7 +1,8 @@
 //! Resolves calls of PostgreSQL functions, either by rewriting them to other expressions or by looking them
 //! up in the overload table.
 
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::parser::TextType;
 
 use super::casts::{cast_to, unify};
 use super::operators::{
@@ -11,7 +12,6 @@ use super::table::{call, resolve};
 use super::types::{PgType, Target, kind_of, literal_text, no_overload_error};
 use super::{Bound, flink_call, invalid};
 use crate::expr::{EvalContext, ScalarExpr, literal_int, literal_null, literal_string};
-use crate::parser::TextType;
 
 /// Maps an alias to the function's name in the overload table.
 fn canonical_name(name: &str) -> &str {

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a text is either read as PostgreSQL reads it, or rejected. Dates with month names are rejected.
 
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_types::zone::Zone;
 
 use super::datetime::{Unit, local_to_instant, zone_named};
 use super::interval::{Interval, round_to_i64};
@@ -11,7 +12,6 @@ use super::types::PgType;
 use crate::expr::EvalError;
 use crate::expr::decimal::pow10;
 use crate::expr::temporal::{days_from_civil, days_in_month};
-use crate::zone::Zone;
 
 fn invalid_syntax_error(text: &str, pg_type: PgType) -> EvalError {
     let state = if pg_type.is_datetime_or_interval() {

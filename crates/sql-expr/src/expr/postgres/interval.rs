@@ -10,7 +10,7 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, Int32Array, Int64Array, StructArray};
 use arrow::buffer::NullBuffer;
 use arrow::datatypes::{DataType as ArrowType, Int32Type, Int64Type};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::kernel::{DAY, HOUR, Input, MINUTE, Output, Result, SECOND, fail, out_of_range};

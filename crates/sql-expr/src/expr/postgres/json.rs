@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use arrow::array::{ArrayRef, AsArray};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::parser::TextType;
 
 use super::Bound;
 use super::casts::cast_to;
@@ -16,7 +17,6 @@ use super::types::{PgType, Target, kind_of};
 use crate::expr::eval::Args;
 use crate::expr::functions::json_text::{Json, members};
 use crate::expr::{EvalContext, EvalError, ScalarExpr, budget};
-use crate::parser::TextType;
 
 /// The largest exponent of a `jsonb` number, which is written out in full. It covers all floats.
 const MAX_EXPONENT: usize = 400;

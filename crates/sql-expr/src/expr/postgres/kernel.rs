@@ -16,7 +16,7 @@ use arrow::datatypes::{
     Int32Type, Int64Type, Time32MillisecondType, TimeUnit, TimestampMicrosecondType,
     TimestampMillisecondType, TimestampNanosecondType,
 };
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::types::PgType;

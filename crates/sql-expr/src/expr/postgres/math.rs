@@ -5,7 +5,7 @@
 use std::cmp::Ordering;
 
 use arrow::array::ArrayRef;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
 use super::integers::integer_operator;

@@ -40,6 +40,8 @@ mod table;
 mod text_types;
 mod types;
 
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+
 pub use self::bind::{ALL, ANY, Expressions, SERIES, WHOLE_ROW, arguments};
 pub(crate) use self::capabilities::{is_strict, is_total};
 pub use self::casts::{assign, cast_to, evaluate, unify};
@@ -49,7 +51,6 @@ pub use self::output::shown_in_postgres;
 pub(crate) use self::table::kernel;
 pub use self::text_types::{normalized, parse_uuid};
 pub use self::types::{PgType, Target, UNCONSTRAINED_NUMERIC, without_trailing_zeros};
-use crate::error::{ErrorKind, SqlError};
 use crate::expr::{EvalContext, FunctionError, ScalarExpr};
 
 /// A bound expression. The caller adds the source location to an error.

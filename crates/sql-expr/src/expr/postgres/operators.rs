@@ -1,8 +1,11 @@
 //! Resolves PostgreSQL's operators on bound operands.
 
 use arrow::array::AsArray;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::TextType;
 use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::zone::Zone;
 
 use super::casts::{cast_to, constant_interval, fold_constant, narrowed_interval, unify};
 use super::interval::LENGTH_FIELD;
@@ -10,14 +13,11 @@ use super::table::{call, resolve};
 use super::text_types::{comparable, is_constant_of, text_type_of};
 use super::types::{PgType, Target, kind_of, literal_text, max_digits, no_overload_error};
 use super::{Bound, flink_call, invalid};
-use crate::error::SqlError;
 use crate::expr::float_keys::with_float_equality;
 use crate::expr::types::MAX_PRECISION;
 use crate::expr::{
     EvalContext, ScalarExpr, literal, literal_boolean, literal_int, literal_null, literal_string,
 };
-use crate::parser::TextType;
-use crate::zone::Zone;
 
 pub(super) const DISTINCT: &str = "IS DISTINCT FROM";
 pub(super) const NOT_DISTINCT: &str = "IS NOT DISTINCT FROM";

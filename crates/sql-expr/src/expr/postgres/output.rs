@@ -4,6 +4,7 @@ use std::fmt::{self, Write as _};
 
 use arrow::array::{ArrayRef, AsArray};
 use streamkeeper_types::schema::{DataType, TypeKind};
+use streamkeeper_types::zone::Zone;
 
 use super::datetime::offset_at;
 use super::interval::{Interval, is_interval};
@@ -11,7 +12,6 @@ use super::kernel::{DAY, Input, Numeric, Result, SECOND};
 use super::types::{PgType, UNCONSTRAINED_NUMERIC};
 use crate::expr::cast_text::{decimal_text, shown, value_text};
 use crate::expr::temporal::civil_from_days;
-use crate::zone::Zone;
 
 /// Formats each value in PostgreSQL's text format.
 pub(super) fn format_values(

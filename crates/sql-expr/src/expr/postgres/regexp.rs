@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use regex::{Captures, Regex, RegexBuilder};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::kernel::{Result, fail, or_budget_error};
 use super::strings::{TEXT_ARRAY, escape_character, length, split_at_char};

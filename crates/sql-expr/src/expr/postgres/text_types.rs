@@ -3,7 +3,8 @@
 //! Unlike in PostgreSQL, they can be mixed with `text`, which is their type in tables with a connector, and in plain
 //! tables of earlier releases.
 
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::parser::TextType;
 
 use super::Bound;
 use super::casts::{cast_to, fold_constant};
@@ -13,7 +14,6 @@ use super::table::{Overload, ResultTypeRule, call, overload};
 use super::types::{PgType, Target, kind_of, literal_text};
 use crate::expr::functions::json_text::Json;
 use crate::expr::{EvalContext, EvalError, ScalarExpr};
-use crate::parser::TextType;
 
 pub(super) const TABLE: &[Overload] = &[
     overload(

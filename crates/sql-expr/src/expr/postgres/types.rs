@@ -5,16 +5,16 @@
 
 use arrow::array::{Array, AsArray};
 use sqlparser::ast;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{self, TextType};
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::interval::{interval_kind, is_interval};
 use super::invalid;
 use super::kernel::Input;
-use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::expr::types::{MAX_PRECISION, exact_digits, is_integer};
-use crate::parser::{self, TextType};
 
 /// The function name of the placeholder call for a query parameter whose type is not inferred yet. The call's
 /// argument is the parameter's index.

@@ -21,7 +21,7 @@ use std::time::Duration;
 use arrow::array::ArrayRef;
 use arrow::compute::concat;
 use arrow::datatypes::DataType as ArrowType;
-use streamkeeper_dataflow::interrupt;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_jvm::wire;
 use streamkeeper_types::schema::{DataType, TypeKind};
 

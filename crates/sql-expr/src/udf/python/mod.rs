@@ -12,8 +12,8 @@ use std::time::Duration;
 use arrow::array::{Array, ArrayRef, RecordBatch, new_null_array};
 use arrow::buffer::Buffer;
 use arrow::datatypes::{Field, Schema};
-use streamkeeper_dataflow::arrow_codec::ArrowCodec;
-use streamkeeper_dataflow::batch::BatchCodec;
+use streamkeeper_dataflow::data::arrow_codec::ArrowCodec;
+use streamkeeper_dataflow::data::batch::BatchCodec;
 use streamkeeper_types::schema::DataType;
 
 pub use self::archives::Archive;

@@ -13,7 +13,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
-use streamkeeper_dataflow::interrupt;
+use streamkeeper_dataflow::processing::interrupt;
 
 use crate::udf::ScratchDirectory;
 use crate::udf::scratch::remove_abandoned;

@@ -12,9 +12,9 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::time::MIN_WATERMARK;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::time::MIN_WATERMARK;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 
 use super::joiner::{JoinInput, Joiner};
 use super::match_log::{MATCHES_INPUT, MATCHES_STATE, RestoredMatches, log_new_matches};

@@ -11,15 +11,15 @@ use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, RecordBatchOption
 use arrow::buffer::BooleanBuffer;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_sql_expr::batch_size::{self, row_bytes, widest_row};
+use streamkeeper_sql_expr::gather::take_rows;
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSide};
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::HashJoinSpec;
-use crate::batch_size::{self, row_bytes, widest_row};
-use crate::gather::take_rows;
 use crate::join::fingerprint;
 use crate::join::output::{JoinOutputBuilder, RowSource};
-use crate::spec::{JoinKind, JoinSide};
 
 /// Which rows of an input are emitted on their own, not paired with a row of the other input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,7 +131,7 @@ impl SourceRows {
         Self { widest_row: widest_row(batch.columns()), batch }
     }
 
-    /// Selects `rows`, which may repeat. [`NO_ROW`](crate::gather::NO_ROW) stands for NULLs.
+    /// Selects `rows`, which may repeat. [`NO_ROW`](streamkeeper_sql_expr::gather::NO_ROW) stands for NULLs.
     pub(super) fn select<'a>(&'a self, rows: &'a [u32]) -> SelectedRows<'a> {
         SelectedRows { source: self, rows }
     }
@@ -224,7 +224,7 @@ impl Joiner {
     ) -> OperatorResult<()> {
         let parts: Vec<_> = build.into_iter().chain(probe).collect();
         for range in batch_ranges(&parts) {
-            crate::work::count(range.len());
+            streamkeeper_sql_expr::work::count(range.len());
             let mut columns = vec![None; self.spec.output_columns.len()];
             for (input, part) in [(&self.build, build), (&self.probe, probe)] {
                 let Some(SelectedRows { source, rows }) = part else { continue };

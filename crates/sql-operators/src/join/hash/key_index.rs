@@ -8,10 +8,11 @@
 
 use arrow::array::{Array, ArrayRef};
 use arrow::buffer::NullBuffer;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_sql_expr::gather::take_rows;
+use streamkeeper_sql_expr::integer_columns::widen;
 
-use crate::gather::take_rows;
-use crate::integer_columns::widen;
 use crate::join::output::OUTPUT_ROWS;
 use crate::keys::{GroupTable, NO_GROUP};
 

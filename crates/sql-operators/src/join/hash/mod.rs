@@ -28,13 +28,15 @@ mod tests;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::ExprRef;
+use streamkeeper_sql_expr::spec::{JoinSide, JoinSpec};
 
 use self::buffer::RowBuffer;
 pub use self::checkpoint::BUILD_STATE;
@@ -46,9 +48,7 @@ pub use self::runtime_filter::{KeyChannel, RuntimeFilter};
 use self::table::BuildTable;
 use super::range::RangeCondition;
 use crate::account::{Footprint, SqlOperator};
-use crate::expr::ExprRef;
 use crate::keyed::AppendedRows;
-use crate::spec::{JoinSide, JoinSpec};
 
 /// Specification of a [`HashJoin`].
 #[derive(Debug, Clone)]
@@ -202,7 +202,7 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        crate::work::count(batch.num_rows());
+        streamkeeper_sql_expr::work::count(batch.num_rows());
         self.joiner.condition.monitor.input_rows += batch.num_rows() as u64;
         let joiner = &self.joiner;
         let state = require_open_state(&mut self.state)?;

@@ -8,10 +8,11 @@
 
 use arrow::array::RecordBatch;
 use arrow::buffer::BooleanBuffer;
-use streamkeeper_dataflow::batch::{Batch, Rows};
-use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::data::batch::{Batch, Rows};
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::buffer::RowBuffer;
 use super::joiner::{Joiner, SingleRows};

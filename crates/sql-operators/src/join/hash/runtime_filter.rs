@@ -14,12 +14,12 @@ use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::filter_record_batch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::snapshot::state::SnapshotFn;
+use streamkeeper_sql_expr::integer_columns::widen;
 
 use crate::account::{Footprint, SqlOperator};
-use crate::integer_columns::widen;
 use crate::keys::hash_columns;
 
 /// The size limit of a filter. If the keys do not fit, every row passes.

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array, StringArray};
-use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
+use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
+use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::StateSegment;
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, and_all, call, compile};
+use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_test_rounds::Random;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::*;
 use crate::account::AccountedOperator;
-use crate::expr::{EvalContext, ScalarExpr, and_all, call, compile};
 use crate::harness::Harness;
 use crate::join::range::RangeBound;
 use crate::keys::HashKeys;
-use crate::spec::JoinKind;
 
 /// The values of `KEY_COLUMN`, `LOW_COLUMN` and `HIGH_COLUMN`. A last column holds the key as text.
 type Row = [Option<i64>; 3];

@@ -3,7 +3,7 @@
 
 use arrow::array::Int64Array;
 use proptest::prelude::*;
-use streamkeeper_dataflow::time::SystemClock;
+use streamkeeper_dataflow::base::time::SystemClock;
 use streamkeeper_types::schema::TypeKind;
 
 use super::*;

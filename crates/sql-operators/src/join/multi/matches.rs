@@ -12,7 +12,7 @@ use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
 use foldhash::quality::RandomState;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 

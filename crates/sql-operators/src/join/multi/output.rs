@@ -5,11 +5,11 @@ use std::sync::Arc;
 use arrow::array::{Int8Array, RecordBatch};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::matches::Matches;
-use crate::batch_size::MAX_BATCH_BYTES;
 use crate::join::output::OUTPUT_ROWS;
 use crate::join::row_store::RowStore;
 

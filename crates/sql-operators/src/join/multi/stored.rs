@@ -16,12 +16,12 @@
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, BooleanArray, RecordBatch};
-use streamkeeper_dataflow::arrow_batch::compressed_in_checkpoints;
+use streamkeeper_dataflow::data::arrow_batch::compressed_in_checkpoints;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::gather::{gather_from, take_rows};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::{MultiJoinSpec, MultiJoinState};
-use crate::gather::{gather_from, take_rows};
 use crate::join::fingerprint;
 use crate::join::row_store::NO_ROW;
 use crate::keyed::{KeyedStateDescriptor, state_names};

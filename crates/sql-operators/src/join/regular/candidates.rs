@@ -1,7 +1,7 @@
 //! Finds the stored rows that match the changes of a batch, through an index where the join has one.
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::read_ahead::from_here;
+use streamkeeper_dataflow::base::read_ahead::from_here;
 
 use super::RegularJoinState;
 use crate::join::not_in::{NotInIndex, ValueHash, value_hashes};
@@ -115,7 +115,7 @@ impl RegularJoinState {
             if !has_index && row > first_row && changes.keys[row - 1] == *key {
                 // Copy the previous row's candidates instead of walking the key's list again. The `-U` and
                 // `+U` of an update usually share their key.
-                crate::work::count(start - previous_start);
+                streamkeeper_sql_expr::work::count(start - previous_start);
                 matches.slots.extend_from_within(previous_start..);
             } else if let (Some(indexes), Some(Some(value))) = (&self.not_in, not_in_hashes.get(row)) {
                 indexes[1 - input].candidates(*value, &mut matches.slots);

@@ -7,8 +7,8 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::read_ahead::from_here;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::read_ahead::from_here;
 
 use super::{RegularJoinState, own_and_other};
 use crate::join::output::OUTPUT_ROWS;

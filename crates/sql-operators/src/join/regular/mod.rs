@@ -28,14 +28,16 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{take, take_record_batch};
 use arrow::datatypes::Int8Type;
-use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::read_ahead::from_here;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::read_ahead::from_here;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, is_good_part};
-use streamkeeper_dataflow::time::{Clock, Timestamp};
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_sql_expr::spec::{JoinKind, RegularJoinSpec};
 use streamkeeper_types::row_kind::INSERT;
 
 use super::keyed_rows::KeyedRows;
@@ -48,12 +50,12 @@ use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW};
 use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOutput, UpdateMatches};
 use super::wide::WideRows;
-use crate::calc::{changelog_schema, missing_row_kind};
+use crate::calc::changelog_schema;
 use crate::change_buffer::{is_retraction, split_kinds};
 use crate::keyed::containers::{Container, Containers, delegate_storage};
 use crate::keyed::{Journals, KeyedLogic, KeyedOperator, LastAccess, RestoredChunks, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::spec::{JoinKind, RegularJoinSpec};
+use crate::row_kinds::missing_row_kind;
 
 /// Operator that joins two changelogs without a time bound.
 pub type RegularJoin = KeyedOperator<RegularJoinState>;

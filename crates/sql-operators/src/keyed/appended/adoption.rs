@@ -13,13 +13,13 @@ use std::sync::{Arc, Mutex};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::{Batch, Rows};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::shared_file::{ListedFile, Uploader};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::store::watermarks;
+use streamkeeper_dataflow::base::shared_file::{ListedFile, Uploader};
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::{Batch, Rows};
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::state::{RestoredState, StateKind};
-use streamkeeper_dataflow::store::watermarks;
-use streamkeeper_dataflow::time::Timestamp;
 
 use super::summary::Summary;
 use super::{

@@ -1,6 +1,6 @@
 //! What a restore must know about buffered rows without reading them. It ends the attributes of each file.
 
-use streamkeeper_dataflow::shared_file::ListedFile;
+use streamkeeper_dataflow::base::shared_file::ListedFile;
 
 /// The last attribute of a file with a summary. The attributes of the store itself never end with it.
 const TAG: u64 = u64::MAX;

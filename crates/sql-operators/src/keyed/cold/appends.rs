@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use arrow::array::UInt32Array;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::runs::WriteBatch;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_sql_expr::gather::take_rows;
 
-use crate::gather::take_rows;
 use crate::keyed::runs::{AppendEncoder, EncodedKeys, Header, RunLayout};
 use crate::keyed::write_through::{AppendedBatch, AppendedRow, PendingAppends};
 use crate::keys::key_columns;

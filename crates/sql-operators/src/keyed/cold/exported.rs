@@ -7,9 +7,9 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::reservation::{Reservation, try_grow};
 use streamkeeper_dataflow::spill::runs::WriteBatch;
-use streamkeeper_dataflow::time::Timestamp;
 
 use crate::keyed::runs::{
     BodyEncoder, EncodedKeys, Header, KeyRows, LARGE_KEY_LABEL, PORTION_BYTES, Removals, StoredPages,

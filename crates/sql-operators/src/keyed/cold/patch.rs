@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Rows as _;
+use streamkeeper_dataflow::data::batch::Rows as _;
 use streamkeeper_dataflow::spill::runs::WriteBatch;
 
 use super::exported::{ExportedKeys, PageWrite, PlannedRecord};

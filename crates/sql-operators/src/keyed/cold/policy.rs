@@ -6,8 +6,8 @@
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;

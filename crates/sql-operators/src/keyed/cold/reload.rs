@@ -6,7 +6,7 @@ use arrow::array::{ArrayRef, UInt32Array};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::take;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use super::residency::Residency;
 use super::state::{ColdState, KeyParts, PagedKey};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::backend::store::{CapturedState, ChunkReader};
 use streamkeeper_dataflow::spill::runs::{KeyRange, RunReader};
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader};
 
 use super::state::ColdState;
 use crate::keyed::runs::{

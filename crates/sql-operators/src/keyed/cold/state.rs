@@ -5,12 +5,12 @@ use std::time::Instant;
 
 use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::runs::{Key, RunStore};
-use streamkeeper_dataflow::time::Timestamp;
 
 use super::exported::SharedPages;
 use super::residency::Residency;

@@ -1,7 +1,7 @@
 //! Moves rows out of and into an operator's in-memory state, in chunks and with their access metadata.
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 
 use crate::keyed::last_access::LastAccess;
 use crate::keyed::{CHUNK_ROWS, KeyedLogic, KeyedStateDescriptor, rows_of};

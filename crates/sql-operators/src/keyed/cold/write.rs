@@ -4,10 +4,11 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::batch::Rows as _;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::batch::Rows as _;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::runs::{Key, OwnedKey, WriteBatch};
-use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::exported::{ExportedKeys, PageWrite, PlannedRecord, lock};
 use super::state::{ColdState, KeyParts, PagedKey};

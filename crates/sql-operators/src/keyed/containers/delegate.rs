@@ -80,7 +80,7 @@ macro_rules! delegate_storage {
         }
     };
     (@renumber $table:ident, $stored:ident) => {
-        fn renumber(&mut self, keys: &streamkeeper_dataflow::renumbering::Renumbering) -> OperatorResult<()> {
+        fn renumber(&mut self, keys: &streamkeeper_dataflow::base::renumbering::Renumbering) -> OperatorResult<()> {
             self.$stored.all_mut().iter_mut().try_for_each(|container| container.renumber(keys))
         }
     };

@@ -14,7 +14,7 @@ mod unique_rows;
 
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_types::schema::Field;
 
 pub(crate) use self::delegate::{delegate_storage, key_table};

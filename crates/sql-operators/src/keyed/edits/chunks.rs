@@ -20,9 +20,10 @@ use arrow::array::{ArrayRef, AsArray, BooleanArray, BooleanBufferBuilder, Record
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::UInt64Type;
 use foldhash::HashMap;
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind, StateWriter};
 
 use super::{BATCH_BYTES, EditedState, corrupt_state_error};
 

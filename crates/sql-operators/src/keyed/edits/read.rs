@@ -15,9 +15,10 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, UInt32Array};
 use arrow::compute::{concat, filter_record_batch, take_record_batch};
 use arrow::datatypes::{Int32Type, SchemaRef};
-use streamkeeper_dataflow::batch::{Batch, Rows};
-use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::data::batch::{Batch, Rows};
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind, StateWriter};
 
 use super::chunks::{CHUNKS_SUFFIX, LiveChunks, WIDE_KEYS_STATE};
 use super::script::{EditScript, Step};

@@ -11,10 +11,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::runs::{Key, KeyRange, OwnedKey, RunReader, WriteBatch};
 use streamkeeper_dataflow::spill::wide::{ChunkBatch, ChunkId, ChunkPiece, SeriesVersion};
-use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::body::{BodyDecoder, BodyEncoder, KeyRows};
 use super::bytes::{Corrupt, read_array};

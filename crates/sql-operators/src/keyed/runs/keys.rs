@@ -6,11 +6,11 @@ use arrow::array::ArrayRef;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::place;
 use streamkeeper_dataflow::spill::runs::Key;
+use streamkeeper_sql_expr::expr::equality::in_order;
 
 use super::bytes::ByteStrings;
 use super::layout::RunLayout;
 use super::row_codec::{RowDecoder, RowEncoder};
-use crate::expr::equality::in_order;
 use crate::keys::{GroupTable, NO_GROUP, hash_columns};
 
 /// The byte after the key in the suffix of a [page](super::pages).

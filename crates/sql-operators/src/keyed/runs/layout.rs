@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use arrow::datatypes::{DataType as ArrowType, Schema, SchemaRef};
 use serde_json::{Value, json};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_sql_expr::expr::equality::holds_maps;
 
 use super::schema_text::{describe_fields, parse_fields};
-use crate::expr::equality::holds_maps;
 use crate::join::row_store::EXTRA_COLUMN;
 use crate::keyed::KeyedStateDescriptor;
 

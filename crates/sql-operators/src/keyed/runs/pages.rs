@@ -18,10 +18,10 @@ use std::sync::LazyLock;
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::data::key_group::hash_bytes;
 use streamkeeper_dataflow::spill::reservation::{Reservation, try_grow};
 use streamkeeper_dataflow::spill::runs::{Key, KeyRange, RunReader, WriteBatch};
-use streamkeeper_dataflow::time::Timestamp;
 
 use super::bytes::{Corrupt, read_signed, read_unsigned, write_signed, write_unsigned};
 use super::keys::{PAGE_TAG, PART_MARKER};

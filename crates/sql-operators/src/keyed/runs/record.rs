@@ -8,8 +8,8 @@ use std::ops::Range;
 
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::runs::{Entry, KeyRange, RunReader};
-use streamkeeper_dataflow::time::Timestamp;
 
 use super::body::{BodyDecoder, DecodedBodies};
 use super::bytes::{ByteStrings, Corrupt, read_array, read_signed, write_signed};

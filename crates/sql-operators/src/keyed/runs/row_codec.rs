@@ -24,12 +24,12 @@ use arrow::array::{
 use arrow::buffer::{Buffer, NullBuffer, OffsetBuffer};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::integer_columns::{is_integer_like, narrow, widen};
 
 use super::bytes::{
     Corrupt, MAX_INTEGER_BYTES, max_signed_bytes, read_bytes, read_signed, read_unsigned, write_signed,
     write_unsigned,
 };
-use crate::integer_columns::{is_integer_like, narrow, widen};
 
 const _: () = assert!(cfg!(target_endian = "little"), "fixed-width values are copied from Arrow's buffers");
 

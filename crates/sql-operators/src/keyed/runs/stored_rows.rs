@@ -7,13 +7,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::shared_file::{ListedFile, Uploader};
+use streamkeeper_dataflow::backend::store::CapturedState;
+use streamkeeper_dataflow::base::shared_file::{ListedFile, Uploader};
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::snapshot::state::{RestoredState, StateWriter};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::spill::runs::{KeyRange, RunStore};
-use streamkeeper_dataflow::state::{RestoredState, StateWriter};
-use streamkeeper_dataflow::store::CapturedState;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::PORTION_BYTES;
 use super::chunks::read_chunks;

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::runs::{Key, KeyRange, RunStore, WriteBatch};
-use streamkeeper_dataflow::time::Timestamp;
 
 use super::bytes::read_array;
 use super::keys::EncodedKeys;

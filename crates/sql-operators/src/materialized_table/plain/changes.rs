@@ -12,18 +12,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::compute::interleave;
 use arrow::datatypes::{Int64Type, SchemaRef};
-use streamkeeper_dataflow::queryable::writes::StagedRows;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::backend::queryable::writes::StagedRows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::batch_size::{self, array_bytes, row_bytes, widest_row};
 use streamkeeper_sql_expr::expr::shown;
+use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::to_arrow_schema;
 use streamkeeper_types::zone::Zone;
 
-use crate::batch_size::{self, array_bytes, row_bytes, widest_row};
 use crate::join::key_types;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
+use crate::materialized_table::BATCH_ROWS;
 use crate::materialized_table::rows::with_count_column;
-use crate::materialized_table::{BATCH_ROWS, Shape};
 
 /// Maximum length of a value in an error message.
 const MAX_SHOWN_CHARS: usize = 100;

@@ -3,10 +3,10 @@
 use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
 use arrow::buffer::BooleanBuffer;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::shape::Shape;
 
 use crate::join::key_types;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::materialized_table::Shape;
 
 /// Whether each key is free of NULLs. Any other key conflicts with no row, and references none.
 pub fn complete_keys(keys: &[ArrayRef]) -> BooleanBuffer {

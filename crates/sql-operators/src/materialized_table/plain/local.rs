@@ -6,13 +6,13 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::job::new_lineage;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::queryable::TableLocation;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::queryable::TableLocation;
+use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::{SequencePositions, Sequences};
-use crate::materialized_table::Shape;
 use crate::materialized_table::rows::with_count_column;
 use crate::materialized_table::shard::{Committer, Shard, ShardHandle, ShardState};
 

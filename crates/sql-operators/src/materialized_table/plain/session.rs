@@ -1,4 +1,4 @@
-//! The shard's side of one write: see [`streamkeeper_dataflow::queryable::writes`] for the protocol.
+//! The shard's side of one write: see [`streamkeeper_dataflow::backend::queryable::writes`] for the protocol.
 //!
 //! Invariant: no outcome is reported before a checkpoint holds every write that the outcome depends on. That
 //! includes a rejection, because the conflicting row could still be rolled back.
@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
-use streamkeeper_dataflow::queryable::ShardError;
-use streamkeeper_dataflow::queryable::writes::{
+use streamkeeper_dataflow::backend::queryable::ShardError;
+use streamkeeper_dataflow::backend::queryable::writes::{
     DecidingWrite, StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
 };
-use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::PreparedWrite;
 use super::changes::{duplicate_key_message, size_limit_message};
 use super::queue::SessionId;
 use crate::keys::key_columns;
-use crate::materialized_table::Shape;
 use crate::materialized_table::rows::{Epoch, counts_and_epochs, with_count_column};
 use crate::materialized_table::shard::{Committer, Shard, ShardState};
 

@@ -7,13 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::to_arrow_schema;
 
+use crate::materialized_table::ShardWriter;
 use crate::materialized_table::shard::Committer;
-use crate::materialized_table::{Shape, ShardWriter};
 use crate::one_split::one_split;
 
 /// The source that is chained to the [`ShardWriter`] of a plain table.

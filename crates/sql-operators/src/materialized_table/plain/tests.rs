@@ -3,20 +3,21 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::queryable::writes::{
+use streamkeeper_dataflow::backend::queryable::writes::{
     StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
 };
-use streamkeeper_dataflow::queryable::{Request, ShardQuery, served};
-use streamkeeper_dataflow::state::StateSegment;
+use streamkeeper_dataflow::backend::queryable::{Request, ShardQuery, served};
+use streamkeeper_dataflow::snapshot::state::StateSegment;
+use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::WriteQueue;
 use super::queue::LOCK_LEASE;
 use crate::harness::{Harness, batch};
+use crate::materialized_table::ShardWriter;
 use crate::materialized_table::rows::with_count_column;
 use crate::materialized_table::shard::Committer;
 use crate::materialized_table::tests::{HARNESS_LINEAGE, lock_harness_lineage};
-use crate::materialized_table::{Shape, ShardWriter};
 
 const WRITE: WriteId = WriteId([1; 16]);
 

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_dataflow::base::time::MAX_WATERMARK;
+use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_dataflow::time::MAX_WATERMARK;
+use streamkeeper_sql_expr::spec::{WindowInput, WindowProperty, count_call};
 
 use super::*;
 use crate::harness::{Harness, batch};
-use crate::spec::count_call;
-use crate::spec::{WindowInput, WindowProperty};
 
 const SIZE_MS: i64 = 1_000;
 /// Longer than any test runs, so that only the test fires timers.
@@ -56,7 +55,7 @@ type Counts = BTreeMap<(i64, i64), i64>;
 fn apply(operator: &mut Harness, materialized: &mut Counts) {
     for changes in operator.take_batches() {
         let [keys, counts, ends] =
-            [0, 1, 2].map(|at| crate::integer_columns::widen(changes.column(at)).unwrap());
+            [0, 1, 2].map(|at| streamkeeper_sql_expr::integer_columns::widen(changes.column(at)).unwrap());
         let kinds = changes.column(3).as_primitive::<arrow::datatypes::Int8Type>();
         for row in 0..changes.num_rows() {
             let group = (ends[row] / SIZE_MS, keys[row]);

@@ -12,8 +12,8 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::Output;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::Output;
+use streamkeeper_dataflow::base::time::Timestamp;
 
 use super::{Assigner, RUNNING_PANE, SLICE_PANE, SlicedAggregate, merge};
 use crate::keyed::PaneId;

@@ -9,12 +9,12 @@
 use std::collections::BTreeMap;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::key_group::{KeySelector, key_group};
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::RestoredState;
-use streamkeeper_dataflow::store::watermarks;
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::backend::store::watermarks;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::data::key_group::{KeySelector, key_group};
+use streamkeeper_dataflow::snapshot::state::RestoredState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::cumulate::{RELATIVE_RUNNING, RELATIVE_SLICE};

@@ -11,7 +11,11 @@ use sqlparser::ast::{
     FunctionArguments, Ident, ObjectName, OrderByExpr, OrderBySort, Spanned, WindowType,
     helpers::attached_token::AttachedToken,
 };
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::postgres::{PgType, arguments};
+use streamkeeper_sql_expr::expr::types::exact_digits;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::field_access;
 use streamkeeper_types::schema::TypeKind;
 
 use super::aggregate_names::{
@@ -25,10 +29,6 @@ use crate::binder::extended_frame::take_exclusion;
 use crate::binder::extraction::{Order, visit_own_expressions};
 use crate::binder::scope::Scope;
 use crate::binder::select::{SelectListExpr, SelectListItem, has_aggregate};
-use crate::error::SqlError;
-use crate::expr::postgres::{PgType, arguments};
-use crate::expr::types::exact_digits;
-use crate::parser::field_access;
 use crate::plan::features::Feature;
 
 /// A type with the scale of a `numeric` without a precision, whose trailing zeros are printed.

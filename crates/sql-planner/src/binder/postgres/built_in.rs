@@ -7,16 +7,16 @@ use arrow::array::{Array, AsArray};
 use arrow::datatypes::Float64Type;
 use sqlparser::ast::{DuplicateTreatment, Function, FunctionArguments, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::postgres::{arguments, evaluate};
+use streamkeeper_sql_expr::expr::{ScalarExpr, literal_boolean};
+use streamkeeper_sql_expr::udf::built_in::BuiltInAggregate;
+use streamkeeper_sql_parser::error::SqlError;
 
 use super::Result;
 use crate::binder::Binder;
 use crate::binder::aggregate::{BoundAggregate, reject_nested_aggregates};
 use crate::binder::scope::Scope;
-use crate::error::SqlError;
-use crate::expr::postgres::{arguments, evaluate};
-use crate::expr::{ScalarExpr, literal_boolean};
-use crate::udf::built_in::BuiltInAggregate;
 
 impl Binder<'_> {
     pub(in crate::binder) fn built_in_aggregate(

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::expr::postgres::PgType;
+use streamkeeper_sql_expr::expr::types::{exact_digits, is_integer};
+use streamkeeper_sql_expr::spec::AggregateCall;
 use streamkeeper_types::schema::TypeKind;
 
-use crate::expr::ScalarExpr;
-use crate::expr::postgres::PgType;
-use crate::expr::types::{exact_digits, is_integer};
-use crate::plan::spec::{AggregateCall, AggregateFunction as F};
 use crate::plan::{Node, Plan};
 
 /// Describes each construct in the plan whose result differs between Flink SQL and PostgreSQL.

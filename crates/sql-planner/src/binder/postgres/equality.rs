@@ -6,15 +6,16 @@
 //!
 //! Likewise, `-0` equals `0`. Their group shows `0`, so that its key remains a column of the result.
 
+use streamkeeper_sql_expr::expr::float_keys::{normalized, with_float_equality};
+use streamkeeper_sql_expr::expr::postgres::interval_length;
+use streamkeeper_sql_expr::expr::{FunctionError, ScalarExpr, call};
+use streamkeeper_sql_expr::spec::AggregateCall;
+use streamkeeper_sql_expr::udf::built_in::BuiltInAggregate;
+
 use crate::binder::Binder;
 use crate::binder::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan};
-use crate::expr::float_keys::{normalized, with_float_equality};
-use crate::expr::postgres::interval_length;
-use crate::expr::{FunctionError, ScalarExpr, call};
 use crate::plan::features::Feature;
-use crate::plan::spec::AggregateCall;
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column};
-use crate::udf::built_in::BuiltInAggregate;
 
 impl Binder<'_> {
     /// The key by which `value` is grouped and sorted. Equal values have identical keys: for an `interval`,

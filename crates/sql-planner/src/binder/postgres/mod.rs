@@ -1,5 +1,5 @@
 //! Binds queries in the PostgreSQL dialect. The shared binder calls into this module wherever the dialects
-//! differ; expressions are bound by [`crate::expr::postgres`].
+//! differ; expressions are bound by [`streamkeeper_sql_expr::expr::postgres`].
 //!
 //! - `normalize`: rewrites the syntax that does not depend on names; `select`: GROUP BY, ORDER BY, DISTINCT
 //!   ON and set-returning functions; `aggregates`: aggregate and window functions; `order`: the order of
@@ -25,16 +25,18 @@ mod within_group;
 
 use sqlparser::ast::{self, Expr, FunctionArg, FunctionArgExpr, Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::postgres::{
+    Expressions, PgType, Target, assign, cast_to, is_interval, unify,
+};
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, fold};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::plain_call;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 pub(super) use self::aggregate_names::{built_in_name, is_aggregate};
 pub(super) use self::order::{unordered, with_visible_sort_keys};
 use super::scope::Scope;
 use super::{Binder, NestedScope};
-use crate::error::SqlError;
-use crate::expr::postgres::{Expressions, PgType, Target, assign, cast_to, is_interval, unify};
-use crate::expr::{EvalContext, ScalarExpr, fold};
-use crate::parser::plain_call;
 use crate::plan::correlated::with_seed_rows;
 use crate::plan::{Column, Node, Plan, all_columns};
 

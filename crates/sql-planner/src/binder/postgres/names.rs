@@ -3,13 +3,13 @@
 //! exact match.
 
 use sqlparser::ast::{Expr, Ident};
+use streamkeeper_sql_expr::expr::postgres::WHOLE_ROW;
+use streamkeeper_sql_expr::expr::{ScalarExpr, bind};
 use streamkeeper_types::schema::TypeKind;
 
 use super::Result;
 use crate::binder::scope::Scope;
 use crate::binder::{Binder, NestedScope};
-use crate::expr::postgres::WHOLE_ROW;
-use crate::expr::{ScalarExpr, bind};
 
 /// A scope that resolves unquoted names case-insensitively.
 pub(super) struct CaseInsensitive<'a>(pub(super) NestedScope<'a>);

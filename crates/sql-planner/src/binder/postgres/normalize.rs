@@ -12,7 +12,11 @@ use sqlparser::ast::{
     ObjectName, ObjectNamePart, OrderByExpr, OrderBySort, Query, Select, SelectItem, SetExpr, Spanned,
     TableAlias, TableFactor, Value, VisitorMut, WindowFrameBound, WindowSpec, WindowType,
 };
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::postgres::{ALL, ANY, PgType, SERIES, Target, arguments, cast_to, evaluate};
+use streamkeeper_sql_expr::integer_columns::widen;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{column_name, folded, parse_query, walk};
 
 use super::aggregate_names::{self, SCHEMA};
 use super::whole_rows::normalize_wildcards;
@@ -20,10 +24,6 @@ use super::{Result, call, cast, number, take_expr, text};
 use crate::binder::Binder;
 use crate::binder::extraction::has_subquery;
 use crate::binder::scope::Scope;
-use crate::error::SqlError;
-use crate::expr::postgres::{ALL, ANY, PgType, SERIES, Target, arguments, cast_to, evaluate};
-use crate::integer_columns::widen;
-use crate::parser::{column_name, folded, parse_query, walk};
 
 /// The types whose names are also functions that cast to them.
 const CAST_FUNCTIONS: [&str; 7] = ["bool", "float4", "float8", "int2", "int4", "int8", "text"];

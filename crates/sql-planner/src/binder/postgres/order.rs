@@ -5,10 +5,10 @@
 //! enclosing SELECT sorts again. A sort without a limit therefore remains only at the top of a plan.
 
 use sqlparser::ast::{Expr, Ident, OrderByExpr};
+use streamkeeper_sql_expr::spec::SortKey;
 
 use super::sort_key;
 use crate::binder::scope::{Relation, Scope};
-use crate::plan::spec::SortKey;
 use crate::plan::volatile::is_volatile;
 use crate::plan::{Node, Plan, PlanRef, all_columns, column};
 

@@ -11,7 +11,12 @@ use sqlparser::ast::{
     ObjectNamePart, OrderByExpr, Select, SelectItem, SelectItemQualifiedWildcardKind, Spanned, TableAlias,
     TableAliasColumnDef, Value, WindowSpec, WindowType,
 };
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::postgres::{SERIES, arguments};
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::planning::spend;
 
 use super::aggregates::inherit_order;
 use super::names::with_declared_case;
@@ -23,12 +28,7 @@ use crate::binder::from::UnnestCall;
 use crate::binder::order::OrderAndLimit;
 use crate::binder::scope::Scope;
 use crate::binder::select::{SelectListExpr, SelectListItem};
-use crate::error::SqlError;
-use crate::expr::ScalarExpr;
-use crate::expr::postgres::{SERIES, arguments};
 use crate::plan::Plan;
-use crate::plan::spec::JoinKind;
-use crate::planning::spend;
 
 /// The name of a set-returning function's result column. Each level of nested calls appends a `$`.
 const ELEMENT_COLUMN: &str = "$element";

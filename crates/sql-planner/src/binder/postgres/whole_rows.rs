@@ -10,15 +10,15 @@ use sqlparser::ast::{
     Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, ObjectName, Query, Spanned,
 };
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::postgres::WHOLE_ROW;
+use streamkeeper_sql_expr::expr::{ScalarExpr, call};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::walk;
 use streamkeeper_types::schema::TypeKind;
 
 use super::Result;
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
-use crate::error::SqlError;
-use crate::expr::postgres::WHOLE_ROW;
-use crate::expr::{ScalarExpr, call};
-use crate::parser::walk;
 use crate::plan::{Plan, all_columns, column};
 
 /// Rewrites `t.*` to the hidden whole-row column of `t`. The wildcard may be `expr` itself or, if `expr` is a

@@ -3,12 +3,12 @@
 //! Neither sorts its group. A percentile with a constant fraction has an accumulator, and a rank is a count.
 
 use sqlparser::ast::{self, BinaryOperator, Expr, OrderByExpr, OrderBySort, Spanned};
+use streamkeeper_sql_expr::expr::postgres::PgType;
 
 use super::aggregates::{Call, only_if};
 use super::{Result, binary, call, cast, number};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
-use crate::expr::postgres::PgType;
 
 fn is_descending(key: &OrderByExpr) -> bool {
     key.options.sort == Some(OrderBySort::Desc)

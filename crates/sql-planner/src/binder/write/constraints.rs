@@ -4,15 +4,17 @@ use std::sync::Arc;
 
 use sqlparser::ast::{Ident, ObjectName};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::postgres::PgType;
+use streamkeeper_sql_parser::parser::postgres::rules::{
+    Constraint, ForeignKey, ReferentialAction, TableRules, parse_rule_expression,
+};
 
 use super::defaults::Defaults;
 use super::{BoundWrite, ConflictAction, Result, column_positions, invalid, stored_columns};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
-use crate::expr::ScalarExpr;
-use crate::expr::postgres::PgType;
-use crate::parser::rules::{Constraint, ForeignKey, ReferentialAction, TableRules, parse_rule_expression};
 use crate::plan::Table;
 
 /// A unique constraint or unique index.

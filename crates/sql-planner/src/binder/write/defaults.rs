@@ -2,13 +2,15 @@
 
 use sqlparser::ast::{self, Expr, Query, SetExpr};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::{ScalarExpr, literal_boolean};
+use streamkeeper_sql_parser::parser::postgres::rules::{
+    Identity, IdentityKind, TableRules, parse_rule_expression,
+};
 
 use super::{Result, invalid, null_row};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
-use crate::expr::{ScalarExpr, literal_boolean};
-use crate::parser::rules::{Identity, IdentityKind, TableRules, parse_rule_expression};
 use crate::plan::Table;
 
 /// An identity column whose values a write generates.

@@ -26,7 +26,11 @@ use std::sync::Arc;
 
 use sqlparser::ast::{self, Expr, Ident, ObjectName, Query, SelectItem, SetExpr, Spanned, TableWithJoins};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::postgres::{PgType, Target, assign, cast_to};
+use streamkeeper_sql_expr::expr::{ScalarExpr, literal_null};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Insert, OnConflict, TextType, parse_query, postgres_source};
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 pub use self::constraints::{BoundConstraints, ConstrainedTable, Reference, UniqueColumns};
@@ -36,10 +40,6 @@ pub use self::returning::Returning;
 use super::from::name_parts;
 use super::insert::{is_implicitly_castable, nullable_throughout};
 use super::{Binder, ResolvedRelation, implicit_cast};
-use crate::error::SqlError;
-use crate::expr::postgres::{PgType, Target, assign, cast_to};
-use crate::expr::{ScalarExpr, literal_null};
-use crate::parser::{Insert, OnConflict, TextType, parse_query, postgres_source};
 use crate::plan::{Column, Node, Plan, Table, all_columns};
 
 type Result<T> = std::result::Result<T, SqlError>;
@@ -341,7 +341,7 @@ impl Binder<'_> {
             // Trim a CHAR's trailing blanks, which are insignificant, so that equal values are stored
             // identically.
             if let TypeKind::Char(_) = field.data_type.kind {
-                let trimmed = crate::expr::call("RTRIM", vec![row[at].clone()]);
+                let trimmed = streamkeeper_sql_expr::expr::call("RTRIM", vec![row[at].clone()]);
                 row[at] = trimmed.map_err(|error| SqlError::validation(error.to_string(), span))?;
             }
         }

@@ -10,7 +10,13 @@ use sqlparser::ast::{
     OnInsert, Query, SetExpr, Spanned, TableFactor, TableObject, TableWithJoins, UpdateTableFromKind,
 };
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::postgres::{PgType, assign};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{
+    Statement, canonical_query, folded, parse_query, postgres_source, walk,
+};
 use streamkeeper_types::schema::TypeKind;
 
 use super::{
@@ -19,10 +25,6 @@ use super::{
 };
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
-use crate::error::SqlError;
-use crate::expr::ScalarExpr;
-use crate::expr::postgres::{PgType, assign};
-use crate::parser::{Statement, canonical_query, folded, parse_query, postgres_source, walk};
 use crate::plan::{Table, all_columns};
 
 /// The query that holds an INSERT, UPDATE or DELETE of the PostgreSQL dialect, if the statement is one.

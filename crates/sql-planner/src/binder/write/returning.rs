@@ -1,16 +1,16 @@
 //! Binds a `RETURNING` clause, which reads the new rows of an INSERT or UPDATE, or the old rows of a DELETE.
 
 use sqlparser::ast::{Ident, ObjectName, SelectItem, SelectItemQualifiedWildcardKind, Spanned};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::postgres::{PgType, Target, cast_to};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::{column_name, folded};
 use streamkeeper_types::schema::Field;
 
 use super::{BoundWrite, Result};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::ScalarExpr;
-use crate::expr::postgres::{PgType, Target, cast_to};
-use crate::parser::{column_name, folded};
 use crate::plan::Column;
 
 /// The result of a write.

@@ -6,14 +6,17 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use streamkeeper_sql_expr::expr::error_values::{calls_udf, or_else};
+use streamkeeper_sql_expr::expr::ordinals::{
+    INFINITY, Ordinal, column_ordinals, is_hashable, literal_ordinal, ordinal,
+};
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, compile, literal_int};
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::{ColumnEstimate, Estimator};
-use crate::expr::error_values::{calls_udf, or_else};
-use crate::expr::ordinals::{INFINITY, Ordinal, column_ordinals, is_hashable, literal_ordinal, ordinal};
-use crate::expr::{EvalContext, ScalarExpr, compile, literal_int};
 use crate::optimizer::calc::node_count;
 use crate::plan::digest::{digest, expressions};
 use crate::plan::keys::Keys;
-use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, Table};
 
 /// A key is traced to its table only up to this size. Each level of nested views could double it.

@@ -11,15 +11,15 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use streamkeeper_connector_api::statistics::{ColumnStatistics, TableStatistics};
+use streamkeeper_sql_expr::expr::types::is_integer;
+use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts};
+use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_types::schema::TypeKind;
 
 pub(super) use self::distinct::is_unique;
 pub(super) use self::selectivity::selectivity;
 use super::StatisticsSource;
-use crate::expr::types::is_integer;
-use crate::expr::{ScalarExpr, conjuncts};
 use crate::plan::digest::{digest, table_text};
-use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, Table};
 
 /// The assumed number of rows that UNNEST emits per input row.

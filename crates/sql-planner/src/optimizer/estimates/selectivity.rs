@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float64Type, TimeUnit};
+use streamkeeper_sql_expr::expr::types::is_numeric;
+use streamkeeper_sql_expr::expr::{ScalarExpr, operands};
+use streamkeeper_sql_expr::integer_columns::widen;
 use streamkeeper_types::schema::TypeKind;
 
 use super::{ColumnEstimate, key_domain};
-use crate::expr::types::is_numeric;
-use crate::expr::{ScalarExpr, operands};
-use crate::integer_columns::widen;
 
 /// The selectivity of an equality, a pattern match or a NULL test when there are no statistics.
 const MATCH_SELECTIVITY: f64 = 0.1;

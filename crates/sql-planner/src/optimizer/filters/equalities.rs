@@ -1,13 +1,14 @@
 //! Finds more join keys among the predicates of a join.
 
-use crate::expr::infallible::marked;
-use crate::expr::{ScalarExpr, call};
+use streamkeeper_sql_expr::expr::infallible::marked;
+use streamkeeper_sql_expr::expr::{ScalarExpr, call};
+
 use crate::optimizer::calc::is_movable;
 use crate::plan::is_same_expr;
 use crate::plan::join::has_exact_equality;
 use crate::plan::join_keys::side_of;
 
-/// [Marks](crate::expr::infallible) the operands of each comparison that may relate two tables.
+/// [Marks](streamkeeper_sql_expr::expr::infallible) the operands of each comparison that may relate two tables.
 pub(super) fn mark_operands(condition: &mut ScalarExpr) {
     let mut pending = vec![condition];
     while let Some(condition) = pending.pop() {

@@ -1,15 +1,16 @@
 //! Decides where the predicates of a join, and those of the filters above it, are evaluated.
 
+use streamkeeper_sql_expr::expr::error_values::{is_error, split_checked};
+use streamkeeper_sql_expr::expr::{ScalarExpr, or_all};
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::equalities::{implied_equalities, mark_operands};
-use crate::expr::error_values::{is_error, split_checked};
-use crate::expr::{ScalarExpr, or_all};
 use crate::optimizer::calc::{is_movable, is_placement_sensitive, partition_pushable};
 use crate::optimizer::{contains_join, disjunctions, outer_joins};
 use crate::plan::Plan;
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::join::{compares_times, drops_unmatched_rows, is_assertion};
 use crate::plan::join_keys::split_equality;
-use crate::plan::spec::JoinKind;
 
 /// A join's predicates, partitioned by where they are evaluated.
 pub(super) struct JoinPredicates {

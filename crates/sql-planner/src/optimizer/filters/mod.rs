@@ -8,17 +8,18 @@ mod equalities;
 mod join;
 mod shared;
 
+use streamkeeper_sql_expr::expr::call_site::has_label;
+use streamkeeper_sql_expr::expr::error_values::attempted;
+use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts};
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use self::join::JoinPredicates;
 pub(super) use self::shared::{common_conditions, remaining_conditions};
 use super::calc::{MAX_DEPTH, calc_over, duplicated_nodes, max_depth, partition_pushable, with_filter};
 use super::sharing::{TopDownRule, Walk};
 use super::top_n::plan_rank;
-use crate::expr::call_site::has_label;
-use crate::expr::error_values::attempted;
-use crate::expr::{ScalarExpr, conjuncts};
 use crate::plan::columns::RowDependency;
 use crate::plan::features::{Feature, PlanFeatures};
-use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, PlanRef, Schema};
 
 /// A condition stays above a projection if moving it below would repeat more expression nodes than this. Each

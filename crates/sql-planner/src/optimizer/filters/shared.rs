@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::expr::error_values::true_on_error;
-use crate::expr::infallible::marked;
-use crate::expr::{ScalarExpr, and_all, or_all};
+use streamkeeper_sql_expr::expr::error_values::true_on_error;
+use streamkeeper_sql_expr::expr::infallible::marked;
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, or_all};
+
 use crate::optimizer::calc::{is_movable, node_count};
 use crate::plan::columns::ColumnUse;
 use crate::plan::digest::digest;

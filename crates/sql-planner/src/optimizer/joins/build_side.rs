@@ -1,8 +1,9 @@
 //! Optimizer rule that chooses each hash join's build side, and whether to broadcast it.
 
+use streamkeeper_sql_expr::spec::JoinSide;
+
 use crate::optimizer::decisions::{Decisions, shape};
 use crate::optimizer::estimates::Estimator;
-use crate::plan::spec::JoinSide;
 use crate::plan::{BuildSide, Node, Plan};
 
 /// The assumed size of a string or a nested value.

@@ -3,9 +3,10 @@
 //! Invariant: the estimated row count of a set does not depend on its join order. The count is a product of
 //! factors, which are stored as logarithms to avoid overflow.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+
 use super::graph::{Connection, EquivalenceClass, JoinGraph, Predicate};
 use super::tree::{RelationSet, is_subset, members};
-use crate::expr::ScalarExpr;
 use crate::optimizer::estimates::{
     ColumnEstimate, Estimator, fan_out, join_selectivity, key_domain, max_combinations,
 };

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_sql_expr::expr::error_values::{calls_udf, is_capturable};
+use streamkeeper_sql_expr::expr::infallible::never_fails;
+use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts};
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSide};
+
 use super::graph::{Dependency, EquivalenceClass, Hint, JoinGraph, Predicate, Relation};
 use super::partial_keys::RelationKeys;
 use super::tree::{JoinTree, MAX_RELATIONS, RelationSet};
-use crate::expr::error_values::{calls_udf, is_capturable};
-use crate::expr::infallible::never_fails;
-use crate::expr::{ScalarExpr, conjuncts};
 use crate::optimizer::calc::is_placement_sensitive;
 use crate::plan::digest::input_digest;
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::join::{compares_times, has_exact_equality, is_assertion};
-use crate::plan::spec::{JoinKind, JoinSide};
 use crate::plan::{BuildSide, Node, Plan, PlanRef};
 
 /// Whether the node is a join that can be reordered without changing the result.

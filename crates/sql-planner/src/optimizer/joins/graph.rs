@@ -13,13 +13,14 @@
 
 use std::fmt::Write as _;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::partial_keys::RelationKeys;
 use super::tree::{JoinTree, MAX_RELATIONS, RelationSet, is_subset, members};
-use crate::expr::ScalarExpr;
 use crate::optimizer::decisions::shape;
 use crate::plan::PlanRef;
 use crate::plan::digest::kind_name;
-use crate::plan::spec::JoinKind;
 
 pub(super) struct JoinGraph {
     pub(super) relations: Vec<Relation>,

@@ -3,14 +3,14 @@
 //! Invariant: in each subtree, all columns of an equivalence class are equal, so one equality per class joins two
 //! subtrees.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::error_values::true_on_error;
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSide};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::graph::{JoinGraph, Predicate};
 use super::tree::{JoinTree, RelationSet, is_subset};
-use crate::expr::ScalarExpr;
-use crate::expr::error_values::true_on_error;
 use crate::optimizer::calc::{calc_over, with_filter};
-use crate::plan::spec::{JoinKind, JoinSide};
 use crate::plan::{BuildSide, JoinAlgorithm, Node, Plan, PlanRef, Schema, column, join_schema};
 
 /// Builds the joins in the order of `tree`, and projects the result to `schema`, the columns of the written

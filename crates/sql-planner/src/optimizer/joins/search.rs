@@ -4,10 +4,11 @@
 //! be far off, and a keyless join is quadratic and runs in one subtask. The same then holds for joins on
 //! [partial keys](super::partial_keys).
 
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::cost::{CostModel, join_cost};
 use super::graph::{Connection, JoinGraph};
 use super::tree::{JoinTree, RelationSet, members};
-use crate::plan::spec::JoinKind;
 
 /// The maximum number of relations for which all join orders are compared. That search takes 3^n steps.
 const MAX_EXHAUSTIVE_RELATIONS: usize = 10;

@@ -3,13 +3,13 @@
 //! Invariants: the domain contains the values of every outer row, and may contain others. Its values are
 //! compared as the fields of a ROW, so that NULL matches NULL and the comparison is an equi-join key.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind};
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::references::{as_correlated, resolve_correlated};
 use super::{select, unsupported};
-use crate::error::SqlError;
-use crate::expr::ScalarExpr;
-use crate::plan::spec::{AggregateCall, JoinKind};
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, column};
 
 /// Prefix of the columns that hold the results of subqueries.

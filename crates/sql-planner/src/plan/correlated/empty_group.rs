@@ -6,15 +6,16 @@
 
 use std::time::Duration;
 
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::error_values::without_inlined_attempts;
+use streamkeeper_sql_expr::expr::{
+    EvalContext, ScalarExpr, and_all, call, conjuncts, fold, literal_bigint, literal_boolean, literal_null,
+};
+use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind};
 use streamkeeper_types::schema::TypeKind;
 
 use super::is_correlated;
 use super::joins::join;
-use crate::expr::error_values::without_inlined_attempts;
-use crate::expr::{
-    EvalContext, ScalarExpr, and_all, call, conjuncts, fold, literal_bigint, literal_boolean, literal_null,
-};
-use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind};
 use crate::plan::{Column, Node, Plan, PlanRef, all_columns};
 
 /// The row that an aggregation without keys emits for empty input, after the projections and filters above

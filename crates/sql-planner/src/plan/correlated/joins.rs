@@ -6,11 +6,12 @@
 
 use std::time::Duration;
 
+use streamkeeper_sql_expr::expr::{ScalarExpr, call};
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
+
 use super::references::is_correlated;
 use super::{Decorrelator, Link, LinkedRows, invalid};
-use crate::error::SqlError;
-use crate::expr::{ScalarExpr, call};
-use crate::plan::spec::JoinKind;
 use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, column};
 
 impl Decorrelator<'_> {

@@ -21,6 +21,9 @@ mod operators;
 mod references;
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::{EvalContext, FunctionError, ScalarExpr};
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
 
 use self::domain::Domain;
 pub(crate) use self::domain::SUBQUERY_COLUMN;
@@ -32,10 +35,7 @@ pub(crate) use self::references::{
     as_correlated, correlated_columns, enter_subquery, is_correlated, is_correlated_plan, nest_in_subqueries,
     on_joined_row,
 };
-use super::spec::JoinKind;
 use super::{Node, Plan, column};
-use crate::error::SqlError;
-use crate::expr::{EvalContext, FunctionError, ScalarExpr};
 
 /// The name prefix of the helper columns that join a subquery with its outer query.
 pub const OUTER_PREFIX: &str = "$outer";

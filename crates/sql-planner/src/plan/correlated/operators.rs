@@ -5,15 +5,16 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, call, conjuncts};
+use streamkeeper_sql_expr::spec::{JoinKind, SortKey, WindowKind};
+use streamkeeper_sql_parser::error::SqlError;
+
 use super::empty_group::{EmptyGroup, empty_input_result};
 use super::joins::join;
 use super::references::{is_correlated, is_correlated_plan};
 use super::{Decorrelator, Link, LinkedRows, equalities, invalid, is_null_literal, select, unsupported};
-use crate::error::SqlError;
-use crate::expr::{ScalarExpr, and_all, call, conjuncts};
 use crate::plan::columns::ColumnUse;
 use crate::plan::describe::describe;
-use crate::plan::spec::{JoinKind, SortKey, WindowKind};
 use crate::plan::volatile::is_volatile;
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column, is_same_expr};
 

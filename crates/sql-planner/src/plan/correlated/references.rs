@@ -6,7 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+
 use crate::plan::columns::ColumnUse;
 use crate::plan::{Plan, PlanRef};
 

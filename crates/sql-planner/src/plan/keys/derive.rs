@@ -1,13 +1,13 @@
 //! Derives the keys of each kind of plan node from those of its operands.
 
+use streamkeeper_sql_expr::expr::live_config::documents;
+use streamkeeper_sql_expr::expr::types::{exact_digits, is_integer};
+use streamkeeper_sql_expr::expr::{ScalarExpr, operands};
+use streamkeeper_sql_expr::spec::{WindowKind, WindowProperty};
 use streamkeeper_types::schema::TypeKind;
 
 use super::{Key, Keys, join};
-use crate::expr::live_config::documents;
-use crate::expr::types::{exact_digits, is_integer};
-use crate::expr::{ScalarExpr, operands};
 use crate::plan::changelog::is_changelog;
-use crate::plan::spec::{WindowKind, WindowProperty};
 use crate::plan::versions::row_key;
 use crate::plan::{Node, Plan, PlanRef, Table};
 

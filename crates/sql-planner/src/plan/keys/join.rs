@@ -4,12 +4,13 @@
 //! value of the other side are implied, and are omitted from the key. When a table is joined on its whole
 //! key, only the other side's key remains.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::derive::copied_column;
 use super::{Key, Keys};
-use crate::expr::ScalarExpr;
 use crate::plan::join::{classify, equalities};
 use crate::plan::join_keys::computed_keys;
-use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan};
 
 pub(super) fn join_keys(plan: &Plan, left: &Keys, right: &Keys) -> Keys {

@@ -13,16 +13,17 @@
 
 pub(crate) mod rewrite;
 
+use streamkeeper_sql_expr::expr::live_config::reads_config;
+use streamkeeper_sql_expr::expr::{ScalarExpr, literal_null, operands};
+use streamkeeper_sql_expr::spec::JoinKind;
+pub use streamkeeper_sql_expr::spec::{Multiplicity, RowIdentity};
+
 use super::changelog::is_changelog;
 use super::join::is_append_join;
 use super::join_keys::computed_keys;
 use super::keys::{Keys, has_one_match, partition_columns};
-use super::spec::JoinKind;
-pub use super::spec::{Multiplicity, RowIdentity};
 use super::versions::projected_table;
 use super::{Node, Plan, PlanRef, Table};
-use crate::expr::live_config::reads_config;
-use crate::expr::{ScalarExpr, literal_null, operands};
 
 /// The suffixes of the metadata keys that identify a row's origin. Such metadata is equal in all changes of
 /// the row.

@@ -8,16 +8,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, conjuncts, literal_boolean};
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::{
     Multiplicity, RetractionAnalysis, Retractions, RowIdentity, assigns_windows_by_change_time, is_repeatable,
 };
-use crate::expr::{ScalarExpr, and_all, conjuncts, literal_boolean};
 use crate::plan::changelog::is_changelog;
 use crate::plan::dag::Rewrites;
 use crate::plan::describe::describe;
 use crate::plan::join::is_append_join;
 use crate::plan::keys::{Keys, has_one_match, partition_columns};
-use crate::plan::spec::JoinKind;
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, Table, all_columns, column};
 
 /// What a node needs to process the retractions of one input.

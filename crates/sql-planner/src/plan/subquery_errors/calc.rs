@@ -3,17 +3,18 @@
 //! A row on which a filter fails passes it, and gets a row error. That would hide a key from a join, so a row
 //! whose correlation key fails is diverted instead.
 
+use streamkeeper_sql_expr::expr::call_site::has_label;
+use streamkeeper_sql_expr::expr::error_values::{
+    as_check, attempt, attempt_result, calls_udf, can_raise, checked, disabled_attempt, error_of,
+    first_error, is_aggregate_udf, is_capturable, is_error, split_checked, true_on_error,
+};
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, conjuncts};
+
 use super::capture::{CapturedPlan, Capturer, Consumer, Demand, SubqueryUse};
 use super::failed_rows::{FailedRows, correlation_key};
 use super::joins::{lacks_join_keys, with_filter_in_join, with_unchecked_operands};
 use super::results::has_required_rows;
 use super::unchecked::UncheckedPlan;
-use crate::expr::call_site::has_label;
-use crate::expr::error_values::{
-    as_check, attempt, attempt_result, calls_udf, can_raise, checked, disabled_attempt, error_of,
-    first_error, is_aggregate_udf, is_capturable, is_error, split_checked, true_on_error,
-};
-use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::correlated::{is_correlated, is_correlated_plan};
 use crate::plan::{Column, Node, Plan, all_columns, column};
 

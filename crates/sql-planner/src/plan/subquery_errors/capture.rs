@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use streamkeeper_sql_expr::expr::error_values::can_raise;
+
 use super::failed_rows::{FailedRows, can_read_twice, merge_paths};
 use super::groups::{capture_aggregate, capture_sort, capture_union};
 use super::postpone::without_checks;
@@ -14,7 +16,6 @@ use super::results::{
 };
 use super::table_rows::fails_only_on_table_rows;
 use super::unchecked::UncheckedPlan;
-use crate::expr::error_values::can_raise;
 use crate::plan::columns::{ColumnUse, RowDependency};
 use crate::plan::correlated::{correlated_columns, is_correlated_plan};
 use crate::plan::volatile::is_volatile;

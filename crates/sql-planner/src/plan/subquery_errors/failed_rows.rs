@@ -6,10 +6,11 @@
 //! Invariant: if a failed row could have changed the subquery's result for an outer row, then it satisfies the
 //! conditions of its [`FailedRows`] for that outer row.
 
+use streamkeeper_sql_expr::expr::error_values::{error_if, is_capturable, is_error, is_null, true_on_error};
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, conjuncts};
+
 use super::results::has_required_rows;
 use super::unchecked::{UncheckedPlan, error_column};
-use crate::expr::error_values::{error_if, is_capturable, is_error, is_null, true_on_error};
-use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::columns::RowDependency;
 use crate::plan::correlated::{equalities, is_correlated, is_correlated_plan};
 use crate::plan::digest::digest;

@@ -1,11 +1,12 @@
 //! The rules for the nodes that merge the error columns of several rows or inputs.
 
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::error_values::checked;
+use streamkeeper_sql_expr::expr::{ScalarExpr, literal_null};
+use streamkeeper_sql_expr::spec::{AggregateCall, SortKey};
 use streamkeeper_types::schema::DataType;
 
 use super::unchecked::{UncheckedPlan, error_column};
-use crate::expr::error_values::checked;
-use crate::expr::{ScalarExpr, literal_null};
-use crate::plan::spec::{AggregateCall, AggregateFunction, SortKey};
 use crate::plan::{Column, Node, Plan, PlanRef, all_columns};
 
 /// Turns the errors of `keys`, by which a node groups or sorts, into row errors.

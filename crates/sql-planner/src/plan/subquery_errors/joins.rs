@@ -7,17 +7,18 @@
 //! | any other row, or the only key | failed rows of that input                                     |
 //! | a condition on the matches     | a row error for an inner join, and otherwise failed row pairs |
 
+use streamkeeper_sql_expr::expr::error_values::{can_raise, error_of, is_capturable, is_null, value_of};
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, call, conjuncts};
+use streamkeeper_sql_expr::spec::JoinKind;
+
 use super::calc::Calc;
 use super::capture::{CapturedPlan, Capturer, Demand};
 use super::failed_rows::FailedRows;
 use super::postpone::without_checks;
 use super::unchecked::UncheckedPlan;
-use crate::expr::error_values::{can_raise, error_of, is_capturable, is_null, value_of};
-use crate::expr::{ScalarExpr, and_all, call, conjuncts};
 use crate::plan::correlated::{factor_conjuncts, join};
 use crate::plan::join::{drops_unmatched_rows, has_exact_equality, is_append_join, is_assertion};
 use crate::plan::join_keys::{side_of, split_equality};
-use crate::plan::spec::JoinKind;
 use crate::plan::volatile::{contains_volatile, is_volatile};
 use crate::plan::{Column, Node, Plan, PlanRef, all_columns, column};
 

@@ -1,7 +1,7 @@
 //! Makes a subquery fail only for an outer row that uses its value.
 //!
 //! A decorrelated subquery is computed for all keys, also for those that no outer row has. Its errors
-//! therefore travel beside its values, in columns of [error values](crate::expr::error_values):
+//! therefore travel beside its values, in columns of [error values](streamkeeper_sql_expr::expr::error_values):
 //!
 //! ```text
 //! CASE WHEN active THEN $CHECKED(error, max) END     raises the error where the value is read

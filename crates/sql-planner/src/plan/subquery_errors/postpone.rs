@@ -3,9 +3,10 @@
 //!
 //! Invariant: the result for a node does not depend on its consumer, so common subplans stay equal.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::error_values::{as_check, split_checked};
+
 use super::unchecked::UncheckedPlan;
-use crate::expr::ScalarExpr;
-use crate::expr::error_values::{as_check, split_checked};
 use crate::plan::dag::Rewrites;
 use crate::plan::{Node, Plan, PlanRef};
 

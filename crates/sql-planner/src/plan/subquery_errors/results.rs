@@ -6,11 +6,12 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use crate::expr::error_values::{can_raise, is_aggregate_udf};
-use crate::expr::failed_results::{OnFailure, ResultFailure, valid_result};
-use crate::expr::{ScalarExpr, conjuncts};
+use streamkeeper_sql_expr::expr::error_values::{can_raise, is_aggregate_udf};
+use streamkeeper_sql_expr::expr::failed_results::{OnFailure, ResultFailure, valid_result};
+use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts};
+use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind};
+
 use crate::plan::dag::Rewrites;
-use crate::plan::spec::{AggregateCall, JoinKind};
 use crate::plan::{Node, Plan, PlanRef, all_columns, column, is_same_expr};
 
 /// Whether the plan aggregates, and anything in it can fail.

@@ -2,9 +2,10 @@
 //!
 //! Invariant: all consumers of the node get the same rewrite of it, so that it still has one evaluation.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+
 use super::capture::{CapturedPlan, Capturer, Consumer, Demand, can_raise_in};
 use super::postpone::without_checks;
-use crate::expr::ScalarExpr;
 use crate::plan::digest::digest;
 use crate::plan::volatile::contains_volatile;
 use crate::plan::{Node, Plan, PlanRef};

@@ -3,9 +3,10 @@
 //! Such a row is the bad row, as it would be in a join. If its error were captured, the valid outer rows would
 //! become dead letters in its place.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::error_values::{can_raise, value_of};
+
 use super::results::has_required_rows;
-use crate::expr::ScalarExpr;
-use crate::expr::error_values::{can_raise, value_of};
 use crate::plan::{Node, Plan, PlanRef};
 
 /// Whether no error of the plan can come from an aggregated row, an outer row or a constant.

@@ -1,12 +1,12 @@
 //! A plan whose errors have not been raised yet, and the rules for the nodes that only forward them.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::error_rows::ERROR_COLUMN_PREFIX;
+use streamkeeper_sql_expr::expr::error_values::{checked, first_error, split_checked};
+use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_types::schema::DataType;
 
-use crate::expr::ScalarExpr;
-use crate::expr::error_rows::ERROR_COLUMN_PREFIX;
-use crate::expr::error_values::{checked, first_error, split_checked};
 use crate::plan::columns::ColumnUse;
-use crate::plan::spec::JoinKind;
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column};
 
 /// A plan whose original columns are followed by columns of error values.

@@ -7,15 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use arrow::array::AsArray;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_planner::plan::digest::digest;
+use streamkeeper_sql_planner::plan::{Node, Plan};
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::zone::Zone;
 
 use super::predicate::implied_by;
-use crate::expr::ScalarExpr;
-use crate::plan::digest::digest;
-use crate::plan::{Node, Plan};
 
 /// A column's index, followed by the index of a field at each level of nesting.
 type FieldPath = Vec<usize>;

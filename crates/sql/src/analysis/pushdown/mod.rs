@@ -10,11 +10,12 @@ mod predicate;
 
 use arrow::array::{Array, ArrayRef};
 use arrow::compute::cast;
-use streamkeeper_types::filter::{Comparison, Filter};
+use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts};
+use streamkeeper_types::comparison::Comparison;
+use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 pub(crate) use self::consumers::of_scans;
-use crate::expr::{ScalarExpr, conjuncts};
 
 /// Extracts the comparisons that `condition` implies. `columns` lists the columns that the source reads.
 pub(crate) fn filters(condition: &ScalarExpr, columns: &[usize]) -> Vec<Filter> {
@@ -138,8 +139,9 @@ fn cast_losslessly(value: &ArrayRef, data_type: &DataType) -> Option<ArrayRef> {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_sql_expr::expr::{call, literal_bigint};
+
     use super::*;
-    use crate::expr::{call, literal_bigint};
 
     #[test]
     fn comparisons_with_constants_are_pushed_down() {

@@ -8,13 +8,13 @@
 
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray};
 use arrow::datatypes::{DataType as ArrowType, TimeUnit};
-use streamkeeper_types::filter::Comparison;
+use streamkeeper_sql_expr::expr::{ScalarExpr, operands};
+use streamkeeper_types::comparison::Comparison;
 use streamkeeper_types::predicate::{Domain, Predicate};
 use streamkeeper_types::schema::{TypeKind, time_unit};
 use streamkeeper_types::zone::Zone;
 
 use super::integer_width;
-use crate::expr::{ScalarExpr, operands};
 
 /// The maximum number of alternatives in an OR that is pushed down. With more, testing each file costs more
 /// than it is likely to save. Alternatives on the same column count as one.

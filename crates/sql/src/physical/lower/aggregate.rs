@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
+use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec};
+use streamkeeper_sql_operators::aggregate::{EXACT_ORIGIN_PREFIX, sums_floats};
+use streamkeeper_sql_operators::group_aggregate::{GroupAggregate, LocalGroupAggregate};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::Plan;
+use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::fields;
+
 use super::Lowering;
 use super::stream::Stream;
 use crate::analysis::demand::{Demand, depends_on_order};
-use crate::error::SqlError;
-use crate::operators::aggregate::{EXACT_ORIGIN_PREFIX, sums_floats};
-use crate::operators::group_aggregate::{GroupAggregate, LocalGroupAggregate};
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::features::Feature;
-use crate::plan::spec::{AggregateCall, GroupAggregateSpec};
-use crate::plan::{Plan, changelog, fields};
 use crate::planner_config::AggregatePhases;
 
 impl Lowering<'_> {

@@ -2,18 +2,18 @@
 //!
 //! Invariant: the stage changes no other uid, so a checkpoint after the takeover restores without it.
 
-use streamkeeper_dataflow::backfill::FIRST_GENERATION;
-use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
+use streamkeeper_dataflow::snapshot::entry::StateSemantics;
+use streamkeeper_dataflow::snapshot::generations::FIRST_GENERATION;
+use streamkeeper_sql_operators::account::SqlOperator;
+use streamkeeper_sql_operators::backfill_stage::BackfillStage;
+use streamkeeper_sql_planner::plan::digest::fingerprint;
+use streamkeeper_sql_planner::plan::fields;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
-use crate::operators::account::SqlOperator;
-use crate::operators::backfill_stage::BackfillStage;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{NodeId, PhysicalNode};
-use crate::plan::digest::fingerprint;
-use crate::plan::fields;
-use crate::plan::sink::SinkPlan;
 
 impl Lowering<'_> {
     /// Appends the operator that holds the sink's rows, if the sink is being backfilled.

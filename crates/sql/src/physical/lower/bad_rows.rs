@@ -1,4 +1,4 @@
-//! Assigns each operator its policy for [bad rows](streamkeeper_dataflow::bad_rows), and plans the task that
+//! Assigns each operator its policy for [bad rows](streamkeeper_dataflow::api::bad_rows), and plans the task that
 //! writes the dead-letter table.
 //!
 //! Invariant: the dead-letter table changes neither the uid nor the state of another operator, so a restore
@@ -8,25 +8,26 @@
 use std::collections::BTreeSet;
 
 use streamkeeper_connector_api::jar::HostedSinkRequest;
-use streamkeeper_connectors::table::{SinkRequest, create_sink};
-use streamkeeper_dataflow::bad_rows::{
+use streamkeeper_connector_api::table::SinkRequest;
+use streamkeeper_connectors::table::create_sink;
+use streamkeeper_dataflow::api::bad_rows::{
     BadRowPolicy, CopiedSource, DEAD_LETTER_COLUMNS, DEAD_LETTER_TABLE, Disposal, Stage,
 };
-use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
-use streamkeeper_dataflow::graph::OperatorNode;
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::snapshot::entry::StateSemantics;
+use streamkeeper_sql_expr::expr::{ScalarExpr, cast};
+use streamkeeper_sql_expr::spec::{CalcSpec, JoinSpec};
+use streamkeeper_sql_operators::calc::Calc;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
+use streamkeeper_sql_planner::plan::digest::{fingerprint, table_text};
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::Lowering;
 use crate::analysis::source_rows::{Copies, source_rows, suspect_columns};
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::{ScalarExpr, cast};
-use crate::operators::calc::Calc;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{NodeId, PhysicalNode, State};
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::digest::{fingerprint, table_text};
-use crate::plan::spec::{CalcSpec, JoinSpec};
-use crate::plan::{Node, Plan, Table};
 
 /// The error for a table that cannot receive dead letters. It shows a definition that can.
 pub(crate) fn dead_letter_table_error(name: &str, cause: &str) -> SqlError {
@@ -288,7 +289,7 @@ impl Lowering<'_> {
         let sink_id = fingerprint(&format!("dead letters {:?}", table.target()));
         let what = format!("Sink(table=[{}])", table.name());
         let semantics = StateSemantics { ids: vec![sink_id.clone()], what, ..StateSemantics::default() };
-        let sink = streamkeeper_dataflow::sink::node(uid, format!("{name}[Sink]"), created.sink);
+        let sink = streamkeeper_dataflow::api::sink::node(uid, format!("{name}[Sink]"), created.sink);
         let mut sink =
             PhysicalNode::connector(OperatorKind::Sink, sink).described(&format!("table=[{}]", table.name()));
         if sink.has_committer() {

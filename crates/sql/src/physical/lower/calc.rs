@@ -3,6 +3,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::error_rows::{ERROR_COLUMN_PREFIX, with_declared_names};
+use streamkeeper_sql_expr::expr::error_values::with_enabled_attempts;
+use streamkeeper_sql_expr::expr::live_config::documents;
+use streamkeeper_sql_expr::expr::projection::FilteredProjection;
+use streamkeeper_sql_expr::expr::watermark::reads_watermark;
+use streamkeeper_sql_expr::spec::{CalcSpec, LiveCalc};
+use streamkeeper_sql_operators::account::SqlOperator;
+use streamkeeper_sql_operators::calc::Calc;
+use streamkeeper_sql_operators::project::Project;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::describe::describe;
+use streamkeeper_sql_planner::plan::versions::{row_key, update_key};
+use streamkeeper_sql_planner::plan::{Node, Plan, all_columns, changelog, fields};
 use streamkeeper_types::schema::Field;
 
 use super::key_deletes::input_key;
@@ -11,22 +25,8 @@ use super::{Lowering, Request};
 use crate::analysis::rank_limit::RankLimit;
 use crate::analysis::source_rows::suspect_columns;
 use crate::analysis::{pushdown, watermark_column};
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::ScalarExpr;
-use crate::expr::error_rows::{ERROR_COLUMN_PREFIX, with_declared_names};
-use crate::expr::error_values::with_enabled_attempts;
-use crate::expr::live_config::documents;
-use crate::expr::projection::FilteredProjection;
-use crate::expr::watermark::reads_watermark;
-use crate::operators::account::SqlOperator;
-use crate::operators::calc::Calc;
-use crate::operators::project::Project;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::PhysicalNode;
-use crate::plan::describe::describe;
-use crate::plan::spec::{CalcSpec, LiveCalc};
-use crate::plan::versions::{row_key, update_key};
-use crate::plan::{Node, Plan, all_columns, changelog, fields};
 
 impl Lowering<'_> {
     pub(super) fn calc(

@@ -3,16 +3,17 @@
 //! That subtask need not own the key's key group. The writer must therefore have no keyed state, and no queue
 //! that a rescale redistributes.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_operators::sink_kinds::TypeLengthEnforcer;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use super::Lowering;
 use super::stream::Stream;
 use crate::analysis::delivery::{Delivery, SinkKind};
-use crate::expr::ScalarExpr;
-use crate::operators::sink_kinds::TypeLengthEnforcer;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{Distribution, PhysicalNode};
-use crate::plan::features::Feature;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan};
 
 /// Whether `columns` include the keys of an aggregation or Top-N, whose rows `plan` only filters and projects.
 fn includes_partition_key(plan: &Plan, columns: &[usize]) -> bool {

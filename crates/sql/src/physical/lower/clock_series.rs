@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, TimestampMicrosecondArray};
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::ExprRef;
+use streamkeeper_sql_expr::expr::clock_bound::{ClockBound, ordinals};
+use streamkeeper_sql_expr::expr::postgres::{ClockSeries, evaluate};
+use streamkeeper_sql_operators::one_split::one_split;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::{Plan, fields};
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Lowering;
 use super::stream::Stream;
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::ExprRef;
-use crate::expr::clock_bound::{ClockBound, ordinals};
-use crate::expr::postgres::{ClockSeries, evaluate};
-use crate::operators::one_split::one_split;
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::SourceSpec;
-use crate::plan::{Plan, fields};
 
 const SPLIT_ID: &str = "series";
 const MAX_BATCH_ROWS: usize = 1024;

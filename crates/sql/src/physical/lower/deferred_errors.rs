@@ -1,19 +1,19 @@
-//! Decides which operators [defer their errors](streamkeeper_dataflow::bad_rows).
+//! Decides which operators [defer their errors](streamkeeper_dataflow::api::bad_rows).
 
 use std::collections::BTreeSet;
 
-use streamkeeper_dataflow::bad_rows::ErrorTimeout;
+use streamkeeper_dataflow::api::bad_rows::ErrorTimeout;
+use streamkeeper_sql_expr::expr::{ExprRef, ScalarExpr};
+use streamkeeper_sql_operators::calc::FailedRowMatch;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::versions::update_key;
+use streamkeeper_sql_planner::plan::{Node, Plan};
 
 use super::{Lowering, Request};
 use crate::analysis::copied_columns::key_only_retractions;
 use crate::analysis::demand::is_repeatable;
-use crate::error::SqlError;
-use crate::expr::{ExprRef, ScalarExpr};
-use crate::operators::calc::FailedRowMatch;
-use crate::plan::changelog::is_changelog;
-use crate::plan::features::Feature;
-use crate::plan::versions::update_key;
-use crate::plan::{Node, Plan};
 
 /// The backlog factor of an [`ErrorTimeout`] in any job other than a refresh job.
 const BACKLOG_FACTOR: u32 = 12;

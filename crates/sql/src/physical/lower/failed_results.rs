@@ -1,17 +1,17 @@
 //! Applies the policy for bad rows to aggregate functions: a result row on which one fails is a bad row.
 
-use streamkeeper_dataflow::bad_rows::ErrorTimeout;
+use streamkeeper_dataflow::api::bad_rows::ErrorTimeout;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::failed_results::{OnFailure, ResultFailure, TOLERANT_ORIGIN_PREFIX};
+use streamkeeper_sql_expr::spec::AggregateCall;
+use streamkeeper_sql_operators::result_screen::ResultScreenSpec;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::{Node, Plan, fields};
 use streamkeeper_types::schema::Field;
 
 use super::Lowering;
-use crate::expr::failed_results::OnFailure;
-use crate::operators::aggregate::{ResultFailure, TOLERANT_ORIGIN_PREFIX};
-use crate::operators::result_screen::ResultScreenSpec;
 use crate::physical::node::PhysicalNode;
-use crate::plan::changelog::is_changelog;
-use crate::plan::features::Feature;
-use crate::plan::spec::{AggregateCall, AggregateFunction};
-use crate::plan::{Node, Plan, fields};
 
 impl Lowering<'_> {
     /// The output columns whose errors are bad rows.

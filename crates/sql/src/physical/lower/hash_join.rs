@@ -1,21 +1,22 @@
-//! Translates a [hash join](crate::plan::hash_join) to its operator and exchanges.
+//! Translates a [hash join](streamkeeper_sql_planner::plan::hash_join) to its operator and exchanges.
 //!
 //! Invariant: the layout of the join's state depends on the plan alone, so it can be restored at any parallelism.
 
 use std::collections::BTreeSet;
 
+use streamkeeper_sql_expr::spec::JoinSide;
+use streamkeeper_sql_operators::join::hash::{HashJoin, HashJoinSpec, NotInOperands};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::hash_join::hash_join_strategy;
+use streamkeeper_sql_planner::plan::join::classify;
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use super::Lowering;
 use super::join_indexes::condition_text;
 use super::join_keys::KeyedJoin;
 use super::stream::{HashPartitioning, Stream};
-use crate::error::{ErrorKind, SqlError};
-use crate::operators::join::hash::{HashJoin, HashJoinSpec, NotInOperands};
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::JoinLayout;
-use crate::plan::hash_join::hash_join_strategy;
-use crate::plan::join::classify;
-use crate::plan::spec::JoinSide;
-use crate::plan::{Node, Plan};
 
 impl Lowering<'_> {
     pub(super) fn hash_join(
@@ -57,7 +58,7 @@ impl Lowering<'_> {
         };
         spec.filtered_keys = self.plan_runtime_filters(&spec, [left, right]);
         self.serve_key_requests(plan, left, &mut spec);
-        spec.join.output = crate::plan::fields(&plan.schema);
+        spec.join.output = streamkeeper_sql_planner::plan::fields(&plan.schema);
         if let Some([build, probe]) = &strategy.not_in {
             spec.not_in = Some(NotInOperands { build: self.compile(build)?, probe: self.compile(probe)? });
         }

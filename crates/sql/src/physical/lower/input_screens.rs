@@ -1,13 +1,14 @@
 //! Applies the policy for bad rows to the values that an operator cannot accept, such as a NULL event time.
 
+use streamkeeper_sql_operators::input_screen::{InputScreen, ValueRule};
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
+use streamkeeper_sql_planner::plan::{Node, Plan, WindowSource, fields};
+
 use super::Lowering;
 use crate::analysis::source_rows::source_rows;
-use crate::operators::input_screen::{InputScreen, ValueRule};
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::PhysicalNode;
-use crate::plan::changelog::is_changelog;
-use crate::plan::join::{JoinStrategy, classify};
-use crate::plan::{Node, Plan, WindowSource, fields};
 
 /// The time column of each input, if an operator of this kind always needs it.
 fn time_columns(plan: &Plan, kind: OperatorKind) -> Vec<usize> {

@@ -4,20 +4,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all};
+use streamkeeper_sql_expr::spec::{IntervalJoinSpec, JoinKind, JoinSpec, RegularJoinSpec, WindowJoinSpec};
+use streamkeeper_sql_operators::join::{IntervalJoin, RegularJoin, WindowJoin};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
+use streamkeeper_sql_planner::plan::{Plan, changelog, fields};
+
 use super::Lowering;
 use super::join_indexes::condition_text;
 use super::join_keys::{KeyedJoin, not_in_columns};
 use super::operators::{attached_window_clock, with_processing_time};
 use super::stream::{HashPartitioning, Stream};
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::{ScalarExpr, and_all};
-use crate::operators::join::{IntervalJoin, RegularJoin, WindowJoin};
 use crate::physical::distribution::join_partitioning;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::JoinLayout;
-use crate::plan::join::{JoinStrategy, classify};
-use crate::plan::spec::{IntervalJoinSpec, JoinKind, JoinSpec, RegularJoinSpec, WindowJoinSpec};
-use crate::plan::{Plan, changelog, fields};
 
 impl Lowering<'_> {
     pub(super) fn build_join(

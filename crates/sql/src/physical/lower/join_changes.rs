@@ -2,16 +2,17 @@
 //! changes within a batch cancel.
 //!
 //! Invariant: without mini-batch, a join whose intermediate changes are visible emits the same changes as
-//! Flink, unless it compares with the extreme or [the summary of a subquery](crate::plan::subquery_summaries).
+//! Flink, unless it compares with the extreme or [the summary of a subquery](streamkeeper_sql_planner::plan::subquery_summaries).
+
+use streamkeeper_sql_operators::join::{ChangeHandling, Netting};
+use streamkeeper_sql_planner::plan::Plan;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::exists_extremes::compares_with_extreme;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::keys::partition_columns;
+use streamkeeper_sql_planner::plan::subquery_summaries::compares_with_summary;
 
 use super::Lowering;
-use crate::operators::join::{ChangeHandling, Netting};
-use crate::plan::Plan;
-use crate::plan::changelog::is_changelog;
-use crate::plan::exists_extremes::compares_with_extreme;
-use crate::plan::features::Feature;
-use crate::plan::keys::partition_columns;
-use crate::plan::subquery_summaries::compares_with_summary;
 
 impl Lowering<'_> {
     /// How the regular join `plan` handles the changes of its inputs.

@@ -1,20 +1,23 @@
-//! Compiles the [range indexes](crate::plan::join_indexes) of joins.
+//! Compiles the [range indexes](streamkeeper_sql_planner::plan::join_indexes) of joins.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use streamkeeper_sql_expr::expr::and_all;
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_operators::join::range::{RangeBound, RangeCondition};
+use streamkeeper_sql_operators::join::{ChangeHandling, IndexedRanges, Netting};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::hash_join::is_hash_join;
+use streamkeeper_sql_planner::plan::join_indexes::{
+    BoundedValue, ValueBound, residual_conditions, streaming_ranges,
+};
+use streamkeeper_sql_planner::plan::join_keys::is_nested_loop;
+use streamkeeper_sql_planner::plan::ordinal_index::OrdinalIndex;
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use super::Lowering;
-use crate::error::SqlError;
-use crate::expr::and_all;
-use crate::operators::join::range::{RangeBound, RangeCondition};
-use crate::operators::join::{ChangeHandling, IndexedRanges, Netting};
-use crate::plan::features::Feature;
-use crate::plan::hash_join::is_hash_join;
-use crate::plan::join_indexes::{BoundedValue, ValueBound, residual_conditions, streaming_ranges};
-use crate::plan::join_keys::is_nested_loop;
-use crate::plan::ordinal_index::OrdinalIndex;
-use crate::plan::spec::JoinKind;
-use crate::plan::{Node, Plan};
 
 /// The conditions that a join tests on pairs of rows, for its warnings.
 pub(super) fn condition_text(plan: &Plan) -> Arc<str> {

@@ -1,10 +1,22 @@
-//! Appends [computed keys](crate::plan::join_keys) to the inputs of a join, and removes them from its output.
+//! Appends [computed keys](streamkeeper_sql_planner::plan::join_keys) to the inputs of a join, and removes them from its output.
 //!
 //! Invariant: the added operators are stateless, and change the uid of no other operator.
 
 use std::collections::BTreeSet;
 
-use streamkeeper_dataflow::bad_rows::ErrorTimeout;
+use streamkeeper_dataflow::api::bad_rows::ErrorTimeout;
+use streamkeeper_sql_expr::expr::error_rows::with_declared_names;
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all};
+use streamkeeper_sql_expr::spec::{CalcSpec, JoinKind, JoinSpec};
+use streamkeeper_sql_operators::calc::{Calc, FailedRowMatch};
+use streamkeeper_sql_operators::join::StoredKeys;
+use streamkeeper_sql_operators::project::Project;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::digest::{expressions, fingerprint};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::join_keys::{JoinKeys, computed_keys};
+use streamkeeper_sql_planner::plan::{Plan, all_columns, fields};
 use streamkeeper_types::schema::Field;
 
 use super::Lowering;
@@ -12,20 +24,8 @@ use super::deferred_errors::match_by_retraction;
 use super::stream::Stream;
 use crate::analysis::rank_limit::integer_column;
 use crate::analysis::source_rows::suspect_columns;
-use crate::error::SqlError;
-use crate::expr::error_rows::with_declared_names;
-use crate::expr::{ScalarExpr, and_all};
-use crate::operators::calc::{Calc, FailedRowMatch};
-use crate::operators::join::StoredKeys;
-use crate::operators::project::Project;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{Pacing, PhysicalNode};
-use crate::plan::changelog::is_changelog;
-use crate::plan::digest::{expressions, fingerprint};
-use crate::plan::features::Feature;
-use crate::plan::join_keys::{JoinKeys, computed_keys};
-use crate::plan::spec::{CalcSpec, JoinKind, JoinSpec};
-use crate::plan::{Plan, all_columns, fields};
 
 /// A join whose inputs have a column for each key.
 pub(super) struct KeyedJoin {

@@ -5,15 +5,16 @@
 
 use std::collections::{HashMap, HashSet};
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_planner::plan::digest::digest;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use super::Lowering;
 use super::sink::delete_key;
 use crate::analysis::copied_columns::key_only_retractions;
 use crate::analysis::delivery::Delivery;
-use crate::expr::ScalarExpr;
-use crate::plan::digest::digest;
-use crate::plan::features::Feature;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan};
 
 /// The input columns from which a projection computes its outputs `key`.
 pub(super) fn input_key(projection: &[ScalarExpr], key: &[usize]) -> Vec<usize> {

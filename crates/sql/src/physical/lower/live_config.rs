@@ -9,21 +9,21 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::live_config::reads_config;
+use streamkeeper_sql_expr::spec::{CalcSpec, LiveCalc};
+use streamkeeper_sql_operators::account::SqlOperator;
+use streamkeeper_sql_operators::calc::Calc;
+use streamkeeper_sql_operators::normalize::Normalize;
+use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
+use streamkeeper_sql_planner::plan::{Node, Plan, all_columns, fields};
 use streamkeeper_types::schema::Field;
 
 use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
-use crate::expr::ScalarExpr;
-use crate::expr::live_config::reads_config;
-use crate::operators::account::SqlOperator;
-use crate::operators::calc::Calc;
-use crate::operators::normalize::Normalize;
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::{OperatorSettings, PhysicalNode};
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::spec::{CalcSpec, LiveCalc};
-use crate::plan::{Node, Plan, all_columns, fields};
 
 impl Lowering<'_> {
     /// Stores the values of the `CONFIG` calls with each row of `stream`, and returns the stream with these

@@ -1,18 +1,18 @@
 //! Validates a MATCH_RECOGNIZE node and translates it to its operator.
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::pattern::{Condition as PlannedCondition, Expression, Pattern};
+use streamkeeper_sql_expr::spec::SortKey;
+use streamkeeper_sql_operators::match_recognize::row_condition::RowCondition;
+use streamkeeper_sql_operators::match_recognize::values::MatchExpr;
+use streamkeeper_sql_operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::{Plan, fields};
 
 use super::Lowering;
 use super::operators::reject_updating_input;
 use super::stream::Stream;
-use crate::error::SqlError;
-use crate::operators::match_recognize::row_condition::RowCondition;
-use crate::operators::match_recognize::values::MatchExpr;
-use crate::operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
 use crate::physical::kind::OperatorKind;
-use crate::plan::pattern::{Condition as PlannedCondition, Expression, Pattern};
-use crate::plan::spec::SortKey;
-use crate::plan::{Plan, fields};
 
 impl Lowering<'_> {
     pub(super) fn match_recognize(

@@ -2,27 +2,28 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::snapshot::entry::StateSemantics;
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_operators::account::SqlOperator;
+use streamkeeper_sql_operators::bad_rows::null_on_error;
+use streamkeeper_sql_operators::materialized_table::{
+    CommitSource, FollowedTables, MaterializedLookupTable, QuerySnapshot, ReadMode, Reader, ShardWriter,
+    TableChangelogOperator, TableSource,
+};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
+use streamkeeper_sql_planner::plan::digest::{fields_text, fingerprint, table_text};
+use streamkeeper_sql_planner::plan::{Plan, Table};
 
 use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
 use crate::analysis::pushdown::InListPredicate;
 use crate::analysis::table_keys::{KEY_READ, enumerate_keys, shape};
-use crate::error::{ErrorKind, SqlError};
-use crate::operators::account::SqlOperator;
-use crate::operators::bad_rows::null_on_error;
-use crate::operators::materialized_table::{
-    CommitSource, FollowedTables, MaterializedLookupTable, QuerySnapshot, ReadMode, Reader, Shape,
-    ShardWriter, TableChangelogOperator, TableSource,
-};
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::{Implementation, PhysicalNode, SourceSpec, State};
 use crate::physical::watermark::CommitWatermark;
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::digest::{fields_text, fingerprint, table_text};
-use crate::plan::{Plan, Table};
 use crate::session_rows::SessionRows;
 
 /// The state that a job's readers of materialized tables share: one snapshot, and the set of tables that are
@@ -68,7 +69,7 @@ impl Lowering<'_> {
         node.with_state(StateSemantics { ids, what, ..StateSemantics::default() })
     }
 
-    /// Plans the single task that holds the rows of a [plain table](crate::catalog::plain).
+    /// Plans the single task that holds the rows of a [plain table](streamkeeper_sql_planner::catalog::plain).
     pub(super) fn plain_table(&mut self, table: &Table) -> Stream {
         let shape = shape(table);
         let source = CommitSource::new(shape.clone());

@@ -46,9 +46,17 @@ mod write_ahead;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use streamkeeper_connectors::table::TableDescriptor;
+use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::plan::ChangelogConsumer;
+use streamkeeper_dataflow::snapshot::plan::ChangelogConsumer;
+use streamkeeper_sql_expr::expr::subset::JoinExpr;
+use streamkeeper_sql_expr::expr::{EvalContext, ExprRef, ScalarExpr, compile};
+use streamkeeper_sql_operators::account::SqlOperator;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::digest::{canonical_text, digest, fingerprint};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table, changelog};
 use streamkeeper_types::filter::Filter;
 
 pub(crate) use self::bad_rows::dead_letter_table_error;
@@ -75,15 +83,7 @@ use crate::analysis::readers::Readers;
 use crate::analysis::source_rows::SourceRow;
 use crate::analysis::tables::descriptor;
 use crate::analysis::usage::JobUsage;
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::subset::JoinExpr;
-use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
-use crate::operators::account::SqlOperator;
 use crate::optimizer::generations::OptimizedGenerations;
-use crate::plan::digest::{canonical_text, digest, fingerprint};
-use crate::plan::features::Feature;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Node, Plan, Table, changelog};
 use crate::planner_config::{PlannerConfig, ReaderRole, RefreshJobSources};
 
 /// A plan with more nodes than this derives its uid from its digest, because its canonical text can be

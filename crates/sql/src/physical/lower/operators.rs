@@ -1,30 +1,32 @@
 //! Translates each plan node to its operator.
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::clock_bound::ClockBound;
+use streamkeeper_sql_expr::expr::postgres::ClockSeries;
+use streamkeeper_sql_expr::spec::{
+    CalcSpec, SortKey, WindowInput, WindowKind, WindowRankSpec, WindowTableFunctionSpec,
+};
+use streamkeeper_sql_operators::account::SqlOperator;
+use streamkeeper_sql_operators::calc::Calc;
+use streamkeeper_sql_operators::changelog_functions::{FromChangelog, ToChangelog};
+use streamkeeper_sql_operators::exact_retractions::ExactRetractions;
+use streamkeeper_sql_operators::input_screen::ValueRule;
+use streamkeeper_sql_operators::inserts::InsertsToChangelog;
+use streamkeeper_sql_operators::processing_time::ProcessingTimeAdapter;
+use streamkeeper_sql_operators::temporal_filter::TemporalFilter;
+use streamkeeper_sql_operators::window::WindowTableFunction;
+use streamkeeper_sql_operators::window_rank::WindowRank;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::describe::describe;
+use streamkeeper_sql_planner::plan::{
+    JoinAlgorithm, Node, Plan, PlanRef, Window, WindowSource, changelog, fields,
+};
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
 
 use super::deferred_errors::retracts_dead_letters;
 use super::stream::Stream;
 use super::{Lowering, Request};
-use crate::error::SqlError;
-use crate::expr::clock_bound::ClockBound;
-use crate::expr::postgres::ClockSeries;
-use crate::operators::account::SqlOperator;
-use crate::operators::calc::Calc;
-use crate::operators::changelog_functions::{FromChangelog, ToChangelog};
-use crate::operators::exact_retractions::ExactRetractions;
-use crate::operators::input_screen::ValueRule;
-use crate::operators::inserts::InsertsToChangelog;
-use crate::operators::processing_time::ProcessingTimeAdapter;
-use crate::operators::temporal_filter::TemporalFilter;
-use crate::operators::window::WindowTableFunction;
-use crate::operators::window_rank::WindowRank;
 use crate::physical::kind::OperatorKind;
-use crate::plan::describe::describe;
-use crate::plan::spec::{
-    CalcSpec, SortKey, WindowInput, WindowKind, WindowRankSpec, WindowTableFunctionSpec,
-};
-use crate::plan::{JoinAlgorithm, Node, Plan, PlanRef, Window, WindowSource, changelog, fields};
 
 type BoxedOperator = Box<dyn SqlOperator>;
 

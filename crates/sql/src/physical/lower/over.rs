@@ -2,6 +2,18 @@
 //! and functions in such a window are rejected with Flink's messages.
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{AggregateCall, ExtendedFrame, Frame, SortKey};
+use streamkeeper_sql_operators::input_screen::ValueRule;
+use streamkeeper_sql_operators::over::sorted::SortedOver;
+use streamkeeper_sql_operators::over::timed::TimedOver;
+use streamkeeper_sql_operators::over::whole::BatchOver;
+use streamkeeper_sql_operators::over::{OverSpec, has_bounded_reach};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::Plan;
+use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
+use streamkeeper_sql_planner::plan::describe::describe;
+use streamkeeper_sql_planner::plan::fields;
 
 use super::Lowering;
 use super::operators::reject_updating_input;
@@ -10,17 +22,7 @@ use crate::analysis::over::{
     has_nonstandard_rank, incremental_order, is_standard_when_running, running_order,
 };
 use crate::analysis::rank_limit::RankLimit;
-use crate::error::SqlError;
-use crate::operators::input_screen::ValueRule;
-use crate::operators::over::sorted::SortedOver;
-use crate::operators::over::timed::TimedOver;
-use crate::operators::over::whole::BatchOver;
-use crate::operators::over::{OverSpec, has_bounded_reach};
 use crate::physical::kind::{Lateness, OperatorKind};
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::describe::describe;
-use crate::plan::spec::{AggregateCall, AggregateFunction, ExtendedFrame, Frame, SortKey};
-use crate::plan::{Plan, changelog, fields};
 
 const NONSTANDARD_RANK_WARNING: &str = "as in Flink's streaming mode, RANK and DENSE_RANK by one ascending column \
     count the rows up to the current one, including its ties, so 10, 10, 20 rank as 2, 2, 3. For standard ranks, \

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use streamkeeper_sql_expr::models::Prediction;
+use streamkeeper_sql_operators::predict::{Predict, PredictSpec};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::{Plan, fields};
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Lowering;
 use super::operators::reject_updating_input;
 use super::stream::Stream;
-use crate::error::SqlError;
-use crate::models::Prediction;
-use crate::operators::predict::{Predict, PredictSpec};
 use crate::physical::kind::OperatorKind;
-use crate::plan::{Plan, fields};
 
 impl Lowering<'_> {
     pub(super) fn predict(

@@ -1,15 +1,17 @@
 //! Translates Top-N and deduplication.
 
+use streamkeeper_sql_expr::spec::SortKey;
+use streamkeeper_sql_operators::first_rows::FirstRows;
+use streamkeeper_sql_operators::rank::{Rank, RankSpec};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
+use streamkeeper_sql_planner::plan::fields;
+use streamkeeper_sql_planner::plan::{Node, Plan};
+
 use super::stream::Stream;
 use super::{Lowering, Request};
 use crate::analysis::rank_limit::RankLimit;
-use crate::error::{ErrorKind, SqlError};
-use crate::operators::first_rows::FirstRows;
-use crate::operators::rank::{Rank, RankSpec};
 use crate::physical::kind::{Lateness, OperatorKind};
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::spec::SortKey;
-use crate::plan::{Node, Plan, changelog, fields};
 
 impl Lowering<'_> {
     /// Plans a Top-N. `newest_first` breaks ties in favour of the newest row, and `output_rank` appends the

@@ -5,26 +5,26 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_connector_api::sharing::{ReaderRequest, ReaderTable};
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_connectors::change_logs::align_checkpoints;
-use streamkeeper_connectors::connector::OptionMap;
-use streamkeeper_connectors::sharing::{ReaderRequest, ReaderTable};
-use streamkeeper_connectors::table::{ScanRequest, TableDescriptor};
-use streamkeeper_dataflow::backfill::FIRST_GENERATION;
-use streamkeeper_dataflow::shared_source::TableRouter;
+use streamkeeper_dataflow::snapshot::generations::FIRST_GENERATION;
+use streamkeeper_dataflow::task::table_router::TableRouter;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::digest::fields_text;
+use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
+use streamkeeper_sql_planner::plan::versions::projected_table;
+use streamkeeper_sql_planner::plan::{Plan, PlanRef, Table, fields};
 
 use super::Lowering;
 use super::stream::Stream;
 use super::transactions::has_slow_cuts;
 use crate::analysis::readers::ReaderGroup;
-use crate::error::{ErrorKind, SqlError};
 use crate::physical::dag::{PhysicalPlan, ReaderTask, Task};
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{Distribution, Implementation, NodeId};
-use crate::plan::changelog::is_changelog;
-use crate::plan::digest::fields_text;
-use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::plan::versions::projected_table;
-use crate::plan::{Plan, PlanRef, Table, fields};
 
 /// If a reader has more tables than this, each copy runs at parallelism 1, and several share a task.
 const MAX_PARALLEL_COPIES: usize = 16;

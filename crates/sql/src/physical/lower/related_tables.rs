@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::plan::Table;
-use crate::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::Table;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 /// The list of each connector. It names a table once for each of its sinks.
 #[derive(Default)]

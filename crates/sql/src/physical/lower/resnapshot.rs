@@ -4,21 +4,19 @@
 
 use std::collections::HashSet;
 
+use streamkeeper_connector_api::sharing::SNAPSHOT_ID;
+use streamkeeper_connector_api::table::{ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor};
 use streamkeeper_connectors::resnapshot;
 use streamkeeper_connectors::resnapshot::takes_snapshot;
-use streamkeeper_connectors::sharing::SNAPSHOT_ID;
-use streamkeeper_connectors::table::{
-    ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor, create_sink, create_source,
-    create_source_with_pushdown,
-};
+use streamkeeper_connectors::table::{create_sink, create_source, create_source_with_pushdown};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 
 use super::Lowering;
 use crate::analysis::mirrors::{is_mirror, is_snapshotted, snapshot_id};
 use crate::analysis::tables::tables;
-use crate::error::SqlError;
-use crate::plan::sink::SinkPlan;
 
 impl Lowering<'_> {
     pub(super) fn replaces_contents(&self, sink: &SinkPlan) -> bool {

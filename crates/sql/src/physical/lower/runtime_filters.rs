@@ -1,4 +1,4 @@
-//! Places the [runtime filters](crate::operators::join::hash::RuntimeFilter) of a hash join as far upstream
+//! Places the [runtime filters](streamkeeper_sql_operators::join::hash::RuntimeFilter) of a hash join as far upstream
 //! in its probe input as the key column can be traced.
 //!
 //! Invariants: only that join consumes the filtered rows, and it would drop every row that derives from a
@@ -6,18 +6,19 @@
 
 use std::sync::Arc;
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::{JoinKind, JoinSide};
+use streamkeeper_sql_operators::join::hash::{FilteredKey, HashJoinSpec, KeyChannel, RuntimeFilter};
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::digest::digest;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::join::classify;
+use streamkeeper_sql_planner::plan::{JoinAlgorithm, Node, Plan};
+
 use super::Lowering;
 use super::stream::Stream;
-use crate::expr::ScalarExpr;
-use crate::operators::join::hash::{FilteredKey, HashJoinSpec, KeyChannel, RuntimeFilter};
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::PhysicalNode;
-use crate::plan::changelog::is_changelog;
-use crate::plan::digest::digest;
-use crate::plan::features::Feature;
-use crate::plan::join::classify;
-use crate::plan::spec::{JoinKind, JoinSide};
-use crate::plan::{JoinAlgorithm, Node, Plan};
 
 /// A runtime filter for the output of a plan node that has not been built yet.
 #[derive(Debug)]

@@ -6,10 +6,25 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::jar::HostedSinkRequest;
-use streamkeeper_connectors::table::{SinkRequest, sink_keys};
-use streamkeeper_dataflow::graph::OperatorNode;
-use streamkeeper_dataflow::plan::ChangelogConsumer;
-use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_connector_api::table::SinkRequest;
+use streamkeeper_connectors::table::sink_keys;
+use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_dataflow::snapshot::plan::ChangelogConsumer;
+use streamkeeper_sql_operators::account::SqlOperator;
+use streamkeeper_sql_operators::conflict::{ConflictResolver, MaterializerOptions};
+use streamkeeper_sql_operators::sink_kinds::{ConstraintEnforcer, NestedEnforcer, TypeLengthEnforcer};
+use streamkeeper_sql_operators::upserts::{ToUpserts, UpdateHalves};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::OnConflict;
+use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
+use streamkeeper_sql_planner::plan::describe::{at, describe};
+use streamkeeper_sql_planner::plan::digest::{fields_text, table_text};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::fields;
+use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
+use streamkeeper_sql_planner::plan::versions::projected_table;
+use streamkeeper_sql_planner::plan::{Node, Plan};
 use streamkeeper_types::ConnectorError;
 
 use super::stream::{HashPartitioning, Stream};
@@ -17,23 +32,10 @@ use super::{Lowering, Request};
 use crate::analysis::copied_columns::key_only_retractions;
 use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::tables::metadata_column;
-use crate::error::{ErrorKind, SqlError};
-use crate::operators::account::SqlOperator;
-use crate::operators::conflict::{ConflictResolver, MaterializerOptions};
-use crate::operators::sink_kinds::{ConstraintEnforcer, NestedEnforcer, TypeLengthEnforcer};
-use crate::operators::upserts::{ToUpserts, UpdateHalves};
-use crate::parser::OnConflict;
 use crate::physical::added_columns::narrower_materializers;
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::{OperatorSettings, Pacing, PhysicalNode, State};
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::describe::{at, describe};
-use crate::plan::digest::{fields_text, table_text};
-use crate::plan::features::Feature;
-use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::plan::versions::projected_table;
-use crate::plan::{Node, Plan, changelog, fields};
 use crate::planner_config::{CONVERT_EQUALITY_DELETES, SinkSettings};
 
 /// Whether the query only projects and filters an external changelog that declares no key. Its retractions
@@ -382,7 +384,7 @@ impl Lowering<'_> {
 
         let attributes = format!("table=[{}]", sink.table.name());
         let operator =
-            streamkeeper_dataflow::sink::node(uid, format!("{}[Sink]", sink.table.path[2]), connector);
+            streamkeeper_dataflow::api::sink::node(uid, format!("{}[Sink]", sink.table.path[2]), connector);
         let mut node = PhysicalNode::connector(OperatorKind::Sink, operator).described(&attributes);
         if node.has_committer() {
             node = node.with_state(meaning::of_sink(&sink.table, &sink.plan));

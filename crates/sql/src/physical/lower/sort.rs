@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::spec::SortKey;
+use streamkeeper_sql_operators::input_screen::ValueRule;
+use streamkeeper_sql_operators::sort::{Sort, SortSpec};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::digest::table_text;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::{Node, Plan, changelog, fields};
 
 use super::stream::Stream;
 use super::{Lowering, Request};
 use crate::analysis::tables::tables;
-use crate::error::SqlError;
-use crate::operators::input_screen::ValueRule;
-use crate::operators::sort::{Sort, SortSpec};
 use crate::physical::kind::{Lateness, OperatorKind};
-use crate::plan::digest::table_text;
-use crate::plan::features::Feature;
-use crate::plan::spec::SortKey;
-use crate::plan::{Node, Plan, changelog, fields};
 
 impl Lowering<'_> {
     pub(super) fn sort(

@@ -4,9 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::table::{ScanRequest, TableDescriptor};
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::api::source::WatermarkStrategy;
 use streamkeeper_dataflow::graph::Vertex;
-use streamkeeper_dataflow::source::WatermarkStrategy;
+use streamkeeper_sql_operators::account::SqlOperator;
+use streamkeeper_sql_operators::bad_rows::null_on_error;
+use streamkeeper_sql_operators::normalize::Normalize;
+use streamkeeper_sql_operators::project::Project;
+use streamkeeper_sql_operators::write_ahead::UndoScope;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
+use streamkeeper_sql_planner::plan::digest::{digest, table_text};
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::table::StreamInput;
+use streamkeeper_sql_planner::plan::{Plan, Table};
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{Field, TypeKind};
@@ -20,23 +32,11 @@ use crate::analysis::event_time::EventTimeUse;
 use crate::analysis::readers::ReaderGroup;
 use crate::analysis::tables::input_paths;
 use crate::analysis::watermark_options;
-use crate::error::{ErrorKind, SqlError};
-use crate::operators::account::SqlOperator;
-use crate::operators::bad_rows::null_on_error;
-use crate::operators::normalize::Normalize;
-use crate::operators::project::Project;
-use crate::operators::write_ahead::UndoScope;
 use crate::physical::added_columns::narrower_normalizers;
 use crate::physical::future_drift::FutureDriftLimit;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{Implementation, OperatorSettings, PhysicalNode, SourceSpec, State};
 use crate::physical::{added_columns, meaning, watermark};
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::digest::{digest, table_text};
-use crate::plan::features::Feature;
-use crate::plan::sink::SinkPlan;
-use crate::plan::table::StreamInput;
-use crate::plan::{Plan, Table};
 
 impl Lowering<'_> {
     pub(super) fn source(

@@ -1,14 +1,15 @@
-//! Translates the multi-way join of a [star join](crate::plan::star_join).
+//! Translates the multi-way join of a [star join](streamkeeper_sql_planner::plan::star_join).
 
 use std::time::Duration;
 
+use streamkeeper_sql_operators::join::multi::{MatchInput, MultiJoin, MultiJoinSpec};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::{Plan, PlanRef, fields};
+
 use super::Lowering;
 use super::stream::Stream;
-use crate::error::SqlError;
-use crate::operators::join::multi::{MatchInput, MultiJoin, MultiJoinSpec};
 use crate::physical::added_columns::narrower_multi_joins;
 use crate::physical::kind::OperatorKind;
-use crate::plan::{Plan, PlanRef, fields};
 
 impl Lowering<'_> {
     /// Returns `ttl`, or zero if the node's state must not expire.

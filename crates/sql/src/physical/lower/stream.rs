@@ -1,12 +1,13 @@
 //! Connects nodes: by a chain where possible, and otherwise by an exchange between two tasks.
 
+use streamkeeper_sql_expr::spec::JoinSide;
+use streamkeeper_sql_planner::plan::Plan;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+
 use super::Lowering;
 use crate::physical::dag::Task;
 use crate::physical::distribution::distribution;
 use crate::physical::node::{Distribution, Edge, Implementation, NodeId, PhysicalNode};
-use crate::plan::Plan;
-use crate::plan::changelog::is_changelog;
-use crate::plan::spec::JoinSide;
 
 /// The output of a node, to which further operators can be connected.
 #[derive(Clone)]

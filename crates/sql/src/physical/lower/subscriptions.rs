@@ -4,25 +4,27 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use streamkeeper_connectors::sharing::ReaderObserver;
-use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source};
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_connector_api::sharing::ReaderObserver;
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_connectors::table::create_source;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_operators::materialized_table::{
+    ShardWriter, SourceCopies, SourceCopy, Subscription, TableChangelogOperator,
+};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
+use streamkeeper_sql_planner::plan::digest::table_text;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Plan, Table};
 
 use super::Lowering;
 use super::stream::Stream;
 use crate::analysis::table_keys::shape;
-use crate::error::{ErrorKind, SqlError};
-use crate::operators::materialized_table::{
-    Shape, ShardWriter, SourceCopies, SourceCopy, Subscription, TableChangelogOperator,
-};
 use crate::physical::dag::ReaderTask;
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::{NodeId, PhysicalNode, SourceSpec};
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::digest::table_text;
-use crate::plan::sink::SinkPlan;
-use crate::plan::{Plan, Table};
 use crate::planner_config::ReaderRole;
 
 /// The copies that the job serves or follows.

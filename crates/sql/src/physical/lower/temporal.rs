@@ -2,7 +2,19 @@
 
 use std::time::Duration;
 
-use streamkeeper_connectors::table::{ScanRequest, create_lookup};
+use streamkeeper_connector_api::table::ScanRequest;
+use streamkeeper_connectors::table::create_lookup;
+use streamkeeper_sql_expr::expr::{ScalarExpr, call};
+use streamkeeper_sql_expr::spec::{CalcSpec, JoinKind, LookupJoinSpec, TemporalJoinSpec};
+use streamkeeper_sql_operators::calc::Calc;
+use streamkeeper_sql_operators::join::{FinalVersionJoin, LookupJoin, TemporalJoin};
+use streamkeeper_sql_operators::normalize::Normalize;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::batch::settled;
+use streamkeeper_sql_planner::plan::describe::{at, describe};
+use streamkeeper_sql_planner::plan::join::equalities;
+use streamkeeper_sql_planner::plan::versions::rows_of_versions;
+use streamkeeper_sql_planner::plan::{Column, Node, Plan, changelog, fields};
 
 use super::Lowering;
 use super::join_keys::KeyedJoin;
@@ -11,18 +23,7 @@ use super::operators::reject_updating_input;
 use super::stream::{HashPartitioning, Stream};
 use crate::analysis::copied_columns::origin;
 use crate::analysis::tables::has_bounded_input;
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::{ScalarExpr, call};
-use crate::operators::calc::Calc;
-use crate::operators::join::{FinalVersionJoin, LookupJoin, TemporalJoin};
-use crate::operators::normalize::Normalize;
 use crate::physical::kind::OperatorKind;
-use crate::plan::batch::settled;
-use crate::plan::describe::{at, describe};
-use crate::plan::join::equalities;
-use crate::plan::spec::{CalcSpec, JoinKind, LookupJoinSpec, TemporalJoinSpec};
-use crate::plan::versions::rows_of_versions;
-use crate::plan::{Column, Node, Plan, changelog, fields};
 
 /// The scanned column that an output column copies. Returns `None` for a computed column.
 fn scanned_column(plan: &Plan, column: usize) -> Option<usize> {
@@ -190,7 +191,7 @@ impl Lowering<'_> {
         plan: &Plan,
         asks_by: Option<&[usize]>,
         calcs: &mut Vec<CalcSpec>,
-    ) -> Result<std::sync::Arc<dyn streamkeeper_connectors::lookup::LookupSource>, SqlError> {
+    ) -> Result<std::sync::Arc<dyn streamkeeper_connector_api::lookup::LookupSource>, SqlError> {
         match &plan.node {
             Node::Calc { input, filter, projection } => {
                 let source = self.lookup_source(input, asks_by, calcs)?;

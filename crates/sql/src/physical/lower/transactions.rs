@@ -2,20 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_sql_operators::transaction_buffer::{Netting, TransactionBuffer, TransactionBufferSpec};
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::keys::Keys;
+use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
+use streamkeeper_sql_planner::plan::{Table, fields};
+
 use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
 use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::readers::tears_transactions;
 use crate::analysis::tables::tables;
-use crate::operators::transaction_buffer::{Netting, TransactionBuffer, TransactionBufferSpec};
 use crate::physical::dag::PhysicalPlan;
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::{NodeId, PhysicalNode};
-use crate::plan::changelog::is_changelog;
-use crate::plan::keys::Keys;
-use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::plan::{Table, fields};
 
 /// How a sink's changes can be netted, if they can.
 fn netting(delivery: &Delivery, has_undo_log: bool) -> Option<Netting> {

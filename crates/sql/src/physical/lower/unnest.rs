@@ -1,17 +1,18 @@
 //! Translates `UNNEST` and table functions.
 
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::UnnestSpec;
+use streamkeeper_sql_operators::unnest::Unnest;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::keys::Keys;
+use streamkeeper_sql_planner::plan::{Plan, changelog, fields};
+
 use super::Lowering;
 use super::stream::Stream;
 use crate::analysis::demand::is_repeatable;
 use crate::analysis::source_rows::suspect_columns;
-use crate::error::SqlError;
-use crate::expr::ScalarExpr;
-use crate::operators::unnest::Unnest;
 use crate::physical::kind::OperatorKind;
-use crate::plan::features::Feature;
-use crate::plan::keys::Keys;
-use crate::plan::spec::UnnestSpec;
-use crate::plan::{Plan, changelog, fields};
 
 impl Lowering<'_> {
     pub(super) fn unnest(

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow::compute::concat;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_sql_expr::expr::{ColumnarValue, ScalarExpr};
+use streamkeeper_sql_operators::one_split::one_split;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::{Plan, fields};
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Lowering;
 use super::stream::Stream;
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::{ColumnarValue, ScalarExpr};
-use crate::operators::one_split::one_split;
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::SourceSpec;
-use crate::plan::{Plan, fields};
 
 /// A source of constant rows.
 #[derive(Debug)]

@@ -1,16 +1,20 @@
 //! Translates window aggregations to operators: in one phase, in two phases, or with early and late firing.
 
+use streamkeeper_sql_expr::expr::call;
+use streamkeeper_sql_expr::spec::{CalcSpec, WindowAggregateSpec, WindowInput, WindowKind, count_call};
+use streamkeeper_sql_operators::calc::Calc;
+use streamkeeper_sql_operators::window::{
+    FiringSpec, FiringWindowAggregate, LocalWindowAggregate, WindowAggregate,
+};
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
+use streamkeeper_sql_planner::plan::{Node, Plan, WindowSource};
+use streamkeeper_sql_planner::plan::{column, fields};
+
 use super::Lowering;
 use super::operators::{window_clock, with_processing_time};
 use super::stream::{HashPartitioning, Stream};
-use crate::error::{ErrorKind, SqlError};
-use crate::expr::call;
-use crate::operators::calc::Calc;
-use crate::operators::window::{FiringSpec, FiringWindowAggregate, LocalWindowAggregate, WindowAggregate};
 use crate::physical::kind::OperatorKind;
-use crate::plan::changelog::ChangelogMode;
-use crate::plan::spec::{CalcSpec, WindowAggregateSpec, WindowInput, WindowKind};
-use crate::plan::{Node, Plan, WindowSource, changelog, column, count_call, fields};
 use crate::planner_config::AggregatePhases;
 
 impl Lowering<'_> {

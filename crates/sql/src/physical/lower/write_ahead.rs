@@ -1,29 +1,30 @@
-//! Plans the [write-ahead undo log](crate::operators::write_ahead) of a keyed sink that has no transactions.
+//! Plans the [write-ahead undo log](streamkeeper_sql_operators::write_ahead) of a keyed sink that has no transactions.
 //!
 //! Invariant: whether the graph has the operator depends neither on the checkpoint interval, nor on mini-batch,
 //! nor on the replay safety of the query. These three only select what it logs, so its state can be restored
 //! after they change.
 
-use streamkeeper_connectors::connector::changes_by_format;
-use streamkeeper_connectors::table::{ChangelogSupport, TableDescriptor, sink_moves_rows};
+use streamkeeper_connector_api::connector::changes_by_format;
+use streamkeeper_connector_api::table::{ChangelogSupport, TableDescriptor};
+use streamkeeper_connectors::table::sink_moves_rows;
+use streamkeeper_sql_operators::account::SqlOperator;
+use streamkeeper_sql_operators::write_ahead::{UndoScope, WriteAhead, WriteAheadSpec};
+use streamkeeper_sql_planner::plan::Table;
+use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::replay::is_replay_safe;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::versions::projected_table;
 use streamkeeper_types::schema::Field;
 
 use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
 use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::tables::{sink_accepts, tables};
-use crate::operators::account::SqlOperator;
-use crate::operators::write_ahead::{UndoScope, WriteAhead, WriteAheadSpec};
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::{OperatorSettings, PhysicalNode};
 use crate::physical::sink_results::undo_target;
-use crate::plan::Table;
-use crate::plan::changelog::is_changelog;
-use crate::plan::features::Feature;
-use crate::plan::replay::is_replay_safe;
-use crate::plan::sink::SinkPlan;
-use crate::plan::versions::projected_table;
 use crate::planner_config::WriteAheadMode;
 
 impl Lowering<'_> {

@@ -2,16 +2,16 @@
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{
+    AlterRelation, AlterTable, ColumnChange, DropKind, RelationChange, Statement, TableAction,
+};
+use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
+use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable, DEFAULT_CATALOG, ObjectPath};
 
 use super::names::{full_name, kind_name};
 use super::rejection;
-use crate::catalog::altered_table::AlteredTable;
-use crate::catalog::{CatalogObject, CatalogTable, DEFAULT_CATALOG, ObjectPath};
-use crate::error::SqlError;
-use crate::parser::{
-    AlterRelation, AlterTable, ColumnChange, DropKind, RelationChange, Statement, TableAction,
-};
 use crate::session::{Result, Session, tables};
 
 fn unsupported(construct: &str) -> SqlError {

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Drop, DropBehavior, DropKind, DropObjects, postgres_source};
+use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_DATABASE, DatabasePath, ObjectPath};
 
 use super::names::{exact_name, full_name, kind_name};
 use super::rejection;
-use crate::catalog::{CatalogObject, DEFAULT_DATABASE, DatabasePath, ObjectPath};
-use crate::error::SqlError;
-use crate::parser::{Drop, DropBehavior, DropKind, DropObjects, postgres_source};
 use crate::session::dependents::format_paths;
 use crate::session::table_as::drop_table_if_exists;
 use crate::session::{Result, Session};

@@ -4,14 +4,14 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::postgres::rules::{Constraint, TableRules};
+use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
+use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable, ObjectPath};
 
 use super::drop::dependents_error;
 use super::rejection;
-use crate::catalog::altered_table::AlteredTable;
-use crate::catalog::{CatalogObject, CatalogTable, ObjectPath};
-use crate::error::SqlError;
-use crate::parser::rules::{Constraint, TableRules};
 use crate::session::{Result, Session};
 
 fn unchecked_rows_error(key: &str) -> SqlError {

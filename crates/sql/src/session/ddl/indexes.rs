@@ -4,15 +4,15 @@
 //! cannot be stored or found causes only a notice.
 
 use sqlparser::ast::ObjectName;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::parser::postgres::rules::{Index, TableRules, unused_name};
+use streamkeeper_sql_parser::parser::{CreateIndex, folded};
+use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
+use streamkeeper_sql_planner::catalog::{CatalogTable, ObjectPath};
+use streamkeeper_sql_planner::plan::features::Feature;
 
 use super::names::last_part;
 use super::rejection;
-use crate::catalog::altered_table::AlteredTable;
-use crate::catalog::{CatalogTable, ObjectPath};
-use crate::parser::rules::{Index, TableRules, unused_name};
-use crate::parser::{CreateIndex, folded};
-use crate::plan::features::Feature;
 use crate::session::{Result, Session};
 
 fn has_computed_column(table: &CatalogTable, index: &Index) -> bool {

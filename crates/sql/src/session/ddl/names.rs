@@ -2,12 +2,12 @@
 
 use sqlparser::ast::{Ident, ObjectName, ObjectNamePart};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::parser::{DropKind, folded};
+use streamkeeper_sql_planner::catalog::altered_table::declared_spelling;
+use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable, DatabasePath, ObjectPath};
 
 use super::rejection;
-use crate::catalog::altered_table::declared_spelling;
-use crate::catalog::{CatalogObject, CatalogTable, DatabasePath, ObjectPath};
-use crate::parser::{DropKind, folded};
 use crate::session::{Result, Session};
 
 /// The name with exactly these parts.

@@ -6,18 +6,18 @@
 use std::collections::BTreeSet;
 
 use sqlparser::tokenizer::Location;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{QueryText, Statement, parse_statement, postgres_source, to_sql};
+use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
+use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable, DatabasePath, ObjectPath};
+use streamkeeper_sql_planner::plan::{Node, Plan};
 
 use super::drop::dependents_error;
 use super::names::{exact_name, full_name};
 use super::rejection;
-use crate::catalog::altered_table::AlteredTable;
-use crate::catalog::materialized::Shape;
-use crate::catalog::{CatalogObject, CatalogTable, DatabasePath, ObjectPath};
-use crate::error::SqlError;
-use crate::expr::ScalarExpr;
-use crate::parser::{QueryText, Statement, parse_statement, postgres_source, to_sql};
-use crate::plan::{Node, Plan};
 use crate::session::dependents::{format_paths, is_materialized_view};
 use crate::session::materialized::job_statements;
 use crate::session::{Result, Session, TableJob, TableJobAction};

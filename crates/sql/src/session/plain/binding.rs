@@ -1,10 +1,10 @@
 //! Binds the statements that write to a plain table.
 
 use sqlparser::ast::ObjectName;
+use streamkeeper_sql_parser::parser::Statement;
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::binder::write::{BoundWrite, postgres_statement};
 
-use crate::binder::Binder;
-use crate::binder::write::{BoundWrite, postgres_statement};
-use crate::parser::Statement;
 use crate::session::Result;
 
 /// Binds a statement if it writes to a plain table.

@@ -5,8 +5,10 @@
 
 use arrow::array::{AsArray, BooleanArray, RecordBatch, UInt32Array};
 use arrow::compute::{concat_batches, filter_record_batch, is_not_null, not, take_record_batch};
-use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::{ExprRef, clock};
+use streamkeeper_sql_operators::materialized_table::{KeySet, TableTransaction};
 use streamkeeper_types::schema::Field;
 
 use super::TableHost;
@@ -15,11 +17,9 @@ use super::identity::Generator;
 use super::input::Rows;
 use super::open_tables::{OpenTables, Target};
 use super::projection::{Projection, evaluate, side_by_side, with_arguments};
-use crate::expr::{ExprRef, clock};
-use crate::operators::materialized_table::{KeySet, TableTransaction};
 
 /// The action on a duplicate key: the executable form of
-/// [`ConflictAction`](crate::binder::write::ConflictAction).
+/// [`ConflictAction`](streamkeeper_sql_planner::binder::write::ConflictAction).
 pub(super) enum Conflict {
     Fail,
     Skip,

@@ -5,18 +5,18 @@
 
 use arrow::array::{ArrayRef, AsArray, RecordBatch, new_null_array};
 use arrow::compute::{cast, filter_record_batch};
-use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::ExprRef;
+use streamkeeper_sql_operators::materialized_table::{TableTransaction, complete_keys, key_text};
+use streamkeeper_sql_parser::parser::postgres::rules::ReferentialAction;
+use streamkeeper_sql_planner::binder::write::{Reference, UniqueColumns};
 
 use super::TableHost;
 use super::open_tables::{OpenTables, Target};
 use super::projection::evaluate;
-use crate::binder::write::{Reference, UniqueColumns};
-use crate::expr::ExprRef;
-use crate::operators::materialized_table::{TableTransaction, complete_keys, key_text};
-use crate::parser::rules::ReferentialAction;
 
-/// The executable form of [`BoundConstraints`](crate::binder::write::BoundConstraints).
+/// The executable form of [`BoundConstraints`](streamkeeper_sql_planner::binder::write::BoundConstraints).
 pub(super) struct Constraints {
     pub(super) tables: Vec<CheckedTable>,
     pub(super) unique_keys: Vec<UniqueColumns>,

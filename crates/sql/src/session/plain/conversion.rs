@@ -9,19 +9,23 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_operators::materialized_table::LocalTable;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::postgres::rules::{Constraint, IdentityKind};
+use streamkeeper_sql_parser::parser::{Statement, canonical_query, double_quoted, parse_statement};
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::catalog::{
+    CatalogObject, CatalogTable, DEFAULT_DATABASE, ObjectPath, permanent_path,
+};
 
 use super::{key_of, to_validation_error};
-use crate::catalog::altered_table::AlteredTable;
-use crate::catalog::plain::Storage;
-use crate::catalog::{CatalogObject, CatalogTable, DEFAULT_DATABASE, ObjectPath, permanent_path};
-use crate::config::{self, Config};
-use crate::error::SqlError;
+use crate::config;
 use crate::local_tables::TableKey;
-use crate::operators::materialized_table::{LocalTable, Shape};
-use crate::parser::rules::{Constraint, IdentityKind};
-use crate::parser::{Statement, canonical_query, double_quoted, parse_statement};
-use crate::planning::bounded;
 use crate::session::{Result, Session, StatementResult};
 
 /// The name of the table with the previous rows.

@@ -1,9 +1,9 @@
 //! Identifies the table to drop if its `CREATE TABLE … AS` fails.
 
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_sql_planner::catalog::plain::Storage;
 
 use super::table_name;
-use crate::catalog::plain::Storage;
 use crate::local_tables::TableKey;
 
 /// A table that `CREATE TABLE … AS` has created but not yet populated.

@@ -7,14 +7,14 @@ use arrow::array::{AsArray, RecordBatch};
 use arrow::compute::{cast, concat_batches, filter_record_batch};
 use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_sql_expr::expr::postgres::PgType;
+use streamkeeper_sql_expr::expr::{EvalContext, ExprRef, ScalarExpr, conjuncts};
+use streamkeeper_sql_operators::materialized_table::TableTransaction;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table, fields};
 use streamkeeper_types::schema::TypeKind;
 
 use super::projection::{Projection, compile_over, evaluate, with_arguments};
 use crate::analysis::table_keys::shape;
-use crate::expr::postgres::PgType;
-use crate::expr::{EvalContext, ExprRef, ScalarExpr, conjuncts};
-use crate::operators::materialized_table::TableTransaction;
-use crate::plan::{Node, Plan, Table, fields};
 
 enum Source {
     /// One projection of the arguments for each row.

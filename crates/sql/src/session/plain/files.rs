@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use crate::catalog::CatalogObject;
+use streamkeeper_sql_planner::catalog::CatalogObject;
+
 use crate::local_tables::TableKey;
 use crate::session::Session;
 

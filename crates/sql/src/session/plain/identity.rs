@@ -3,16 +3,16 @@
 use arrow::array::{Array, AsArray, Int64Array, RecordBatch};
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
-use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::ExprRef;
+use streamkeeper_sql_operators::materialized_table::TableTransaction;
+use streamkeeper_sql_parser::parser::postgres::rules::Identity;
 
 use super::TableHost;
 use super::projection::evaluate;
-use crate::expr::ExprRef;
-use crate::operators::materialized_table::TableTransaction;
-use crate::parser::rules::Identity;
 
-/// The executable form of a [`GeneratedColumn`](crate::binder::write::GeneratedColumn).
+/// The executable form of a [`GeneratedColumn`](streamkeeper_sql_planner::binder::write::GeneratedColumn).
 pub(super) struct Generator {
     pub(super) column: usize,
     pub(super) identity: Identity,

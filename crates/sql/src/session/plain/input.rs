@@ -5,16 +5,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
-use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{Error, OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_operators::materialized_table::TableTransaction;
 
 use super::TableHost;
 use super::direct_query::DirectQuery;
-use crate::operators::materialized_table::TableTransaction;
 
 /// How often a write that waits for its query checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -42,12 +42,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::max_parallelism;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::job::max_parallelism;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::AlterTable;
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogSnapshot, ObjectPath, permanent_path};
 
 pub(super) use self::binding::bind_write;
 pub use self::change::{CopyError, WriteOutcome};
@@ -61,12 +65,7 @@ pub use self::staging::{DdlMode, SessionObjects};
 pub use self::transaction::Transaction;
 pub use self::write::{PlannedWrite, write_summary};
 use super::{MaterializedTableMode, PlannedJob, Result, Session, StatementResult, tables};
-use crate::catalog::plain::Storage;
-use crate::catalog::{CatalogObject, CatalogSnapshot, ObjectPath, permanent_path};
-use crate::error::{ErrorKind, SqlError};
-pub use crate::local_tables::StagedNames;
 use crate::local_tables::{TableKey, configure_memory};
-use crate::parser::AlterTable;
 use crate::physical::lower::lower_plain_table;
 use crate::session_rows::SessionRows;
 

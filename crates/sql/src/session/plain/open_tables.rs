@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_operators::materialized_table::{LocalTable, TableTransaction};
 
 use super::{TableHost, table_name};
 use crate::local_tables::{LocalTables, TableKey};
-use crate::operators::materialized_table::{LocalTable, Shape, TableTransaction};
 
 /// A table that a statement writes, or reads for a constraint.
 #[derive(Clone)]

@@ -7,9 +7,20 @@ use arrow::array::{Array, RecordBatch};
 use arrow::compute::concat;
 use sqlparser::ast::{Ident, ObjectName};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::collect::CollectSink;
+use streamkeeper_connector_api::collect::CollectSink;
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::Statement;
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::binder::write::{
+    BoundConstraints, BoundWrite, ConflictAction, GeneratedColumn, Returning, postgres_statement,
+};
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::plan::sink::ResultDestination;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table, fields};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::binding::bind_write;
@@ -22,20 +33,9 @@ use super::projection::{Projection, compile_over};
 use super::write::PlannedWrite;
 use super::{table_name, to_validation_error};
 use crate::analysis::table_keys::shape as table_shape;
-use crate::binder::Binder;
-use crate::binder::write::{
-    BoundConstraints, BoundWrite, ConflictAction, GeneratedColumn, Returning, postgres_statement,
-};
-use crate::catalog::plain::Storage;
 use crate::config;
-use crate::error::SqlError;
-use crate::expr::{EvalContext, ScalarExpr};
 use crate::local_tables::configure_memory;
 use crate::optimizer::Purpose;
-use crate::parser::Statement;
-use crate::plan::sink::ResultDestination;
-use crate::plan::{Node, Plan, Table, fields};
-use crate::planning::bounded;
 use crate::session::queries::result_sink;
 use crate::session::{PlannedJob, Result, Session, StatementResult, tables};
 

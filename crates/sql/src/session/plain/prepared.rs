@@ -13,24 +13,24 @@ use arrow::array::{
     new_null_array,
 };
 use arrow::datatypes::SchemaRef;
+use streamkeeper_sql_expr::expr::live_config::reads_config;
+use streamkeeper_sql_expr::expr::parameter::{Parameters, argument_index};
+use streamkeeper_sql_expr::expr::postgres::{PgType, Target, cast_to};
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, literal_null, literal_string};
+use streamkeeper_sql_parser::parser::Statement;
+use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::binder::Binder;
+use streamkeeper_sql_planner::binder::write::{BoundWrite, ConflictAction};
+use streamkeeper_sql_planner::plan::Node;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind, to_arrow_schema};
+use streamkeeper_types::zone::Zone;
 
 use super::binding::bind_write;
 use super::change::Change;
 use super::direct_query::DirectQuery;
 use super::input::Rows;
 use super::write::PlannedWrite;
-use crate::binder::Binder;
-use crate::binder::write::{BoundWrite, ConflictAction};
-use crate::expr::live_config::reads_config;
-use crate::expr::parameter::{Parameters, argument_index};
-use crate::expr::postgres::{PgType, Target, cast_to};
-use crate::expr::{EvalContext, ScalarExpr, literal_null, literal_string};
-use crate::parser::Statement;
-use crate::plan::Node;
-use crate::planning::bounded;
 use crate::session::Session;
-use crate::zone::Zone;
 
 /// A `numeric` argument has at least this many integer digits, so that values of different sizes share a plan.
 const MIN_INTEGER_DIGITS: u8 = 12;

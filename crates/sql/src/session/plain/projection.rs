@@ -9,11 +9,11 @@ use arrow::array::{ArrayRef, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::{Schema, SchemaRef};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::parameter::argument_index;
+use streamkeeper_sql_expr::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::to_validation_error;
-use crate::expr::parameter::argument_index;
-use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use crate::session::Result;
 
 /// Compiles an expression whose input has `width` columns.

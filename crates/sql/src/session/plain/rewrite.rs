@@ -10,17 +10,17 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::catalog::{CatalogTable, ObjectPath, permanent_path};
 
 use super::conversion::{Conversion, scratch_definition, shape_of};
 use super::open_tables::Target;
 use super::staging::{DdlMode, TableLock};
 use super::{LocalHost, RowsRequest, Transaction, key_of, object_path, table_name, to_validation_error};
-use crate::catalog::altered_table::AlteredTable;
-use crate::catalog::plain::Storage;
-use crate::catalog::{CatalogTable, ObjectPath, permanent_path};
 use crate::config::max_plain_table_bytes;
 use crate::local_tables::{TableKey, configure_memory};
 use crate::session::{Result, Session};

@@ -1,7 +1,7 @@
 //! Decides where the rows of a table without a connector are stored.
 
-use crate::catalog::plain::Storage;
-use crate::catalog::{Catalog, DEFAULT_CATALOG, ObjectPath};
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::catalog::{Catalog, DEFAULT_CATALOG, ObjectPath};
 
 /// How the binder treats tables without a connector.
 #[derive(Debug, Clone, Copy)]

@@ -4,15 +4,15 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::queryable::{Directory, TableName};
+use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_dataflow::backend::queryable::{Directory, TableName};
+use streamkeeper_sql_operators::materialized_table::{RenewingHost, TableTransaction};
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::catalog::{Catalog, DEFAULT_CATALOG, ObjectPath, permanent_path};
 
 use super::{Transaction, key_of, table_name};
-use crate::catalog::plain::Storage;
-use crate::catalog::{Catalog, DEFAULT_CATALOG, ObjectPath, permanent_path};
 use crate::config::max_plain_table_bytes;
 use crate::local_tables::{StagedNames, TableSet};
-use crate::operators::materialized_table::{RenewingHost, TableTransaction};
 use crate::session::{Session, lock_lookups};
 
 /// How the caller applies the catalog changes of the next statement.

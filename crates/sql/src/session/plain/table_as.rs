@@ -2,15 +2,15 @@
 //! fails, the caller drops the table.
 
 use sqlparser::ast::{Query, Spanned};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{CreateTable, Drop, Insert, Statement, TextType};
+use streamkeeper_sql_planner::catalog::plain::Storage;
+use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable};
+use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::{CreatedTable, DdlMode, object_path, to_validation_error};
-use crate::catalog::plain::Storage;
-use crate::catalog::{CatalogObject, CatalogTable};
-use crate::error::SqlError;
-use crate::parser::{CreateTable, Drop, Insert, Statement, TextType};
-use crate::plan::Plan;
 use crate::session::table_as::{drop_table_if_exists, insert_by_column_name, with_query_columns};
 use crate::session::{Result, Session, StatementResult, lock_lookups, tables};
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_operators::materialized_table::{TableTransaction, Uncommitted};
 
 use super::open_tables::OpenTables;
 use super::{CopyError, PlannedWrite, TableHost, WriteOutcome};
 use crate::local_tables::TableKey;
-use crate::operators::materialized_table::{TableTransaction, Uncommitted};
 
 /// The uncommitted writes of a session. Dropping the transaction discards them. After a failed statement, the
 /// caller must drop the transaction unless its [revision](Transaction::revision) is unchanged.

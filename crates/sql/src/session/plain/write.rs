@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::postgres::shown_in_postgres;
 use streamkeeper_types::schema::Field;
+use streamkeeper_types::zone::Zone;
 
 use super::change::{Change, WriteOutcome};
 use super::input::Rows;
 use super::{CreatedTable, TableHost, Transaction, table_name};
-use crate::expr::postgres::shown_in_postgres;
 use crate::local_tables::TableKey;
 use crate::session::StatementResult;
-use crate::zone::Zone;
 
 /// A planned statement that writes to a plain table, or a FLUSH.
 pub struct PlannedWrite {

@@ -7,31 +7,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_sql::operators::account::SqlOperator;
-use streamkeeper_sql::operators::conflict::ConflictResolver;
-use streamkeeper_sql::operators::exact_retractions::ExactRetractions;
-use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
-use streamkeeper_sql::operators::join::hash::{HashJoin, HashJoinSpec};
-use streamkeeper_sql::operators::join::{IntervalJoin, RegularJoin, StoredKeys, TemporalJoin, WindowJoin};
-use streamkeeper_sql::operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
-use streamkeeper_sql::operators::over::OverSpec;
-use streamkeeper_sql::operators::over::sorted::SortedOver;
-use streamkeeper_sql::operators::over::timed::TimedOver;
-use streamkeeper_sql::operators::over::whole::BatchOver;
-use streamkeeper_sql::operators::processing_time::ProcessingTimeAdapter;
-use streamkeeper_sql::operators::rank::{Rank, RankSpec};
-use streamkeeper_sql::operators::sort::{Sort, SortSpec};
-use streamkeeper_sql::operators::spec::{
-    AggregateCall, AggregateFunction as F, Bound, Firing, Frame, GroupAggregateSpec, IntervalJoinSpec,
-    JoinKind, JoinSide, JoinSpec, Multiplicity, RegularJoinSpec, RowIdentity, SortKey, TemporalJoinSpec,
-    WindowAggregateSpec, WindowInput, WindowJoinSpec, WindowKind, WindowProperty, WindowRankSpec,
-    WindowTableFunctionSpec,
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::{
+    AggregateCall, Bound, Firing, Frame, GroupAggregateSpec, IntervalJoinSpec, JoinKind, JoinSide, JoinSpec,
+    Multiplicity, RegularJoinSpec, RowIdentity, SortKey, TemporalJoinSpec, WindowAggregateSpec, WindowInput,
+    WindowJoinSpec, WindowKind, WindowProperty, WindowRankSpec, WindowTableFunctionSpec,
 };
-use streamkeeper_sql::operators::window::{
+use streamkeeper_sql_operators::account::SqlOperator;
+use streamkeeper_sql_operators::conflict::ConflictResolver;
+use streamkeeper_sql_operators::exact_retractions::ExactRetractions;
+use streamkeeper_sql_operators::group_aggregate::GroupAggregate;
+use streamkeeper_sql_operators::join::hash::{HashJoin, HashJoinSpec};
+use streamkeeper_sql_operators::join::{IntervalJoin, RegularJoin, StoredKeys, TemporalJoin, WindowJoin};
+use streamkeeper_sql_operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
+use streamkeeper_sql_operators::over::OverSpec;
+use streamkeeper_sql_operators::over::sorted::SortedOver;
+use streamkeeper_sql_operators::over::timed::TimedOver;
+use streamkeeper_sql_operators::over::whole::BatchOver;
+use streamkeeper_sql_operators::processing_time::ProcessingTimeAdapter;
+use streamkeeper_sql_operators::rank::{Rank, RankSpec};
+use streamkeeper_sql_operators::sort::{Sort, SortSpec};
+use streamkeeper_sql_operators::window::{
     FiringSpec, FiringWindowAggregate, WindowAggregate, WindowTableFunction,
 };
-use streamkeeper_sql::operators::window_rank::WindowRank;
-use streamkeeper_sql::parser::OnConflict;
+use streamkeeper_sql_operators::window_rank::WindowRank;
+use streamkeeper_sql_parser::parser::OnConflict;
 use streamkeeper_types::schema::Field;
 
 use super::input::{

@@ -6,7 +6,7 @@ use arrow::array::{
     ArrayRef, BooleanArray, Float64Array, Int8Array, Int32Array, Int64Array, RecordBatch, StringArray,
     TimestampMillisecondArray,
 };
-use streamkeeper_sql::operators::harness::batch;
+use streamkeeper_sql_operators::harness::batch;
 use streamkeeper_types::row_kind::{DELETE, INSERT};
 use streamkeeper_types::schema::{Field, TypeKind};
 

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int64Type;
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
+use streamkeeper_dataflow::base::time::{MAX_WATERMARK, ManualClock};
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
+use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_dataflow::time::{MAX_WATERMARK, ManualClock};
-use streamkeeper_sql::operators::account::AccountedOperator;
-use streamkeeper_sql::operators::harness::{self, Harness};
-use streamkeeper_sql::operators::keys::HashKeys;
+use streamkeeper_sql_operators::account::AccountedOperator;
+use streamkeeper_sql_operators::harness::{self, Harness};
+use streamkeeper_sql_operators::keys::HashKeys;
 
 use self::cases::{Case, Inputs, Retention, SHORT_WINDOW_MS, cases, flagging_hash_joins, rekeyable_joins};
 use self::input::{FIRST_ALWAYS_NEVER, Generator, KEY};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_sql::operators::harness;
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::snapshot::state::StateSegment;
+use streamkeeper_sql_operators::harness;
 
 use super::Job;
 use super::cases::{Case, Inputs, Retention, patching_cases};

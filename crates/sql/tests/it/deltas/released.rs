@@ -9,7 +9,7 @@ use std::time::Duration;
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int64Type;
 use arrow::ipc::reader::StreamReader;
-use streamkeeper_dataflow::state::{StateSegment, StateWriter};
+use streamkeeper_dataflow::snapshot::state::{StateSegment, StateWriter};
 
 use super::Job;
 use super::cases::{Case, Inputs, Retention, cases};

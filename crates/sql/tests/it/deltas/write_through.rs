@@ -1,7 +1,7 @@
 //! Joins that append the rows of an insert-only input to their stored keys.
 
-use streamkeeper_sql::operators::harness;
-use streamkeeper_sql::operators::spec::JoinKind;
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_operators::harness;
 
 use super::Job;
 use super::cases::appending_join;
@@ -28,7 +28,7 @@ fn output_by_key(job: &mut Job<'_>, is_right_unordered: bool) -> Vec<String> {
 
 #[test]
 fn appends_restore_the_state_of_an_uninterrupted_run() {
-    use JoinKind::{Full, Inner, Left, Right, Semi};
+    use streamkeeper_sql_expr::spec::JoinKind::{Full, Inner, Left, Right, Semi};
 
     for seed in streamkeeper_test_rounds::seeds(10, 600) {
         let mut random = Random(seed);

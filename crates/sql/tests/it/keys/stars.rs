@@ -3,11 +3,12 @@
 
 use std::fmt::Write as _;
 
-use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::job::{new_lineage, open};
-use streamkeeper_dataflow::state::StateKind;
+use streamkeeper_dataflow::job::open;
+use streamkeeper_dataflow::snapshot::manifest::StateEntry;
+use streamkeeper_dataflow::snapshot::state::StateKind;
 
 use super::changelogs::{choose, inserts_and_retractions_alternate};
 use super::{COLUMNS, cdc_table, explain_keys, random_sessions, remove_old_rows};

@@ -9,8 +9,8 @@ mod snapshots;
 mod spellings;
 
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{PlannedJob, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 use crate::script_support::Scripts;
 

@@ -1,6 +1,6 @@
 //! Runs random queries with no rules, with all, and with a random subset, and compares the rows.
 
-use streamkeeper_dataflow::plan::PlanRecord;
+use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_sql_planner::plan::features::Feature;
 
 use super::generator::Generator;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION};
+use streamkeeper_dataflow::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION};
 
 use super::{join_count, plan_job, star_schema_session};
 use crate::script_support::Scripts;

@@ -2,10 +2,11 @@
 
 use std::ops::Range;
 
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
+use streamkeeper_dataflow::snapshot::state::StateSegment;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec};
+use streamkeeper_sql_operators::group_aggregate::GroupAggregate;
+use streamkeeper_sql_operators::harness::{Harness, batch};
 use streamkeeper_test_rounds::{pairs, sample};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
@@ -36,7 +37,7 @@ fn row(random: &mut Random, _: i64) -> String {
 }
 
 fn calls(input: &[Field]) -> Vec<AggregateCall> {
-    use AggregateFunction::*;
+    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::*;
     let mut calls = vec![call(input, Count, &[], false)];
     for function in [Count, Sum, Avg, Min, Max, FirstValue, LastValue, StddevPop] {
         calls.push(call(input, function, &[1], false));

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use streamkeeper_sql::operators::join::{IntervalJoin, RegularJoin, TemporalJoin, WindowJoin};
-use streamkeeper_sql::operators::spec::{
+use streamkeeper_sql_expr::spec::{
     IntervalJoinSpec, JoinKind, JoinSpec, RegularJoinSpec, TemporalJoinSpec, WindowJoinSpec,
 };
+use streamkeeper_sql_operators::join::{IntervalJoin, RegularJoin, TemporalJoin, WindowJoin};
 use streamkeeper_test_rounds::{pairs, sample};
 use streamkeeper_types::schema::Field;
 

@@ -14,14 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
-use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::api::operator::Operator;
+use streamkeeper_dataflow::base::time::MAX_WATERMARK;
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
+use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_dataflow::time::MAX_WATERMARK;
-use streamkeeper_sql::operators::harness::{Harness, batch, show};
-use streamkeeper_sql::operators::keys::HashKeys;
+use streamkeeper_sql_operators::harness::{Harness, batch, show};
+use streamkeeper_sql_operators::keys::HashKeys;
 use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Random, lines, sorted};

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use streamkeeper_sql::operators::conflict::ConflictResolver;
-use streamkeeper_sql::operators::first_rows::FirstRows;
-use streamkeeper_sql::operators::match_recognize::MatchRecognize;
-use streamkeeper_sql::operators::normalize::Normalize;
-use streamkeeper_sql::operators::over::sorted::SortedOver;
-use streamkeeper_sql::operators::over::timed::TimedOver;
-use streamkeeper_sql::operators::spec::{Bound, Frame, SortKey};
-use streamkeeper_sql::parser::OnConflict;
+use streamkeeper_sql_expr::spec::{Bound, Frame, SortKey};
+use streamkeeper_sql_operators::conflict::ConflictResolver;
+use streamkeeper_sql_operators::first_rows::FirstRows;
+use streamkeeper_sql_operators::match_recognize::MatchRecognize;
+use streamkeeper_sql_operators::normalize::Normalize;
+use streamkeeper_sql_operators::over::sorted::SortedOver;
+use streamkeeper_sql_operators::over::timed::TimedOver;
+use streamkeeper_sql_parser::parser::OnConflict;
 use streamkeeper_test_rounds::sample;
 
 use super::{Case, Input, check};

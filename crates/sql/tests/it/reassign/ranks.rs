@@ -1,6 +1,6 @@
 //! Key group reassignment of Top-N.
 
-use streamkeeper_sql::operators::rank::Rank;
+use streamkeeper_sql_operators::rank::Rank;
 use streamkeeper_test_rounds::sample;
 
 use super::{Case, Input, check};

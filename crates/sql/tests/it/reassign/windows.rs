@@ -1,13 +1,14 @@
 //! Key group reassignment of window aggregations, window table functions and window ranks.
 
 use arrow::array::RecordBatch;
-use streamkeeper_sql::operators::harness::Harness;
-use streamkeeper_sql::operators::spec::{
-    AggregateCall, AggregateFunction, SortKey, WindowAggregateSpec, WindowInput, WindowKind, WindowProperty,
-    WindowRankSpec, WindowTableFunctionSpec,
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{
+    AggregateCall, SortKey, WindowAggregateSpec, WindowInput, WindowKind, WindowProperty, WindowRankSpec,
+    WindowTableFunctionSpec,
 };
-use streamkeeper_sql::operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
-use streamkeeper_sql::operators::window_rank::WindowRank;
+use streamkeeper_sql_operators::harness::Harness;
+use streamkeeper_sql_operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
+use streamkeeper_sql_operators::window_rank::WindowRank;
 use streamkeeper_test_rounds::{pairs, sample};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 

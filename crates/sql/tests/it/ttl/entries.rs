@@ -6,21 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::api::operator::Operator;
+use streamkeeper_dataflow::base::time::{Clock, ManualClock};
+use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_dataflow::time::{Clock, ManualClock};
-use streamkeeper_sql::operators::conflict::ConflictResolver;
-use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
-use streamkeeper_sql::operators::harness::batch;
-use streamkeeper_sql::operators::join::RegularJoin;
-use streamkeeper_sql::operators::over::OverSpec;
-use streamkeeper_sql::operators::over::sorted::SortedOver;
-use streamkeeper_sql::operators::rank::{Rank, RankSpec};
-use streamkeeper_sql::operators::spec::{
-    AggregateFunction as F, Bound, Frame, GroupAggregateSpec, JoinKind, JoinSpec, RegularJoinSpec, SortKey,
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::spec::{
+    Bound, Frame, GroupAggregateSpec, JoinKind, JoinSpec, RegularJoinSpec, SortKey,
 };
-use streamkeeper_sql::parser::OnConflict;
+use streamkeeper_sql_operators::conflict::ConflictResolver;
+use streamkeeper_sql_operators::group_aggregate::GroupAggregate;
+use streamkeeper_sql_operators::harness::batch;
+use streamkeeper_sql_operators::join::RegularJoin;
+use streamkeeper_sql_operators::over::OverSpec;
+use streamkeeper_sql_operators::over::sorted::SortedOver;
+use streamkeeper_sql_operators::rank::{Rank, RankSpec};
+use streamkeeper_sql_parser::parser::OnConflict;
 use streamkeeper_types::schema::Field;
 
 use super::model::{Job, cutoff};

@@ -1,8 +1,8 @@
 //! Tests of the `STATE_TTL` hint.
 
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 const TABLES: &str = "
 CREATE TABLE orders (id BIGINT, customer BIGINT, status STRING) WITH ('connector' = 'datagen');

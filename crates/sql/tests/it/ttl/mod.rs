@@ -10,20 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::api::operator::Operator;
+use streamkeeper_dataflow::base::time::ManualClock;
+use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_dataflow::time::ManualClock;
-use streamkeeper_sql::operators::conflict::ConflictResolver;
-use streamkeeper_sql::operators::first_rows::FirstRows;
-use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
-use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::join::TemporalJoin;
-use streamkeeper_sql::operators::over::timed::TimedOver;
-use streamkeeper_sql::operators::spec::{
-    AggregateFunction, Bound, Frame, GroupAggregateSpec, JoinKind, JoinSpec, TemporalJoinSpec,
-};
-use streamkeeper_sql::parser::OnConflict;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{Bound, Frame, GroupAggregateSpec, JoinKind, JoinSpec, TemporalJoinSpec};
+use streamkeeper_sql_operators::conflict::ConflictResolver;
+use streamkeeper_sql_operators::first_rows::FirstRows;
+use streamkeeper_sql_operators::group_aggregate::GroupAggregate;
+use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::join::TemporalJoin;
+use streamkeeper_sql_operators::over::timed::TimedOver;
+use streamkeeper_sql_parser::parser::OnConflict;
 
 use crate::join_support::{at, bigint, string};
 use crate::over::{self, columns};

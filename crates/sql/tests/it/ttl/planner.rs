@@ -1,11 +1,12 @@
 //! Tests which operators apply the state TTL. The expectations are those of Flink 2.3's `StreamExec*` nodes.
 
-use streamkeeper_dataflow::checkpoint::manifest::Manifest;
+use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::job::{self, new_lineage};
+use streamkeeper_dataflow::job;
+use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql_parser::parser::parse_script;
 
 use crate::session::run_job_on;
 

@@ -3,9 +3,10 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::notice::Notices;
-use streamkeeper_sql::operators::harness::Harness;
-use streamkeeper_sql::operators::spec::{AggregateFunction, JoinKind};
+use streamkeeper_dataflow::base::notice::Notices;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_operators::harness::Harness;
 
 use super::TTL;
 use super::entries::{aggregate, changes, join, lag, materializer, top_3};

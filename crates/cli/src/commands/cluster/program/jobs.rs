@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use serde_json::{Value, json};
-use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::error::OperatorResult;
+use streamkeeper_dataflow::base::error::OperatorResult;
 use streamkeeper_flink_client::{Cluster, JobStatus, Launch, RowFetcher, SavepointKind};
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;

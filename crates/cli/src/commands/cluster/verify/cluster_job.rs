@@ -1,7 +1,7 @@
 //! The job of a mirror on a cluster.
 
 use serde_json::{Value, json};
-use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_sql::session::{CopiedTable, TableCopy};
 
 use super::super::client::Client;

@@ -6,12 +6,13 @@
 
 use std::time::Duration;
 
-use streamkeeper_dataflow::config::state_memory;
+use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::job::JobHandle;
-use streamkeeper_sql::config::{self, Config};
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Insert, Statement};
-use streamkeeper_sql::session::{ExternalChanges, JobCopies, PlannedJob, Session, TableCopy};
+use streamkeeper_sql::config;
+use streamkeeper_sql::session::{JobCopies, PlannedJob, Session, TableCopy};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::{Insert, Statement};
+use streamkeeper_sql_planner::catalog::ExternalChanges;
 
 use super::mirror_job::MirrorJob;
 use super::passwords::Passwords;

@@ -21,8 +21,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use streamkeeper_dataflow::config::parse_duration;
-use streamkeeper_sql::config::Config;
+use streamkeeper_dataflow::config::{Config, parse_duration};
 use streamkeeper_sql::session::{JobCopies, TableCopy};
 
 use self::cluster_job::ClusterJob;

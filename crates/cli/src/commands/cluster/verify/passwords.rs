@@ -6,7 +6,7 @@ use streamkeeper_cluster::with_supplied_secrets;
 use streamkeeper_connectors::resolution::resolve;
 use streamkeeper_coordination::config::secret::KEY_ENV;
 use streamkeeper_mirror::{SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE};
-use streamkeeper_sql::parser::{Dialect, Statement};
+use streamkeeper_sql_parser::parser::{Dialect, Statement};
 
 use crate::Failure;
 use crate::script::Script;

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use arrow::row::{RowConverter, Rows, SortField};
-use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_sql::expr::shown;
 use streamkeeper_sql::session::TableCopy;
-use streamkeeper_sql::zone::Zone;
+use streamkeeper_sql_expr::expr::shown;
 use streamkeeper_types::row_kind::{DELETE, ROW_KIND_COLUMN, UPDATE_BEFORE};
+use streamkeeper_types::zone::Zone;
 
 use super::ledger::{Difference, Fact, Ledger, MAX_LOADED_ENTRIES};
 use super::report::{DifferingKey, TableReport};

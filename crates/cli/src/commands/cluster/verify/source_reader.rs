@@ -5,7 +5,7 @@ use std::sync::mpsc;
 
 use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::job::trigger::Reply;
-use streamkeeper_dataflow::table_status::{TablePhase, TableStatus};
+use streamkeeper_dataflow::monitoring::table_status::{TablePhase, TableStatus};
 
 use super::positions::{Deadline, POLL_INTERVAL, Positions};
 use super::report::short_name;

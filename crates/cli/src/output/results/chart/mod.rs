@@ -9,9 +9,9 @@ mod layout;
 use std::collections::HashMap;
 
 use arrow::array::RecordBatch;
-use streamkeeper_sql::expr::shown;
-use streamkeeper_sql::zone::Zone;
+use streamkeeper_sql_expr::expr::shown;
 use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::zone::Zone;
 
 use self::layout::layout;
 use crate::output::chart::{png, svg};

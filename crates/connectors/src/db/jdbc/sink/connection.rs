@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::processing::interrupt;
 
 use super::super::database::JdbcTable;
 use super::super::dialect::{RETRY_DELAY, Session};

@@ -1,6 +1,7 @@
 //! Inspects a sink's table or view at startup, and finds its related tables.
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::super::dialect::Session;
 use super::super::target::{CheckedTarget, ForeignKey, TargetTable, is_true, query_rows};

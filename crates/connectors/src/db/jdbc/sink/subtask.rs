@@ -5,11 +5,13 @@ use std::time::{Duration, Instant};
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, SinkWriter};
-use streamkeeper_dataflow::time::{Clock, Timestamp};
-use streamkeeper_dataflow::{OperatorResult, interrupt, notice};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::api::sink::{Committable, SinkWriter};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::base::time::{Clock, Timestamp};
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
 
 use super::boundary::{BACKLOG_FACTOR, settle};

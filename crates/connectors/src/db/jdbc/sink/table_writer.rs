@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
+use streamkeeper_connector_api::bad_rows::{RowScreen, encode_rows};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
@@ -22,7 +23,6 @@ use super::relations::Relations;
 use super::replacement::Staging;
 use super::statements::RowSql;
 use super::waiting::WaitingChange;
-use crate::api::bad_rows::{RowScreen, encode_rows};
 use crate::buffered_rows::BufferedRows;
 use crate::flush_size::FlushSize;
 

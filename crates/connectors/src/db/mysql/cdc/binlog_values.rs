@@ -6,8 +6,8 @@
 use std::io::Write as _;
 use std::net::Ipv4Addr;
 
+use streamkeeper_text::calendar::civil_from_days;
 use streamkeeper_types::text::number::{write_f64, write_i64};
-use streamkeeper_types::text::time::civil_from_days;
 
 use super::compression::inflate;
 use super::json;

@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::notice;
 
 use super::foreign_keys::{ForeignKey, Rule};
 use super::layout::TableLayout;

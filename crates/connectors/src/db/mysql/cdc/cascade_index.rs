@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
-use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::data::key_group::hash_bytes;
 use streamkeeper_dataflow::spill::runs::{KeyRange, OwnedKey};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::zone::Zone;

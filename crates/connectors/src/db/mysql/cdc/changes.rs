@@ -311,6 +311,7 @@ fn apply_statement(
 mod tests {
     use arrow::array::{ArrayRef, AsArray, Int32Array};
     use arrow::datatypes::Int32Type;
+    use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
     use streamkeeper_types::schema::{Field, TypeKind};
     use streamkeeper_types::zone::Zone;
 
@@ -322,7 +323,6 @@ mod tests {
     use super::super::statements::tests::MockCatalog;
     use super::super::transactions::tests::log;
     use super::*;
-    use crate::api::table::{ScanRequest, TableDescriptor};
     use crate::db::cdc::{CdcProjection, DivergenceMode};
     use crate::db::values::TextRows;
 

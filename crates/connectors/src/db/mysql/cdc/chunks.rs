@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::notice;
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::row_kind::INSERT;
 

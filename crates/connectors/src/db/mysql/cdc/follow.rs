@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use ring::rand::{SecureRandom, SystemRandom};
-use streamkeeper_dataflow::{OperatorError, notice};
+use streamkeeper_dataflow::OperatorError;
+use streamkeeper_dataflow::base::notice;
 
 use super::binlog_position::{Gtids, encode_gtid_set};
 use super::cascades::Cascades;

@@ -1,11 +1,11 @@
 //! Takes the columns of a `mysql-cdc` table from the tables that it captures.
 
+use streamkeeper_connector_api::catalog::ExternalTable;
+use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
 use super::server::endpoint;
-use crate::api::catalog::ExternalTable;
-use crate::api::table::TableDescriptor;
 use crate::db::TargetServerType;
 use crate::db::definition::{Vendor, common_definition};
 use crate::db::mysql::client::Connection;

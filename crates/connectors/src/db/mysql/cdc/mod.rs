@@ -64,6 +64,11 @@ mod xa;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use streamkeeper_connector_api::backfill::Rereading;
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::{Connector, MetadataKeys, OptionMap};
+use streamkeeper_connector_api::sharing::Sharing;
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_net::form::encode_component;
@@ -78,11 +83,6 @@ use self::pattern::{NamePattern, Pattern};
 use self::progress::BinlogPosition;
 use self::reader::BinlogReader;
 use self::server::Server;
-use crate::api::backfill::Rereading;
-use crate::api::capabilities::Capabilities;
-use crate::api::connector::{Connector, MetadataKeys, OptionMap};
-use crate::api::sharing::Sharing;
-use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
     self, APPEND_ONLY, CdcProjection, DivergenceMode, is_append_only, is_rereadable, metadata_type,

@@ -3,6 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use arrow::array::RecordBatch;
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::Field;
@@ -17,7 +18,6 @@ use super::pattern::{NamePattern, Pattern};
 use super::progress::{Name, Progress};
 use super::statements::Catalog;
 use super::window::KeyComparator;
-use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::db::cdc::{CdcProjection, DivergenceMode};
 use crate::db::mysql::values::Charset;
 

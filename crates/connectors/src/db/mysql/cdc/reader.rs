@@ -1,5 +1,6 @@
 //! The binlog reader of one or more SQL tables, its *outputs*.
 
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -11,7 +12,6 @@ use super::reader_progress::ReaderProgress;
 use super::server::{Server, endpoint};
 use super::setup::{check_variables, end_position};
 use super::{MySqlStartupMode, Settings, parse_settings};
-use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::db::cdc::{CdcProjection, ChangeLogReader, ChangeSender, DivergenceMode};
 
 /// All outputs have the same server, user and startup mode.

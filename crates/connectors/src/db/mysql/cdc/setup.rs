@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::zone::Zone;
 

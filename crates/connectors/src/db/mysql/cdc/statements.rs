@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::Field;
 
 use super::binlog_position::Offset;

@@ -7,8 +7,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_text::base64;
 
 use super::binlog_position::{Gtid, Offset};

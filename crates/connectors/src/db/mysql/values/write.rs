@@ -6,7 +6,8 @@
 use std::io::Write as _;
 
 use streamkeeper_formats::cells::TypedArray;
-use streamkeeper_types::text::time::{civil_from_days, write_date, write_time};
+use streamkeeper_text::calendar::civil_from_days;
+use streamkeeper_types::text::time::{write_date, write_time};
 
 use super::kind::Kind;
 use super::read::is_zero_date;

@@ -5,7 +5,7 @@
 //! daylight saving time has no literal for some instants. So a session that sends instants uses the zone's
 //! *current offset*, and its literals add that offset.
 
-use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::base::notice;
 use streamkeeper_types::schema::{Field, TypeKind};
 use streamkeeper_types::text::time::DAY_MS;
 use streamkeeper_types::zone::Zone;

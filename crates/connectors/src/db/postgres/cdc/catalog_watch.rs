@@ -3,7 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::notice;
 
 use super::attempt::{Attempt, AttemptResult};
 use super::catalog_query::literal_name;

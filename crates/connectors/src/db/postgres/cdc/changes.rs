@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};

@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::notice;
 
 use super::Settings;
 use super::catalog::{Catalog, TableDefinition};

@@ -1,10 +1,10 @@
 //! Takes the columns of a `postgres-cdc` table from the tables that it captures.
 
+use streamkeeper_connector_api::catalog::ExternalTable;
+use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
-use crate::api::catalog::ExternalTable;
-use crate::api::table::TableDescriptor;
 use crate::db::definition::{Vendor, common_definition};
 use crate::db::postgres::client::{Connection, literal};
 

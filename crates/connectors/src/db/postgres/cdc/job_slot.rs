@@ -5,9 +5,10 @@
 
 use std::time::{Duration, Instant};
 
+use streamkeeper_connector_api::connector::OptionMap;
+
 use super::address_of;
 use super::orphaned_slots::{Slot, slot, slot_of};
-use crate::api::connector::OptionMap;
 use crate::db::postgres::client::Connection;
 
 /// The option that holds the suffix of the slot name.

@@ -63,6 +63,11 @@ mod withheld_keys;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_connector_api::backfill::Rereading;
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::{Connector, MetadataKeys, OptionMap};
+use streamkeeper_connector_api::sharing::Sharing;
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -71,11 +76,6 @@ use streamkeeper_types::schema::TypeKind;
 use self::reader::WalReader;
 use self::relations::{Mode, WalCaptureSpec};
 use self::temporary_slot::TEMPORARY_OPTION;
-use crate::api::backfill::Rereading;
-use crate::api::capabilities::Capabilities;
-use crate::api::connector::{Connector, MetadataKeys, OptionMap};
-use crate::api::sharing::Sharing;
-use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
     self, APPEND_ONLY, CdcProjection, DivergenceMode, SNAPSHOT_ID, is_append_only, is_rereadable,

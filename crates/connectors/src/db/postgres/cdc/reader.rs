@@ -1,5 +1,7 @@
 //! The reader of a database, which serves all its members through one slot.
 
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -9,8 +11,6 @@ use super::pgoutput::format_lsn;
 use super::progress::Progress;
 use super::shared_progress::SharedProgress;
 use super::{PostgresStartupMode, Settings, job_slot};
-use crate::api::connector::OptionMap;
-use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::db::cdc::{CdcProjection, ChangeLogReader, ChangeSender};
 
 const TEMPORARY_SLOT_LOST: &str =

@@ -3,12 +3,13 @@
 
 use std::time::Instant;
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::address_of;
 use super::job_slot::{BACKFILL_MARKER, RELEASE_TIMEOUT, RETRY_INTERVAL, SLOT_IN_USE};
 use super::orphaned_slots::{Slot, slot_of};
-use crate::api::connector::OptionMap;
 use crate::db::postgres::client::{Connection, literal};
 
 /// Drops the slot of a `postgres-cdc` table, and those by which backfills have replaced it.

@@ -274,13 +274,13 @@ pub(super) fn row_values(
 mod tests {
     use std::sync::Arc;
 
+    use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
     use streamkeeper_types::schema::{DataType, Field};
 
     use super::super::pgoutput::tests::{begin, commit, delete, insert, relation, update};
     use super::super::progress::{KeyColumn, Order};
     use super::super::relations::Mode;
     use super::*;
-    use crate::api::table::{ScanRequest, TableDescriptor};
     use crate::db::cdc::{CdcProjection, DivergenceMode};
 
     fn undo_for(mode: Mode, table: &Table, changes: &[Vec<u8>]) -> TableUndo {

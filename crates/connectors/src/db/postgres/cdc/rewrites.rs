@@ -7,7 +7,8 @@
 //! SET LOGGED stamps every row with its transaction, so one older row rules it out. Without such a row, the table
 //! is compared with the checksum of the emitted rows, or else the doubt is reported.
 
-use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::notice;
 
 use super::Settings;
 use super::catalog::TableDefinition;

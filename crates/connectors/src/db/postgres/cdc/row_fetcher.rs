@@ -5,7 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::Settings;
 use super::stream::Stream;

@@ -76,13 +76,13 @@ mod tests {
 
     use arrow::array::AsArray;
     use arrow::datatypes::TimestampMillisecondType;
+    use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
     use streamkeeper_formats::codec::Encoder;
     use streamkeeper_formats::csv::{CsvEncoder, CsvOptions};
     use streamkeeper_types::row_kind::{DELETE, ROW_KIND_COLUMN, UPDATE_AFTER};
     use streamkeeper_types::schema::{MetadataColumn, TypeKind};
 
     use super::*;
-    use crate::api::table::{ScanRequest, TableDescriptor};
     use crate::db::cdc::{CdcProjection, metadata_type};
 
     fn table() -> TableDescriptor {

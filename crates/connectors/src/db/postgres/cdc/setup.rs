@@ -3,7 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::catalog::{Catalog, TableDefinition};
 use super::identity::Server;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use streamkeeper_dataflow::notice::Notices;
+use streamkeeper_dataflow::base::notice::Notices;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::PostgresStartupMode;

@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::{Buf, Bytes};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::Settings;
 use super::pacing::Pacing;

@@ -1,4 +1,4 @@
-//! Tracks the keys of an upsert source whose latest row is a [bad row](streamkeeper_dataflow::bad_rows).
+//! Tracks the keys of an upsert source whose latest row is a [bad row](streamkeeper_dataflow::api::bad_rows).
 //!
 //! Downstream state has not received that row, so it cannot supply the TOAST values that the key's next update
 //! omits. The reader fetches them from the table instead.

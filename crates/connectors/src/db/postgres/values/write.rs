@@ -4,8 +4,9 @@
 use std::io::Write as _;
 
 use streamkeeper_formats::cells::TypedArray;
+use streamkeeper_text::calendar::civil_from_days;
 use streamkeeper_types::text::number::{strip_trailing_zeros, write_decimal_plain};
-use streamkeeper_types::text::time::{civil_from_days, write_time};
+use streamkeeper_types::text::time::write_time;
 
 use crate::db::values::{
     Fit, Moment, Number, StoredType, split_type_parameters, time_of_day, write_hex, write_text,

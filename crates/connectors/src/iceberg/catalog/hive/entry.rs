@@ -2,11 +2,12 @@
 //!
 //! Invariant: a commit retains what other engines have set, unless the commit outdates it.
 
+use streamkeeper_connector_api::connector::OptionMap;
+
 use super::super::hive_columns::{hive_comment, hive_type};
 use super::super::metastore::NextMetadata;
 use super::settings::HiveSettings;
 use super::thrift::Struct;
-use crate::api::connector::OptionMap;
 use crate::iceberg::format::metadata::{MAIN, Metadata};
 use crate::iceberg::format::schema::Column;
 

@@ -9,7 +9,9 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
+use streamkeeper_dataflow::base::notice;
+use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::client::{Method, RETURNED, Session};
 use super::settings::HiveSettings;

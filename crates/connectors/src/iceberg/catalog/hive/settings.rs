@@ -3,11 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_tls::Secret;
 use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
-
-use crate::api::connector::OptionMap;
 
 const DEFAULT_PORT: u16 = 9083;
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

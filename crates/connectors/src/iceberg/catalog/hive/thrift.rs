@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
 
-use crate::api::connector::OptionMap;
+use streamkeeper_connector_api::connector::OptionMap;
 
 /// Thrift's own default limit.
 pub(super) const MAX_MESSAGE_BYTES: u64 = 100 << 20;

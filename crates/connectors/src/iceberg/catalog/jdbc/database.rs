@@ -6,10 +6,9 @@
 
 use std::time::Duration;
 
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_db_client::{DatabaseError, TargetServerType, mysql, postgres};
 use streamkeeper_net::form::encode_component;
-
-use crate::api::connector::OptionMap;
 
 /// The `jdbc.*` options that are not passed on as URL parameters.
 const OWN_OPTIONS: [&str; 7] =

@@ -8,12 +8,12 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::interrupt;
-use streamkeeper_dataflow::notice::{self, Notices};
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::base::notice::{self, Notices};
+use streamkeeper_dataflow::processing::interrupt;
 
 use super::options::{CompactionOptions, is_enabled};
 use super::{Compaction, MAX_CONFLICTS, PassOutcome};
-use crate::api::connector::OptionMap;
 use crate::iceberg::catalog::IcebergTableRef;
 use crate::iceberg::format::manifest::{Content, ContentFile};
 

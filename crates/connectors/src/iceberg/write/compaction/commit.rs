@@ -14,11 +14,12 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::PoisonError;
 
-use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::processing::interrupt;
 
 use super::Compaction;
 use super::rewrite::{PartitionRewrite, check_cancelled};
-use crate::api::connector::OptionMap;
 use crate::iceberg::catalog::History;
 use crate::iceberg::format::manifest::{Content, ManifestEntry};
 use crate::iceberg::table::{COMPACTION_KEY, Table};

@@ -23,7 +23,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
-use streamkeeper_dataflow::{OperatorResult, fault, interrupt};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::fault;
+use streamkeeper_dataflow::processing::interrupt;
 
 pub(super) use self::background::BackgroundCompactor;
 pub(super) use self::options::{CompactionOptions, ENABLED, ENABLED_ALIAS, PREFIX, is_enabled};

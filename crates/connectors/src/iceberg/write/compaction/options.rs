@@ -3,7 +3,8 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::api::connector::OptionMap;
+use streamkeeper_connector_api::connector::OptionMap;
+
 use crate::iceberg::write::writer::MAX_FILE_BYTES;
 
 pub(in crate::iceberg::write) const PREFIX: &str = "flink-maintenance.rewrite.";

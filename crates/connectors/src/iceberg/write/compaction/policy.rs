@@ -88,8 +88,9 @@ pub(super) fn delete_merge_count(row_counts: &[u64], new_rows: u64) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_connector_api::connector::OptionMap;
+
     use super::*;
-    use crate::api::connector::OptionMap;
 
     #[test]
     fn merges_leave_few_small_files_and_rewrite_each_byte_few_times() {

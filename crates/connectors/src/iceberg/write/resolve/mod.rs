@@ -18,8 +18,9 @@ mod tracked_files;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::{OperatorResult, notice};
 
 pub(super) use self::replay::rebuild_commit;
 use self::row_finder::RowFinder;

@@ -11,9 +11,10 @@ use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 use roaring::RoaringTreemap;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::{OperatorResult, interrupt};
-use streamkeeper_types::filter::Comparison;
+use streamkeeper_types::comparison::Comparison;
 use streamkeeper_types::predicate::{Domain, Predicate};
 
 use super::key_index::{KeyIndex, RowLocation};

@@ -8,6 +8,7 @@ use arrow::array::{Array, AsArray};
 use arrow::datatypes::Int64Type;
 use streamkeeper_types::date_format::{Pattern, Style};
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
+use streamkeeper_types::zone::Zone;
 
 use super::fields::Field;
 use crate::expr::functions::maps;
@@ -20,7 +21,6 @@ use crate::expr::{
     FunctionError, ScalarExpr, call, cast, literal_int, literal_interval_day_time,
     literal_interval_year_month, literal_string,
 };
-use crate::zone::Zone;
 
 fn is_interval(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth)

@@ -200,10 +200,10 @@ mod tests {
     };
     use arrow::datatypes::{Int64Type, Schema};
     use streamkeeper_types::date_format::{Moment, Pattern, Style};
+    use streamkeeper_types::zone::Zone;
 
     use super::*;
     use crate::expr::{EvalContext, ExprRef, call, compile, literal_int, literal_string};
-    use crate::zone::Zone;
 
     fn column(index: usize, kind: TypeKind) -> ScalarExpr {
         ScalarExpr::Column { index, name: format!("c{index}"), data_type: kind.into() }

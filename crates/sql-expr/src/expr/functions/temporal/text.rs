@@ -13,6 +13,7 @@ use arrow::datatypes::{DataType as ArrowType, Float64Type, Int32Type, Int64Type}
 use chrono::{DateTime, TimeDelta};
 use streamkeeper_types::date_format::{Moment, Pattern, Style};
 use streamkeeper_types::schema::{TypeKind, time_unit};
+use streamkeeper_types::zone::Zone;
 
 use super::fields::local_millis;
 use crate::expr::EvalError;
@@ -21,7 +22,6 @@ use crate::expr::cast_text::parse_date;
 use crate::expr::eval::{ArgColumn, Args};
 use crate::expr::temporal::{DAY_MS, days_from_civil, days_in_month, from_millis, out_of_range};
 use crate::expr::types::{is_approximate, is_string};
-use crate::zone::Zone;
 
 /// Caches the compiled date-time pattern while consecutive rows use the same one.
 struct DatePatternCache<'a> {

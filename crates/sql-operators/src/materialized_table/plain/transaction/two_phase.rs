@@ -10,9 +10,11 @@
 
 use std::cell::RefCell;
 
-use streamkeeper_dataflow::queryable::writes::{DecidingWrite, TableHost, WriteRequest, WriteResponse};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::backend::queryable::writes::{
+    DecidingWrite, TableHost, WriteRequest, WriteResponse,
+};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::{Interruption, RenewingHost, TableTransaction};
 use crate::materialized_table::plain::changes::lock;

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{
     CLUSTER_ID, Config, RECOVERY_PATH, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, file,
 };

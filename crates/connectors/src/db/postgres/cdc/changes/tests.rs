@@ -1,12 +1,12 @@
 use arrow::array::AsArray;
 use arrow::datatypes::Int8Type;
+use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
 use streamkeeper_types::schema::{DataType, Field};
 
 use super::super::pgoutput::decode;
 use super::super::pgoutput::tests::{begin, commit, delete, insert, relation, tuple, update};
 use super::super::progress::Progress;
 use super::*;
-use crate::api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
 use crate::db::cdc::{CdcProjection, DivergenceMode};
 
 fn spec(mode: Mode) -> WalCaptureSpec {

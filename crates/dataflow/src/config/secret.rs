@@ -1,3 +1,0 @@
-//! Redacts secrets from configurations, table definitions, and messages that quote them.
-
-pub use streamkeeper_diagnostics::secret::*;
