@@ -116,7 +116,7 @@ def test_editor_executes_catalog_ddl(ui, tmp_path):
     ui.visit("sql")
 
     # The table would be gone before the query starts.
-    ui.execute(catalog + "SELECT * FROM lake.shop.t; DROP TABLE lake.shop.t", "execute the statement separately")
+    ui.execute(catalog + "SELECT * FROM lake.shop.t; DROP TABLE lake.shop.t", "run it in a separate script")
     ui.execute(catalog + "ALTER TABLE lake.shop.t ADD note STRING; SELECT * FROM lake.shop.t", r"4242\s+NULL", "complete")
     ui.capture("catalog")
     ui.execute(catalog + "DROP TABLE lake.shop.t", "Done")

@@ -23,7 +23,7 @@ use streamkeeper_dataflow::data::batch::Batch;
 use streamkeeper_diagnostics::secret::is_secret;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_sql::config::{dialect, time_zone};
-use streamkeeper_sql::session::{DialectHint, PlannedJob, Session, StatementResult};
+use streamkeeper_sql::session::{DialectHint, PlannedJob, ScriptOrder, Session, StatementResult};
 use streamkeeper_sql_expr::expr::shown;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{
@@ -89,6 +89,9 @@ impl SqlConsole for ScriptPlanner {
         session.set_external_changes(ExternalChanges::Refused);
         let loaded = catalog::load_from(catalog, &mut session);
 
+        let external_changes =
+            if options.executes_ddl { ExternalChanges::Made } else { ExternalChanges::Refused };
+        session.set_external_changes(external_changes);
         let mut planned = PlannedScript::default();
         let mut inserts = Vec::new();
         let statements = hint.parse(script, dialect(session.config()), None).map_err(located_error)?;
@@ -96,6 +99,7 @@ impl SqlConsole for ScriptPlanner {
             return Err(plain_error("the script has no statement: there is nothing to run".into()));
         }
 
+        let mut order = ScriptOrder::start(&statements, &session).map_err(located_error)?;
         for statement in &statements {
             let resets = matches!(statement.node, Statement::Reset(_));
             let resets = resets
@@ -105,9 +109,10 @@ impl SqlConsole for ScriptPlanner {
                 return Err(ScriptError { message: message.into(), place: Some(place) });
             }
 
+            order.check(statement, &session).map_err(located_error)?;
+
             // Retain a SELECT's rows for the client. An INSERT's rows still go to its table.
             session.keep_results(Results::default());
-            session.set_external_changes(external_changes(options, &statement.node, &planned.steps));
             let source =
                 portable_text(&statement.node, script.get(statement.span.clone()).unwrap_or_default());
             let result = session.execute(&statement.node);
@@ -123,6 +128,7 @@ impl SqlConsole for ScriptPlanner {
                     return Err(plain_error(ANALYZE_UNSUPPORTED.into()));
                 }
                 StatementResult::Job(job) => {
+                    order.record(statement.line, &job);
                     inserts.push(source);
                     let statements = std::mem::take(&mut inserts);
                     let step =
@@ -321,23 +327,6 @@ fn readable_postgres_insert(text: &str) -> Option<String> {
     (reparsed == statement).then_some(readable)
 }
 
-/// Whether a statement may change an external catalog. The jobs of earlier steps have yet to run, so after one
-/// of them, a statement may only add objects.
-fn external_changes(options: ScriptOptions<'_>, statement: &Statement, earlier: &[Step]) -> ExternalChanges {
-    let follows_job = earlier.iter().any(|step| matches!(step, Step::Job { .. } | Step::Query { .. }));
-    let only_adds = match statement {
-        Statement::CreateTable(create) => !create.or_replace,
-        Statement::CreateView(create) => !create.or_replace,
-        Statement::CreateDatabase { .. } => true,
-        _ => false,
-    };
-    if options.executes_ddl && (only_adds || !follows_job) {
-        ExternalChanges::Made
-    } else {
-        ExternalChanges::Refused
-    }
-}
-
 /// Whether a statement belongs to a statement set that a later statement closes.
 fn is_in_statement_set(statement: &Spanned<Statement>) -> bool {
     matches!(statement.node, Statement::BeginStatementSet | Statement::Insert(_))
@@ -412,6 +401,39 @@ mod tests {
         let again = plan(&format!("{script};\n{shown}"))
             .expect("script should plan although tables of the same names exist");
         assert_eq!(again.steps.len(), 2);
+    }
+
+    #[test]
+    fn statement_that_would_overtake_an_earlier_one_is_rejected() {
+        let tables = "CREATE TABLE a (n INT); CREATE TABLE g (n INT) WITH ('connector' = 'datagen');
+            CREATE TABLE s (n INT) WITH ('connector' = 'blackhole');";
+        let write = "CREATE TABLE b AS SELECT * FROM a";
+        let job = "INSERT INTO s SELECT n FROM g";
+        let cases = [
+            (write, "DROP TABLE a", false),
+            (write, "ALTER TABLE a RENAME TO c", false),
+            (write, "CREATE OR REPLACE TABLE a AS SELECT 1 AS n", false),
+            (write, "TRUNCATE TABLE s", false),
+            ("SELECT n FROM g LIMIT 1", "DROP TABLE a", false),
+            (job, "DELETE FROM a", false),
+            (job, "TRUNCATE TABLE a", false),
+            (job, "CREATE CATALOG c WITH ('type' = 'generic_in_memory'); DROP TABLE g", false),
+            (write, "DELETE FROM a", true),
+            (write, "TRUNCATE TABLE a", true),
+            (job, "INSERT INTO a VALUES (1)", true),
+            (job, "DROP TABLE g", true),
+            (job, "ALTER TABLE g SET ('number-of-rows' = '1')", true),
+            ("DROP TABLE a", job, true),
+        ];
+        for (first, second, is_accepted) in cases {
+            match plan(&format!("{tables}\n{first};\n{second}")) {
+                Ok(_) => assert!(is_accepted, "{first}; {second}"),
+                Err(error) => {
+                    let names_the_cause = error.message.contains("before the one on line 3");
+                    assert!(!is_accepted && names_the_cause, "{first}; {second}: {error}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@
 //! - `ddl`: DDL with PostgreSQL's rules
 //! - `dependents`: what DROP and ALTER break, and which tables are stale
 //! - `queries`: SELECT and EXPLAIN ANALYZE
+//! - `script_order`: the statements that may follow a job in a script that is planned as a whole
 //! - `plan_choice`: the plan version of each job
 //! - `postgres`: the PostgreSQL dialect; `dialect_hint`: errors that point to it
 //! - `streams`: conversions between streams and tables in a shared job graph
@@ -43,6 +44,7 @@ mod plain;
 mod plan_choice;
 mod postgres;
 mod queries;
+mod script_order;
 mod shared_reader;
 mod show;
 mod statement_plan;
@@ -94,6 +96,7 @@ pub use self::plain::{
     Transaction, WriteArguments, WriteOutcome, write_summary,
 };
 use self::plan_choice::PlanChoice;
+pub use self::script_order::ScriptOrder;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 use self::tables::CatalogResolver;

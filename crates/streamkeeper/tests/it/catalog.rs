@@ -118,3 +118,23 @@ fn connect_to_zookeeper(cluster: &Standalone) -> Cluster {
         .expect("ZooKeeper client should connect");
     Cluster::at(zookeeper, Layout::default())
 }
+
+#[test]
+fn script_that_would_drop_a_table_before_copying_it_changes_nothing() {
+    let directory = tempfile::tempdir().expect("temp dir");
+    let cluster = Standalone::start(directory.path());
+    let rows_of = |table: &str| {
+        let query = format!("SELECT n FROM {table}");
+        let output = cluster.run_client(&["sql", "-q", "--format", "csv", "-e", &query]);
+        String::from_utf8(output.stdout).expect("output should be UTF-8")
+    };
+    cluster.succeed("CREATE TABLE a (n INT); INSERT INTO a VALUES (7)");
+
+    let script = "CREATE TABLE b AS SELECT * FROM a; DROP TABLE a";
+    let error = cluster.fail(script);
+    assert!(error.contains("streamkeeper sql -m"), "{error}");
+    assert_eq!(rows_of("a"), "n\n7\n");
+
+    assert!(cluster.run_client(&["sql", "-e", script]).status.success(), "the remedy should work");
+    assert_eq!(rows_of("b"), "n\n7\n");
+}

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::config::dialect;
-use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql::session::{PlannedJob, ScriptOrder, Session, StatementResult};
 use streamkeeper_sql_parser::parser::Statement;
 
 use super::client::Client;
@@ -89,6 +89,8 @@ pub(super) fn plan_script(script: &Script, session: &mut Session) -> Result<Vec<
     session.set_base_directory(directory.clone());
     session.plan_provisionally();
 
+    let mut order =
+        ScriptOrder::start(&script.statements, session).map_err(|error| script.to_failure(&error))?;
     let mut inserts = Vec::new();
     let mut submissions = Vec::new();
     for statement in &script.statements {
@@ -98,6 +100,7 @@ pub(super) fn plan_script(script: &Script, session: &mut Session) -> Result<Vec<
                  HOST:PORT`",
             ));
         }
+        order.check(statement, session).map_err(|error| script.to_failure(&error))?;
         let result =
             session.execute(&statement.node).map_err(|error| script.rejection(error, statement, session))?;
         for warning in session.take_warnings() {
@@ -113,6 +116,7 @@ pub(super) fn plan_script(script: &Script, session: &mut Session) -> Result<Vec<
                 ));
             }
             StatementResult::Job(job) => {
+                order.record(statement.line, &job);
                 inserts.push(source);
                 let inserts = std::mem::take(&mut inserts);
                 submissions.push(Submission::new(*job, inserts, session, &directory));
