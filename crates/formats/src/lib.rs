@@ -15,8 +15,8 @@
 //! - [`infer`]: infers the format and the schema of files
 //! - [`options`], [`declared`], [`warnings`]: parse, declare and validate the options of a `WITH` clause
 //!
-//! The other modules are internal to Streamkeeper and hidden from these pages. `codec` has the `Decoder` and
-//! `Encoder` traits, `format` lists all formats, and `file` reads compressed files, archives and pipes. To add a
+//! `codec` has the `Decoder` and `Encoder` traits, `format` lists all formats, and
+//! `file` reads compressed files, archives and pipes. To add a
 //! format, implement the traits in a new module and list it in `format::LATER_FORMATS`.
 //!
 //! # Cargo features

@@ -1,7 +1,6 @@
 //! Turns a process into a JobManager, a TaskManager or a standalone cluster.
 //!
-//! Programs use this crate through the `streamkeeper` facade, which re-exports its documented modules. The
-//! hidden modules exist for the `streamkeeper` command and are not a stable API.
+//! Programs use this crate through the `streamkeeper` facade, which re-exports the supported API.
 //!
 //! - [`application`]: application mode, in which a compiled program is the cluster's process
 //! - [`signals`], [`interrupt`]: termination signals, and cancelling local jobs on them

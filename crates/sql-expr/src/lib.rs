@@ -4,8 +4,6 @@
 //! - [`udf`], `models`: functions in Rust, Python and Java, and the models of `ML_PREDICT`
 //! - [`spec`], `pattern`, [`shape`]: operator specifications; `aggregate_capabilities`: properties of their calls
 //! - `batch_size`, `gather`, `integer_columns`, `work`: helpers for Arrow batches
-//!
-//! Programs use this crate through `streamkeeper-sql`. Hidden items are internal to the SQL crates.
 
 mod aggregate_capabilities;
 pub mod batch_size;

@@ -3,8 +3,6 @@
 //! - [`parser`]: the grammar of both dialects, and the syntax tree
 //! - [`error`]: errors with a source location
 //! - [`planning`]: limits on the stack and the work that one statement may use
-//!
-//! Programs use this crate through `streamkeeper-sql`. Hidden items are internal to the SQL crates.
 
 pub mod error;
 pub mod parser;

@@ -5,8 +5,6 @@
 //! - `plan`: the logical plan, and the properties that are derived from it
 //! - `binder`: resolves names and types
 //! - `optimizer`: rewrites plans
-//!
-//! Programs use this crate through `streamkeeper-sql`. Hidden items are internal to the SQL crates.
 
 pub mod binder;
 pub mod catalog;

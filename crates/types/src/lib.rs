@@ -9,7 +9,7 @@
 //! - [`ConnectorError`]: an invalid table definition, or a row that does not fit a record
 //!
 //! The crate depends on Arrow and on no part of the runtime. Programs usually reach it through
-//! `streamkeeper::record`. Items that are hidden from these pages are internal to Streamkeeper.
+//! `streamkeeper::record`.
 //!
 //! ```
 //! use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};

@@ -2,6 +2,8 @@
 //! and watchers are notified. The client then gets the write's response, followed by the responses to the
 //! reads that waited for it.
 
+use streamkeeper_zk_client::acl::perms;
+
 use super::requests::read_request;
 use super::responses::write_event;
 use super::*;
@@ -117,10 +119,7 @@ impl Core {
             for id in watchers {
                 let Some(connection) = connections.get_mut(&id) else { continue };
                 // A client without read permission on a znode gets no notification for it (CVE-2024-23944).
-                if access
-                    .check(change.acls, streamkeeper_zk_client::acl::perms::READ, &connection.ids)
-                    .is_err()
-                {
+                if access.check(change.acls, perms::READ, &connection.ids).is_err() {
                     continue;
                 }
                 if connection.notify(events, limit_bytes) {

@@ -33,7 +33,7 @@ MUTATIONS = [
     ("reads do not keep a session alive", "tests", "core/mod.rs", "WriteRole::Makes => drop(self.sessions.touch(session_id, self.now.monotonic_ms)),", "WriteRole::Makes => {}"),
     ("an expired session keeps its ephemerals", "tests", "core/prep.rs", "let mut paths: Vec<Arc<str>> = tree.ephemerals_of(session_id).into_iter().map(Arc::from).collect();",
      "let mut paths: Vec<Arc<str>> = Vec::new(); let _ = tree;"),
-    ("watchers are told what they may not read", "tests", "core/apply.rs", "if access.check(change.acls, crate::acl::perms::READ, &connection.ids).is_err() {", "if false {"),
+    ("watchers are told what they may not read", "tests", "core/apply.rs", "if access.check(change.acls, perms::READ, &connection.ids).is_err() {", "if false {"),
     ("a one-shot watch stays", "differential", "watch.rs", "*bits &= !one_shot;", "*bits &= !0;"),
     ("recursive watches miss grandchildren", "differential", "watch.rs", "for parent in ancestors(path) {", "for parent in ancestors(path).take(1) {"),
     ("pzxid stays when a child goes", "differential", "../../keeper-database/src/tree/apply.rs", "self.update_stat(parent, |stat| stat.pzxid = stat.pzxid.max(zxid));", ""),

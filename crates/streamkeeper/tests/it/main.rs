@@ -15,6 +15,7 @@ mod help;
 mod iceberg;
 mod live_config;
 mod manual;
+mod manual_examples;
 mod materialized;
 mod messages;
 mod operate;

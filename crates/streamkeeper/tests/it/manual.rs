@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::support::repository_root;
 
 /// Recursively collects the files with this suffix.
-fn collect_files(directory: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
+pub(crate) fn collect_files(directory: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(directory)
         .expect("directory should be readable")
         .map(|entry| entry.expect("directory entry should be readable").path())

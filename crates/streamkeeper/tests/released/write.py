@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""write.py BINARY RELEASE: stores what a release leaves behind, and lists what its command line takes, in the directory RELEASE beside this.
+"""write.py BINARY RELEASE: stores what a release leaves behind in the directory RELEASE beside this.
 
 `stored.tar.gz` is the directory in which a cluster of that release has run. Its jobs (`jobs/*.sql`) read and write below the current
 directory of the cluster, by way of /proc/self/cwd, so that they go on wherever it is unpacked:
@@ -126,23 +126,10 @@ def store(binary: str, directory: pathlib.Path) -> None:
     shutil.rmtree(directory / "data" / "log")
 
 
-def options(binary: str, command: list[str]) -> list[str]:
-    """A line for a command and each below it, with the options that its help names."""
-    text = subprocess.run([binary, *command, "--help"], check=True, capture_output=True, text=True).stdout
-    lines = re.findall(r"^ +(-.*)|\[aliases: (.*)\]", text, re.MULTILINE)
-    known = sorted({word for line in lines for part in line for word in re.findall(r"(?<![\w-])--?[a-zA-Z][\w-]*", re.split("  ", part)[0])})
-    # The top level lists its commands between the usage and the options, under one heading or several.
-    below = re.search(r"\nCommands:\n(.*?)\n\n" if command else r"\nUsage: (.*?)\nOptions:\n", text, re.DOTALL)
-    names = re.findall(r"^  (\w[\w-]*)", below[1], re.MULTILINE) if below else []
-    own = [f"{' '.join(command)}: {' '.join(known)}"]
-    return own + [line for name in names if name != "help" for line in options(binary, [*command, name])]
-
-
 def main() -> None:
-    """Writes both."""
+    """Writes the archive."""
     binary, release = str(pathlib.Path(sys.argv[1]).resolve()), HERE / sys.argv[2]
     release.mkdir(exist_ok=True)
-    (release / "options.txt").write_text("\n".join(options(binary, [])) + "\n")
     with tempfile.TemporaryDirectory() as scratch:
         store(binary, pathlib.Path(scratch))
         subprocess.run(["tar", "--sparse", "--owner=0", "--group=0", "-czf", release / "stored.tar.gz", "-C", scratch, "."], check=True)

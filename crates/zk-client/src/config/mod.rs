@@ -4,8 +4,6 @@
 //! - [`properties`], [`jaas`]: the syntax of Java properties files and JAAS login configurations
 //! - `settings`: untyped values with their origin
 //! - `security`: reads key stores and SASL credentials from those values
-//!
-//! The hidden items are public only for the server, which reads its own keys with them.
 
 mod client;
 mod error;
