@@ -1,6 +1,7 @@
 """The pytest plugin: options, markers, one port range per worker, and the results for `.ci/run`."""
 
 import os
+import re
 import signal
 import sys
 from collections.abc import Generator
@@ -17,6 +18,8 @@ DEFAULT_PORTS = "4000-31999"
 LONG_TIMEOUT_S = 3 * 3600
 # Set inside a private network namespace. hosts.py reads it too.
 IN_NETNS = "STREAMKEEPER_PRIVATE_NETWORK"
+# The caller's settings for Streamkeeper and for the systems that it connects to. A test sets those that it needs.
+USER_VARIABLES = r"(FLINK|HADOOP|HIVE|AWS|AZURE|GOOGLE|KRB5|PG|MYSQL|OPENAI).*|STREAMKEEPER_(CONF|LOG|LOGIN|HEADERS|MESSAGES|FAULT|SECRET.*)|JVM_ARGS|TZ"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -31,6 +34,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    for name in list(os.environ):
+        if re.fullmatch(USER_VARIABLES, name):
+            del os.environ[name]
     os.environ.update(STREAMKEEPER_BINARY=BINARY, FOREIGN_DIR=str(FOREIGN), AWS_EC2_METADATA_DISABLED="true")
     first, last = map(int, os.environ.setdefault("TEST_PORTS", DEFAULT_PORTS).split("-"))
     if worker := getattr(config, "workerinput", None):

@@ -44,7 +44,6 @@ impl Processes {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.current_dir(repository_root()).args(arguments).args(["--parallelism", self.parallelism]);
-        command.env_remove("STREAMKEEPER_CONF").env_remove("STREAMKEEPER_LOG");
         command
     }
 
@@ -122,7 +121,7 @@ impl Processes {
     fn run_cli(&self, arguments: &[&str]) -> String {
         let quorum = format!("high-availability.zookeeper.quorum={}", self.quorum());
         let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
-        command.args(arguments).args(["--set", &quorum]).env_remove("STREAMKEEPER_CONF");
+        command.args(arguments).args(["--set", &quorum]);
         let output = command.output().expect("process should run");
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{arguments:?}: {stderr}");

@@ -52,7 +52,6 @@ execution:
 fn streamkeeper(directory: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
     command.current_dir(directory).args(arguments);
-    command.env_remove("STREAMKEEPER_CONF").env_remove("STREAMKEEPER_LOG");
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }

@@ -81,7 +81,7 @@ fn config_commands_give_the_same_output_via_zookeeper_and_via_a_job_manager() {
     let in_zookeeper = run_steps(|arguments| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
         command.args(arguments).args(["--set", &quorum]).current_dir(directory.path()).stdin(Stdio::null());
-        command.env_remove("STREAMKEEPER_CONF").output().expect("process should run")
+        command.output().expect("process should run")
     });
 
     let cluster = Standalone::start(directory.path());

@@ -58,7 +58,6 @@ fn unbounded_query_is_cancelled_when_its_client_exits() {
     let mut client = Command::new(env!("CARGO_BIN_EXE_streamkeeper"))
         .args(["sql", "-m", &cluster.rest, "-e", script])
         .current_dir(directory.path())
-        .env_remove("STREAMKEEPER_CONF")
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()

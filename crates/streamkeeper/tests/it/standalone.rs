@@ -22,7 +22,7 @@ pub(crate) struct Standalone {
 
 fn streamkeeper(directory: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
-    command.current_dir(directory).env_remove("STREAMKEEPER_CONF").env_remove("STREAMKEEPER_LOG");
+    command.current_dir(directory);
     command
 }
 

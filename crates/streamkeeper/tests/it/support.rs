@@ -20,7 +20,6 @@ pub(crate) fn repository_root() -> PathBuf {
 pub(crate) fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
     command.args(["sql", "-f", "-"]).args(arguments).current_dir(repository_root());
-    command.env_remove("STREAMKEEPER_CONF").env_remove("STREAMKEEPER_LOG").env_remove("STREAMKEEPER_FAULT");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
