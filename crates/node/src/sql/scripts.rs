@@ -409,12 +409,15 @@ mod tests {
             CREATE TABLE s (n INT) WITH ('connector' = 'blackhole');";
         let write = "CREATE TABLE b AS SELECT * FROM a";
         let job = "INSERT INTO s SELECT n FROM g";
+        let materialized = "CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS SELECT * FROM a";
         let cases = [
             (write, "DROP TABLE a", false),
             (write, "ALTER TABLE a RENAME TO c", false),
             (write, "CREATE OR REPLACE TABLE a AS SELECT 1 AS n", false),
             (write, "TRUNCATE TABLE s", false),
             ("SELECT n FROM g LIMIT 1", "DROP TABLE a", false),
+            (materialized, "DROP TABLE a", false),
+            (materialized, "ALTER MATERIALIZED TABLE m SUSPEND", true),
             (job, "DELETE FROM a", false),
             (job, "TRUNCATE TABLE a", false),
             (job, "CREATE CATALOG c WITH ('type' = 'generic_in_memory'); DROP TABLE g", false),

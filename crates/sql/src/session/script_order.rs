@@ -18,6 +18,8 @@ pub struct ScriptOrder {
     first_line: Option<u64>,
     /// The line of the first job. The client waits for writes and queries, but not for jobs.
     first_job_line: Option<u64>,
+    /// The line of the first new materialized table. It reads its inputs after all of the script's DDL.
+    first_materialized_line: Option<u64>,
     /// Whether the script may use an external catalog, where dropping any table deletes its rows.
     has_external_catalog: bool,
 }
@@ -37,7 +39,7 @@ impl ScriptOrder {
         if has_external_catalog
             && let Some(first) = statements.iter().position(|statement| is_deferred(&statement.node))
         {
-            let preview = Self { first_line: Some(statements[first].line), ..order };
+            let mut preview = Self { first_line: Some(statements[first].line), ..order };
             for statement in &statements[first + 1..] {
                 preview.check(statement, session)?;
             }
@@ -49,13 +51,21 @@ impl ScriptOrder {
     ///
     /// # Errors
     /// If the statement could take effect before an earlier one that depends on it.
-    pub fn check(&self, statement: &Spanned<Statement>, session: &Session) -> Result<()> {
+    pub fn check(&mut self, statement: &Spanned<Statement>, session: &Session) -> Result<()> {
         let overtaken_line = match self.effect(&statement.node, session) {
             Effect::Harmless => None,
             Effect::RemovesRowsInOrder => self.first_job_line,
+            Effect::Destructive if matches!(statement.node, Statement::Drop(_)) => {
+                self.first_line.or(self.first_materialized_line)
+            }
             Effect::Destructive => self.first_line,
         };
-        let Some(line) = overtaken_line else { return Ok(()) };
+        let Some(line) = overtaken_line else {
+            if matches!(statement.node, Statement::CreateMaterializedTable(_)) {
+                self.first_materialized_line.get_or_insert(statement.line);
+            }
+            return Ok(());
+        };
 
         let start = Location::new(statement.line, statement.column);
         let end = Location::new(statement.line, statement.column + 1);
@@ -86,7 +96,9 @@ impl ScriptOrder {
             }
 
             Statement::CreateTable(create) => !create.or_replace || self.holds_no_rows(&create.name, session),
-            Statement::CreateMaterializedTable(create) => !create.or_alter,
+            Statement::CreateMaterializedTable(create) => {
+                !create.or_alter || self.holds_no_rows(&create.table.name, session)
+            }
             Statement::AlterTable { name, .. } => self.holds_no_rows(name, session),
             Statement::Drop(drop) if drop.cascade => false,
             Statement::Drop(drop) => match drop.kind {
