@@ -1,35 +1,30 @@
-//! An asynchronous HTTP client with connection pooling.
+//! An asynchronous HTTP client: hyper-util's pooling client, with our TLS settings and error classification.
 //!
 //! Invariants: a request is resent only if no part of it reached the server. An inactive connection times
-//! out, so no caller waits forever for a response.
+//! out, so no caller waits forever for a response. Paths are sent as given, and redirects are not followed.
 
 use std::error::Error;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::{Body, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::{HOST, HeaderValue, USER_AGENT};
-use hyper::http::uri::Scheme;
+use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::{Request, Response, Uri};
-use hyper_util::rt::TokioIo;
+use hyper_util::client::legacy as pooling;
+use hyper_util::rt::TokioExecutor;
 use rustls::ClientConfig;
 use rustls::crypto::ring;
-use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use crate::certificates::trusted;
-use crate::http::IdleTimeoutStream;
+use crate::connector::{Connector, connector};
 use crate::proxy::Proxy;
 use crate::response::BufferedResponse;
 
-/// Maximum number of idle connections in the pool. Further ones are closed.
+/// Maximum number of idle connections to each server. Further ones are closed.
 const MAX_IDLE_CONNECTIONS: usize = 32;
 
 /// Returns the TLS configuration for a new connection, so that renewed certificate files take effect.
@@ -69,13 +64,10 @@ impl fmt::Debug for ClientSettings {
 pub async fn whole(response: Response<Incoming>, max_bytes: usize) -> Result<BufferedResponse, RequestError> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, max_bytes).collect().await.map_err(|error| {
-        let reason = match error.downcast::<hyper::Error>() {
-            Ok(error) => to_io_error(*error),
-            Err(error) if error.is::<LengthLimitError>() => {
-                let reason = format!("the response is larger than {max_bytes} bytes");
-                io::Error::new(ErrorKind::InvalidData, reason)
-            }
-            Err(error) => io::Error::other(error),
+        let reason = if error.is::<LengthLimitError>() {
+            io::Error::new(ErrorKind::InvalidData, format!("the response is larger than {max_bytes} bytes"))
+        } else {
+            to_io_error(&*error)
         };
         RequestError::after_sending(reason)
     })?;
@@ -100,11 +92,8 @@ fn load_config(authorities: Option<&Path>) -> io::Result<Arc<ClientConfig>> {
 }
 
 /// An HTTP and HTTPS client with a connection pool. It must be used on a runtime that keeps running.
-pub struct Client<B> {
-    settings: ClientSettings,
-    /// The pooled connections, keyed by scheme, host and port.
-    pool: Mutex<Vec<(String, SendRequest<B>)>>,
-}
+#[derive(Debug)]
+pub struct Client<B>(pooling::Client<Connector, B>);
 
 /// The error of a request that got no response.
 #[derive(Debug)]
@@ -163,12 +152,6 @@ impl RequestError {
     }
 }
 
-impl<B> fmt::Debug for Client<B> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("settings", &self.settings).finish_non_exhaustive()
-    }
-}
-
 impl<B> Client<B>
 where
     B: Body + Send + Unpin + 'static,
@@ -177,7 +160,9 @@ where
 {
     /// Creates a client with an empty connection pool.
     pub fn new(settings: ClientSettings) -> Self {
-        Self { settings, pool: Mutex::default() }
+        let mut builder = pooling::Client::builder(TokioExecutor::new());
+        builder.pool_max_idle_per_host(MAX_IDLE_CONNECTIONS);
+        Self(builder.build(connector(settings)))
     }
 
     /// Sends a request with an absolute URL, and waits for the complete response of up to `max_bytes`.
@@ -193,152 +178,50 @@ where
     /// # Errors
     /// If no response arrives.
     pub async fn send(&self, mut request: Request<B>) -> Result<Response<Incoming>, RequestError> {
-        let target = Target::from_uri(request.uri()).map_err(RequestError::unsent)?;
+        // Drop the URL's credentials, which the pool would log.
+        let server = server_url(request.uri())?;
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-        let path = Uri::try_from(path).map_err(|e| RequestError::unsent(io::Error::other(e)))?;
-        *request.uri_mut() = path;
+        let url = format!("{server}{path}").parse();
+        *request.uri_mut() = url.map_err(|error| RequestError::wrong(format!("{server}: {error}")))?;
 
-        let host = HeaderValue::from_str(&target.host_header)
-            .map_err(|e| RequestError::unsent(io::Error::other(e)))?;
-        request.headers_mut().entry(HOST).or_insert(host);
         let user_agent = HeaderValue::from_static(concat!("streamkeeper/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(USER_AGENT).or_insert(user_agent);
 
-        loop {
-            let pooled = self.take_idle(&target.pool_key);
-            let is_new = pooled.is_none();
-            let mut connection = match pooled {
-                Some(connection) => connection,
-                None => self.connect(&target).await.map_err(|reason| {
-                    let away = Some(target.pool_key.clone());
-                    RequestError { away, ..RequestError::unsent(reason) }
-                })?,
-            };
-            match connection.try_send_request(request).await {
-                Ok(response) => {
-                    self.return_to_pool(target.pool_key, connection);
-                    return Ok(response);
-                }
-                Err(mut failure) => match failure.take_message() {
-                    // The server has closed the pooled connection, so retry on another one.
-                    Some(unsent) if !is_new => request = unsent,
-                    unsent => {
-                        let is_sent = unsent.is_none();
-                        return Err(RequestError {
-                            is_sent,
-                            ..RequestError::unsent(to_io_error(failure.into_error()))
-                        });
-                    }
-                },
-            }
-        }
-    }
-
-    /// Takes an idle connection from the pool. A connection whose response is still being read is not idle.
-    fn take_idle(&self, key: &str) -> Option<SendRequest<B>> {
-        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
-        pool.retain(|(_, connection)| !connection.is_closed());
-        let index =
-            pool.iter().position(|(pool_key, connection)| pool_key == key && connection.is_ready())?;
-        Some(pool.swap_remove(index).1)
-    }
-
-    fn return_to_pool(&self, key: String, connection: SendRequest<B>) {
-        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
-        if pool.len() < MAX_IDLE_CONNECTIONS {
-            pool.push((key, connection));
-        }
-    }
-
-    async fn connect(&self, target: &Target) -> io::Result<SendRequest<B>> {
-        let connecting = async {
-            let stream = match self.settings.proxy.as_ref().filter(|proxy| proxy.applies_to(&target.host)) {
-                Some(proxy) => proxy.connect(&target.address()).await?,
-                None => TcpStream::connect((target.host.as_str(), target.port)).await?,
-            };
-            stream.set_nodelay(true)?;
-            crate::liveness::monitor(&stream)?;
-            let stream = IdleTimeoutStream::new(stream, Some(self.settings.idleness));
-
-            if !target.is_secure {
-                return http_handshake(stream).await;
-            }
-            let name = ServerName::try_from(target.host.clone()).map_err(io::Error::other)?;
-            let connector = TlsConnector::from((self.settings.tls)()?);
-            http_handshake(connector.connect(name, stream).await?).await
-        };
-        let connected = tokio::time::timeout(self.settings.patience, connecting).await;
-        connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
-    }
-}
-
-async fn http_handshake<B>(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> io::Result<SendRequest<B>>
-where
-    B: Body + Send + Unpin + 'static,
-    B::Data: Send,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
-    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(to_io_error)?;
-    // Connection errors reach the caller through the pending request.
-    tokio::spawn(async { drop(connection.await) });
-    Ok(sender)
-}
-
-/// Converts a hyper error, preserving the underlying I/O error if there is one.
-fn to_io_error(error: hyper::Error) -> io::Error {
-    let io_source = error.source().and_then(|source| source.downcast_ref::<io::Error>());
-    match io_source {
-        Some(cause) => io::Error::new(cause.kind(), cause.to_string()),
-        None => io::Error::other(error),
-    }
-}
-
-/// The server that a request is sent to.
-struct Target {
-    is_secure: bool,
-    host: String,
-    port: u16,
-    /// The value of the `Host` header, which omits a default port.
-    host_header: String,
-    pool_key: String,
-}
-
-impl Target {
-    /// `host:port`, even for a default port.
-    fn address(&self) -> String {
-        match self.host.contains(':') {
-            true => format!("[{}]:{}", self.host, self.port),
-            false => format!("{}:{}", self.host, self.port),
-        }
-    }
-
-    fn from_uri(uri: &Uri) -> io::Result<Self> {
-        let invalid_url =
-            || io::Error::new(ErrorKind::InvalidInput, format!("`{uri}` is not a valid HTTP or HTTPS URL"));
-        let is_secure = uri.scheme() == Some(&Scheme::HTTPS);
-        if !is_secure && uri.scheme() != Some(&Scheme::HTTP) {
-            return Err(invalid_url());
-        }
-        let host = uri.host().ok_or_else(invalid_url)?;
-        let default_port = if is_secure { 443 } else { 80 };
-        let port = uri.port_u16().unwrap_or(default_port);
-        let host_header = if port == default_port { host.to_owned() } else { format!("{host}:{port}") };
-        Ok(Self {
-            is_secure,
-            host: host.trim_matches(['[', ']']).to_owned(),
-            port,
-            pool_key: format!("{}://{host_header}", if is_secure { "https" } else { "http" }),
-            host_header,
+        self.0.request(request).await.map_err(|error| RequestError {
+            // Once the request has a connection, assume that it was written.
+            is_sent: error.connect_info().is_some(),
+            away: error.is_connect().then_some(server),
+            reason: to_io_error(error.source().unwrap_or(&error)),
         })
+    }
+}
+
+/// The scheme, host and port of an absolute URL. The other parts may be secret.
+fn server_url(url: &Uri) -> Result<String, RequestError> {
+    let (Some(scheme @ ("http" | "https")), Some(host)) = (url.scheme_str(), url.host()) else {
+        return Err(RequestError::wrong(format!("`{url}` is not a valid HTTP or HTTPS URL")));
+    };
+    let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
+    Ok(format!("{scheme}://{host}{port}"))
+}
+
+/// Copies the I/O error that caused an error, with its kind and its TLS error. Without such a cause, the result
+/// has the error's own message.
+pub(crate) fn to_io_error(error: &(dyn Error + 'static)) -> io::Error {
+    let mut causes = std::iter::successors(Some(error), |&error| error.source());
+    let Some(cause) = causes.find_map(|cause| cause.downcast_ref::<io::Error>()) else {
+        return io::Error::other(error.to_string());
+    };
+    match cause.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(tls_error) => io::Error::new(cause.kind(), tls_error.clone()),
+        None => io::Error::new(cause.kind(), cause.to_string()),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -376,7 +259,8 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
-            let url = format!("http://{}/a?b=c", listener.local_addr().expect("the local address"));
+            let url =
+                format!("http://{}/a/../%2e//b?c='d'", listener.local_addr().expect("the local address"));
             let host = url[7..].split('/').next().expect("a host").to_owned();
             let server = tokio::spawn(async move {
                 let mut heads = Vec::new();
@@ -402,10 +286,34 @@ mod tests {
             assert!(timed_out.is_sent && timed_out.reason.kind() == ErrorKind::TimedOut, "{timed_out:?}");
             let heads = server.await.expect("join the server");
             assert_eq!(heads.len(), 4);
-            assert!(heads[0].starts_with("GET /a?b=c HTTP/1.1\r\n"), "{}", heads[0]);
+            // Signatures cover the path, so it must not be normalized.
+            assert!(heads[0].starts_with("GET /a/../%2e//b?c='d' HTTP/1.1\r\n"), "{}", heads[0]);
             assert!(heads[0].contains(&format!("host: {host}\r\n")), "{}", heads[0]);
             let failure = send_request(&client, &url).await.expect_err("the server has stopped");
             assert!(!failure.is_sent && failure.to_string().contains("cannot be reached"), "{failure}");
+        });
+    }
+
+    #[test]
+    fn request_is_not_resent_when_a_reused_connection_closes_after_receiving_it() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        runtime.block_on(async {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
+            let url = format!("http://{}/", listener.local_addr().expect("the local address"));
+            let server = tokio::spawn(async move {
+                let (mut stream, _) = listener.accept().await.expect("a connection");
+                read_request_head(&mut stream).await.expect("the first request");
+                stream.write_all(RESPONSE).await.expect("write to the socket");
+                read_request_head(&mut stream).await.expect("the second request");
+                listener.into_std().expect("a non-blocking listener")
+            });
+            let client = client();
+            send_request(&client, &url).await.expect("a response");
+            let failure = send_request(&client, &url).await.expect_err("the server closes the connection");
+            assert!(failure.is_sent && failure.is_transient(), "{failure:?}");
+
+            let listener = server.await.expect("join the server");
+            assert_eq!(listener.accept().expect_err("no second connection").kind(), ErrorKind::WouldBlock);
         });
     }
 
@@ -414,6 +322,7 @@ mod tests {
         let untrusted = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
         let untrusted = RequestError::unsent(io::Error::new(ErrorKind::InvalidData, untrusted));
         assert!(untrusted.is_certificate_error());
+        assert!(RequestError::unsent(to_io_error(&untrusted.reason)).is_certificate_error());
 
         let invalid_url = RequestError::wrong("`https://certificate host` is not a valid URL".into());
         assert!(!invalid_url.is_certificate_error());

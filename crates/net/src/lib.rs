@@ -2,11 +2,12 @@
 //!
 //! - [`http`]: serving HTTP connections; `connection_limit`: the connection limit and eviction (pure)
 //! - [`client`]: an HTTP client with connection pooling; [`blocking`]: the same for threads without a runtime
+//! - `connector`: opens the HTTP client's connections
 //! - [`transfer`]: streaming bodies that are too large for memory
 //! - [`response`]: responses, and whether to retry; `backoff`: the delays between retries
 //! - `failure`: which failures of external services are transient
 //! - [`form`]: percent-encoding for URLs and forms
-//! - [`proxy`]: HTTP proxies
+//! - [`proxy`]: the proxy variables of the environment
 //! - [`stream`]: blocking plaintext or TLS connections; `liveness`: detects silently dropped connections
 //! - [`cross_origin`]: protection against cross-origin requests from browsers
 //! - [`certificates`]: TLS certificate verification and presentation
@@ -18,6 +19,7 @@ pub mod blocking;
 pub mod certificates;
 pub mod client;
 mod connection_limit;
+mod connector;
 pub mod cross_origin;
 pub mod failure;
 pub mod form;

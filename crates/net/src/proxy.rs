@@ -1,29 +1,31 @@
 //! Connects through the proxy in `HTTP_PROXY` and related variables, except for hosts in `NO_PROXY`.
 
-use std::io::{self, ErrorKind};
+use std::io;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Uri;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use hyper::header::HeaderValue;
+use hyper::http::uri::Scheme;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
 use tokio::net::TcpStream;
+use tower::ServiceExt;
 
+use crate::client::to_io_error;
 use crate::form::decode_component;
 
 /// The environment variables that name a proxy. The first that is set applies to both `http` and `https`.
 const PROXY_VARIABLES: [&str; 6] =
     ["ALL_PROXY", "all_proxy", "HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"];
 
-/// Maximum size of the response to CONNECT, in bytes.
-const MAX_CONNECT_RESPONSE_BYTES: usize = 16 << 10;
-
 /// An HTTP proxy that supports CONNECT.
 #[derive(Clone)]
 pub struct Proxy {
-    host: String,
-    port: u16,
-    /// The `Proxy-Authorization` header line, or an empty string.
-    authorization: String,
+    /// The proxy's URL, without credentials.
+    url: Uri,
+    /// The value of the `Proxy-Authorization` header.
+    authorization: Option<HeaderValue>,
     /// The `NO_PROXY` patterns: hosts that are reached directly.
     no_proxy: Vec<String>,
 }
@@ -38,18 +40,13 @@ impl Proxy {
         let url = PROXY_VARIABLES.iter().find_map(|name| environment(name))?;
         let url = if url.contains("://") { url } else { format!("http://{url}") };
         let url: Uri = url.parse().ok().filter(|url: &Uri| url.scheme_str() == Some("http"))?;
-        let authorization = url
-            .authority()?
-            .as_str()
-            .rsplit_once('@')
-            .map(|(authorization, _)| STANDARD.encode(decode_component(authorization)));
+        let credentials = url.authority()?.as_str().rsplit_once('@');
+        let authorization =
+            credentials.map(|(login, _)| format!("Basic {}", STANDARD.encode(decode_component(login))));
         let no_proxy = environment("NO_PROXY").or_else(|| environment("no_proxy")).unwrap_or_default();
         Some(Self {
-            host: url.host()?.trim_matches(['[', ']']).to_owned(),
-            port: url.port_u16().unwrap_or(80),
-            authorization: authorization
-                .map(|authorization| format!("Proxy-Authorization: Basic {authorization}\r\n"))
-                .unwrap_or_default(),
+            url: format!("http://{}:{}", url.host()?, url.port_u16().unwrap_or(80)).parse().ok()?,
+            authorization: authorization.map(HeaderValue::try_from).transpose().ok()?,
             no_proxy: no_proxy.split(',').map(|host| host.trim().to_ascii_lowercase()).collect(),
         })
     }
@@ -69,42 +66,35 @@ impl Proxy {
         !self.no_proxy.iter().any(is_excluded)
     }
 
-    /// Opens a CONNECT tunnel to `host:port`.
-    pub(crate) async fn connect(&self, target: &str) -> io::Result<TcpStream> {
-        let proxy_error = |reason: &dyn std::fmt::Display| {
-            io::Error::other(format!("the proxy at {}:{}: {reason}", self.host, self.port))
-        };
-        let mut stream =
-            TcpStream::connect((self.host.as_str(), self.port)).await.map_err(|error| proxy_error(&error))?;
-        let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", self.authorization);
-        stream.write_all(request.as_bytes()).await?;
-
-        // Read byte by byte, because the data after the proxy's response belongs to the tunnel.
-        let mut response = Vec::new();
-        while !response.ends_with(b"\r\n\r\n") {
-            if response.len() > MAX_CONNECT_RESPONSE_BYTES {
-                return Err(proxy_error(&"its response is too long"));
-            }
-            response.push(stream.read_u8().await.map_err(|error| match error.kind() {
-                ErrorKind::UnexpectedEof => proxy_error(&"it has closed the connection"),
-                _ => proxy_error(&error),
-            })?);
+    /// Opens a CONNECT tunnel to a server.
+    pub(crate) async fn tunnel(&self, tcp: HttpConnector, server: &Uri) -> io::Result<TcpStream> {
+        let mut tunnel = Tunnel::new(self.url.clone(), tcp);
+        if let Some(authorization) = &self.authorization {
+            tunnel = tunnel.with_auth(authorization.clone());
         }
 
-        let response = String::from_utf8_lossy(&response);
-        let status =
-            response.lines().next().and_then(|line| line.split_once(' ')).map_or("", |(_, rest)| rest);
-        if status.starts_with('2') {
-            Ok(stream)
-        } else {
-            Err(proxy_error(&format_args!("it responded with {status}")))
+        // `Tunnel` defaults to port 443, whatever the scheme.
+        let default_port = if server.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
+        let target =
+            format!("{}:{}", server.host().unwrap_or_default(), server.port_u16().unwrap_or(default_port));
+        match tunnel.oneshot(target.parse().map_err(io::Error::other)?).await {
+            Ok(stream) => Ok(stream.into_inner()),
+            Err(error) => {
+                Err(io::Error::other(format!("the proxy at {}: {}", self.url, to_io_error(&error))))
+            }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use hyper::Request;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     use super::*;
+    use crate::client::{Client, ClientSettings, trusting};
 
     fn from_variables(variables: &[(&str, &str)]) -> Option<Proxy> {
         let found = |name: &str| variables.iter().find(|(known, _)| *known == name);
@@ -117,11 +107,7 @@ mod tests {
         let no_proxy = ("no_proxy", "localhost, *.example.com,.internal,10.*");
         let proxy =
             from_variables(&[("http_proxy", "http://ada:a%40b@proxy:3128/"), no_proxy]).expect("a proxy");
-        assert_eq!((proxy.host.as_str(), proxy.port), ("proxy", 3128));
-        assert_eq!(
-            proxy.authorization,
-            format!("Proxy-Authorization: Basic {}\r\n", STANDARD.encode("ada:a@b"))
-        );
+        assert_eq!(proxy.url, "http://proxy:3128/");
         for direct in ["LOCALHOST", "a.example.com", "b.internal", "10.0.0.1"] {
             assert!(!proxy.applies_to(direct), "{direct}");
         }
@@ -133,34 +119,54 @@ mod tests {
         );
     }
 
+    /// Reads a request's head, sends the response, and returns the head.
+    async fn respond(stream: &mut TcpStream, response: &str) -> String {
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.expect("a request"));
+        }
+        stream
+            .write_all(format!("HTTP/1.1 {response}\r\n\r\n").as_bytes())
+            .await
+            .expect("write to the socket");
+        String::from_utf8(head).expect("an ASCII head")
+    }
+
     #[test]
-    fn connect_opens_a_tunnel_or_reports_the_proxy_status() {
+    fn request_is_tunneled_and_only_the_proxy_gets_its_credentials() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
-            let url = format!("http://{}", listener.local_addr().expect("the local address"));
+            let address = listener.local_addr().expect("the local address");
             let server = tokio::spawn(async move {
-                for response in ["200 OK\r\n\r\nhello", "403 Forbidden\r\n\r\n"] {
-                    let (mut stream, _) = listener.accept().await.expect("a connection");
-                    let mut head = Vec::new();
-                    while !head.ends_with(b"\r\n\r\n") {
-                        head.push(stream.read_u8().await.expect("a request"));
-                    }
-                    assert!(head.starts_with(b"CONNECT far:81 HTTP/1.1\r\nHost: far:81\r\n"));
-                    stream
-                        .write_all(format!("HTTP/1.1 {response}").as_bytes())
-                        .await
-                        .expect("write to the socket");
-                }
+                let (mut stream, _) = listener.accept().await.expect("a connection");
+                let connect = respond(&mut stream, "200 OK").await;
+                let request = respond(&mut stream, "204 No Content").await;
+                let (mut stream, _) = listener.accept().await.expect("a connection");
+                [connect, request, respond(&mut stream, "407 Proxy Authentication Required").await]
             });
-            let proxy = from_variables(&[("HTTP_PROXY", &url)]).expect("a proxy");
-            let mut received = String::new();
-            let mut stream = proxy.connect("far:81").await.expect("a connection");
-            stream.read_to_string(&mut received).await.expect("read the tunnel's data");
-            assert_eq!(received, "hello");
-            let refused = proxy.connect("far:81").await.expect_err("the proxy rejects CONNECT");
-            assert!(refused.to_string().ends_with("it responded with 403 Forbidden"), "{refused}");
-            server.await.expect("join the server");
+
+            let proxy = from_variables(&[("HTTP_PROXY", &format!("http://ada:a%40b@{address}"))]);
+            let settings = ClientSettings::new(Duration::from_secs(20), trusting(None));
+            let client = Client::new(ClientSettings { proxy, ..settings });
+            let get = |url| client.send(Request::get(url).body(String::new()).expect("a request"));
+            assert_eq!(get("http://127.0.0.1/a").await.expect("a response").status(), 204);
+            let rejected = get("https://127.0.0.1/a").await.expect_err("the proxy rejects CONNECT");
+            assert!(!rejected.is_sent);
+            assert_eq!(
+                rejected.reason.to_string(),
+                format!("the proxy at http://{address}/: tunnel error: proxy authorization required")
+            );
+
+            let [connect, request, secure_connect] = server.await.expect("join the server");
+            let credentials = STANDARD.encode("ada:a@b");
+            assert!(connect.starts_with("CONNECT 127.0.0.1:80 HTTP/1.1\r\n"), "{connect}");
+            assert!(connect.contains(&format!("Proxy-Authorization: Basic {credentials}\r\n")), "{connect}");
+            assert!(
+                request.starts_with("GET /a HTTP/1.1\r\n") && !request.contains(&credentials),
+                "{request}"
+            );
+            assert!(secure_connect.starts_with("CONNECT 127.0.0.1:443 HTTP/1.1\r\n"), "{secure_connect}");
         });
     }
 }
