@@ -4,6 +4,8 @@ Jobs fail, restart and stall, rows are late or malformed, and TaskManagers, JobM
 leader dies while an alert fires and the webhook is down. Every metric that examples/monitoring uses must be exported.
 """
 
+import email
+import email.policy
 import json
 import os
 import re
@@ -369,3 +371,32 @@ def test_zookeeper_latency_and_disk_alerts(binary, directory, cleanup):
     scenario = SlowKeeperCluster(binary, f"{directory}/cluster")
     cleanup.callback(scenario.cluster.stop_all)
     scenario.run()
+
+
+def test_mail_is_sent_only_to_a_trusted_server(binary, directory, cleanup):
+    authority(directory)
+    certificate(directory, 10)
+    other_ca = f"{directory}/other-ca"
+    os.makedirs(other_ca)
+    authority(other_ca)
+    servers = receivers.Receivers(directory)
+    cleanup.callback(servers.close)
+    cluster = Cluster(binary, f"keeper:{binary}", directory, job_managers=1, task_managers=0, slots=1)
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    watcher = AlertWatcher(cluster)
+
+    # One server uses STARTTLS, and the other TLS from the start.
+    trusting = {name: receiver for name, receiver in servers.settings().items() if name in servers.mail}
+    distrusting = {f"{name}-other": {"email": receiver["email"] | {"authorities": f"{other_ca}/ca.pem"}} for name, receiver in trusting.items()}
+    watcher.set({"receivers": trusting | distrusting})
+    address = f"127.0.0.1:{cluster.rest[cluster.leading()[0]]}"
+    done = subprocess.run([binary, "alerts", "test", "-m", address], check=False, capture_output=True, text=True, timeout=60)
+    assert done.stdout.count("invalid peer certificate") == 2, done
+
+    for server in servers.mail.values():
+        (mail,) = (email.message_from_string(text, policy=email.policy.default) for text in server.mails)
+        assert not mail.defects
+        assert [to.addr_spec for to in mail["To"].addresses] == ["ops@example.com", "night@example.com"]
+        assert mail["Subject"] == "2 alerts: 1 firing, 1 resolved"
+        assert "this is a test" in mail.get_content()

@@ -1,112 +1,35 @@
-//! An SMTP client (RFC 5321) for alert emails, with STARTTLS or TLS, and AUTH PLAIN or LOGIN.
+//! Sends alert emails with `lettre`, over STARTTLS or TLS, with AUTH PLAIN or LOGIN. It uses lettre's connection
+//! instead of its transport, which does not report the result for each recipient.
 //!
 //! Invariant: user text cannot inject SMTP commands or headers. It appears only Base64-encoded: in the body,
 //! and in the subject's RFC 2047 encoded words.
 
 use std::collections::BTreeSet;
-use std::io;
+use std::error::Error;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use chrono::Utc;
-use rustls::pki_types::ServerName;
-use streamkeeper_net::client::trusting;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
+use email_encoding::headers::rfc2047;
+use email_encoding::headers::writer::EmailWriter;
+use lettre::Address;
+use lettre::message::IntoBody;
+use lettre::message::header::{self, ContentTransferEncoding, ContentType, HeaderName, HeaderValue, Headers};
+use lettre::transport::smtp::Error as SmtpError;
+use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
+use lettre::transport::smtp::client::{AsyncSmtpConnection, Certificate, CertificateStore, TlsParameters};
+use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
+use lettre::transport::smtp::extension::ClientId;
+use lettre::transport::smtp::response::{Response, Severity};
+use streamkeeper_net::certificates::trusted_certificates;
 
 use super::deliver::{DeliveryError, DeliveryResult};
 use super::message::{ClusterIdentity, as_text, summary};
 use super::settings::{Email, SmtpTls};
 use super::state::{AlertMessage, AlertPhase};
 
-/// Maximum number of lines in a reply.
-const MAX_REPLY_LINES: usize = 100;
-const MAX_LINE_BYTES: u64 = 4_096;
+/// Maximum number of characters of a subject.
+const MAX_SUBJECT_CHARS: usize = 210;
 
-/// The greeting that this client sends.
-const EHLO: &str = "EHLO streamkeeper";
-
-/// Bytes of text per RFC 2047 encoded word, so that the word with its delimiters fits in 75 characters.
-const ENCODED_WORD_BYTES: usize = 42;
-
-/// An SMTP reply: its code and text.
-struct SmtpReply {
-    code: u16,
-    text: String,
-}
-
-impl SmtpReply {
-    /// Formats the reply as a human-readable error.
-    fn error_message(&self, step: &str) -> String {
-        let text: String = self.text.chars().take(300).collect();
-        format!("{step}: the mail server replied {} {text}", self.code)
-    }
-}
-
-struct SmtpConnection<S>(BufReader<S>);
-
-impl<S: AsyncRead + AsyncWrite + Unpin> SmtpConnection<S> {
-    fn new(stream: S) -> Self {
-        Self(BufReader::new(stream))
-    }
-
-    async fn read_reply(&mut self) -> io::Result<SmtpReply> {
-        let mut text = String::new();
-        for _ in 0..MAX_REPLY_LINES {
-            let mut line = Vec::new();
-            (&mut self.0).take(MAX_LINE_BYTES).read_until(b'\n', &mut line).await?;
-            let line = String::from_utf8_lossy(&line);
-            let is_complete = line.ends_with('\n');
-            let code = if is_complete { line.get(..3).and_then(|code| code.parse().ok()) } else { None };
-            let code = code
-                .ok_or_else(|| io::Error::other("the server sent no SMTP reply, or closed the connection"))?;
-            let rest = line.get(3..).unwrap_or_default();
-            text.extend(
-                rest.get(1..)
-                    .unwrap_or_default()
-                    .trim_end()
-                    .chars()
-                    .map(|c| if c.is_control() { ' ' } else { c }),
-            );
-
-            if !rest.starts_with('-') {
-                return Ok(SmtpReply { code, text });
-            }
-            text.push('\n');
-        }
-        Err(io::Error::other("the SMTP reply is too long"))
-    }
-
-    /// Reads a reply whose code must start with the digit `expected_class`. `step` names the step in the
-    /// error.
-    async fn expect(&mut self, step: &str, expected_class: u16) -> Result<SmtpReply, DeliveryError> {
-        let reply = self.read_reply().await.map_err(|error| format!("{step}: {error}"))?;
-        if reply.code / 100 == expected_class { Ok(reply) } else { Err(reply.error_message(step).into()) }
-    }
-
-    /// Sends a command, and returns the reply.
-    async fn send_command(&mut self, line: &str, step: &str) -> Result<SmtpReply, DeliveryError> {
-        let exchange = async {
-            self.0.write_all(format!("{line}\r\n").as_bytes()).await?;
-            self.0.flush().await?;
-            self.read_reply().await
-        };
-        Ok(exchange.await.map_err(|error| format!("{step}: {error}"))?)
-    }
-
-    /// Sends a command, and expects a reply whose code starts with the digit `expected_class`.
-    async fn send_expecting(
-        &mut self,
-        line: &str,
-        step: &str,
-        expected_class: u16,
-    ) -> Result<SmtpReply, DeliveryError> {
-        let reply = self.send_command(line, step).await?;
-        if reply.code / 100 == expected_class { Ok(reply) } else { Err(reply.error_message(step).into()) }
-    }
-}
+/// Maximum number of characters of a server's reply that an error shows.
+const MAX_REPLY_CHARS: usize = 300;
 
 /// Sends a message to all recipients except those in `delivered_parts`, which already have it.
 pub(super) async fn send(
@@ -115,158 +38,144 @@ pub(super) async fn send(
     sender: &ClusterIdentity,
     delivered_parts: &BTreeSet<usize>,
 ) -> DeliveryResult {
-    let unreachable = |error: io::Error| format!("cannot connect to {}: {error}", email.server);
-    let stream = TcpStream::connect(&email.server).await.map_err(unreachable)?;
-    let text = format_email(email, message, sender);
-    match email.tls {
-        SmtpTls::None => {
-            let mut connection = SmtpConnection::new(stream);
-            connection.expect("SMTP greeting", 2).await?;
-            submit_mail(connection, email, &text, delivered_parts).await
-        }
-        SmtpTls::Always => {
-            let mut connection = SmtpConnection::new(start_tls(email, stream).await.map_err(unreachable)?);
-            connection.expect("SMTP greeting", 2).await?;
-            submit_mail(connection, email, &text, delivered_parts).await
-        }
-        SmtpTls::Starttls => {
-            let mut connection = SmtpConnection::new(stream);
-            connection.expect("SMTP greeting", 2).await?;
-            let extensions = connection.send_expecting(EHLO, "EHLO", 2).await?.text;
-            if !advertises(&extensions, "STARTTLS") {
-                return Err(
-                    "the mail server does not offer STARTTLS; set `\"tls\": \"none\"` to send without \
-                 encryption"
-                        .to_owned()
-                        .into(),
-                );
-            }
-
-            connection.send_expecting("STARTTLS", "STARTTLS", 2).await?;
-            // Reject data received before the TLS handshake, because it could have been injected.
-            if !connection.0.buffer().is_empty() {
-                return Err("the mail server sent plaintext data after STARTTLS".to_owned().into());
-            }
-            let stream = start_tls(email, connection.0.into_inner()).await.map_err(unreachable)?;
-            submit_mail(SmtpConnection::new(stream), email, &text, delivered_parts).await
-        }
-    }
-}
-
-async fn start_tls(email: &Email, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-    let (host, _) = email.server.rsplit_once(':').unwrap_or((&email.server, ""));
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
-    TlsConnector::from(trusting(email.authorities.clone())()?).connect(name, stream).await
-}
-
-/// Whether the reply to EHLO advertises this extension.
-fn advertises(extensions: &str, word: &str) -> bool {
-    extensions
-        .lines()
-        .any(|line| line.split(' ').next().is_some_and(|first| first.eq_ignore_ascii_case(word)))
-}
-
-async fn submit_mail<S: AsyncRead + AsyncWrite + Unpin>(
-    mut connection: SmtpConnection<S>,
-    email: &Email,
-    text: &str,
-    delivered_parts: &BTreeSet<usize>,
-) -> DeliveryResult {
-    let extensions = connection.send_expecting(EHLO, "EHLO", 2).await?.text;
+    let mut connection = connect(email).await?;
     if let (Some(user), Some(password)) = (&email.user, &email.password) {
-        let password = password.resolve()?;
-        let mechanisms = extensions.lines().find_map(|line| line.strip_prefix("AUTH ")).unwrap_or_default();
-        let supports =
-            |mechanism: &str| mechanisms.split(' ').any(|offered| offered.eq_ignore_ascii_case(mechanism));
-        if supports("LOGIN") && !supports("PLAIN") {
-            connection.send_expecting("AUTH LOGIN", "authentication", 3).await?;
-            connection.send_expecting(&STANDARD.encode(user), "authentication", 3).await?;
-            connection.send_expecting(&STANDARD.encode(password), "authentication", 2).await?;
-        } else {
-            let credentials = STANDARD.encode(format!("\0{user}\0{password}"));
-            connection.send_expecting(&format!("AUTH PLAIN {credentials}"), "authentication", 2).await?;
-        }
+        let credentials = Credentials::new(user.clone(), password.resolve()?);
+        let reply = connection.auth(DEFAULT_MECHANISMS, &credentials).await;
+        check_reply("authentication", reply, Severity::PositiveCompletion)?;
     }
+    let reply = connection.command(Mail::new(Some(address(&email.from)), Vec::new())).await;
+    check_reply("the sender", reply, Severity::PositiveCompletion)?;
 
-    connection.send_expecting(&format!("MAIL FROM:<{}>", email.from), "the sender", 2).await?;
     // A rejected recipient does not prevent delivery to the others.
-    let mut delivered_parts = delivered_parts.clone();
+    let mut accepted = delivered_parts.clone();
     let mut deferred = Vec::new();
     let mut rejected = Vec::new();
-    let delivered_before = delivered_parts.len();
-    for (index, to) in
-        email.to.iter().enumerate().filter(|(index, _)| !delivered_parts.contains(index)).collect::<Vec<_>>()
-    {
-        match connection.send_command(&format!("RCPT TO:<{to}>"), to).await? {
-            SmtpReply { code: 200..=299, .. } => drop(delivered_parts.insert(index)),
-            reply @ SmtpReply { code: 400..=499, .. } => deferred.push(reply.error_message(to)),
-            reply => rejected.push(reply.error_message(to)),
+    for (index, to) in email.to.iter().enumerate().filter(|(index, _)| !delivered_parts.contains(index)) {
+        match connection.command(Rcpt::new(address(to), Vec::new())).await {
+            Err(error) if error.is_transient() => deferred.push(describe_error(to, &error)),
+            Err(error) if error.is_permanent() => rejected.push(describe_error(to, &error)),
+            reply => {
+                check_reply(to, reply, Severity::PositiveCompletion)?;
+                accepted.insert(index);
+            }
         }
     }
 
     let errors = [&*rejected, &*deferred].concat().join("; ");
-    if delivered_parts.is_empty() {
+    if accepted.is_empty() {
         return Err(errors.into());
     }
-    if delivered_parts.len() > delivered_before {
-        connection.send_expecting("DATA", "DATA", 3).await?;
-        connection.send_expecting(&format!("{text}."), "the message", 2).await?;
+    if accepted.len() > delivered_parts.len() {
+        let text = format_email(email, message, sender);
+        check_reply("DATA", connection.command(Data).await, Severity::PositiveIntermediate)?;
+        check_reply("the message", connection.message(&text).await, Severity::PositiveCompletion)?;
     }
 
     // Ignore a failed QUIT, because the message is already delivered.
-    let _ = connection.send_expecting("QUIT", "QUIT", 2).await;
+    let _ = connection.quit().await;
     match deferred.is_empty() {
         true => Ok(Some(errors).filter(|errors| !errors.is_empty())),
         // Report deferred recipients as a rejection, which limits the retries, so that later messages are not
         // delayed for long.
-        false => Err(DeliveryError { delivered_parts, is_rejected: true, ..errors.into() }),
+        false => Err(DeliveryError { delivered_parts: accepted, is_rejected: true, ..errors.into() }),
     }
 }
 
-/// The email's headers and body, including the final line terminator.
-fn format_email(email: &Email, message: &AlertMessage, sender: &ClusterIdentity) -> String {
-    let host = email.from.rsplit('@').next().unwrap_or("localhost");
-    let has_firing_alert = message.changes.iter().any(|change| change.phase != AlertPhase::Resolved);
-    let cluster_hash = xxhash_rust::xxh3::xxh3_64(sender.cluster.as_bytes());
-    let created_ms = message.changes.first().map_or(0, |change| change.at_ms);
-    let mut text = format!("From: <{}>\r\n", email.from);
-    text.push_str(&format!(
-        "To: {}\r\n",
-        email.to.iter().map(|to| format!("<{to}>")).collect::<Vec<_>>().join(",\r\n ")
-    ));
-    text.push_str(&format!("Subject: {}\r\n", encode_words(&summary(message))));
-    text.push_str(&format!("Date: {}\r\n", Utc::now().to_rfc2822()));
+/// Connects to the mail server, with the configured encryption.
+async fn connect(email: &Email) -> Result<AsyncSmtpConnection, String> {
+    let step = format!("cannot connect to {}", email.server);
+    let tls = || tls_parameters(email).map_err(|error| format!("{step}: {error}"));
+    let client_id = ClientId::Domain("streamkeeper".into());
+
+    let implicit_tls = (email.tls == SmtpTls::Always).then(tls).transpose()?;
+    let mut connection =
+        AsyncSmtpConnection::connect_tokio1(&email.server, None, &client_id, implicit_tls, None)
+            .await
+            .map_err(|error| describe_error(&step, &error))?;
+
+    if email.tls == SmtpTls::Starttls {
+        if !connection.can_starttls() {
+            return Err("the mail server does not offer STARTTLS; set `\"tls\": \"none\"` to send without \
+                        encryption"
+                .into());
+        }
+        connection.starttls(tls()?, &client_id).await.map_err(|error| describe_error(&step, &error))?;
+    }
+    Ok(connection)
+}
+
+/// TLS settings that trust only the receiver's CAs, or by default the system's.
+fn tls_parameters(email: &Email) -> Result<TlsParameters, Box<dyn Error>> {
+    let (host, _) = email.server.rsplit_once(':').unwrap_or((&email.server, ""));
+    let host = host.trim_matches(['[', ']']).to_owned();
+    let mut builder = TlsParameters::builder(host).certificate_store(CertificateStore::None);
+    for certificate in trusted_certificates(email.authorities.as_deref())? {
+        builder = builder.add_root_certificate(Certificate::from_der(certificate.to_vec())?);
+    }
+    Ok(builder.build()?)
+}
+
+/// Converts an address that the settings have validated. lettre's own check would also reject addresses that
+/// some mail servers accept, such as `a..b@example.com`.
+fn address(text: &str) -> Address {
+    let (user, domain) = text.rsplit_once('@').unwrap_or((text, ""));
+    Address::new_dangerous(user, domain)
+}
+
+/// Checks the first digit of a reply's code. `step` names the step in the error.
+fn check_reply(step: &str, reply: Result<Response, SmtpError>, expected: Severity) -> Result<(), String> {
+    let code = reply.map_err(|error| describe_error(step, &error))?.code();
+    if code.severity == expected { Ok(()) } else { Err(format!("{step}: the mail server replied {code}")) }
+}
+
+/// Describes a failed step in one line.
+fn describe_error(step: &str, error: &SmtpError) -> String {
+    let cause = error.source().unwrap_or(error).to_string();
+    let cause: String = cause.replace(char::is_control, " ").chars().take(MAX_REPLY_CHARS).collect();
+    match error.status() {
+        Some(code) => format!("{step}: the mail server replied {code} {cause}"),
+        None => format!("{step}: {cause}"),
+    }
+}
+
+/// The email's headers and body.
+fn format_email(email: &Email, message: &AlertMessage, sender: &ClusterIdentity) -> Vec<u8> {
+    let text_header = |name, value| HeaderValue::new(HeaderName::new_from_ascii_str(name), value);
+    let recipients: Vec<_> = email.to.iter().map(|to| format!("<{to}>")).collect();
+    let mut headers = Headers::new();
+    headers.insert_raw(text_header("From", format!("<{}>", email.from)));
+    headers.insert_raw(text_header("To", recipients.join(", ")));
+    headers.insert_raw(subject_header(&summary(message)));
+    headers.set(header::Date::now());
 
     // Derive the Message-ID from the message, so that it is stable across retries.
-    text.push_str(&format!("Message-ID: <{}.{created_ms}.{cluster_hash:x}@{host}>\r\n", message.id));
-    text.push_str("Auto-Submitted: auto-generated\r\nMIME-Version: 1.0\r\n");
-    if has_firing_alert {
-        text.push_str("Importance: high\r\n");
+    let cluster_hash = xxhash_rust::xxh3::xxh3_64(sender.cluster.as_bytes());
+    let created_ms = message.changes.first().map_or(0, |change| change.at_ms);
+    let message_id =
+        format!("<{}.{created_ms}.{cluster_hash:x}@{}>", message.id, address(&email.from).domain());
+    headers.set(header::MessageId::from(message_id));
+
+    headers.insert_raw(text_header("Auto-Submitted", "auto-generated".into()));
+    if message.changes.iter().any(|change| change.phase != AlertPhase::Resolved) {
+        headers.insert_raw(text_header("Importance", "high".into()));
     }
 
-    text.push_str("Content-Type: text/plain; charset=utf-8\r\nContent-Transfer-Encoding: base64\r\n\r\n");
-    let body = STANDARD.encode(as_text(message, sender, str::to_owned).replace('\n', "\r\n"));
-    for line in body.as_bytes().chunks(76) {
-        text.push_str(&String::from_utf8_lossy(line));
-        text.push_str("\r\n");
-    }
-    text
+    let body = as_text(message, sender, str::to_owned).into_body(Some(ContentTransferEncoding::Base64));
+    headers.set(header::MIME_VERSION_1_0);
+    headers.set(ContentType::TEXT_PLAIN);
+    headers.set(body.encoding());
+    [format!("{headers}\r\n").into_bytes(), body.into_vec()].concat()
 }
 
-/// Encodes arbitrary text as RFC 2047 encoded words, and truncates it after five of them.
-fn encode_words(text: &str) -> String {
-    let mut words = Vec::new();
-    let mut rest = text;
-    while !rest.is_empty() && words.len() < 5 {
-        let end = (1..=ENCODED_WORD_BYTES.min(rest.len()))
-            .rev()
-            .find(|end| rest.is_char_boundary(*end))
-            .unwrap_or(rest.len());
-        let (word, remainder) = rest.split_at(end);
-        words.push(format!("=?utf-8?B?{}?=", STANDARD.encode(word)));
-        rest = remainder;
-    }
-    words.join("\r\n ")
+/// Encodes the whole subject. lettre would leave ASCII words as they are, so a mail client would decode user text
+/// that looks like an encoded word.
+fn subject_header(text: &str) -> HeaderValue {
+    let text: String = text.chars().take(MAX_SUBJECT_CHARS).collect();
+    let mut encoded = String::new();
+    rfc2047::encode(&text, &mut EmailWriter::new(&mut encoded, "Subject: ".len(), 0, false))
+        .expect("writing to a string cannot fail");
+    HeaderValue::dangerous_new_pre_encoded(HeaderName::new_from_ascii_str("Subject"), text, encoded)
 }
 
 #[cfg(test)]
@@ -293,7 +202,7 @@ mod tests {
         let alert = Alert {
             rule: "job-failed".into(),
             subject: String::new(),
-            text: "größe\r\nBcc: x@y\r\n.\r\nMAIL FROM:<x>".repeat(9),
+            text: "größe\r\nBcc: x@y\r\n.\r\nMAIL FROM:<x> =?utf-8?Q?x?= ".repeat(9),
             since_ms: 0,
             told_ms: 0,
             ..Alert::default()
@@ -305,12 +214,13 @@ mod tests {
     #[test]
     fn user_text_cannot_inject_headers_or_commands() {
         let text = format_email(&email(), &message(), &ClusterIdentity::default());
+        let text = String::from_utf8(text).expect("an ASCII message");
         assert!(
             text.lines().all(|line| line.len() <= 78 && line.is_ascii() && !line.starts_with('.')),
             "{text}"
         );
         assert!(!text.contains("Bcc") && !text.contains("MAIL FROM"), "{text}");
-        assert!(text.ends_with("\r\n"));
+        assert!(!text.contains("=?utf-8?Q?"), "{text}");
     }
 
     /// Starts a mock SMTP server with these replies by recipient. Its thread serves one client, and returns
@@ -344,12 +254,25 @@ mod tests {
     }
 
     #[test]
+    fn nothing_is_sent_if_the_server_does_not_offer_starttls() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let (server, server_thread) = start_mock_server(&[]);
+        let email = Email { server, tls: SmtpTls::Starttls, ..email() };
+        let sent = runtime.block_on(send(&email, &message(), &ClusterIdentity::default(), &BTreeSet::new()));
+        assert!(sent.is_err_and(|failure| failure.reason.contains("does not offer STARTTLS")));
+        assert_eq!(server_thread.join().expect("the mock server should not panic"), "EHLO streamkeeper\n");
+    }
+
+    #[test]
     fn rejected_recipient_does_not_block_other_recipients() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let send = |replies, delivered_parts: &[usize]| {
             let (address, server_thread) = start_mock_server(replies);
-            let email =
-                Email { server: address, to: ["ada", "bob", "cy"].map(str::to_owned).into(), ..email() };
+            let email = Email {
+                server: address,
+                to: ["ada@x", "bob@x", "c..y@x"].map(str::to_owned).into(),
+                ..email()
+            };
             let delivered_parts = delivered_parts.iter().copied().collect();
             let sent = runtime.block_on(super::send(
                 &email,
@@ -361,26 +284,29 @@ mod tests {
         };
 
         // Later recipients get the message, and the rejected one is reported.
-        let (sent, received) = send(&[("bob", "550 who is that?\r\n")], &[]);
-        assert_eq!(sent, Ok(Some("bob: the mail server replied 550 who is that?".into())));
-        assert!(received.contains("RCPT TO:<cy>\nDATA\n"), "{received}");
+        let (sent, received) = send(&[("bob@x", "550 who is that?\r\n")], &[]);
+        assert_eq!(sent, Ok(Some("bob@x: the mail server replied 550 who is that?".into())));
+        assert!(received.contains("RCPT TO:<c..y@x>\nDATA\n"), "{received}");
 
         // The retry goes only to the deferred recipient, not to recipients that already have the message.
-        let (sent, _) = send(&[("bob", "550 who is that?\r\n"), ("cy", "451 later\r\n")], &[]);
+        let (sent, _) = send(&[("bob@x", "550 who is that?\r\n"), ("c..y@x", "451 later\r\n")], &[]);
         let failure = sent.expect_err("not all have it");
         assert!(failure.is_rejected && failure.delivered_parts == [0].into(), "{failure:?}");
         assert_eq!(
             failure.reason,
-            "bob: the mail server replied 550 who is that?; cy: the mail server replied 451 later"
+            "bob@x: the mail server replied 550 who is that?; c..y@x: the mail server replied 451 later"
         );
 
         let (sent, received) = send(&[], &[0, 1]);
         assert_eq!(sent, Ok(None));
-        assert!(received.contains("RCPT TO:<cy>\nDATA\n") && !received.contains("TO:<ada>"), "{received}");
+        assert!(
+            received.contains("RCPT TO:<c..y@x>\nDATA\n") && !received.contains("TO:<ada@x>"),
+            "{received}"
+        );
 
         // If all recipients are rejected, delivery is retried until one accepts.
         let (sent, received) =
-            send(&[("ada", "550 no\r\n"), ("bob", "550 no\r\n"), ("cy", "550 no\r\n")], &[]);
+            send(&[("ada@x", "550 no\r\n"), ("bob@x", "550 no\r\n"), ("c..y@x", "550 no\r\n")], &[]);
         assert!(sent.is_err_and(|failure| !failure.is_rejected && failure.delivered_parts.is_empty()));
         assert!(!received.contains("DATA"), "{received}");
     }

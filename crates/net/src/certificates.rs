@@ -45,18 +45,27 @@ pub fn of_system() -> Option<PathBuf> {
 /// # Errors
 /// If the file is missing or malformed.
 pub fn trusted(file: Option<&Path>) -> io::Result<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(trusted_certificates(file)?);
+    Ok(roots)
+}
+
+/// Like [`trusted`], but returns the certificates themselves.
+///
+/// # Errors
+/// If the file is missing or malformed.
+pub fn trusted_certificates(file: Option<&Path>) -> io::Result<Vec<CertificateDer<'static>>> {
     let file = file.map(Path::to_owned).or_else(of_system).ok_or_else(|| {
         io::Error::new(io::ErrorKind::NotFound, "no trusted CA certificates were found on this system")
     })?;
     let invalid = |error: &dyn std::fmt::Display| {
         io::Error::new(io::ErrorKind::InvalidData, format!("certificates in {}: {error}", file.display()))
     };
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(&file).map_err(|e| invalid(&e))? {
-        // Skip certificates of unsupported kinds, which a system bundle may contain.
-        let _ = roots.add(certificate.map_err(|e| invalid(&e))?);
-    }
-    Ok(roots)
+    let certificates = CertificateDer::pem_file_iter(&file).map_err(|e| invalid(&e))?;
+    let mut certificates = certificates.collect::<Result<Vec<_>, _>>().map_err(|e| invalid(&e))?;
+    // Skip certificates of unsupported kinds, which a system bundle may contain.
+    certificates.retain(|certificate| webpki::anchor_from_trusted_cert(certificate).is_ok());
+    Ok(certificates)
 }
 
 /// Builds the TLS identity that this process presents, from a certificate chain and a private key.
