@@ -1,5 +1,5 @@
-//! Sends alert emails with `lettre`, over STARTTLS or TLS, with AUTH PLAIN or LOGIN. It uses lettre's connection
-//! instead of its transport, which does not report the result for each recipient.
+//! Sends alert emails with `lettre`, over STARTTLS or TLS, with AUTH PLAIN or LOGIN. It uses lettre's
+//! connection instead of its transport, which does not report the result for each recipient.
 //!
 //! Invariant: user text cannot inject SMTP commands or headers. It appears only Base64-encoded: in the body,
 //! and in the subject's RFC 2047 encoded words.
@@ -168,8 +168,8 @@ fn format_email(email: &Email, message: &AlertMessage, sender: &ClusterIdentity)
     [format!("{headers}\r\n").into_bytes(), body.into_vec()].concat()
 }
 
-/// Encodes the whole subject. lettre would leave ASCII words as they are, so a mail client would decode user text
-/// that looks like an encoded word.
+/// Encodes the whole subject. lettre would leave ASCII words as they are, so a mail client would decode user
+/// text that looks like an encoded word.
 fn subject_header(text: &str) -> HeaderValue {
     let text: String = text.chars().take(MAX_SUBJECT_CHARS).collect();
     let mut encoded = String::new();

@@ -205,8 +205,8 @@ fn server_url(url: &Uri) -> Result<String, RequestError> {
     Ok(format!("{scheme}://{host}{port}"))
 }
 
-/// Copies the I/O error that caused an error, with its kind and its TLS error. Without such a cause, the result
-/// has the error's own message.
+/// Copies the I/O error that caused an error, with its kind and its TLS error. Without such a cause, the
+/// result has the error's own message.
 pub(crate) fn to_io_error(error: &(dyn Error + 'static)) -> io::Error {
     let mut causes = std::iter::successors(Some(error), |&error| error.source());
     let Some(cause) = causes.find_map(|cause| cause.downcast_ref::<io::Error>()) else {
