@@ -8,7 +8,6 @@ from collections import deque
 
 from ._errors import Error, JobError, SqlError
 
-# An older binary ignores the variable. Its queries still run, and its errors are reported as plain text.
 ENVIRONMENT = {"STREAMKEEPER_MESSAGES": "json", "NO_COLOR": "1"}
 
 _MAX_LINES = 2000

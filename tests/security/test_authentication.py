@@ -200,7 +200,7 @@ class Access:
             for path in re.findall(r"`(/[^`?…]*)", paths):
                 for method in methods.split(", "):
                     yield method, re.sub(r":\w+", NOBODY, path)
-        yield "GET", "/page.js"
+        yield "GET", "/page/page.js"
         yield "GET", "/nowhere"
 
     def check_refusals(self):

@@ -21,6 +21,8 @@ from harness.checks import expect_that, fail
 from server import free_port
 
 BASE = "/streamkeeper/default"
+# Variants of the RPC message `Welcome`. The first is followed by the oldest and the newest supported version.
+UNSUPPORTED_PROTOCOL, UNAUTHENTICATED = b"\2", b"\3"
 DIGEST = "high-availability.zookeeper.client.digest"
 JOB = "0123456789abcdef0123456789abcdef"
 SCRIPT = """
@@ -109,10 +111,9 @@ class Standalone:
             with socket.create_connection(("127.0.0.1", self.ports["jobmanager.rpc.port"]), 10) as stranger:
                 stranger.sendall(len(hello).to_bytes(4, "big") + hello)
                 answer = stranger.recv(1 << 16)
-            known = re.search(rb"speaks protocol (\d+)", answer)
-            if not known:
+            if answer[4:5] != UNSUPPORTED_PROTOCOL:
                 return answer[4:]
-            protocol = bytes([int(known[1])])
+            protocol = answer[-1:]
 
     def znodes(self, login: str | None) -> list[str]:
         told = self.shell(f"ls -R {BASE}", login=login)
@@ -154,7 +155,7 @@ def check_standalone(cluster: Standalone) -> None:
         told = cluster.shell(line)
         expect_that(f"a stranger may `{line}`: {told}", "Insufficient permission" in told and "addauth digest" in told)
     told = cluster.registers()
-    expect_that(f"a stranger can be a TaskManager: {told}", told[:1] == b"\1" and b"the cluster has users" in told)
+    expect_that(f"a stranger can be a TaskManager: {told}", told == UNAUTHENTICATED)
     expect_that("another's znode is not as it was", "mine" in cluster.shell("get /others") and "'world" in cluster.shell("getAcl /others"))
     for words in (["get", "shared/rules"], ["get", "shared/none"], ["list"]):
         stranger = cluster.run("config", *words, "--zookeeper", cluster.zookeeper)

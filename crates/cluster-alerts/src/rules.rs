@@ -412,7 +412,7 @@ pub const INCOMPATIBLE_RELEASE: Rule = Rule {
     time: RuleTiming::For(2 * SECOND),
     means: "a rejected TaskManager runs no tasks, and a rejected standby detects a dead leader only by its \
      session timeout",
-    change: "run the leader's release on that process; a cluster can mix only two consecutive releases",
+    change: "run the leader's release on that process",
     follows: &[],
 };
 

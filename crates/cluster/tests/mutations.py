@@ -31,7 +31,7 @@ MUTATIONS = [
     ("a leader is followed back", "taskmanager/link.rs", "let new = epoch > self.epoch ||", "let new = epoch != self.epoch ||"),
     ("sources never pause", "taskmanager/link.rs", "since.saturating_add(self.grace_ms));\n        if std", "since.saturating_add(self.grace_ms) + (1 << 40));\n        if std"),
     ("sources stay paused", "taskmanager/link.rs", "std::mem::replace(&mut self.paused, pause) != pause", "!std::mem::replace(&mut self.paused, pause) && pause"),
-    ("a plan may be another", "taskmanager/hosted.rs", "while planned.graph.fingerprint() != open.fingerprint {", "while fingerprint == 0 {"),
+    ("a plan may be another", "taskmanager/hosted.rs", "if fingerprint != open.fingerprint {", "if fingerprint == 0 {"),
     ("who came back is lost", "jobmanager/slot_manager.rs", "RegisteredTaskManager { worker, slots, lost_at: None }", "RegisteredTaskManager { worker, slots, lost_at: Some(0) }"),
     ("one who is connected may be dead", "jobmanager/slot_manager.rs", "is_some_and(|member| member.lost_at.is_some());", "is_some();"),
     ("a leader that is cut off loses all", "jobmanager/slot_manager.rs", "!self.suspended && member.lost_at", "member.lost_at"),

@@ -1,6 +1,7 @@
 //! Opens or creates a cluster's znode tree in ZooKeeper.
 //!
-//! Invariant: opening an existing cluster writes nothing.
+//! Invariant: a process joins a cluster only if `meta` has its [`LAYOUT_VERSION`]. Opening such a cluster
+//! writes nothing.
 
 use std::sync::Arc;
 
@@ -16,9 +17,15 @@ use crate::layout::Layout;
 /// Maximum number of attempts to open the cluster while other processes create the same znodes.
 const MAX_OPEN_ATTEMPTS: usize = 20;
 
-/// The `meta` document: the creator and creation time of the cluster. Its `v` is the version of the layout.
+/// The version of the znode layout. Processes with different versions cannot share a cluster, so it rises only
+/// with a release that is reached by stopping all processes.
+const LAYOUT_VERSION: u32 = 2;
+
+/// The `meta` document: the layout version, the creator and the creation time of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct ClusterMetadata {
+    #[serde(rename = "v")]
+    layout_version: u32,
     created_ms: u64,
     created_by: String,
 }
@@ -35,7 +42,8 @@ impl Cluster {
     /// Opens the cluster at `layout`, and creates its persistent znodes if they are missing.
     ///
     /// # Errors
-    /// [`Error::UnreadableDocument`] if the cluster has an unsupported layout version; [`Error::ZooKeeper`].
+    /// [`Error::UnreadableDocument`] if the cluster has an unsupported layout version;
+    /// [`Error::OlderProcessesRunning`]; [`Error::ZooKeeper`].
     pub async fn open(zookeeper: ZooKeeper, layout: Layout) -> Result<Self> {
         let cluster = Self::at(zookeeper, layout);
         cluster.create_missing_znodes().await?;
@@ -79,8 +87,12 @@ impl Cluster {
 
         for _ in 0..MAX_OPEN_ATTEMPTS {
             let found = self.zookeeper.get_many(paths.clone()).await?;
-            if let Some(Some((text, _))) = found.last() {
-                document::read::<ClusterMetadata>(&meta, text)?;
+            if let Some(Some((text, stat))) = found.last() {
+                let metadata = read_metadata(&meta, text)?;
+                if metadata.layout_version < LAYOUT_VERSION {
+                    self.raise_layout_version(metadata, stat.version).await?;
+                    continue;
+                }
             }
             if found.iter().all(Option::is_some) {
                 return Ok(());
@@ -102,7 +114,9 @@ impl Cluster {
             for path in paths.iter().zip(&found).filter(|(_, found)| found.is_none()).map(|(path, _)| path) {
                 let text = if *path == meta {
                     let created_by = format!("streamkeeper {}", env!("CARGO_PKG_VERSION"));
-                    document::encode(path, &ClusterMetadata { created_ms: now_ms(), created_by })?
+                    let metadata =
+                        ClusterMetadata { layout_version: LAYOUT_VERSION, created_ms: now_ms(), created_by };
+                    document::encode(path, &metadata)?
                 } else if *path == epoch {
                     document::encode(path, &LeaderDocument::default())?
                 } else {
@@ -122,6 +136,44 @@ impl Cluster {
         }
         Err(Error::Contended { scope: self.layout.base().to_owned(), attempts: MAX_OPEN_ATTEMPTS })
     }
+
+    /// Takes over a stopped cluster with an older layout, which the older release cannot open afterwards. The
+    /// caller must read `meta` again, because another process may have written it first.
+    async fn raise_layout_version(&self, metadata: ClusterMetadata, znode_version: i32) -> Result<()> {
+        self.sync().await?;
+        let members = self.member_paths().await?;
+        let meta = self.layout.meta();
+        if !members.is_empty() {
+            // The members may be of this release, if one of them has just raised the version.
+            let (_, stat) = self.zookeeper.get(&meta).await?;
+            if stat.version != znode_version {
+                return Ok(());
+            }
+            return Err(Error::OlderProcessesRunning { count: members.len() });
+        }
+
+        let text = document::encode(&meta, &ClusterMetadata { layout_version: LAYOUT_VERSION, ..metadata })?;
+        match self.zookeeper.set(&meta, text, Some(znode_version)).await {
+            Ok(_) => Ok(()),
+            Err(ZkError::BadVersion { .. }) => self.sync().await,
+            Err(error) if error.is_outcome_unknown() => self.sync().await,
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn read_metadata(path: &str, text: &[u8]) -> Result<ClusterMetadata> {
+    let unreadable = |reason| Error::UnreadableDocument { path: path.to_owned(), reason };
+    let metadata: ClusterMetadata =
+        serde_json::from_slice(text).map_err(|error| unreadable(error.to_string()))?;
+    if metadata.layout_version > LAYOUT_VERSION {
+        return Err(unreadable(format!(
+            "a later release has upgraded the cluster to layout version {}, and this build reads version \
+             {LAYOUT_VERSION}; run the later release",
+            metadata.layout_version
+        )));
+    }
+    Ok(metadata)
 }
 
 /// The current time, in ms since the Unix epoch.

@@ -30,7 +30,7 @@ pub struct Versioned<T> {
 }
 
 /// Serializes `value` for the znode `path`, with the format version as the first field. `value` must be a
-/// JSON object.
+/// JSON object. A field `v` in it overrides [`VERSION`].
 ///
 /// # Errors
 /// [`Error::InvalidDocument`] when the document is too large.

@@ -62,6 +62,16 @@ pub enum Error {
         /// Why the document cannot be decoded.
         reason: String,
     },
+    /// Processes of a release with an older layout are registered in the cluster.
+    #[error(
+        "{count} JobManagers or TaskManagers of release 0.3.0 or earlier are registered, and cannot share a \
+         cluster with this release: stop them all; a killed process stays registered until its ZooKeeper \
+         session expires"
+    )]
+    OlderProcessesRunning {
+        /// The number of registered JobManagers and TaskManagers.
+        count: usize,
+    },
     /// The write was fenced, because its leadership has ended. Nothing was written.
     #[error("{operation}: epoch {epoch} has ended and another JobManager is the leader; nothing was written")]
     Deposed {

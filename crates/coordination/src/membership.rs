@@ -182,6 +182,13 @@ impl Cluster {
     /// # Errors
     /// [`Error::ZooKeeper`].
     pub async fn member_details(&self) -> Result<Vec<Value>> {
+        let found = self.zookeeper().get_many(self.member_paths().await?).await?;
+        let documents = found.iter().flatten().filter_map(|(text, _)| decode::<Value>(text).ok());
+        Ok(documents.map(|document| document["details"].clone()).collect())
+    }
+
+    /// The ephemeral znodes of the live JobManagers and TaskManagers.
+    pub(crate) async fn member_paths(&self) -> Result<Vec<String>> {
         let mut paths = Vec::new();
         for parent in [self.layout().latches(), self.layout().task_managers()] {
             match self.zookeeper().children(&parent).await {
@@ -190,10 +197,7 @@ impl Cluster {
                 Err(error) => return Err(error.into()),
             }
         }
-
-        let found = self.zookeeper().get_many(paths).await?;
-        let documents = found.iter().flatten().filter_map(|(text, _)| decode::<Value>(text).ok());
-        Ok(documents.map(|document| document["details"].clone()).collect())
+        Ok(paths)
     }
 }
 

@@ -37,6 +37,7 @@ impl Shape {
         ExpectedSchema {
             columns: columns.iter().map(text).collect(),
             key: self.kept_by().iter().map(text).collect(),
+            wants_increments: false,
         }
     }
 }

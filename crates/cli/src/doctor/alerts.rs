@@ -43,7 +43,7 @@ mod tests {
             run_checks(&Facts { cluster, ..Facts::new("1") })
         };
         let alert = |rule: &str| AlertFacts { rule: rule.into(), is_error: true, ..AlertFacts::default() };
-        assert!(findings_for(None).is_empty(), "an older leader reports no alerts");
+        assert!(findings_for(None).is_empty(), "the alerts could not be fetched");
         assert_eq!(findings_for(Some(vec![alert("no-standby")]))[0].severity, Severity::Ok);
         let findings =
             findings_for(Some(vec![alert("task-hangs"), alert("certificate"), alert("of a later version")]));

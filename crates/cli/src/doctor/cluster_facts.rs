@@ -64,7 +64,7 @@ pub(super) fn collect_cluster_facts(rest: &RestClient, address: &str) -> Result<
         running_jobs: number("jobs-running"),
         checkpoint_file_system: None,
         checkpoint_problem: None,
-        // Ignore errors, because a JobManager of another version may lack these routes.
+        // Ignore errors, so that the other checks still run.
         alerts: fetch("/v1/streamkeeper/alerts").ok().and_then(|response| parse_alerts(&response)),
         tables: fetch("/v1/streamkeeper/tables")
             .map(|response| crate::commands::cluster::tables::parse_reports(&response))
@@ -111,7 +111,7 @@ pub(super) fn query_job_managers(rest: &RestClient, facts: &mut Facts) {
         match get(rest, &manager.rest_address, "/v1/streamkeeper/leader") {
             Ok((value, date)) => {
                 let version = streamkeeper_cluster::describe_release(&value);
-                manager.version = Some(Ok(version.unwrap_or_else(|| "an older version".into())));
+                manager.version = Some(Ok(version.unwrap_or_else(|| "an unknown version".into())));
                 manager.zone = value["zone"].as_str().map(str::to_owned);
                 manager.problem = value["problem"].as_str().map(str::to_owned);
                 manager.warning = value["warning"].as_str().map(str::to_owned);

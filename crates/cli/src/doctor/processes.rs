@@ -144,7 +144,7 @@ fn check_versions(facts: &Facts) -> Vec<Finding> {
     }
 
     let worker_versions = facts.task_managers.iter().map(|worker| match worker.version.as_str() {
-        "" => "an older version",
+        "" => "an unknown version",
         version => version,
     });
     versions.extend(worker_versions);
@@ -154,9 +154,8 @@ fn check_versions(facts: &Facts) -> Vec<Finding> {
             versions.into_iter().collect::<Vec<_>>().join(", "),
             facts.version
         );
-        let impact =
-            "two consecutive releases work together, but new features may need the newer one everywhere";
-        findings.push(Finding::warn("version", observation, impact, "complete the rolling upgrade"));
+        let impact = "mixed versions are meant only for the duration of an upgrade";
+        findings.push(Finding::warn("version", observation, impact, "complete the upgrade"));
     } else if !versions.is_empty() {
         findings.push(Finding::ok(
             "version",
@@ -363,7 +362,7 @@ mod tests {
         mixed.task_managers[1].clock_ahead_ms = 5_000;
         mixed.job_managers[0].clock_skew_ms = Some(-9_000);
         mixed.job_managers[1].version = Some(Err("refused".into()));
-        assert!(worst_finding(&mixed, "version").1.contains("1, an older version"));
+        assert!(worst_finding(&mixed, "version").1.contains("1, an unknown version"));
         let clocks = run_checks(&mixed).iter().filter(|finding| finding.check == "clock").count();
         assert_eq!((clocks, worst_finding(&mixed, "jobmanager").0), (2, Severity::Warn));
         mixed.task_managers[1].rejection = Some("no common protocol".into());

@@ -13,8 +13,7 @@ use tracing_subscriber::fmt::MakeWriter;
 
 use super::screen::StderrWriter;
 
-/// Whether messages are JSON. An environment variable selects this, because older binaries would reject an
-/// unknown flag.
+/// Whether messages are JSON. The Python package selects this with an environment variable.
 pub(crate) fn is_json() -> bool {
     static IS_JSON: LazyLock<bool> =
         LazyLock::new(|| std::env::var("STREAMKEEPER_MESSAGES").is_ok_and(|format| format == "json"));

@@ -12,7 +12,6 @@ use streamkeeper_dataflow::base::ids::WorkerId;
 
 use crate::rpc::connection::Connection;
 use crate::rpc::message::{Command, FromLeader};
-use crate::rpc::version::Message;
 
 /// The TaskManager connections of one leader epoch.
 pub(crate) struct Connections {
@@ -63,13 +62,13 @@ impl Connections {
         self.try_send(worker, command);
     }
 
-    /// As [`Self::send`]. Returns `false` if the command is dropped, or is too new for the TaskManager.
+    /// As [`Self::send`]. Returns whether the TaskManager has an admitted connection.
     pub(crate) fn try_send(&self, worker: &WorkerId, command: Command) -> bool {
         let message = FromLeader { epoch: self.epoch, command };
         let connections = lock(&self.open);
         let Some(open) = connections.get(worker).filter(|open| open.is_registered) else { return false };
         open.connection.send(&message);
-        message.min_protocol() <= open.connection.protocol()
+        true
     }
 
     /// Breaks all connections, to simulate a network failure.

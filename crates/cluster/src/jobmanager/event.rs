@@ -20,7 +20,7 @@ use super::masters::StartedMaster;
 use super::view::{ClusterView, JobView};
 use crate::cluster_key::{ClusterKey, verify_signature};
 use crate::rpc::connection;
-use crate::rpc::message::{FromTaskManager, Hello, PeerRole, UNAUTHENTICATED_REFUSAL, Welcome};
+use crate::rpc::message::{FromTaskManager, Hello, PeerRole, Welcome};
 use crate::rpc::server::{HelloHandler, send_welcome};
 use crate::rpc::stream::Stream;
 
@@ -85,11 +85,11 @@ pub(crate) fn on_hello(
     Arc::new(move |hello: Hello, mut stream: Stream| {
         let epoch = *lock(&leading);
         let refusal = match (&hello.role, epoch) {
-            (_, None) => "this JobManager is not the leader".to_owned(),
+            (_, None) => Welcome::Refused("this JobManager is not the leader".to_owned()),
             (PeerRole::TaskManager { epoch: peer_epoch, .. }, Some(own_epoch)) if *peer_epoch > own_epoch => {
-                format!("this JobManager's leader epoch {own_epoch} is outdated")
+                Welcome::Refused(format!("this JobManager's leader epoch {own_epoch} is outdated"))
             }
-            (role, Some(_)) if is_unauthenticated(role, key.as_ref()) => UNAUTHENTICATED_REFUSAL.to_owned(),
+            (role, Some(_)) if is_unauthenticated(role, key.as_ref()) => Welcome::Unauthenticated,
             (_, Some(epoch)) => {
                 if send_welcome(&mut stream, &Welcome::Accepted { epoch }).is_ok() {
                     let _ = events.send(Event::Hello(epoch, hello, stream));
@@ -97,7 +97,7 @@ pub(crate) fn on_hello(
                 return;
             }
         };
-        let _ = send_welcome(&mut stream, &Welcome::Refused(refusal));
+        let _ = send_welcome(&mut stream, &refusal);
     })
 }
 

@@ -13,7 +13,7 @@ use super::event::Event;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{FromLeader, FromTaskManager, Hello, PeerRole};
-use crate::rpc::server::negotiate;
+use crate::rpc::server::{ConnectError, negotiate};
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::rpc::version::PROTOCOL;
 
@@ -101,7 +101,7 @@ impl Standby {
                         let _ = events.send(Event::ConnectedToLeader(epoch, address, stream));
                         return;
                     }
-                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                    Err(ConnectError::Io(error)) if error.kind() == ErrorKind::ConnectionRefused => {
                         let _ = events.send(Event::LeaderDead(epoch));
                         return;
                     }

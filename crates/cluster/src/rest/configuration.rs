@@ -8,7 +8,7 @@ use super::api::{ApiState, Reply, RestError, RestRequest};
 
 /// `GET /jobmanager/config`, and `GET /jobs/:jobid/jobmanager/config`.
 pub(super) fn config(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    // The default interval tells clients that their jobs take checkpoints. Earlier releases have none.
+    // The default interval tells clients that their jobs take checkpoints.
     let mut entries = api.options.configuration.clone();
     let default_interval = Config::default().get(DEFAULT_CHECKPOINT_INTERVAL).unwrap_or_default().to_owned();
     entries.entry(DEFAULT_CHECKPOINT_INTERVAL.to_owned()).or_insert(default_interval);

@@ -1,7 +1,7 @@
 //! Restricts the rows of a query to the user who submitted it. Fetching rows also consumes them.
 //!
 //! Invariant: the owner is the authenticated submitter, whatever the submitted spec claims. A query that was
-//! submitted without authentication, or through an earlier release, has no owner.
+//! submitted without authentication has no owner.
 
 use std::time::{Duration, Instant};
 

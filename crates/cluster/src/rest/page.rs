@@ -77,7 +77,7 @@ const FILES: &[(&str, &str)] = files![
 
 /// Whether a path belongs to the web UI.
 pub(super) fn serves_path(path: &str) -> bool {
-    matches!(path, "/" | "/page.css" | "/page.js") || path.starts_with(PATH_PREFIX)
+    path == "/" || path.starts_with(PATH_PREFIX)
 }
 
 /// `GET /`.
@@ -95,14 +95,4 @@ pub(super) fn file(_: &ApiState, request: &RestRequest) -> Result<Reply, RestErr
     let found = FILES.iter().find(|(file_name, _)| *file_name == name);
     let (_, text) = found.ok_or_else(|| RestError::not_found(format!("The web UI has no file {name}.")))?;
     Ok(Reply::File(if name.ends_with(".css") { CSS } else { JAVASCRIPT }, text))
-}
-
-/// `GET /page.css`, the stylesheet's path in the first release.
-pub(super) fn legacy_css(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    Ok(Reply::File(CSS, "@import \"page/page.css\";\n"))
-}
-
-/// `GET /page.js`, the script's path in the first release.
-pub(super) fn legacy_js(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    Ok(Reply::File(JAVASCRIPT, "import \"./page/page.js\";\n"))
 }

@@ -183,8 +183,6 @@ const EXTENSION_ROUTES: Routes = &[
     (GET, PUBLIC, peer::READINESS_PATH, health::readiness),
     (GET, SEE, "/", page::html),
     (GET, SEE, "/page/{file}", page::file),
-    (GET, SEE, "/page.css", page::legacy_css),
-    (GET, SEE, "/page.js", page::legacy_js),
 ];
 
 /// The SQL Gateway's routes. They are also served under each of its version prefixes.

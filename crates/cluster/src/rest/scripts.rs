@@ -35,7 +35,6 @@ pub(super) fn plan(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
     let PlanScriptRequest { script } = serde_json::from_slice(&request.body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a script: {e}")))?;
 
-    // The options are query parameters, because a leader of an earlier release rejects unknown fields.
     let dialects = [("default", None), ("flink", Some("flink")), ("postgres", Some("postgres"))];
     let options = ScriptOptions {
         dialect: parse_choice(request, "dialect", &dialects)?,

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use super::frame;
 use super::stream::Stream;
-use super::version::{MULTI_FRAME_PROTOCOL, Message, PROTOCOL};
+use super::version::{Message, PROTOCOL};
 
 /// Maximum number of frames in the send queue.
 const MAX_QUEUED_FRAMES: usize = 16_384;
@@ -114,23 +114,13 @@ impl Connection {
         Self { protocol, ..self }
     }
 
-    /// The protocol version of this connection.
-    pub(crate) fn protocol(&self) -> u32 {
-        self.protocol
-    }
-
     /// Sends a message, or closes the connection if the peer is not reading. The reader thread reports the
     /// closure. A message that is newer than the connection's protocol version is dropped.
     pub(crate) fn send(&self, message: &impl Message) {
         if message.min_protocol() > self.protocol {
             return;
         }
-        let max_bytes = if self.protocol >= MULTI_FRAME_PROTOCOL {
-            frame::MAX_MESSAGE_BYTES
-        } else {
-            frame::MAX_FRAME_BYTES
-        };
-        let encoded = frame::encode_up_to(message, max_bytes).or_else(|reason| {
+        let encoded = frame::encode_up_to(message, frame::MAX_MESSAGE_BYTES).or_else(|reason| {
             tracing::warn!("cannot send an RPC message: {reason}");
             frame::encode(&message.substitute(&reason).ok_or(reason)?)
         });
@@ -240,9 +230,24 @@ mod tests {
         fn min_protocol(&self) -> u32 {
             0
         }
+    }
 
-        fn substitute(&self, reason: &str) -> Option<Self> {
-            Some(reason.to_owned())
+    /// A message whose encoding fails, like that of an oversized one.
+    #[derive(Serialize)]
+    #[serde(untagged)]
+    enum Unencodable {
+        #[serde(skip)]
+        Original,
+        Substitute(String),
+    }
+
+    impl Message for Unencodable {
+        fn min_protocol(&self) -> u32 {
+            0
+        }
+
+        fn substitute(&self, _: &str) -> Option<Self> {
+            Some(Self::Substitute("substitute".to_owned()))
         }
     }
 
@@ -256,10 +261,10 @@ mod tests {
         let _b = Connection::open(b.into(), timing, &0u64, move |event| drop(events.send(event)));
 
         let large = "x".repeat(MAX_QUEUED_BYTES + 1);
-        a.clone().with_protocol(MULTI_FRAME_PROTOCOL - 1).send(&large);
+        a.send(&Unencodable::Original);
         a.send(&large);
         a.send(&"small".to_owned());
-        assert!(matches!(inbox.recv(), Ok(Event::Message(text)) if text.contains("is longer than")));
+        assert!(matches!(inbox.recv(), Ok(Event::Message(text)) if text == "substitute"));
         assert!(matches!(inbox.recv(), Ok(Event::Message(text)) if text == large));
         assert!(matches!(inbox.recv(), Ok(Event::Message(text)) if text == "small"));
     }

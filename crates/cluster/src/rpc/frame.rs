@@ -1,5 +1,5 @@
-//! RPC framing: a four-byte big-endian length, followed by that many bytes of postcard. Since protocol version 11, the
-//! highest bit of the length says that the message continues in the next frame.
+//! RPC framing: a four-byte big-endian length, followed by that many bytes of postcard. The highest bit of the
+//! length says that the message continues in the next frame.
 //!
 //! Invariant: a length field alone allocates nothing. A handshake is limited to [`MAX_FRAME_BYTES`], and any later
 //! message to [`MAX_MESSAGE_BYTES`].

@@ -16,10 +16,6 @@ use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
 
-/// The prefix of the [rejection](Welcome::Refused) of an unsupported version. It is the same in every
-/// release.
-pub(crate) const PROTOCOL_REFUSAL: &str = "this build speaks protocol";
-
 /// The first frame of a connection, sent by the connecting process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
@@ -59,14 +55,15 @@ pub(crate) enum Welcome {
         /// The leader's epoch.
         epoch: u64,
     },
-    /// The connection is rejected for this reason.
+    /// The connection is rejected for a reason that the peer only logs.
     Refused(String),
+    /// The JobManager supports only this range of protocol versions.
+    UnsupportedProtocol { min: u32, max: u32 },
+    /// The TaskManager has not proved that it has the cluster's key.
+    Unauthenticated,
+    /// The JobManager uses TLS, and the peer does not.
+    TlsRequired,
 }
-
-/// The [rejection](Welcome::Refused) of a TaskManager that lacks the cluster's key when one is required. A
-/// rejection holds only text in the released protocol, so the TaskManager recognizes it by this text.
-pub(crate) const UNAUTHENTICATED_REFUSAL: &str = "the cluster has users, so its TaskManagers have to be able to read its part of ZooKeeper: give this one the same settings of \
-                        high-availability.zookeeper as the JobManagers have";
 
 /// A message from the leader to a TaskManager.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -97,18 +94,17 @@ pub(crate) enum Command {
     ReadLog(u64, LogRequest),
     /// Return rows of a query. The response carries the request id.
     FetchResults(u64, JobId, results::Request),
-    /// The TaskManager is drained, and may exit: the response to [`FromTaskManager::Leaving`]. Since version 9.
+    /// The TaskManager is drained, and may exit: the response to [`FromTaskManager::Leaving`].
     Release,
-    /// Look for the leader's probe file in a checkpoint directory. Since version 10.
+    /// Look for the leader's probe file in a checkpoint directory.
     ProbeStorage(PathBuf),
-    /// Publish, for the standbys, whether the TaskManager shares the default checkpoint directory. Since
-    /// version 10.
+    /// Publish, for the standbys, whether the TaskManager shares the default checkpoint directory.
     StorageShared(bool),
-    /// Publish which standbys are reachable, because another TaskManager cannot reach the leader. Since version 10.
+    /// Publish which standbys are reachable, because another TaskManager cannot reach the leader.
     Survey,
-    /// Probe the TaskManager at this data exchange address, and report it if it is unreachable. Since version 10.
+    /// Probe the TaskManager at this data exchange address, and report it if it is unreachable.
     ProbePeer(String),
-    /// Keep the job master's part of the latest checkpoint for the next leader. Since version 10.
+    /// Keep the job master's part of the latest checkpoint for the next leader.
     KeepMasterSnapshot(JobId, Box<MasterSnapshot>),
 }
 
@@ -149,17 +145,17 @@ pub(crate) enum FromTaskManager {
     Log(u64, LogReply),
     /// A query's rows, in response to the request with this id.
     Results(u64, results::Reply),
-    /// The job's blocked tasks, for stall detection. Since version 9.
+    /// The job's blocked tasks, for stall detection.
     Blocked(JobId, BlockedTasks),
-    /// The checkpoint since which the job's tasks are idle, or `None` when they are active again. Since version 9.
+    /// The checkpoint since which the job's tasks are idle, or `None` when they are active again.
     Idle(JobId, Option<u64>),
-    /// The TaskManager shuts down once its jobs have moved. Since version 9.
+    /// The TaskManager shuts down once its jobs have moved.
     Leaving,
-    /// Whether the probe file exists: the response to [`Command::ProbeStorage`]. Since version 10.
+    /// Whether the probe file exists: the response to [`Command::ProbeStorage`].
     StorageProbed(PathBuf, bool),
-    /// All data exchange addresses that the TaskManager cannot reach. Since version 10.
+    /// All data exchange addresses that the TaskManager cannot reach.
     Unreachable(BTreeSet<String>),
-    /// The snapshot of the latest [`Command::KeepMasterSnapshot`]. It precedes each inventory. Since version 10.
+    /// The snapshot of the latest [`Command::KeepMasterSnapshot`]. It precedes each inventory.
     MasterSnapshot(JobId, Box<MasterSnapshot>),
 }
 

@@ -7,7 +7,6 @@ use std::sync::Mutex;
 
 use streamkeeper_cluster_common::lock::lock;
 
-use super::message::PROTOCOL_REFUSAL;
 use super::version::{MIN_PROTOCOL, PROTOCOL};
 
 const MAX_PEERS: usize = 64;
@@ -16,13 +15,7 @@ const MAX_PEERS: usize = 64;
 const EXPIRY_MS: u64 = 15_000;
 
 /// The remedy for two processes without a common protocol version.
-pub(crate) const REMEDY: &str = "a cluster can mix only two consecutive releases: run the same release on both \
-                                 processes, and upgrade one release at a time";
-
-/// The response to a peer that offers an unsupported version.
-pub(crate) fn rejection_message(protocol: u32) -> String {
-    format!("{PROTOCOL_REFUSAL} {MIN_PROTOCOL} to {PROTOCOL}, not {protocol}")
-}
+pub(crate) const REMEDY: &str = "run the same release on both processes";
 
 /// Describes the mismatch to the operator of this process.
 pub(crate) fn describe_mismatch(protocol: u32) -> String {

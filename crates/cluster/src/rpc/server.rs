@@ -16,7 +16,7 @@ use streamkeeper_cluster_common::time::monotonic_ms;
 use streamkeeper_cluster_network::tls_mismatch::{self, TlsSide};
 
 use super::frame;
-use super::message::{Hello, PROTOCOL_REFUSAL, PeerRole, Welcome};
+use super::message::{Hello, PeerRole, Welcome};
 use super::rejections::{self, REMEDY, RejectedPeers};
 use super::stream::{RpcTls, Stream};
 use super::version::{MIN_PROTOCOL, PROTOCOL};
@@ -193,7 +193,7 @@ fn accept_handshake(
     let peer = hello.as_ref().map_or_else(|_| peer_address.ip().to_canonical().to_string(), peer_id);
     if !(MIN_PROTOCOL..=PROTOCOL).contains(&protocol) {
         rejected.reject(&peer, protocol, monotonic_ms());
-        // A peer of the next release retries with this release's version, so do not report it.
+        // A peer of the next release retries with this release's version, so do not log it.
         if protocol != PROTOCOL + 1 {
             let peer_description = format!("{peer} at {}", peer_address.ip().to_canonical());
             tls_mismatch::warn(
@@ -201,7 +201,7 @@ fn accept_handshake(
                 &format!("{}; {REMEDY}", rejections::describe_mismatch(protocol)),
             );
         }
-        return send_welcome(&mut stream, &Welcome::Refused(rejections::rejection_message(protocol)));
+        return send_welcome(&mut stream, &Welcome::UnsupportedProtocol { min: MIN_PROTOCOL, max: PROTOCOL });
     }
 
     let hello = hello?;
@@ -228,10 +228,7 @@ fn reject_tls_mismatch(mut socket: TcpStream, side: TlsSide) -> io::Result<()> {
             // Read the `Hello` first: closing with unread data would reset the connection, and discard the
             // response.
             let _: Hello = frame::read(&mut socket, &mut Vec::new())?;
-            send_welcome(
-                &mut socket.into(),
-                &Welcome::Refused(tls_mismatch::explain_side(TlsSide::There).to_owned()),
-            )
+            send_welcome(&mut socket.into(), &Welcome::TlsRequired)
         }
         TlsSide::There => {
             let _ = socket.read(&mut [0; 16 << 10])?;
@@ -245,59 +242,62 @@ pub(crate) fn send_welcome(stream: &mut Stream, welcome: &Welcome) -> io::Result
     stream.write_all(&frame::encode(welcome).map_err(io::Error::other)?)
 }
 
-/// Connects to a JobManager. Returns the stream and the leader's epoch.
-///
-/// # Errors
-/// When the JobManager does not respond, or rejects the connection with a reason.
-pub(crate) fn connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {
-    try_connect(address, tls, hello).inspect_err(|error| {
-        // A non-leader also rejects connections, so check the reason, which the protocol sends as text.
-        let refused =
-            Some(error.to_string()).filter(|reason| reason == tls_mismatch::explain_side(TlsSide::There));
-        if let Some(reason) = tls_mismatch::explain(error).or(refused) {
-            tls_mismatch::warn(format!("the JobManager at {address}"), &reason);
-        }
-    })
+/// Why a connection to a JobManager was not established.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Refused(String),
+    #[error(
+        "the JobManager supports RPC protocols {min} to {max}, and this process {MIN_PROTOCOL} to {PROTOCOL}; \
+         {REMEDY}"
+    )]
+    UnsupportedProtocol { min: u32, max: u32 },
+    #[error(
+        "the cluster has users, so its TaskManagers have to be able to read its part of ZooKeeper: give this one \
+         the same settings of high-availability.zookeeper as the JobManagers have"
+    )]
+    Unauthenticated,
+    #[error("{}", tls_mismatch::explain_side(TlsSide::There))]
+    TlsRequired,
 }
 
-/// Connects to a JobManager, lowering the protocol version in `hello` until the JobManager accepts it. The
-/// lowest version tried is [`MIN_PROTOCOL`].
+/// Connects to a JobManager, and lowers the protocol version in `hello` to the newest that both support.
+/// Returns the stream and the leader's epoch.
 ///
 /// # Errors
-/// As [`connect`].
-pub(crate) fn negotiate(address: &str, tls: &RpcTls, hello: &mut Hello) -> io::Result<(Stream, u64)> {
-    loop {
-        match connect(address, tls, hello) {
-            Err(error) if is_protocol_rejection(&error) && hello.protocol > MIN_PROTOCOL => {
-                hello.protocol -= 1
-            }
-            Err(error) if is_protocol_rejection(&error) => {
-                tls_mismatch::warn(format!("the JobManager at {address}"), &describe_incompatibility(&error));
-                return Err(error);
-            }
-            result => return result,
-        }
+/// When the JobManager does not respond, or rejects the connection.
+pub(crate) fn negotiate(
+    address: &str,
+    tls: &RpcTls,
+    hello: &mut Hello,
+) -> Result<(Stream, u64), ConnectError> {
+    let mut result = connect(address, tls, hello);
+    if let Err(ConnectError::UnsupportedProtocol { max, .. }) = result
+        && (MIN_PROTOCOL..hello.protocol).contains(&max)
+    {
+        hello.protocol = max;
+        result = connect(address, tls, hello);
     }
+
+    let misconfiguration = match &result {
+        Err(ConnectError::Io(error)) => tls_mismatch::explain(error),
+        Err(error @ (ConnectError::UnsupportedProtocol { .. } | ConnectError::TlsRequired)) => {
+            Some(error.to_string())
+        }
+        _ => None,
+    };
+    if let Some(reason) = misconfiguration {
+        tls_mismatch::warn(format!("the JobManager at {address}"), &reason);
+    }
+    result
 }
 
 /// Whether a JobManager responds to a handshake. The handshake names no cluster, so even a leader rejects it.
 pub(crate) fn responds_to_handshake(address: &str, tls: &RpcTls) -> bool {
     let role = PeerRole::Standby { id: "probe".into() };
     handshake(address, tls, &Hello { protocol: MIN_PROTOCOL, cluster: String::new(), role }).is_ok()
-}
-
-/// Whether a JobManager has rejected the protocol version.
-pub(crate) fn is_protocol_rejection(error: &io::Error) -> bool {
-    // Match on the text, because a rejection carries no error code and may come from any release.
-    error.to_string().starts_with(PROTOCOL_REFUSAL)
-}
-
-/// Explains a JobManager's rejection of every version that this process supports.
-pub(crate) fn describe_incompatibility(refusal: &io::Error) -> String {
-    format!(
-        "the JobManager rejects this process's RPC protocol versions, {MIN_PROTOCOL} to {PROTOCOL} (\"{refusal}\"); \
-         {REMEDY}"
-    )
 }
 
 fn handshake(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, Welcome)> {
@@ -311,11 +311,14 @@ fn handshake(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, 
     Ok((stream, welcome))
 }
 
-fn try_connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {
+fn connect(address: &str, tls: &RpcTls, hello: &Hello) -> Result<(Stream, u64), ConnectError> {
     let (stream, welcome) = handshake(address, tls, hello)?;
     match welcome {
         Welcome::Accepted { epoch } => Ok((stream, epoch)),
-        Welcome::Refused(reason) => Err(io::Error::new(io::ErrorKind::PermissionDenied, reason)),
+        Welcome::Refused(reason) => Err(ConnectError::Refused(reason)),
+        Welcome::UnsupportedProtocol { min, max } => Err(ConnectError::UnsupportedProtocol { min, max }),
+        Welcome::Unauthenticated => Err(ConnectError::Unauthenticated),
+        Welcome::TlsRequired => Err(ConnectError::TlsRequired),
     }
 }
 
@@ -366,7 +369,7 @@ mod tests {
                 .1,
             3
         );
-        for (hello, reason) in [(hello(99, "/c"), "not 99"), (hello(PROTOCOL, "/d"), "not /d")] {
+        for (hello, reason) in [(hello(MIN_PROTOCOL - 1, "/c"), REMEDY), (hello(PROTOCOL, "/d"), "not /d")] {
             let error = connect(&address, &RpcTls::default(), &hello).err().expect("refused").to_string();
             assert!(error.contains(reason), "{error}");
         }
@@ -380,7 +383,7 @@ mod tests {
             let mut socket = TcpStream::connect(server.address()).expect("connected");
             socket.write_all(&greeting.expect("short")).expect("sent");
             let welcome: Welcome = frame::read(&mut socket, &mut Vec::new()).expect("a response");
-            assert!(matches!(welcome, Welcome::Refused(reason) if reason.starts_with(PROTOCOL_REFUSAL)));
+            assert_eq!(welcome, Welcome::UnsupportedProtocol { min: MIN_PROTOCOL, max: PROTOCOL });
         }
         let rejected = BTreeMap::from([("127.0.0.1".to_owned(), 3), ("b".to_owned(), 5)]);
         assert_eq!(server.rejected().current(monotonic_ms()), rejected);
@@ -453,7 +456,10 @@ mod tests {
                 Server::start("127.0.0.1:0", "/c", server.clone(), Arc::new(accept)).expect("a port");
             let address = format!("localhost:{}", server.address().port());
             let error = connect(&address, client, &hello(PROTOCOL, "/c")).err().expect("refused");
-            let explanation = tls_mismatch::explain(&error).unwrap_or_else(|| error.to_string());
+            let explanation = match &error {
+                ConnectError::Io(error) => tls_mismatch::explain(error).expect("a TLS mismatch"),
+                rejection => rejection.to_string(),
+            };
             assert!(explanation.contains(wanted), "{explanation}");
         }
     }

@@ -13,42 +13,26 @@ use super::message::{Command, FromLeader, FromTaskManager};
 use crate::plan_version::max_supported_version;
 
 /// The RPC protocol version of this build.
-pub const PROTOCOL: u32 = 11;
+pub const PROTOCOL: u32 = 12;
 
-/// The oldest protocol version that this build supports. The release that speaks this version accepts no
-/// other.
-pub(crate) const MIN_PROTOCOL: u32 = 8;
-
-/// The first protocol version whose messages can span several frames.
-pub(crate) const MULTI_FRAME_PROTOCOL: u32 = 11;
+/// The oldest protocol version that this build supports.
+pub(crate) const MIN_PROTOCOL: u32 = 12;
 
 /// The key in the details of a process's znode that says whether it permits checkpoints with shared files. Release
 /// 0.2.0 lacks it.
 pub(crate) const SHARED_FILES: &str = "shared_files";
 
-/// The protocol version that a process advertises. Releases before protocol version 9 advertise none.
-fn advertised_protocol(description: &Value) -> Option<u64> {
-    description["protocol"].as_u64()
-}
-
 /// Whether a TaskManager with these details in its znode runs the previous release.
 pub(crate) fn is_previous_release(details: &Value) -> bool {
-    let has_older_protocol = advertised_protocol(details).is_none_or(|protocol| protocol < PROTOCOL.into());
-    details["version"].is_string() && (has_older_protocol || max_supported_version(details) < LATEST_VERSION)
+    let Some(protocol) = details["protocol"].as_u64() else { return false };
+    protocol < PROTOCOL.into() || max_supported_version(details) < LATEST_VERSION
 }
 
 /// Names the release of a process, from the `version`, `protocol` and `plan_version` that it reports.
 pub fn describe_release(description: &Value) -> Option<String> {
     let version = description["version"].as_str()?;
-    Some(match advertised_protocol(description) {
-        Some(protocol) => {
-            format!(
-                "{version} (RPC protocol {protocol}, plan version {})",
-                max_supported_version(description)
-            )
-        }
-        None => format!("{version} (RPC protocol 8 or earlier)"),
-    })
+    let protocol = description["protocol"].as_u64()?;
+    Some(format!("{version} (RPC protocol {protocol}, plan version {})", max_supported_version(description)))
 }
 
 /// A message of an established connection.
@@ -74,13 +58,13 @@ impl Message for FromLeader {
             | Command::Close(_)
             | Command::TakeInventory(..)
             | Command::ReadLog(..)
-            | Command::FetchResults(..) => 8,
-            Command::Release => 9,
-            Command::ProbeStorage(_)
+            | Command::FetchResults(..)
+            | Command::Release
+            | Command::ProbeStorage(_)
             | Command::StorageShared(_)
             | Command::Survey
             | Command::ProbePeer(_)
-            | Command::KeepMasterSnapshot(..) => 10,
+            | Command::KeepMasterSnapshot(..) => 12,
         }
     }
 
@@ -100,9 +84,13 @@ impl Message for FromTaskManager {
             | Self::Process(..)
             | Self::Tasks(_)
             | Self::Log(..)
-            | Self::Results(..) => 8,
-            Self::Blocked(..) | Self::Idle(..) | Self::Leaving => 9,
-            Self::StorageProbed(..) | Self::Unreachable(_) | Self::MasterSnapshot(..) => 10,
+            | Self::Results(..)
+            | Self::Blocked(..)
+            | Self::Idle(..)
+            | Self::Leaving
+            | Self::StorageProbed(..)
+            | Self::Unreachable(_)
+            | Self::MasterSnapshot(..) => 12,
         }
     }
 

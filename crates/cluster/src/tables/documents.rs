@@ -107,8 +107,7 @@ pub(crate) fn take_refresh_request(
     request.map(RefreshRequest::deserialize).transpose()
 }
 
-/// The state of a materialized table in its catalog object. Earlier releases read only `job`, and drop the
-/// other fields when they rewrite the object.
+/// The state of a materialized table in its catalog object.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TableDetails {

@@ -80,8 +80,7 @@ pub(crate) fn is_table_job(job: &Job) -> bool {
 
 /// The request of an altered or renamed plain table for the rows of its predecessor.
 ///
-/// It takes the place of a [`RefreshRequest`](super::RefreshRequest), with a `wish` that earlier releases reject.
-/// With any wish that they know, they would discard the rows.
+/// It takes the place of a [`RefreshRequest`](super::RefreshRequest).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "wish", rename_all = "lowercase")]
 pub enum InheritedRows {

@@ -156,9 +156,10 @@ impl Shard for RemoteShard {
                 wanted: (*wanted).clone(),
                 seen: *seen,
                 what,
+                version: version.cloned(),
             };
 
-            connection.write_extended(&ask, version)?;
+            connection.write_message(&ask)?;
             if let ShardQuery::Keys(keys) = question {
                 connection.write_rows(keys)?;
             }
@@ -213,11 +214,11 @@ struct ResponseStream {
 
 impl ShardResponse for ResponseStream {
     fn head(&mut self) -> Result<ShardHeader, ShardError> {
-        let message;
-        (message, self.details) =
-            self.connection.read_extended().map_err(|error| self.peer.on_io_error(&error))?;
-        match message {
-            Message::Head(head) => Ok(head),
+        match self.connection.read_message().map_err(|error| self.peer.on_io_error(&error))? {
+            Message::Head(head, details) => {
+                self.details = details;
+                Ok(head)
+            }
             Message::End(Err(error)) => Err(error),
             _ => Err(self.peer.on_io_error(&protocol_error("unexpected response message"))),
         }
@@ -238,10 +239,9 @@ impl ShardResponse for ResponseStream {
         let Self { peer, mut connection, .. } = *self;
         let to_shard_error = |error| peer.on_io_error(&error);
         loop {
-            let (message, provenance) = connection.read_extended::<Provenance>().map_err(to_shard_error)?;
-            let chunk = match message {
-                Message::Rows => ShardChunk::Rows(connection.read_rows().map_err(to_shard_error)?),
-                Message::Whole => ShardChunk::Whole,
+            let (chunk, provenance) = match connection.read_message().map_err(to_shard_error)? {
+                Message::Rows => (ShardChunk::Rows(connection.read_rows().map_err(to_shard_error)?), None),
+                Message::Whole(provenance) => (ShardChunk::Whole, provenance),
                 Message::End(result) => {
                     peer.release_connection(connection);
                     return result;

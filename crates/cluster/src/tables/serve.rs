@@ -73,12 +73,12 @@ fn authenticate(connection: &mut TableConnection, key: &ClusterKey) -> io::Resul
 
 fn serve_requests(connection: &mut TableConnection) -> io::Result<()> {
     loop {
-        let (message, version) = connection.read_extended::<TableVersion>()?;
+        let message = connection.read_message()?;
         if let Message::OpenWrite { lineage, id, schema } = message {
             serve_write(connection, served(&lineage, 0).and_then(|shard| shard.open_write(id, &schema)))?;
             continue;
         }
-        let Message::Ask { lineage, subtask, wanted, seen, what } = message else {
+        let Message::Ask { lineage, subtask, wanted, seen, what, version } = message else {
             return Err(protocol_error("unexpected request message"));
         };
 
@@ -140,7 +140,7 @@ fn serve_request(
         Err(error) => return Ok(Err(error)),
     };
 
-    connection.write_extended(&Message::Head(head), response.details())?;
+    connection.write_message(&Message::Head(head, response.details().cloned()))?;
     if matches!(request.question, ShardQuery::All | ShardQuery::Follow) {
         connection.flush()?;
     }
@@ -160,7 +160,7 @@ fn write_chunk(
 ) -> io::Result<()> {
     match chunk {
         ShardChunk::Whole => {
-            connection.write_extended(&Message::Whole, provenance).and_then(|()| connection.flush())
+            connection.write_message(&Message::Whole(provenance.cloned())).and_then(|()| connection.flush())
         }
         ShardChunk::Rows(rows) => {
             connection.write_message(&Message::Rows)?;

@@ -7,23 +7,20 @@
 //! `End`, which may come early with an error.
 //!
 //! A writer sends `OpenWrite`, and then each `Write`, to which the TaskManager responds with `Written`.
-//!
-//! A frame may have an extension after its message, which earlier releases ignore and never send: the requested
-//! version after `Ask`, the shard's details after `Head`, and the version reached after `Whole`.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_network::table_socket::{MAGIC, Stream, TableSocket};
+use streamkeeper_dataflow::backend::queryable::versions::{Provenance, ShardDetails, TableVersion};
 use streamkeeper_dataflow::backend::queryable::writes::{WriteId, WriteRequest, WriteResponse};
 use streamkeeper_dataflow::backend::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
 use streamkeeper_dataflow::data::batch::Batch;
 
-pub(super) const VERSION: u16 = 1;
+pub(super) const VERSION: u16 = 2;
 
 /// Maximum size of a message.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
@@ -43,11 +40,14 @@ pub(super) enum Message {
         wanted: ExpectedSchema,
         seen: Option<Version>,
         what: ReadKind,
+        /// The version to read; `None` for the latest.
+        version: Option<TableVersion>,
     },
-    Head(ShardHeader),
+    Head(ShardHeader, Option<ShardDetails>),
     Rows,
     /// The snapshot is complete, and changes follow. Repeated as a heartbeat while there are no changes.
-    Whole,
+    /// It has the version that the rows so far represent, if they are consistent.
+    Whole(Option<Provenance>),
     End(Result<(), ShardError>),
     /// Opens the connection's write session. An error is reported in response to the next `Write`.
     OpenWrite {
@@ -114,20 +114,8 @@ impl TableConnection {
     }
 
     pub(super) fn write_message(&mut self, message: &Message) -> io::Result<()> {
-        self.write_extended(message, None::<&()>)
-    }
-
-    /// Buffers a frame with `message`, followed by `extension` if there is one.
-    pub(super) fn write_extended(
-        &mut self,
-        message: &Message,
-        extension: Option<&impl Serialize>,
-    ) -> io::Result<()> {
         self.write_frame(MAX_MESSAGE_BYTES, |bytes| {
             bytes.extend(postcard::to_extend(message, Vec::new()).map_err(protocol_error)?);
-            if let Some(extension) = extension {
-                bytes.extend(postcard::to_extend(extension, Vec::new()).map_err(protocol_error)?);
-            }
             Ok(())
         })
     }
@@ -155,14 +143,6 @@ impl TableConnection {
 
     pub(super) fn read_message(&mut self) -> io::Result<Message> {
         postcard::from_bytes(&self.read_frame(MAX_MESSAGE_BYTES)?).map_err(protocol_error)
-    }
-
-    /// Reads a message, and the extension after it if the frame has one.
-    pub(super) fn read_extended<T: DeserializeOwned>(&mut self) -> io::Result<(Message, Option<T>)> {
-        let frame = self.read_frame(MAX_MESSAGE_BYTES)?;
-        let (message, rest) = postcard::take_from_bytes(&frame).map_err(protocol_error)?;
-        let extension = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose();
-        Ok((message, extension.map_err(protocol_error)?))
     }
 
     pub(super) fn read_rows(&mut self) -> io::Result<RecordBatch> {

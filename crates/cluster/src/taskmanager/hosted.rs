@@ -22,12 +22,10 @@ use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::job_config;
 use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
-use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_dataflow::transport::network::Network;
 use streamkeeper_dataflow::{Error as RuntimeError, OperatorError, OperatorResult};
 
 use super::local_state::{self, LocalState};
-use crate::plan_version::{self, plan_record};
 use crate::planner::{JobPlan, PLAN_MISMATCH, Planner};
 use crate::rpc::message::{OpenJob, TaskProgress};
 
@@ -273,28 +271,22 @@ fn to_task_error(error: RuntimeError) -> OperatorError {
     if error.is_recoverable() { OperatorError::recoverable(error) } else { OperatorError::fatal(error) }
 }
 
-/// Plans a job so that its fingerprint matches the leader's. On a mismatch, tries earlier plan versions,
-/// because a leader of an earlier release uses an earlier version than the spec asks for.
+/// Plans a job, and checks that its fingerprint matches the leader's.
 pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &dyn Planner) -> OperatorResult<JobPlan> {
-    let mut spec: JobSpec = serde_json::from_str(&open.spec)
+    let spec: JobSpec = serde_json::from_str(&open.spec)
         .map_err(|e| OperatorError::fatal(format!("the job's spec is corrupt: {e}")))?;
-    let mut planned = planner.plan(&spec).map_err(|error| match error.may_pass {
+    let planned = planner.plan(&spec).map_err(|error| match error.may_pass {
         true => OperatorError::recoverable(error),
         false => OperatorError::fatal(error),
     })?;
     let fingerprint = planned.graph.fingerprint();
-    while planned.graph.fingerprint() != open.fingerprint {
-        // The error is recoverable, so that a leader of an earlier release retries until it is upgraded too.
-        let mismatch = || {
-            OperatorError::recoverable(format!(
-                "TaskManager {} {PLAN_MISMATCH} (fingerprint {fingerprint:016x}, the JobManager's is {:016x}); \
-                 run the same version of Streamkeeper everywhere",
-                worker.id, open.fingerprint
-            ))
-        };
-        let older_version = plan_record(&spec).version.checked_sub(1).ok_or_else(mismatch)?;
-        plan_version::store(&mut spec, &PlanRecord::of_version(older_version));
-        planned = planner.plan(&spec).map_err(|_| mismatch())?;
+    if fingerprint != open.fingerprint {
+        // The error is recoverable, so that the job retries until the upgrade of the cluster is complete.
+        return Err(OperatorError::recoverable(format!(
+            "TaskManager {} {PLAN_MISMATCH} (fingerprint {fingerprint:016x}, the JobManager's is {:016x}); \
+             run the same version of Streamkeeper everywhere",
+            worker.id, open.fingerprint
+        )));
     }
     Ok(planned)
 }

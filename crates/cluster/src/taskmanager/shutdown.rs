@@ -16,8 +16,6 @@ pub(super) enum DrainStatus {
     Complete,
     InProgress,
     NoLeader,
-    /// The leader runs a release that cannot drain.
-    Unsupported,
 }
 
 /// The deadlines of a drain. Times count from its start.
@@ -44,7 +42,6 @@ impl DrainTimer {
         let is_cut_off = elapsed.saturating_sub(self.reachable_at) >= OUTAGE_TIMEOUT;
         match status {
             DrainStatus::Complete => Ok(true),
-            DrainStatus::Unsupported => Err("the leader runs an earlier release, which cannot drain"),
             DrainStatus::NoLeader if is_cut_off => Err("no leader is reachable"),
             _ if is_cut_off => Err("ZooKeeper is unreachable"),
             _ if elapsed >= self.timeout => Err("taskmanager.drain.timeout has expired"),
@@ -73,6 +70,5 @@ mod tests {
         assert_eq!(gives_up_at(DrainStatus::InProgress, true), Some(60));
         assert_eq!(gives_up_at(DrainStatus::InProgress, false), Some(14));
         assert_eq!(gives_up_at(DrainStatus::NoLeader, true), Some(14));
-        assert_eq!(gives_up_at(DrainStatus::Unsupported, true), Some(10));
     }
 }

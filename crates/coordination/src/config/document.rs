@@ -44,8 +44,7 @@ const TOMBSTONE_KEY: &str = "$deleted";
 
 impl Document {
     /// The data of a tombstone, the revision that deletes a document. The znode stays, so that revisions keep
-    /// increasing and running jobs see the deletion at a barrier. Earlier releases read a tombstone as a
-    /// document whose keys were all removed.
+    /// increasing and running jobs see the deletion at a barrier.
     pub fn tombstone() -> Value {
         serde_json::json!({ TOMBSTONE_KEY: true })
     }

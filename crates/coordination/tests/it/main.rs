@@ -6,6 +6,7 @@ mod documents;
 mod election;
 mod guard;
 mod jobs;
+mod layout_version;
 mod membership;
 mod proxy;
 mod refusals;

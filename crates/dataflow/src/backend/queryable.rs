@@ -54,6 +54,8 @@ pub struct ExpectedSchema {
     pub columns: Vec<String>,
     /// The key columns. Empty if the reader accepts any key.
     pub key: Vec<String>,
+    /// Whether a subscriber gets the increments of the rows' counts, instead of the counts.
+    pub wants_increments: bool,
 }
 
 /// The kind of read that is requested from a shard.
@@ -169,7 +171,7 @@ pub trait ShardResponse: Send {
     /// When the response stream is interrupted.
     fn read(self: Box<Self>, each: &mut dyn FnMut(ShardChunk) -> bool) -> Result<(), ShardError>;
 
-    /// The details that follow the header of a `Status` or `Follow` response. Earlier releases send none.
+    /// The details that follow the header of a `Status` or `Follow` response.
     fn details(&self) -> Option<&ShardDetails> {
         None
     }

@@ -15,9 +15,6 @@ use streamkeeper_dataflow::OperatorResult;
 use super::rows::{Epoch, counts_and_epochs};
 use crate::keys::GroupTable;
 
-/// The expected key with which a subscriber requests increments. Earlier releases reject it.
-pub(super) const INCREMENTS_KEY: &str = "$increments";
-
 /// The count column holds an increment plus this number, which distinguishes it from counts and markers.
 const INCREMENT_BIAS: i64 = 1 << 62;
 

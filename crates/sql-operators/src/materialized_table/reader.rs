@@ -26,7 +26,6 @@ use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::BATCH_ROWS;
-use super::increments::INCREMENTS_KEY;
 use super::plain::{LocalTable, Uncommitted};
 use super::snapshot::QuerySnapshot;
 use crate::keys::{GroupTable, hash_columns};
@@ -326,11 +325,9 @@ impl Reader {
         self.with_retries(should_continue, |location| {
             let responses = match location.ask_all(&self.expected_schema, &ShardQuery::Follow) {
                 Err(ShardError::Unfit(_)) if !self.has_key => {
-                    let key = vec![INCREMENTS_KEY.to_owned()];
-                    location.ask_all(
-                        &ExpectedSchema { key, ..self.expected_schema.clone() },
-                        &ShardQuery::Follow,
-                    )?
+                    let columns = self.expected_schema.columns.clone();
+                    let wanted = ExpectedSchema { columns, key: Vec::new(), wants_increments: true };
+                    location.ask_all(&wanted, &ShardQuery::Follow)?
                 }
                 responses => responses?,
             };

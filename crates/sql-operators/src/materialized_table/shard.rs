@@ -28,7 +28,6 @@ use streamkeeper_sql_expr::shape::Shape;
 pub(super) use self::handle::ShardHandle;
 use super::change_counter::ChangeCounter;
 use super::history::{Barrier, History};
-use super::increments::INCREMENTS_KEY;
 use super::plain::{PreparedWrite, Sequences, WriteQueue};
 use super::rows::{Epoch, TableRows, counts_and_epochs};
 use crate::keyed::KeyedOperator;
@@ -210,14 +209,14 @@ impl Shard {
 
     /// The positions of the requested columns, followed by those of count and epoch.
     fn column_positions(&self, wanted: &ExpectedSchema) -> Result<Vec<usize>, ShardError> {
-        let ExpectedSchema { columns, key } = &self.columns;
+        let ExpectedSchema { columns, key, .. } = &self.columns;
         let altered = |what: String| {
             ShardError::Unfit(
                 SqlState::FeatureNotSupported
                     .tag(format!("it has been altered, and {what}: run the statement again")),
             )
         };
-        if !wanted.key.is_empty() && wanted.key != *key && wanted.key != [INCREMENTS_KEY] {
+        if !wanted.key.is_empty() && wanted.key != *key {
             return Err(altered(format!("its key is no longer ({})", wanted.key.join(", "))));
         }
         let position = |name: &String| {

@@ -204,8 +204,6 @@ impl BatchSender {
             });
         };
 
-        // The shards of earlier releases report no versions.
-        let has_versions = responses.iter().all(|response| response.details().is_some());
         let aligner = ShardAligner::new(responses.len());
         let checked_at = Mutex::new(Instant::now());
         // Check the table's location, because a TaskManager that is partitioned from its leader would keep
@@ -223,7 +221,7 @@ impl BatchSender {
             // An empty batch would mark a version boundary.
             ShardChunk::Rows(rows) if rows.num_rows() == 0 => Ok(true),
             ShardChunk::Rows(rows) => Ok(self.send(Message::Rows(rows))),
-            ShardChunk::Whole if has_versions && received.reached_version.is_none() => {
+            ShardChunk::Whole if received.reached_version.is_none() => {
                 if mixes.fetch_add(1, Ordering::Relaxed) < max_mixes {
                     return Ok(self.should_continue());
                 }

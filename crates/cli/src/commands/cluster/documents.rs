@@ -222,10 +222,6 @@ fn send_request(client: &Client, method: Method, path: &str, body: Option<&Value
     client.parse_response(&response).map_err(|failure| match response.status {
         // These errors come from the cluster's state, so they are not usage errors.
         StatusCode::NOT_FOUND | StatusCode::CONFLICT => Failure { code: 1, ..failure },
-        StatusCode::METHOD_NOT_ALLOWED => Failure::job(
-            "the cluster runs an earlier release, which cannot change single keys or delete documents: \
-             upgrade it, or use --zookeeper SERVERS",
-        ),
         _ => failure,
     })
 }

@@ -64,7 +64,7 @@ pub(crate) struct UndrainArgs {
 /// Drains a TaskManager, or lists all of them.
 pub(crate) fn drain(args: &DrainArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let state = fetch_state(&client)?;
+    let state = client.get(TASK_MANAGERS_PATH)?;
     let Some(name) = &args.task_manager else {
         return print(&if args.target.json { format!("{state}\n") } else { format_table(&state) });
     };
@@ -83,7 +83,7 @@ pub(crate) fn drain(args: &DrainArgs) -> Result<(), Failure> {
 /// Lets a drained TaskManager accept slots again.
 pub(crate) fn undrain(args: &UndrainArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    fetch_state(&client)?;
+    client.get(TASK_MANAGERS_PATH)?;
     let response = client.post(&action_path(&args.task_manager, "undrain"), &json!({}))?;
     match args.target.json {
         true => print(&format!("{response}\n")),
@@ -93,11 +93,6 @@ pub(crate) fn undrain(args: &UndrainArgs) -> Result<(), Failure> {
 
 fn action_path(name: &str, action: &str) -> String {
     format!("{TASK_MANAGERS_PATH}/{}/{action}", encode_component(name))
-}
-
-fn fetch_state(client: &Client) -> Result<Value, Failure> {
-    let unsupported = || Failure::job("the leader runs an earlier release, which cannot drain TaskManagers");
-    client.get_optional(TASK_MANAGERS_PATH)?.ok_or_else(unsupported)
 }
 
 fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -117,7 +112,7 @@ fn wait_until_drained(
     let indicator = WaitIndicator::start("Draining", args.target.json);
 
     loop {
-        let state = fetch_state(client)?;
+        let state = client.get(TASK_MANAGERS_PATH)?;
         let pending = pending_task_managers(client, &state, drain_response)?;
         if pending.is_empty() {
             return Ok(());

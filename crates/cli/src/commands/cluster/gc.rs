@@ -46,22 +46,14 @@ pub(crate) struct GcArgs {
 
 /// Finds orphaned checkpoints, and deletes them if requested.
 pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
-    let ClusterTarget { jobmanager, set, json } = &args.target;
-    let config = configuration(set)?;
-    let configured_directory = ClusterConfig::new(config.clone()).checkpoint_directory();
+    let ClusterTarget { set, json, .. } = &args.target;
+    let configured_directory = ClusterConfig::new(configuration(set)?).checkpoint_directory();
     let directories = args.directories.iter().cloned().chain(configured_directory).collect();
     let lineages = args.lineages.iter().cloned().collect();
     let options = GcOptions { directories, lineages, ..GcOptions::default() };
 
     let findings = match discovery::choose_metadata_source(None, &args.target)? {
-        MetadataSource::JobManager(client) if client.get_optional(NEEDED_CHECKPOINTS_PATH)?.is_some() => {
-            find_by(|| fetch_needed_checkpoints(&client), &options)?
-        }
-        // An older JobManager lacks the route for needed checkpoints, so read them from ZooKeeper.
-        MetadataSource::JobManager(_) => find_orphans_via_zookeeper(
-            discovery::with_cluster_zookeeper(config, None, jobmanager.as_deref())?,
-            &options,
-        )?,
+        MetadataSource::JobManager(client) => find_by(|| fetch_needed_checkpoints(&client), &options)?,
         MetadataSource::ZooKeeper(config) => find_orphans_via_zookeeper(*config, &options)?,
     };
 

@@ -19,13 +19,7 @@ pub(super) fn upload(client: &Client, spec: &mut JobSpec) -> Result<(), Failure>
     if !uses_files(spec) {
         return Ok(());
     }
-    let Some(limits) = client.get_optional(FILES_PATH)? else {
-        tracing::warn!(
-            "the leader runs an earlier release, which accepts no uploads: the files of the job's UDFs must exist \
-             at the same paths on every host"
-        );
-        return Ok(());
-    };
+    let limits = client.get(FILES_PATH)?;
     let Some(max_bytes) = limits["max_bytes"].as_u64().filter(|bytes| *bytes > 0) else { return Ok(()) };
 
     let files = collect(spec, max_bytes).map_err(Failure::usage)?;

@@ -135,8 +135,7 @@ impl JobManagerHandle {
             let location = self.directory().locate_job(id, job)?;
             let mut is_filled = true;
             for (_, response) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
-                // Count a shard without details as caught up: an earlier release does not report them.
-                is_filled &= response.details().is_none_or(|details| details.is_caught_up);
+                is_filled &= response.details().is_some_and(|details| details.is_caught_up);
                 response.read(&mut |_| true)?;
             }
             Ok(is_filled || is_overdue)

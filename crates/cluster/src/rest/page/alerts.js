@@ -64,9 +64,7 @@ const remove = async (receiver, refresh) => {
 };
 
 export const alerts = async (_, refresh) => {
-  // A leader of an earlier release has no alerts API.
-  const settings = await request(extension("alerts")).catch((error) => (error.status === 404 ? null : Promise.reject(error)));
-  if (!settings) return [el("h1", {}, "Alerts"), el("p", {}, "The leading JobManager does not support alerts.")];
+  const settings = await request(extension("alerts"));
   return [
     el("h1", {}, "Alerts"),
     el("pre", { class: "bad" }, settings.problem ?? ""),

@@ -6,9 +6,9 @@ import { button, el, state } from "./dom.js";
 
 const COLOURS = { ACTIVE: "RUNNING", DRAINING: "RESTARTING", DRAINED: "CANCELED", BLOCKED: "FAILED" };
 
-/** The placement state of each TaskManager, by id. A leader of an earlier release has none. */
+/** The placement state of each TaskManager, by id. */
 export const placements = async () => {
-  const { taskmanagers } = await request(extension("taskmanagers")).catch(() => ({ taskmanagers: [] }));
+  const { taskmanagers } = await request(extension("taskmanagers"));
   const isUnique = (name) => taskmanagers.filter((one) => one.resource_id === name).length === 1;
   // A drain by resource id outlasts a restart, but would also cover other TaskManagers of that name.
   return new Map(taskmanagers.map((one) => [one.id, { ...one, target: (isUnique(one.resource_id) && one.resource_id) || one.id }]));

@@ -118,8 +118,7 @@ const toolbar = (summary, matching, refresh) => {
     chip("attention", "Need attention", summary.attention),
     chip("running", "Running", summary.running),
     chip("ended", "Ended", summary.ended),
-    // A leader of an earlier release does not count queries separately.
-    summary.queries !== undefined && chip("queries", "Queries", summary.queries),
+    chip("queries", "Queries", summary.queries),
     (summary.plain_tables > 0 || filter.show === "plain-tables") && chip("plain-tables", "Plain tables", summary.plain_tables),
     el(
       "span",

@@ -4,7 +4,7 @@ const ROLES = ["see", "operate", "administer"];
 
 let user = { name: null, role: "administer" };
 
-/** An earlier release does not report the user. The server enforces roles in any case. */
+/** The roles only hide controls. The server enforces them in any case. */
 export const setUser = (current) => {
   if (current) user = current;
 };

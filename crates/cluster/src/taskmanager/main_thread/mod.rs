@@ -4,7 +4,6 @@
 mod commands;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,12 +36,10 @@ use crate::leader_report::{REACHABILITY_KEY, Reachability, UNSHARED_STORAGE_KEY}
 use crate::planner::{JobPlan, Planner};
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
-use crate::rpc::message::{
-    Command, FromLeader, FromTaskManager, Hello, OpenJob, PeerRole, Registration, UNAUTHENTICATED_REFUSAL,
-};
-use crate::rpc::server::{describe_incompatibility, is_protocol_rejection, negotiate};
+use crate::rpc::message::{Command, FromLeader, FromTaskManager, Hello, OpenJob, PeerRole, Registration};
+use crate::rpc::server::{ConnectError, negotiate};
 use crate::rpc::stream::{RpcTls, Stream};
-use crate::rpc::version::{Message, PROTOCOL};
+use crate::rpc::version::PROTOCOL;
 use crate::storage_probe;
 
 /// The key under which the TaskManager's document lists abandoned tasks, which did not stop when cancelled.
@@ -65,7 +62,7 @@ pub(super) enum Event {
     /// An input for the [`LeaderLink`].
     Link(link::Event),
     /// A connection attempt's number and result: the stream, the leader's epoch, and the protocol version.
-    ConnectResult(u64, io::Result<(Stream, u64, u32)>),
+    ConnectResult(u64, Result<(Stream, u64, u32), ConnectError>),
     /// An event on the leader connection with this attempt number.
     Rpc(u64, connection::Event<FromLeader>),
     /// An event from a hosted job.
@@ -207,9 +204,8 @@ impl TaskManagerThread {
             }
             Event::ConnectResult(attempt, Err(error)) => {
                 tracing::debug!("cannot connect to the leader: {error}");
-                self.publish_rejection(
-                    is_protocol_rejection(&error).then(|| describe_incompatibility(&error)),
-                );
+                let is_incompatible = matches!(error, ConnectError::UnsupportedProtocol { .. });
+                self.publish_rejection(is_incompatible.then(|| error.to_string()));
                 if !self.link.is_connected() {
                     self.start_survey();
                 }
@@ -293,15 +289,14 @@ impl TaskManagerThread {
         let is_first = !std::mem::replace(&mut self.is_leaving, true);
         match &self.connection {
             _ if self.is_released => DrainStatus::Complete,
-            Some((_, connection)) if connection.protocol() >= FromTaskManager::Leaving.min_protocol() => {
+            Some((_, connection)) => {
                 if is_first {
                     tracing::info!("shutting down: asking the leader to move all jobs away");
                     connection.send(&FromTaskManager::Leaving);
                 }
                 DrainStatus::InProgress
             }
-            _ if self.jobs.is_empty() => DrainStatus::Complete,
-            Some(_) => DrainStatus::Unsupported,
+            None if self.jobs.is_empty() => DrainStatus::Complete,
             None => DrainStatus::NoLeader,
         }
     }
@@ -361,11 +356,10 @@ impl TaskManagerThread {
             let mut hello =
                 Hello { protocol: PROTOCOL, cluster, role: PeerRole::TaskManager { id, epoch, proof } };
             let result = negotiate(&address, &tls, &mut hello);
-            if let Err(rejection) = &result
-                && rejection.to_string() == UNAUTHENTICATED_REFUSAL
+            if let Err(rejection @ ConnectError::Unauthenticated) = &result
                 && block_on(key.mark_suspect())
             {
-                tls_mismatch::warn(format!("the JobManager at {address}"), UNAUTHENTICATED_REFUSAL);
+                tls_mismatch::warn(format!("the JobManager at {address}"), &rejection.to_string());
             }
             let _ = events.send(Event::ConnectResult(
                 attempt,
@@ -373,7 +367,7 @@ impl TaskManagerThread {
             ));
         };
         if let Err(error) = std::thread::Builder::new().name("rpc-connect".into()).spawn(connect_to_leader) {
-            let _ = failure_sender.send(Event::ConnectResult(attempt, Err(error)));
+            let _ = failure_sender.send(Event::ConnectResult(attempt, Err(error.into())));
         }
     }
 

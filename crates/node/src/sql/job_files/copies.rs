@@ -86,8 +86,7 @@ pub(in crate::sql) struct LocalCopies(Vec<Arc<LocalCopy>>);
 
 impl LocalCopies {
     pub(in crate::sql) fn for_job(spec: &JobSpec) -> Result<Self, PlanError> {
-        // Copy nothing if the spec has no file store, as with a leader of the previous release. The job then
-        // reads its files from their original paths.
+        // A job without a file store reads its files from their original paths.
         let Some(store) = store_of(spec) else { return Ok(Self(Vec::new())) };
         let copy = |file: JobFile| {
             let name = file.path.display().to_string();

@@ -20,7 +20,7 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use super::Shard;
 use crate::materialized_table::BATCH_ROWS;
 use crate::materialized_table::history::{Barrier, FollowerStep};
-use crate::materialized_table::increments::{INCREMENTS_KEY, SeenKeys, to_increments};
+use crate::materialized_table::increments::{SeenKeys, to_increments};
 use crate::materialized_table::plain::ShardWriteSession;
 use crate::materialized_table::rows::{Epoch, Snapshot, counts_and_epochs};
 
@@ -124,7 +124,7 @@ impl queryable::Shard for ShardHandle {
                         barrier: selected,
                         rows,
                         follower,
-                        sends_increments: request.wanted.key == [INCREMENTS_KEY],
+                        sends_increments: request.wanted.wants_increments,
                     })
                 }
             };

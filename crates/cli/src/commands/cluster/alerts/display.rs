@@ -53,8 +53,7 @@ fn format_alert(alert: &Value) -> String {
 
 /// Formats the root-cause alerts. If `all` is true, formats every firing alert.
 pub(super) fn format_alerts(response: &Value, show_all: bool) -> String {
-    // Fall back to all firing alerts for an older leader, which does not report root causes.
-    let list_key = if show_all || !response["causes"].is_array() { "firing" } else { "causes" };
+    let list_key = if show_all { "firing" } else { "causes" };
     let mut lines: String = array_field(response, list_key).map(format_alert).collect();
     if lines.is_empty() {
         lines.push_str("No alerts.\n");
