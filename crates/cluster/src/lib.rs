@@ -11,7 +11,7 @@
 //! - [`config`]: the cluster's configuration keys
 //! - [`gc`]: garbage collection of orphaned checkpoints; `lineage_owner`: which job owns a checkpoint
 //!   directory
-//! - `job_files`: the jars and Python modules that jobs carry; `spec_details`: where a spec lists them
+//! - `job_files`: the jars and Python modules that jobs carry; `spec_details`: single settings of a spec
 //! - [`documents`]: updates of configuration documents
 //! - [`console`]: server-side SQL planning; `trends`: recent metric history
 //! - `isolated_planning`: planning that is isolated from the process; `sealed`: encryption of passwords in SQL
@@ -58,7 +58,7 @@ pub use jobmanager::{
     UpgradeStatus,
 };
 pub use plan_version::plan_record;
-pub use planner::{JobPlan, PlanError, Planner, QUERY};
+pub use planner::{JobPlan, PlanError, Planner};
 pub use planner::{PLAN_VERSION, ReplicationSlot, SHADOW_SUFFIX};
 pub use rest::{RestListener, RestOptions, RestServer};
 pub use rpc::reencode_frame;

@@ -6,9 +6,6 @@ use serde_json::Value;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::monitoring::table_status::TableStatus;
 
-/// The key of a pipeline's definition in its spec's details. The secrets in it are encrypted.
-pub const PIPELINE: &str = "pipeline";
-
 /// A version has failed if it restarts this often before its first checkpoint.
 pub const MAX_FAILED_STARTS: u32 = 3;
 

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::JobSpec;
@@ -18,10 +18,6 @@ use streamkeeper_dataflow::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERS
 use streamkeeper_zookeeper::block_on;
 
 use crate::planner::{PLAN_VERSION, Planner};
-use crate::spec_details::set_detail;
-
-/// The key of [`PlanRecord::decisions`] in the details of a spec.
-pub(crate) const PLAN_DECISIONS: &str = "plan_decisions";
 
 /// The configuration key with which the user chooses a version.
 pub(crate) const CONFIG_KEY: &str = "table.plan.version";
@@ -29,24 +25,16 @@ pub(crate) const CONFIG_KEY: &str = "table.plan.version";
 /// The plan version of a spec that stores no version, unless the job's state needs an older one.
 const UNVERSIONED_SPEC_VERSION: u32 = 1;
 
-fn version_in(details: &Value) -> Option<u32> {
-    details[PLAN_VERSION].as_u64().map(|version| u32::try_from(version).unwrap_or(u32::MAX))
-}
-
 /// The plan version and the planner's decisions that a job's spec stores.
 pub fn plan_record(spec: &JobSpec) -> PlanRecord {
-    let mut record = PlanRecord::of_version(version_in(&spec.details).unwrap_or(UNVERSIONED_SPEC_VERSION));
-    record.decisions = serde_json::from_value(spec.details[PLAN_DECISIONS].clone()).unwrap_or_default();
+    let mut record = PlanRecord::of_version(spec.details.plan_version.unwrap_or(UNVERSIONED_SPEC_VERSION));
+    record.decisions.clone_from(&spec.details.plan_decisions);
     record
 }
 
 pub(crate) fn store(spec: &mut JobSpec, record: &PlanRecord) {
-    set_detail(spec, PLAN_VERSION, record.version.into());
-    if !record.decisions.is_empty() {
-        set_detail(spec, PLAN_DECISIONS, json!(record.decisions));
-    } else if let Some(details) = spec.details.as_object_mut() {
-        details.remove(PLAN_DECISIONS);
-    }
+    spec.details.plan_version = Some(record.version);
+    spec.details.plan_decisions.clone_from(&record.decisions);
 }
 
 /// Stores the plan version and the planner's decisions in the spec, so that other processes build the same
@@ -61,9 +49,7 @@ pub(crate) fn store_planned(spec: &mut JobSpec, graph: &JobGraph) {
 
 /// Lets a job that starts without state make its own decisions.
 pub(crate) fn clear_decisions(spec: &mut JobSpec) {
-    if let Some(details) = spec.details.as_object_mut() {
-        details.remove(PLAN_DECISIONS);
-    }
+    spec.details.plan_decisions.clear();
 }
 
 pub(crate) fn generations(spec: &JobSpec) -> Generations {
@@ -90,7 +76,7 @@ pub(crate) fn chooses_slots(spec: &JobSpec) -> bool {
 
 /// Whether the spec stores a plan version. Specs of compiled programs and of early releases do not.
 pub(crate) fn is_versioned(spec: &JobSpec) -> bool {
-    version_in(&spec.details).is_some()
+    spec.details.plan_version.is_some()
 }
 
 /// Whether the cluster may choose the spec's plan version. The spec must already have the defaults that
@@ -101,7 +87,8 @@ pub(crate) fn leaves_version_to_cluster(spec: &JobSpec) -> bool {
 
 /// The newest plan version that a process supports, read from the details in its znode.
 pub(crate) fn max_supported_version(details: &Value) -> u32 {
-    version_in(details).unwrap_or(LAST_UNRECORDED_VERSION)
+    let advertised = details[PLAN_VERSION].as_u64();
+    advertised.map_or(LAST_UNRECORDED_VERSION, |version| u32::try_from(version).unwrap_or(u32::MAX))
 }
 
 /// Gives a job that is being submitted the newest version that all JobManagers and TaskManagers support.
@@ -137,7 +124,7 @@ pub(crate) fn inherit_from_path(
     if pinned(spec).is_some() {
         return Ok(false);
     }
-    let Some(newest) = version_in(&spec.details) else { return Ok(false) };
+    let Some(newest) = spec.details.plan_version else { return Ok(false) };
     let chosen = choose_plan(path, newest, |version| graph_at_version(planner, spec, version));
     Ok(chosen.map_err(|error| error.to_string())?.is_some_and(|record| inherit(spec, &record)))
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use serde_json::Value;
 use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
@@ -23,18 +22,7 @@ use crate::pipeline::PipelineController;
 use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
 use crate::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};
 
-/// The key, in the details of a spec and of its result, that marks a SELECT whose rows a client fetches.
-/// Without it, the rows are printed.
-pub const QUERY: &str = "query";
-
-/// Whether the details of a spec or a result mark the job as a query; see [`QUERY`].
-pub(crate) fn is_query(details: &Value) -> bool {
-    details.get(QUERY).is_some_and(|query| query == true)
-}
-
-/// The key of the plan version in a spec's details. The plan version selects the planner's rules. It is fixed
-/// at submission, so that later releases build the same graph. A process advertises its newest plan version
-/// under the same key.
+/// The key under which a process advertises its newest plan version.
 pub const PLAN_VERSION: &str = "plan_version";
 
 /// Part of the error of a TaskManager whose graph differs from the leader's. It is the same in every later release.

@@ -15,14 +15,8 @@ use std::sync::OnceLock;
 use serde_json::Value;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::config::secret::{KEY_ENV, Key, Plain};
-use streamkeeper_coordination::jobs::{JobKind, JobSpec};
+use streamkeeper_coordination::jobs::{JobKind, JobRole, JobSpec};
 use streamkeeper_diagnostics::secret::{self, HIDDEN, hidden, is_secret, names_secret, with_secret_parts};
-
-use crate::job_files::{FILES, SCRIPT_DIRECTORY, STORE};
-use crate::pipeline::PIPELINE;
-use crate::plan_version::PLAN_DECISIONS;
-use crate::planner::PLAN_VERSION;
-use crate::spec_details::set_detail;
 
 /// The prefix of an encrypted password.
 const CIPHERTEXT_PREFIX: &str = "streamkeeper-sealed:";
@@ -87,13 +81,14 @@ pub(crate) fn spec_for_workers(spec: &JobSpec) -> Result<JobSpec, String> {
 pub(crate) fn is_same_job(one: &JobSpec, other: &JobSpec) -> bool {
     match (open_job(one), open_job(other)) {
         (Ok(mut one), Ok(mut other)) => {
-            // Ignore these details: the cluster adds the first three keys, and earlier releases submitted
-            // none of the five. `FILES` is still compared if both specs have it.
-            for key in [PLAN_VERSION, PLAN_DECISIONS, STORE, FILES, SCRIPT_DIRECTORY] {
-                let is_in_both = one.details.get(key).is_some() && other.details.get(key).is_some();
-                if key != FILES || !is_in_both {
-                    [&mut one, &mut other].into_iter().for_each(|spec| set_detail(spec, key, Value::Null));
-                }
+            // Ignore what the cluster adds, and what a stored job may lack although its script is the same.
+            let compares_files = one.details.files.is_some() && other.details.files.is_some();
+            for details in [&mut one.details, &mut other.details] {
+                details.plan_version = None;
+                details.plan_decisions.clear();
+                details.file_store = None;
+                details.script_directory = None;
+                details.files.take_if(|_| !compares_files);
             }
             one.is_same_as(&other)
         }
@@ -120,7 +115,8 @@ pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
 
 /// The definition of a pipeline job, with its passwords decrypted if this process has their key.
 pub(crate) fn open_pipeline(spec: &JobSpec) -> Value {
-    let mut definition = spec.details[PIPELINE].clone();
+    let JobRole::Pipeline { definition, .. } = spec.role() else { return Value::Null };
+    let mut definition = definition.clone();
     map_json_secrets("", &mut definition, &|value| decrypt(key(), value));
     definition
 }
@@ -243,7 +239,7 @@ fn map_job_secrets(spec: &mut JobSpec, change: &dyn Fn(&str) -> Option<String>) 
     for (key, value) in &mut spec.configuration {
         *value = map_option_secrets(key, is_secret(key), value, change);
     }
-    if let Some(definition) = spec.details.get_mut(PIPELINE) {
+    if let JobRole::Pipeline { definition, .. } = &mut spec.details.role {
         map_json_secrets("", definition, change);
     }
 }

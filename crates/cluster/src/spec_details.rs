@@ -1,20 +1,11 @@
-//! Writes the free-form details of a job spec, and reads single settings from it.
+//! Reads single settings from a job's spec.
 
 use std::time::Duration;
 
-use serde_json::Value;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::{Config, RESET_EVENT_TIME, parse_duration};
 use streamkeeper_dataflow::snapshot::event_time::EventTimeReset;
-
-/// Sets a key in the details of a spec, which a client may have sent as any JSON value.
-pub(crate) fn set_detail(spec: &mut JobSpec, key: &str, value: Value) {
-    if !spec.details.is_object() {
-        spec.details = Value::Null;
-    }
-    spec.details[key] = value;
-}
 
 /// The value of a duration setting in a spec, or else its default.
 pub(crate) fn duration_setting(spec: &JobSpec, key: &str) -> Duration {

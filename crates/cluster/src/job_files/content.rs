@@ -9,9 +9,8 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Component, Path, PathBuf};
 
+use streamkeeper_coordination::jobs::{FileKind, JobFile};
 use streamkeeper_files::disk;
-
-use super::manifest::{FileKind, JobFile};
 
 /// Maximum size of a chunk. In Base64 it fits the body of a REST request.
 pub(super) const MAX_CHUNK_BYTES: usize = 2 << 20;
@@ -54,48 +53,44 @@ impl PackedFile {
     }
 }
 
-impl JobFile {
-    /// Copies the file from a chunk store into an empty directory. Returns the path to use instead of the
-    /// original path.
-    ///
-    /// # Errors
-    /// When a chunk is missing or corrupt, or the copy cannot be written.
-    pub fn extract(&self, store: &Path, directory: &Path) -> io::Result<PathBuf> {
-        if self.kind != FileKind::PythonModules {
-            let copy =
-                directory.join(self.path.file_name().ok_or_else(|| corruption_error("it has no file name"))?);
-            self.copy(store, &mut File::create(&copy)?)?;
-            return Ok(copy);
-        }
-
-        let mut content = Vec::new();
-        self.copy(store, &mut content)?;
-        let files: Vec<(&str, &[u8])> = postcard::from_bytes(&content).map_err(corruption_error)?;
-        for (name, bytes) in files {
-            if name.is_empty()
-                || !Path::new(name).components().all(|part| matches!(part, Component::Normal(_)))
-            {
-                return Err(corruption_error(format!("`{name}` is not a path within the directory")));
-            }
-            let path = directory.join(name);
-            std::fs::create_dir_all(path.parent().unwrap_or(directory))?;
-            std::fs::write(path, bytes)?;
-        }
-        Ok(directory.to_owned())
+/// Copies a file from a chunk store into an empty directory. Returns the path to use instead of the
+/// original path.
+///
+/// # Errors
+/// When a chunk is missing or corrupt, or the copy cannot be written.
+pub fn extract(file: &JobFile, store: &Path, directory: &Path) -> io::Result<PathBuf> {
+    if file.kind != FileKind::PythonModules {
+        let copy =
+            directory.join(file.path.file_name().ok_or_else(|| corruption_error("it has no file name"))?);
+        copy_chunks(file, store, &mut File::create(&copy)?)?;
+        return Ok(copy);
     }
 
-    fn copy(&self, store: &Path, to: &mut impl Write) -> io::Result<()> {
-        for name in &self.chunks {
-            let path = store.join(name);
-            let chunk = disk::read(&path)
-                .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-            if digest(&chunk) != *name {
-                return Err(corruption_error(format!("{} does not match its digest", path.display())));
-            }
-            to.write_all(&chunk)?;
+    let mut content = Vec::new();
+    copy_chunks(file, store, &mut content)?;
+    let files: Vec<(&str, &[u8])> = postcard::from_bytes(&content).map_err(corruption_error)?;
+    for (name, bytes) in files {
+        if name.is_empty() || !Path::new(name).components().all(|part| matches!(part, Component::Normal(_))) {
+            return Err(corruption_error(format!("`{name}` is not a path within the directory")));
         }
-        Ok(())
+        let path = directory.join(name);
+        std::fs::create_dir_all(path.parent().unwrap_or(directory))?;
+        std::fs::write(path, bytes)?;
     }
+    Ok(directory.to_owned())
+}
+
+fn copy_chunks(file: &JobFile, store: &Path, to: &mut impl Write) -> io::Result<()> {
+    for name in &file.chunks {
+        let path = store.join(name);
+        let chunk = disk::read(&path)
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
+        if digest(&chunk) != *name {
+            return Err(corruption_error(format!("{} does not match its digest", path.display())));
+        }
+        to.write_all(&chunk)?;
+    }
+    Ok(())
 }
 
 fn corruption_error(reason: impl ToString) -> io::Error {
@@ -112,7 +107,7 @@ mod tests {
         for (name, chunk) in packed.chunks() {
             std::fs::write(store.path().join(name), [chunk, corruption].concat())?;
         }
-        let copy = packed.file().extract(store.path(), directory.path())?;
+        let copy = extract(packed.file(), store.path(), directory.path())?;
         Ok((directory, copy))
     }
 

@@ -15,9 +15,9 @@ mod needs;
 mod recent_uses;
 mod store;
 
-pub use self::content::PackedFile;
-pub(crate) use self::manifest::{FILES, STORE, with_statements_of};
-pub use self::manifest::{FileKind, JobFile, SCRIPT_DIRECTORY, files_of, set_files, store_of};
+pub use self::content::{PackedFile, extract};
+pub(crate) use self::manifest::with_statements_of;
+pub use self::manifest::{files_of, set_files, store_of};
 pub(crate) use self::store::{ChunkStore, UploadError, with_relocated_store};
 
 /// The configuration key of the size limit.

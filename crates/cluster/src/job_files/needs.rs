@@ -59,8 +59,10 @@ mod tests {
     use streamkeeper_coordination::jobs::{CheckpointPointer, Desired, JobResult};
     use streamkeeper_coordination::layout::JobPart;
 
+    use streamkeeper_coordination::jobs::{FileKind, JobFile};
+
     use super::*;
-    use crate::job_files::{FileKind, JobFile, set_files};
+    use crate::job_files::set_files;
     use crate::jobmanager::UpgradeRequest;
 
     fn spec(digit: &str) -> JobSpec {

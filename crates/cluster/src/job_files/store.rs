@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant, SystemTime};
 
-use serde_json::json;
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Cluster;
@@ -20,11 +19,10 @@ use streamkeeper_files::{disk, private};
 use streamkeeper_zookeeper::block_on;
 
 use super::content::{MAX_CHUNK_BYTES, PackedFile, digest};
-use super::manifest::{STORE, files_of, is_digest, store_of};
+use super::manifest::{files_of, is_digest, store_of};
 use super::needs::needed_chunks;
 use super::recent_uses::{RecentUses, UPLOAD_TIMEOUT};
 use super::too_large;
-use crate::spec_details::set_detail;
 
 const STORE_DIRECTORY_NAME: &str = "job-files";
 
@@ -183,7 +181,7 @@ impl ChunkStore {
         }
 
         lock(&self.uses).record(files.iter().flat_map(|file| &file.chunks), SystemTime::now());
-        set_detail(spec, STORE, json!(directory.to_string_lossy()));
+        spec.details.file_store = Some(directory.to_path_buf());
         Ok(None)
     }
 
@@ -294,7 +292,7 @@ pub(crate) fn with_relocated_store(mut spec: JobSpec, checkpoint_directory: &Pat
     };
 
     if let Some(new_store) = moved() {
-        set_detail(&mut spec, STORE, json!(new_store.to_string_lossy()));
+        spec.details.file_store = Some(new_store.to_path_buf());
     }
     spec
 }

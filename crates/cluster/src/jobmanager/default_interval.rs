@@ -8,7 +8,7 @@ use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTE
 use streamkeeper_dataflow::data::key_group::MAX_MAX_PARALLELISM;
 use streamkeeper_dataflow::job::max_parallelism;
 
-use crate::planner::{Planner, is_query};
+use crate::planner::Planner;
 use crate::spec_details::duration_setting;
 
 /// Whether a spec leaves its checkpoint interval to the cluster.
@@ -19,7 +19,7 @@ pub(super) fn is_unset(spec: &JobSpec) -> bool {
 /// Sets the default interval, unless the job is bounded, is a query, or has an interval already.
 pub(super) fn apply(planner: &dyn Planner, spec: &mut JobSpec) {
     let interval = duration_setting(spec, DEFAULT_CHECKPOINT_INTERVAL);
-    if !is_unset(spec) || interval.is_zero() || is_query(&spec.details) {
+    if !is_unset(spec) || interval.is_zero() || spec.role().is_query() {
         return;
     }
     let interval = format!("{} ms", interval.as_millis());

@@ -1,10 +1,10 @@
 //! Completes and checks the [files](crate::job_files) of a job that is submitted or upgraded.
 
 use streamkeeper_cluster_common::error::{Error, Result};
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_coordination::jobs::{JobFile, JobSpec};
 
 use super::handle::JobManagerHandle;
-use crate::job_files::{FILES, JobFile, PackedFile, files_of, set_files};
+use crate::job_files::{PackedFile, files_of, set_files};
 
 impl JobManagerHandle {
     /// Ensures that the chunk store has all files that `spec` lists. The caller must block chunk deletion
@@ -20,7 +20,7 @@ impl JobManagerHandle {
     ) -> Result<Vec<PackedFile>> {
         let invalid = |spec: &JobSpec, reason| Error::InvalidJob { job: spec.name.clone(), reason };
         let mut local = Vec::new();
-        if spec.details.get(FILES).is_none() && self.files().max_bytes() > 0 {
+        if spec.details.files.is_none() && self.files().max_bytes() > 0 {
             local = self.planner().local_files(spec).unwrap_or_else(|reason| {
                 tracing::warn!("job {} reads its files from their paths on each host: {reason}", spec.name);
                 Vec::new()

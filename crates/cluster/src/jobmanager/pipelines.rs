@@ -14,7 +14,7 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
-use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
+use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::api::source::blocks_checkpoints;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::monitoring::table_status::TableStatus;
@@ -23,15 +23,12 @@ use super::backfill::BackfillScope;
 use super::documents::desired::{
     UpgradeRequest, UpgradeState, last_upgrade, stored_upgrade_status, upgrade_request,
 };
-use super::documents::retained_spec::{self, RESUMES_KEY};
+use super::documents::retained_spec::{self};
 use super::handle::JobManagerHandle;
 use super::view::JobView;
-use crate::pipeline::{
-    MAX_FAILED_STARTS, PIPELINE, PipelineAction, PipelineController, PipelineJob, RevisionCause,
-};
-use crate::plan_version::{PLAN_DECISIONS, generations};
+use crate::pipeline::{MAX_FAILED_STARTS, PipelineAction, PipelineController, PipelineJob, RevisionCause};
+use crate::plan_version::generations;
 use crate::sealed::open_pipeline;
-use crate::spec_details::set_detail;
 
 /// A job that has failed this recently is resumed if its source's schema has changed, which may be the cause.
 /// The period must outlast an outage of the source, the target or the leader.
@@ -50,7 +47,7 @@ pub(super) struct PipelineSupervisor {
 }
 
 pub(crate) fn is_pipeline(spec: &JobSpec) -> bool {
-    spec.details.get(PIPELINE).is_some() && !generations(spec).is_shadow()
+    spec.role().is_pipeline() && !generations(spec).is_shadow()
 }
 
 fn needs_controller(job: &Job) -> bool {
@@ -219,7 +216,7 @@ impl JobManagerHandle {
         let is_later = |other: &&JobView| other.name == spec.name && other.submitted_ms > spec.submitted_ms;
         for id in view.jobs.iter().filter(is_later).filter_map(|other| other.id.parse::<JobId>().ok()) {
             let other = self.spec_of(id)?;
-            if other.as_ref().is_some_and(|other| other.details[RESUMES_KEY] == *job.to_string()) {
+            if other.as_ref().is_some_and(|other| other.details.resumes == Some(job.to_string())) {
                 return Ok(true);
             }
 
@@ -264,8 +261,8 @@ impl JobManagerHandle {
         self.check_is_current(job, &spec)?;
 
         let mut wanted = spec.clone();
-        if let Some(definition) = definition {
-            set_detail(&mut wanted, PIPELINE, definition);
+        if let (Some(edited), JobRole::Pipeline { definition, .. }) = (definition, &mut wanted.details.role) {
+            *definition = edited;
         }
         let action = self.run_controller(&mut *controller, job, &wanted, cause)?;
         self.apply_revision(action, job, &spec, id, has_ended)
@@ -356,7 +353,7 @@ impl JobManagerHandle {
             spec.submitted_ms = 0;
         }
         // The upgrade derives the decisions from those of the current version.
-        set_detail(&mut spec, PLAN_DECISIONS, Value::Null);
+        spec.details.plan_decisions.clear();
         let request =
             UpgradeRequest { id: id.to_string(), spec, parallelism: 0, savepoint_directory: PathBuf::new() };
         let planned = self.plan_upgrade(job, request, BackfillScope::None)?;

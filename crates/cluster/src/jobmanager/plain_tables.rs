@@ -7,7 +7,7 @@
 
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
-use streamkeeper_coordination::jobs::{Job, JobSpec};
+use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec};
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -18,7 +18,7 @@ use streamkeeper_zookeeper::block_on;
 use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
 use crate::tables::job_of;
-use crate::tables::plain::{self, WriteMarker, WriteSummary};
+use crate::tables::plain::{self, WriteSummary};
 
 /// A callback that returns an error once the statement has been cancelled.
 type CancellationCheck<'a> = &'a dyn Fn() -> std::result::Result<(), String>;
@@ -57,7 +57,7 @@ impl JobManagerHandle {
         Box::new(ClusterHost { handle: self.clone(), check_cancelled })
     }
 
-    /// Plans and runs a statement that writes to a plain table. `spec` carries a [`WriteMarker`].
+    /// Plans and runs a statement that writes to a plain table. `spec` has the role [`JobRole::Write`].
     pub(crate) fn write(
         &self,
         spec: JobSpec,
@@ -69,7 +69,11 @@ impl JobManagerHandle {
 
         let admitted = self.admit_files(&mut spec, None).map_err(|error| error.to_string());
         let written = admitted.and_then(|_| self.planner().write(&spec, &*self.table_host(check_cancelled)));
-        match WriteMarker::of(&spec).and_then(|marker| marker.creates) {
+        let created_table = match spec.role() {
+            JobRole::Write { creates } => creates.as_ref().map(crate::tables::table_name),
+            _ => None,
+        };
+        match created_table {
             Some(table) => written.map_err(|reason| self.drop_unfilled_table(&table, reason)),
             None => written,
         }

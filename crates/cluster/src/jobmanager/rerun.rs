@@ -16,14 +16,13 @@ use streamkeeper_zookeeper::block_on;
 
 use super::default_interval;
 use super::documents::desired::{self, UpgradeRequest};
-use super::documents::retained_spec::{RESUMES_KEY, for_rerun, inherit_restore_path, load};
+use super::documents::retained_spec::{for_rerun, inherit_restore_path, load};
 use super::documents::{expiry, restore_point};
 use super::handle::JobManagerHandle;
 use super::job::fallback::GRACE_PERIOD_MS;
 use super::upgrades::fits_upgrade;
 use super::view::{CheckpointOutcome, JobView};
 use crate::pending_output::{self, FirstCommitter};
-use crate::spec_details::set_detail;
 use crate::tables::{TableMarker, plain};
 
 const PARALLELISM_KEY: &str = "parallelism.default";
@@ -109,7 +108,7 @@ impl JobManagerHandle {
         if expiry::has_expired(result, now_ms()) {
             return Err(state_deleted_error(result));
         }
-        if TableMarker::of(&wanted.spec).is_some() {
+        if wanted.spec.role().is_table() {
             return Err(fail(format!("job {job} does not refresh a materialized table")));
         }
         if let Some(successor) = self.successor_of(job)?.filter(|successor| *successor != id.to_string()) {
@@ -124,7 +123,7 @@ impl JobManagerHandle {
         {
             spec.configuration.insert(PARALLELISM_KEY.to_owned(), parallelism.clone());
         }
-        set_detail(&mut spec, RESUMES_KEY, job.to_string().into());
+        spec.details.resumes = Some(job.to_string());
         {
             let _deletion_guard = self.files().block_deletion();
             self.admit_files(&mut spec, current.as_ref())?;
@@ -166,7 +165,7 @@ impl JobManagerHandle {
         let Some(jobs) = self.job_documents()? else { return Ok(None) };
         let job = job.to_string();
         let successor = jobs.live().find(|(_, other)| {
-            other.spec.as_ref().is_some_and(|spec| spec.value.details[RESUMES_KEY] == *job)
+            other.spec.as_ref().is_some_and(|spec| spec.value.details.resumes.as_ref() == Some(&job))
         });
         Ok(successor.map(|(id, _)| id.to_owned()))
     }

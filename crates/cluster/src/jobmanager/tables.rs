@@ -18,7 +18,7 @@ use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
-use streamkeeper_coordination::jobs::{Job, JobSpec, JobState, JobStore};
+use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState, JobStore};
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -629,7 +629,10 @@ fn next_spec(
     }
 
     spec.configuration.extend(request.settings.clone());
-    TableMarker { table: table.clone(), is_suspended: request.wish == RefreshAction::Suspend }
-        .mark(&mut spec);
+    let table = crate::tables::table_path(table.clone());
+    spec.details.role = match spec.role() {
+        JobRole::PlainTable(_) => JobRole::PlainTable(table),
+        _ => JobRole::MaterializedTable { table, is_suspended: request.wish == RefreshAction::Suspend },
+    };
     Some(spec).filter(|spec| !spec.statements.is_empty())
 }

@@ -6,7 +6,7 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 use streamkeeper_coordination::document::embed;
-use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore};
+use streamkeeper_coordination::jobs::{JobKind, JobRole, JobSpec, JobStore};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
@@ -16,13 +16,11 @@ use streamkeeper_dataflow::job::{check_next_version, fit_next_version};
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::desired::{self, UpgradeRequest};
-use super::documents::retained_spec::RESUMES_KEY;
 use super::documents::{current_spec, restore_point};
 use super::handle::JobManagerHandle;
 use super::{default_interval, key_groups};
 use crate::plan_version::{self, plan_record};
-use crate::spec_details::set_detail;
-use crate::tables::{TableMarker, plain};
+use crate::tables::{TableMarker, plain, table_path};
 
 /// Maximum compressed size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
 /// holds other data too.
@@ -63,7 +61,10 @@ impl JobManagerHandle {
                 ))
             }
             (Some(old), Some(new)) if old.table == new.table => {
-                old.mark(&mut wanted.spec);
+                wanted.spec.details.role = JobRole::MaterializedTable {
+                    table: table_path(old.table),
+                    is_suspended: old.is_suspended,
+                };
                 None
             }
             (Some(old), _) => Some(format!(
@@ -161,8 +162,8 @@ impl JobManagerHandle {
         let pinned_plan = plan_version::pinned(&next);
         let mut next = self.planner.resolve(key_groups::inherit(next, current));
         let Some(current) = current else { return Ok(next) };
-        if let Some(resumed) = current.details.get(RESUMES_KEY) {
-            set_detail(&mut next, RESUMES_KEY, resumed.clone());
+        if let Some(resumed) = &current.details.resumes {
+            next.details.resumes = Some(resumed.clone());
         }
         if let Some(record) = pinned_plan {
             plan_version::store(&mut next, &record);

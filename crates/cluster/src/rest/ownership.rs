@@ -8,15 +8,11 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Error as CoordinationError;
-use streamkeeper_coordination::jobs::{JobSpec, JobStore};
+use streamkeeper_coordination::jobs::{JobRole, JobSpec, JobStore};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, RestError, RestRequest};
-use crate::planner::is_query;
-
-/// The key of the owner in a spec's details.
-const OWNER_KEY: &str = "owner";
 
 /// How long an owner stays cached after the latest fetch. The cache lets clients keep fetching rows
 /// while ZooKeeper is unavailable.
@@ -24,10 +20,8 @@ const CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// Records the submitting user as the owner of a query.
 pub(super) fn assign(mut spec: JobSpec, request: &RestRequest) -> JobSpec {
-    if let Some(user) = request.user.as_deref()
-        && is_query(&spec.details)
-    {
-        spec.details[OWNER_KEY] = user.into();
+    if let (JobRole::Query { owner }, Some(user)) = (&mut spec.details.role, &request.user) {
+        *owner = Some(user.clone());
     }
     spec
 }
@@ -65,7 +59,10 @@ fn owner(api: &ApiState, job: JobId, user: &str) -> Result<Option<String>, RestE
 
     // A job that has ended has neither a spec nor rows.
     let Some(spec) = spec else { return Ok(None) };
-    let owner = spec.value.details[OWNER_KEY].as_str().map(str::to_owned);
+    let owner = match spec.value.details.role {
+        JobRole::Query { owner } => owner,
+        _ => None,
+    };
     lock(&api.query_owners).insert(job, (owner.clone(), Instant::now()));
     Ok(owner)
 }

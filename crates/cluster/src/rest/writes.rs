@@ -9,7 +9,6 @@ use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::running_writes::{RESPONSE_DELAY, Write};
-use crate::tables::plain::WriteMarker;
 
 /// Starts the write to a plain table that a spec describes.
 pub(super) fn start(
@@ -39,7 +38,7 @@ struct WriteRequest {
 pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let WriteRequest { spec } = serde_json::from_slice(&request.body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a write: {e}")))?;
-    if WriteMarker::of(&spec).is_none() {
+    if !spec.role().is_write() {
         return Err(RestError::bad_request("The spec is that of a job: submit it to /v1/streamkeeper/jobs."));
     }
 

@@ -9,41 +9,43 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::CatalogObject;
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_coordination::jobs::{JobRole, JobSpec, TablePath};
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 /// The key of a materialized table's state, or of a refresh request, in a catalog object's details.
 pub(super) const MATERIALIZED_KEY: &str = "materialized";
 
-/// The key of the [`TableMarker`] in a job spec's details.
-const TABLE_MARKER_KEY: &str = "table";
+/// Converts a table's name to its form in a [`JobRole`].
+pub fn table_path(TableName { database, name }: TableName) -> TablePath {
+    TablePath { database, name }
+}
 
-/// Marks a job spec as the refresh job of a materialized table.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The inverse of [`table_path`].
+pub(crate) fn table_name(path: &TablePath) -> TableName {
+    TableName { database: path.database.clone(), name: path.name.clone() }
+}
+
+/// The materialized or plain table whose rows a job holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TableMarker {
     /// The table's name.
     #[serde(flatten)]
     pub table: TableName,
     /// Whether the job only serves the table's rows, and reads no input.
-    #[serde(default, rename = "suspended")]
+    #[serde(rename = "suspended")]
     pub is_suspended: bool,
 }
 
 impl TableMarker {
-    /// Reads a spec's marker; `None` if the job is not a refresh job.
+    /// The table of a job; `None` if the job has another role.
     pub fn of(spec: &JobSpec) -> Option<Self> {
-        Self::deserialize(spec.details.get(TABLE_MARKER_KEY)?).ok()
-    }
-
-    /// Whether the details of a spec contain a marker.
-    pub(crate) fn is_present_in(details: &Value) -> bool {
-        details.get(TABLE_MARKER_KEY).is_some()
-    }
-
-    /// Stores the marker in a spec.
-    pub fn mark(&self, spec: &mut JobSpec) {
-        spec.details[TABLE_MARKER_KEY] = json!(self);
+        let (table, is_suspended) = match spec.role() {
+            JobRole::MaterializedTable { table, is_suspended } => (table, *is_suspended),
+            JobRole::PlainTable(table) => (table, false),
+            _ => return None,
+        };
+        Some(Self { table: table_name(table), is_suspended })
     }
 }
 

@@ -23,7 +23,8 @@ mod staleness;
 pub mod subscriptions;
 mod wire;
 
-pub use self::documents::{RefreshAction, RefreshRequest, TableMarker, job_of};
+pub(crate) use self::documents::table_name;
+pub use self::documents::{RefreshAction, RefreshRequest, TableMarker, job_of, table_path};
 pub(crate) use self::documents::{Replacement, Staleness, TableDetails, take_refresh_request};
 pub use self::documents::{is_materialized, pending_definition};
 pub use self::staleness::{stale_reason, stale_tables};

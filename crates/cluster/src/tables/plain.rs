@@ -6,20 +6,17 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::{CatalogObject, ObjectKind};
-use streamkeeper_coordination::jobs::{Job, JobKind, JobSpec};
+use streamkeeper_coordination::jobs::{Job, JobDetails, JobKind, JobRole, JobSpec};
 use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::backend::queryable::{Directory, TableName};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 
 use super::documents::MATERIALIZED_KEY;
-use super::{TableDetails, TableMarker, is_materialized, job_of};
+use super::{TableDetails, is_materialized, job_of, table_name, table_path};
 
-/// The key that marks the spec and the result of a plain table's job.
+/// The key that marks the result of a plain table's job.
 pub(crate) const PLAIN_MARKER_KEY: &str = "plain";
-
-/// The key of the [`WriteMarker`] in a spec's details. Such a spec runs once and does not become a job.
-const WRITE_MARKER_KEY: &str = "write";
 
 /// The settings of a plain table's job, which override the cluster's.
 const SETTINGS: [(&str, &str); 10] = [
@@ -47,16 +44,14 @@ pub fn is_plain(object: &CatalogObject) -> bool {
 /// Builds the spec of a plain table's job, which restores from `restore_path` if one is given.
 pub(crate) fn job_spec(table: &TableName, definition: &CatalogObject, restore_path: Option<&str>) -> JobSpec {
     let settings = SETTINGS.into_iter().chain(restore_path.map(|path| (RECOVERY_PATH, path)));
-    let mut spec = JobSpec {
+    JobSpec {
         name: format!("table {table}"),
         kind: JobKind::Sql,
         statements: vec![definition.statement.clone()],
         configuration: settings.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
-        details: json!({ PLAIN_MARKER_KEY: true }),
+        details: JobDetails::with_role(JobRole::PlainTable(table_path(table.clone()))),
         ..JobSpec::default()
-    };
-    TableMarker { table: table.clone(), is_suspended: false }.mark(&mut spec);
-    spec
+    }
 }
 
 /// Links a plain table's definition to the job that holds its rows.
@@ -67,15 +62,16 @@ pub(crate) fn with_job(definition: &CatalogObject, job: JobId) -> CatalogObject 
 
 /// The plain table whose rows a job holds.
 pub fn table_of(spec: &JobSpec) -> Option<TableName> {
-    spec.details.get(PLAIN_MARKER_KEY)?;
-    TableMarker::of(spec).map(|marker| marker.table)
+    let JobRole::PlainTable(table) = spec.role() else { return None };
+    Some(table_name(table))
 }
 
 /// Whether a job holds, or has held, the rows of a plain table.
 pub(crate) fn is_table_job(job: &Job) -> bool {
-    let spec = job.spec.as_ref().map(|spec| &spec.value.details);
-    let result = job.result.as_ref().map(|result| &result.value.details);
-    spec.or(result).is_some_and(|details| details.get(PLAIN_MARKER_KEY).is_some())
+    match &job.spec {
+        Some(spec) => matches!(spec.value.role(), JobRole::PlainTable(_)),
+        None => job.result.as_ref().is_some_and(|result| result.value.details[PLAIN_MARKER_KEY] == true),
+    }
 }
 
 /// The request of an altered or renamed plain table for the rows of its predecessor.
@@ -118,27 +114,6 @@ pub trait NewRows {
     /// # Errors
     /// When another session may have changed a table that they replace.
     fn confirm(&self) -> Result<(), String>;
-}
-
-/// Marks a spec whose last statement writes to a plain table, or is a FLUSH.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct WriteMarker {
-    /// The table of a `CREATE TABLE … AS`, which is dropped if the write fails.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub creates: Option<TableName>,
-}
-
-impl WriteMarker {
-    /// Reads a spec's marker; `None` if the spec describes a job rather than a write.
-    pub fn of(spec: &JobSpec) -> Option<Self> {
-        Self::deserialize(spec.details.get(WRITE_MARKER_KEY)?).ok()
-    }
-
-    /// Stores the marker in a spec.
-    pub fn mark(&self, spec: &mut JobSpec) {
-        spec.details[WRITE_MARKER_KEY] = json!(self);
-    }
 }
 
 /// The result of a statement that writes to a plain table.

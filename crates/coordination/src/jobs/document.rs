@@ -6,6 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::details::{JobDetails, JobRole};
+
 /// Whether a job is a SQL script or a compiled program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -38,12 +40,17 @@ pub struct JobSpec {
     /// The submission time, which [`Self::is_same_as`] ignores.
     #[serde(default)]
     pub submitted_ms: u64,
-    /// Additional settings for running the job, which the store does not interpret.
-    #[serde(default, skip_serializing_if = "Value::is_null")]
-    pub details: Value,
+    /// The job's role, its files and its plan. The store does not interpret them.
+    #[serde(default, skip_serializing_if = "JobDetails::is_empty")]
+    pub details: JobDetails,
 }
 
 impl JobSpec {
+    /// What the job does in its cluster.
+    pub fn role(&self) -> &JobRole {
+        &self.details.role
+    }
+
     /// Whether `other` describes the same job.
     pub fn is_same_as(&self, other: &Self) -> bool {
         // Ignore the ACL setting, which can change for a cluster without changing its jobs.

@@ -9,12 +9,15 @@
 //! bounded, and the oldest is evicted first. A job id is not run again while its result is retained.
 //!
 //! - `document`: the document types
+//! - `details`: a job's role, and the other details of its spec; `details_json`: their stored form
 //! - `store`: client operations
 //! - `lead`: leader operations; `cache`: the versions that the leader knows
 //! - `results`: retention of results
 //! - `view`: a live view of all jobs
 
 mod cache;
+mod details;
+mod details_json;
 mod document;
 mod lead;
 mod results;
@@ -22,6 +25,8 @@ mod store;
 mod view;
 
 pub(crate) use cache::JobCache;
+pub use details::{FileKind, JobDetails, JobFile, JobRole, TablePath};
+pub use details_json::KeyOrder;
 pub use document::{
     Assignment, CheckpointPointer, Desired, DesiredState, JobKind, JobResult, JobSpec, JobState, JobStatus,
     RegionAssignment,

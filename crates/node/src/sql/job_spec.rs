@@ -3,21 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use serde_json::{Value, json};
-use streamkeeper_cluster::QUERY;
+use serde_json::json;
 use streamkeeper_cluster::config::is_own;
-use streamkeeper_cluster::tables::plain::{InheritedRows, WriteMarker};
-use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest, TableMarker};
+use streamkeeper_cluster::tables::plain::InheritedRows;
+use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest, table_path};
 use streamkeeper_coordination::catalog::{CatalogObject, ObjectName};
-use streamkeeper_coordination::jobs::{JobKind, JobSpec};
+use streamkeeper_coordination::jobs::{JobDetails, JobKind, JobRole, JobSpec, TablePath};
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::config::{Config, RECOVERY_PATH, is_of_zookeeper_client};
 use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::session::{self, PlannedJob, RowsRequest, TableJob};
-
-/// The key in a job spec's details that holds the base directory for relative paths.
-pub(super) const DIRECTORY_KEY: &str = "directory";
 
 /// The key of the timeout after which the cluster cancels a query whose client is gone.
 const CLIENT_TIMEOUT_KEY: &str = "client.heartbeat.timeout";
@@ -43,12 +39,13 @@ fn job_configuration(config: &Config) -> BTreeMap<String, String> {
 }
 
 /// Builds the spec of an INSERT job from its tables, statements and configuration. The spec of a write to a
-/// plain table has a [`WriteMarker`].
+/// plain table has the role [`JobRole::Write`].
 pub fn insert(job: PlannedJob, statements: Vec<String>, config: &Config, directory: &Path) -> JobSpec {
-    let write = job
-        .write()
-        .map(|write| WriteMarker { creates: write.created_table().and_then(|table| table.in_cluster()) });
-    let mut spec = JobSpec {
+    let role = job.write().map_or(JobRole::Ordinary, |write| {
+        let creates = write.created_table().and_then(|table| table.in_cluster());
+        JobRole::Write { creates: creates.map(table_path) }
+    });
+    JobSpec {
         name: job.name,
         kind: JobKind::Sql,
         statements: job
@@ -57,13 +54,9 @@ pub fn insert(job: PlannedJob, statements: Vec<String>, config: &Config, directo
             .chain(job.statement.map_or(statements, |insert| vec![insert]))
             .collect(),
         configuration: job_configuration(config),
-        details: json!({ DIRECTORY_KEY: directory }),
+        details: JobDetails { directory: Some(directory.to_owned()), ..JobDetails::with_role(role) },
         ..JobSpec::default()
-    };
-    if let Some(write) = write {
-        write.mark(&mut spec);
     }
-    spec
 }
 
 /// Builds the spec of a SELECT job. A restart would emit duplicate rows, so the job never restarts, restores
@@ -71,7 +64,7 @@ pub fn insert(job: PlannedJob, statements: Vec<String>, config: &Config, directo
 pub fn query(job: PlannedJob, text: &str, config: &Config, directory: &Path) -> JobSpec {
     let mut spec = insert(job, vec![text.to_owned()], config, directory);
     spec.name = config.get("pipeline.name").map_or_else(|| query_name(text), str::to_owned);
-    spec.details[QUERY] = Value::Bool(true);
+    spec.details.role = JobRole::Query { owner: None };
 
     let timeout = config.get(CLIENT_TIMEOUT_KEY).unwrap_or_default();
     let overrides = [
@@ -98,17 +91,17 @@ pub fn query_name(text: &str) -> String {
 
 /// Builds the spec of a materialized table's job.
 pub fn table((database, name): &ObjectName, job: &TableJob) -> JobSpec {
+    let table = TablePath { database: database.clone(), name: name.clone() };
+    let role = JobRole::MaterializedTable { table, is_suspended: false };
     let mut spec = JobSpec {
         name: job.name.clone(),
         kind: JobKind::Sql,
         statements: job.statements.clone(),
         configuration: job_configuration(&job.config),
-        details: json!({ DIRECTORY_KEY: job.directory }),
+        details: JobDetails { directory: Some(job.directory.clone()), ..JobDetails::with_role(role) },
         ..JobSpec::default()
     };
     spec.configuration.extend(job.settings.clone());
-    TableMarker { table: TableName { database: database.clone(), name: name.clone() }, is_suspended: false }
-        .mark(&mut spec);
     spec
 }
 

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use streamkeeper_cluster::pipeline::{
-    PIPELINE, PipelineAction, PipelineController, PipelineJob, RevisionCause,
-};
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_cluster::pipeline::{PipelineAction, PipelineController, PipelineJob, RevisionCause};
+use streamkeeper_coordination::jobs::{JobRole, JobSpec};
 use streamkeeper_mirror::{
     Controller, Definition, ErrorKind, FailedVersion, JobObservation, Rereads, Revision, State, short_name,
 };
@@ -14,10 +12,6 @@ use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_sql::session::Session;
 
 use super::job_files::LocalCopies;
-use super::job_spec::DIRECTORY_KEY;
-
-/// The key of the pipeline's [`State`] in a spec's details.
-const STATE_KEY: &str = "pipeline_state";
 
 /// The time between checks until the definition is known.
 const INITIAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,8 +21,8 @@ pub fn set_revision(spec: &mut JobSpec, definition: &Definition, revision: Revis
     // A job carries the JARs that its statements add.
     spec.statements.retain(|statement| statement.starts_with("ADD JAR "));
     spec.statements.extend(revision.statements);
-    spec.details[PIPELINE] = json!(definition);
-    spec.details[STATE_KEY] = json!(revision.state);
+    spec.details.role =
+        JobRole::Pipeline { definition: json!(definition), state: Some(json!(revision.state)) };
 }
 
 #[derive(Default)]
@@ -43,8 +37,10 @@ fn unreadable(error: serde_json::Error) -> String {
     format!("cannot read the stored pipeline: {error}")
 }
 
-fn stored_state(spec: &JobSpec) -> Result<State, String> {
-    serde_json::from_value(spec.details[STATE_KEY].clone()).map_err(unreadable)
+/// The state of a pipeline job; `None` if the job has another role.
+fn stored_state(spec: &JobSpec) -> Result<Option<State>, String> {
+    let JobRole::Pipeline { state: Some(state), .. } = spec.role() else { return Ok(None) };
+    serde_json::from_value(state.clone()).map(Some).map_err(unreadable)
 }
 
 fn session_with_jars(spec: &JobSpec, files: &LocalCopies) -> Result<Session, String> {
@@ -63,10 +59,10 @@ impl MirrorController {
             _ => {
                 let definition = serde_json::from_value(job.definition.clone()).map_err(unreadable)?;
                 let files = self.files.insert(LocalCopies::for_job(job.spec).map_err(|error| error.reason)?);
-                let directory = job.spec.details[DIRECTORY_KEY].as_str().unwrap_or_default();
+                let directory = job.spec.details.directory.clone().unwrap_or_default();
                 let mut session = session_with_jars(job.spec, files)?;
-                session.set_base_directory(directory.into());
-                Controller::new(definition, directory.into(), &session)
+                session.set_base_directory(directory.clone());
+                Controller::new(definition, directory, &session)
             }
         };
         Ok(&mut self.current.insert((controller, job.definition.clone())).0)
@@ -76,16 +72,15 @@ impl MirrorController {
 impl PipelineController for MirrorController {
     fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, String> {
         let controller = self.controller_for(job)?;
-        let state = stored_state(job.spec)?;
+        let state = stored_state(job.spec)?.ok_or("cannot read the stored pipeline: it has no state")?;
         let mut observation = job.tables.as_deref().map(JobObservation::of_running).unwrap_or_default();
         observation.has_checkpoint = job.has_checkpoint;
         observation.is_blocked = job.is_blocked;
         // The failed version may be the user's upgrade to a SQL script.
         if let Some((spec, error)) = &job.failed_version
-            && spec.details.get(STATE_KEY).is_some()
+            && let Some(state) = stored_state(spec)?
         {
-            observation.failed_version =
-                Some(FailedVersion { state: stored_state(spec)?, cause: error.clone() });
+            observation.failed_version = Some(FailedVersion { state, cause: error.clone() });
         }
         if let RevisionCause::Reread(tables) = &cause {
             observation.rereads =

@@ -3,27 +3,22 @@
 //! Invariant: the graph depends only on the spec, so every process of the cluster builds the same one.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use streamkeeper_cluster::config::is_own;
 use streamkeeper_cluster::console::SqlConsole;
-use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile, SCRIPT_DIRECTORY};
+use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile};
 use streamkeeper_cluster::pipeline::PipelineController;
 use streamkeeper_cluster::tables::plain::{self, InheritedRows, NewRows, WriteSummary};
-use streamkeeper_cluster::tables::subscriptions::{
-    self, Connection, CopyDefinition, ReaderMarker, SubscriptionRequest,
-};
+use streamkeeper_cluster::tables::subscriptions::{self, Connection, CopyDefinition, SubscriptionRequest};
 use streamkeeper_cluster::tables::{TableMarker, generation};
-use streamkeeper_cluster::{
-    JobPlan, PLAN_VERSION, PlanError, Planner, QUERY, ReplicationSlot, SHADOW_SUFFIX, plan_record,
-};
+use streamkeeper_cluster::{JobPlan, PlanError, Planner, ReplicationSlot, SHADOW_SUFFIX, plan_record};
 use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_connectors::change_logs::{SourceSlot, drop_slot, source_slot};
 use streamkeeper_connectors::resnapshot::find_gap;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
-use streamkeeper_coordination::jobs::{JobKind, JobSpec};
+use streamkeeper_coordination::jobs::{JobKind, JobRole, JobSpec};
 use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::backend::queryable::writes::TableHost;
@@ -47,7 +42,6 @@ use streamkeeper_sql_planner::catalog::{Database, ExternalChanges, ObjectPath};
 use super::Doctor;
 use super::catalog_validation::ValidatedCatalog;
 use super::job_files::{LocalCopies, collect};
-use super::job_spec::DIRECTORY_KEY;
 use super::pipelines::MirrorController;
 use super::scripts::ScriptPlanner;
 use super::shared_readers;
@@ -132,16 +126,16 @@ impl SqlPlanner {
 
         let mut session = Session::new(config);
         session.fix_plan(plan_record(spec)).map_err(|error| error.message)?;
-        if let Some(directory) = spec.details[SCRIPT_DIRECTORY].as_str() {
-            session.set_script_directory(directory.into());
+        if let Some(directory) = &spec.details.script_directory {
+            session.set_script_directory(directory.clone());
         }
 
         session.set_external_changes(ExternalChanges::Refused);
         session.defer_writes();
-        if let Some(directory) = spec.details.get(DIRECTORY_KEY).and_then(|directory| directory.as_str()) {
-            session.set_base_directory(PathBuf::from(directory));
+        if let Some(directory) = &spec.details.directory {
+            session.set_base_directory(directory.clone());
         }
-        if spec.details.get(QUERY).is_some_and(|query| query == true) {
+        if spec.role().is_query() {
             session.keep_results(Results::default());
         }
 
@@ -181,8 +175,8 @@ impl SqlPlanner {
         if let Some(table) = &plain_table {
             job = Some(session.plain_table_job(table).map_err(|error| error.message)?);
         }
-        if let Some(reader) = ReaderMarker::of(spec) {
-            let planned = session.shared_reader_job(&reader.copies, generation::of(spec));
+        if let JobRole::SharedReader { copies } = spec.role() {
+            let planned = session.shared_reader_job(copies, generation::of(spec));
             job = Some(planned.map_err(|error| error.message)?);
         }
         let mut job = job.ok_or("its statements define no job: there is no INSERT")?;
@@ -227,8 +221,8 @@ impl Planner for SqlPlanner {
             .configuration
             .get(PLAN_VERSION_KEY)
             .is_none_or(|version| config.set(PLAN_VERSION_KEY, version).is_ok());
-        if is_valid && (spec.details.is_object() || spec.details.is_null()) {
-            spec.details[PLAN_VERSION] = streamkeeper_sql::config::plan_version(&config).into();
+        if is_valid {
+            spec.details.plan_version = u32::try_from(streamkeeper_sql::config::plan_version(&config)).ok();
         }
         spec
     }

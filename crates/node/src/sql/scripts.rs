@@ -375,7 +375,7 @@ mod tests {
         assert_eq!((rows.len(), text.is_empty(), spec.name.is_empty()), (2, false, false));
         let Step::Query { columns, limit, spec, .. } = query else { panic!("{query:?}") };
         assert_eq!((columns[1].name.as_str(), columns[1].data_type.as_str()), ("d", "DECIMAL(2, 1)"));
-        assert_eq!((*limit, spec.details["query"].as_bool()), (Some(2), Some(true)));
+        assert_eq!((*limit, spec.role().is_query()), (Some(2), true));
         assert_eq!(planned.changes.len(), 1, "only the non-temporary table should change the catalog");
     }
 

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use streamkeeper_cluster::tables::plain::WriteMarker;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_node::sql::job_files::set_script_directory;
@@ -55,7 +54,7 @@ impl Submission {
 
     /// Whether this is a write to a plain table, whose rows come from statements, rather than a job.
     pub(super) fn is_write(&self) -> bool {
-        WriteMarker::of(&self.spec).is_some()
+        self.spec.role().is_write()
     }
 
     /// Prints notices for the user before submission.

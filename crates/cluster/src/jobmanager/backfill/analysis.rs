@@ -18,7 +18,6 @@ use crate::jobmanager::documents::shadow_spec::BackfillVersion;
 use crate::plan_version::{generations, store_generations, store_planned};
 use crate::planner::{JobPlan, Planner};
 use crate::spec_details::event_time_reset;
-use crate::tables::TableMarker;
 
 const UDF_PARAMETERS_KEY: &str = "pipeline.global-job-parameters";
 
@@ -115,7 +114,7 @@ impl Analysis<'_> {
         let mut graph = plan.graph.clone();
         // With these options, the user has chosen to continue from the restored state.
         let accepts_differences = plan.settings.allow_non_restored_state || event_time_reset(spec).is_some();
-        let is_table = TableMarker::of(spec).is_some();
+        let is_table = spec.role().is_table();
         let mut pinned_sinks = BTreeSet::from_iter(self.old.generations.pinned_columns.keys().cloned());
         loop {
             self.rule_out_backfills(sinks, &mut changes, accepts_differences);

@@ -15,7 +15,6 @@ use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
 use crate::jobmanager::documents::desired::last_upgrade;
-use crate::jobmanager::documents::retained_spec::RESUMES_KEY;
 use crate::jobmanager::handle::JobManagerHandle;
 
 /// For how long after a job's end every check searches for its heir. Later, only the idle checks do.
@@ -86,7 +85,7 @@ fn may_inherit(job: &Job, record: &BackfillRecord, ended: &JobResult) -> bool {
     let Some(spec) = job.spec.as_ref().map(|spec| &spec.value) else { return false };
     let is_restored = spec.submitted_ms >= ended.ended_ms && spec.configuration.contains_key(RECOVERY_PATH);
     // An upgrade knows the mixed targets, so it has left them only at the user's request.
-    let is_upgrade = spec.details[RESUMES_KEY] == *record.job.to_string();
+    let is_upgrade = spec.details.resumes == Some(record.job.to_string());
     let has_checkpoint = job.checkpoint.as_ref().is_some_and(|pointer| pointer.value.latest().is_some());
 
     is_restored && !is_upgrade && has_checkpoint && last_upgrade(job).is_none_or(|last| last.has_ended())

@@ -33,7 +33,6 @@ use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
 use crate::jobmanager::view::JobView;
 use crate::plan_version::{self, generations};
 use crate::planner::{JobPlan, ReplicationSlot};
-use crate::tables::subscriptions::ReaderMarker;
 use crate::tables::{TableMarker, generation};
 
 /// The first plan version whose processes can run backfills, for jobs of any version.
@@ -79,7 +78,7 @@ impl PlannedUpgrade {
                 refused.join("; ")
             )));
         }
-        if self.has_backfill() && TableMarker::of(&self.request.spec).is_some() {
+        if self.has_backfill() && self.request.spec.role().is_table() {
             return Err(self.error(
                 "the change alters the table's rows: execute CREATE OR ALTER MATERIALIZED TABLE to recompute them, or \
                  apply it only to future rows, with --from-now (`from_now`)",
@@ -148,7 +147,7 @@ impl JobManagerHandle {
         if generations(current).is_shadow() {
             return Err(planned.error(format!("job {job} is a backfill: upgrade the job that it belongs to")));
         }
-        if ReaderMarker::of(current).is_some() && ReaderMarker::of(&planned.request.spec).is_none() {
+        if current.role().is_shared_reader() && !planned.request.spec.role().is_shared_reader() {
             return Err(planned.error(format!(
                 "job {job} is a shared reader: alter the source tables, and RESUME the materialized tables that read them"
             )));
@@ -194,7 +193,7 @@ impl JobManagerHandle {
             }
         };
 
-        let is_table = TableMarker::of(current).is_some();
+        let is_table = current.role().is_table();
         let analysis = Analysis {
             planner: self.planner(),
             old: CurrentVersion::new(&old_spec, &old.graph),

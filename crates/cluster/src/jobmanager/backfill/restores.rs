@@ -26,8 +26,7 @@ use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
 use crate::jobmanager::documents::desired::UpgradeRequest;
 use crate::jobmanager::handle::JobManagerHandle;
-use crate::pipeline::PIPELINE;
-use crate::tables::{TableMarker, generation};
+use crate::tables::generation;
 
 /// A backfill is stored before its job. It is abandoned if the job does not follow within this time.
 const SUBMISSION_TIMEOUT_MS: i64 = 300_000;
@@ -61,7 +60,7 @@ impl JobManagerHandle {
             return Ok(Vec::new());
         };
         let has_keyed_sink = plan.results.iter().any(|sink| sink.is_upserted);
-        if !has_keyed_sink || TableMarker::of(spec).is_some() || self.read_job_documents(job)?.is_some() {
+        if !has_keyed_sink || spec.role().is_table() || self.read_job_documents(job)?.is_some() {
             return Ok(Vec::new());
         }
         // A savepoint of Flink has no manifest. The caller has verified any other.
@@ -72,7 +71,7 @@ impl JobManagerHandle {
             .map_err(|error| invalid(spec, error.to_string()))?;
         let restore = Restore { job, spec, graph, storage, manifest };
         // A pipeline's controller reads its tables again, without a shadow job.
-        let is_pipeline = spec.details.get(PIPELINE).is_some();
+        let is_pipeline = spec.role().is_pipeline();
         if !stale.is_empty() && !is_pipeline {
             self.find_obstacles(&restore, &mut stale)?;
         }

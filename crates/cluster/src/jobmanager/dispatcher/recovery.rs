@@ -24,8 +24,6 @@ use crate::jobmanager::job::rescale::RescaleStep;
 use crate::jobmanager::job::start::{StartRequest, StartedJob};
 use crate::jobmanager::job::upgrade::NextVersion;
 use crate::rpc::message::Command;
-use crate::tables::TableMarker;
-use crate::tables::subscriptions::ReaderMarker;
 
 impl Dispatcher {
     /// Replaces a job's master by the same procedure as after a leader change. Does nothing if the job has no
@@ -95,8 +93,7 @@ impl Dispatcher {
             return self.end(id, JobState::Canceled, None);
         }
 
-        job.is_table = TableMarker::is_present_in(&recovered.spec.details)
-            || ReaderMarker::of(&recovered.spec).is_some();
+        job.is_table = recovered.spec.role().is_table() || recovered.spec.role().is_shared_reader();
         if job.is_table || crate::plan_version::generations(&recovered.spec).is_shadow() {
             lock(&self.slots).mark_table(id);
         }

@@ -2,18 +2,14 @@
 //!
 //! Invariant: the spec is retained as it was stored in ZooKeeper, so its passwords stay encrypted.
 
+use serde::Deserialize;
 use serde_json::Value;
 use streamkeeper_coordination::document::{embed, extract};
-use streamkeeper_coordination::jobs::{JobKind, JobResult, JobSpec, JobState};
+use streamkeeper_coordination::jobs::{JobDetails, JobKind, JobResult, JobSpec, JobState};
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
-
-use crate::tables::TableMarker;
 
 /// The key of the spec in a result's details.
 const SPEC_KEY: &str = "spec";
-
-/// The key, in the details of a spec, of the id of the ended job that an upgrade has resumed.
-pub(crate) const RESUMES_KEY: &str = "resumes";
 
 /// Maximum compressed size of a retained spec. A result holds other data too, and a thousand results are stored.
 const MAX_BYTES: usize = 64 << 10;
@@ -26,9 +22,9 @@ pub(crate) fn store(details: &mut Value, spec: &JobSpec, state: JobState) {
     if state == JobState::Finished || spec.kind != JobKind::Sql || spec.statements.is_empty() {
         return;
     }
-    // A table's marker must stay readable without decompression.
+    // A table job's role must stay readable without decompression.
     if let Some(json) = embed(spec, MAX_BYTES)
-        && (json.is_object() || TableMarker::of(spec).is_none())
+        && (json.is_object() || !spec.role().is_table())
     {
         details[SPEC_KEY] = json;
     }
@@ -41,7 +37,9 @@ pub(crate) fn load(result: &JobResult) -> Option<JobSpec> {
 
 /// Whether the job can be run again.
 pub(crate) fn is_retained(result: &JobResult) -> bool {
-    result.details.get(SPEC_KEY).is_some_and(|spec| !TableMarker::is_present_in(&spec["details"]))
+    let is_table =
+        |spec: &Value| JobDetails::deserialize(&spec["details"]).is_ok_and(|details| details.role.is_table());
+    result.details.get(SPEC_KEY).is_some_and(|spec| !is_table(spec))
 }
 
 /// The spec for a rerun: from the checkpoint `from`, or else with the original restore settings.
@@ -57,7 +55,7 @@ pub(crate) fn for_rerun(spec: JobSpec, from: Option<&str>) -> JobSpec {
 
 /// Makes `next` start where `previous` did, a version that has no checkpoint of its own.
 pub(crate) fn inherit_restore_path(next: &mut JobSpec, previous: &JobSpec) {
-    super::start_positions::inherit(next, &previous.details);
+    super::start_positions::inherit(next, &previous.details.start_positions);
     if next.configuration.contains_key(RECOVERY_PATH) {
         return;
     }

@@ -9,7 +9,6 @@ use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, RECOVERY_PATH, RESET_EVENT_TIME};
 use streamkeeper_dataflow::graph::JobGraph;
 
-use super::retained_spec::RESUMES_KEY;
 use crate::plan_version::{generations, store_generations};
 use crate::planner::{Planner, SHADOW_SUFFIX};
 
@@ -26,9 +25,7 @@ pub(crate) fn shadow_spec(version: &JobSpec, parallelism: u32) -> JobSpec {
     spec.name += SHADOW_SUFFIX;
     spec.configuration.remove(RECOVERY_PATH);
     spec.configuration.remove(RESET_EVENT_TIME);
-    if let Some(details) = spec.details.as_object_mut() {
-        details.remove(RESUMES_KEY);
-    }
+    spec.details.resumes = None;
     spec.configuration.extend(SHADOW_SETTINGS.map(|(key, value)| (key.to_owned(), value.to_owned())));
     if parallelism > 1 {
         // Slots that are free now may be taken or lost, and the job must then continue with fewer.

@@ -6,20 +6,24 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
+use serde_json::{Map, Value};
 use streamkeeper_coordination::jobs::{JobSpec, JobStatus};
 
 use super::desired::with_detail;
-use crate::spec_details::set_detail;
 
 const KEY: &str = "start_positions";
 
 /// The limit for all positions of a job, which holds several hundred Kafka partitions.
 const MAX_BYTES: usize = 32 << 10;
 
-/// The position `id` in the details of a status or a spec.
-pub(crate) fn load(details: &Value, id: &str) -> Option<Vec<u8>> {
-    STANDARD.decode(details[KEY][id].as_str()?).ok()
+/// The positions in a job's status.
+pub(crate) fn of_status(status: &JobStatus) -> Map<String, Value> {
+    status.details[KEY].as_object().cloned().unwrap_or_default()
+}
+
+/// Decodes the position `id`.
+pub(crate) fn load(positions: &Map<String, Value>, id: &str) -> Option<Vec<u8>> {
+    STANDARD.decode(positions.get(id)?.as_str()?).ok()
 }
 
 /// Adds a position to a status. Returns `None` if the positions would be too large.
@@ -31,9 +35,9 @@ pub(crate) fn with_position(status: JobStatus, id: &str, state: &[u8]) -> Option
     Some(JobStatus { details: with_detail(status.details, KEY, positions), ..status })
 }
 
-/// Copies the positions in the details of a status or a spec to `spec`.
-pub(crate) fn inherit(spec: &mut JobSpec, details: &Value) {
-    if let Some(positions) = details.get(KEY) {
-        set_detail(spec, KEY, positions.clone());
+/// Copies `positions` to `spec`, unless there are none.
+pub(crate) fn inherit(spec: &mut JobSpec, positions: &Map<String, Value>) {
+    if !positions.is_empty() {
+        spec.details.start_positions.clone_from(positions);
     }
 }

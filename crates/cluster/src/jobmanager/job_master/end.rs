@@ -29,7 +29,7 @@ use super::{LeaderContext, checkpoints};
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
 use crate::jobmanager::documents::{
-    AssignmentDetails, RecoveredJob, SharedStatus, desired, expiry, restore_point, retained_spec,
+    AssignmentDetails, QUERY_KEY, RecoveredJob, SharedStatus, desired, expiry, restore_point, retained_spec,
     start_positions,
 };
 use crate::jobmanager::job::backoff::StartError;
@@ -38,7 +38,7 @@ use crate::jobmanager::leader_store::StoreError;
 use crate::jobmanager::view::CheckpointSettingsView;
 use crate::lineage_owner::{self, LineageOwner};
 use crate::plan_version::generations;
-use crate::planner::{JobCheckpointLocation, QUERY, is_query};
+use crate::planner::JobCheckpointLocation;
 use crate::tables::plain;
 
 /// Maximum length of the error text in a job's result.
@@ -118,12 +118,12 @@ fn write_result(
 
     let mut spec = final_spec(documents);
     if remaining.pointer.latest().is_none() {
-        start_positions::inherit(&mut spec, &lock(status).details);
+        start_positions::inherit(&mut spec, &start_positions::of_status(&lock(status)));
     }
 
     let ended_ms = u64::try_from(now_ms()).unwrap_or(0);
     if !retained && *state != JobState::Finished && remaining.pointer.latest().is_some() {
-        let has_grace_period = *state == JobState::Canceled && !is_discarded && !is_query(&spec.details);
+        let has_grace_period = *state == JobState::Canceled && !is_discarded && !spec.role().is_query();
         let grace_period_ms = if has_grace_period { expiry::grace_period_ms(&spec) } else { 0 };
         remaining.expires_ms = Some(ended_ms.saturating_add(grace_period_ms));
         retained = grace_period_ms > 0;
@@ -140,8 +140,8 @@ fn write_result(
         .as_ref()
         .map(|settings| CheckpointSettingsView::from(settings).to_details())
         .unwrap_or_default();
-    match is_query(&spec.details) {
-        true => details[QUERY] = true.into(),
+    match spec.role().is_query() {
+        true => details[QUERY_KEY] = true.into(),
         false if is_discarded => {}
         false => retained_spec::store(&mut details, &spec, *state),
     }

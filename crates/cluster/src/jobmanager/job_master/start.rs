@@ -23,7 +23,6 @@ use super::version::{self, JobVersion};
 use super::workers::{JobWorkers, PointerInZooKeeper};
 use super::{elasticity, roll_forward};
 use crate::jobmanager::dispatcher;
-use crate::jobmanager::documents::retained_spec::RESUMES_KEY;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob, is_suspended};
 use crate::jobmanager::event::Event;
 use crate::jobmanager::fence::Fence;
@@ -179,7 +178,7 @@ fn try_start(
         fingerprint: graph.fingerprint(),
     };
     let trial = previous.as_ref().map(|previous| previous.checkpoint);
-    let completes_upgrade = trial.is_some() || (is_unplaced && spec.details.get(RESUMES_KEY).is_some());
+    let completes_upgrade = trial.is_some() || (is_unplaced && spec.details.resumes.is_some());
     let awaits_checkpoint = completes_upgrade || is_pointer_outdated;
     let highest_attempt =
         Arc::new(AtomicU32::new(recovered.details.as_ref().map_or(0, AssignmentDetails::highest_attempt)));

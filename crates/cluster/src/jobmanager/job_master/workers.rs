@@ -174,9 +174,10 @@ impl Workers for JobWorkers {
         let mut status =
             documents::with_suspended(documents::status_after_placement(&old_status, now), false);
         let is_in_place = std::mem::take(&mut self.is_planned_pause) || !self.paused_hosts.is_empty();
-        let follows_schema = self.unwritten_spec.as_ref().is_some_and(|(spec, upgrade)| {
-            spec.details.get(crate::pipeline::PIPELINE).is_some() && !upgrade.has_ended()
-        });
+        let follows_schema = self
+            .unwritten_spec
+            .as_ref()
+            .is_some_and(|(spec, upgrade)| spec.role().is_pipeline() && !upgrade.has_ended());
         if is_in_place || follows_schema {
             // Neither an in-place move or rescale, nor a pipeline's next version counts as a restart.
             status.restarts = old_status.restarts;
@@ -242,11 +243,11 @@ impl Workers for JobWorkers {
 
     fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> Result<Vec<u8>, LeadershipLost> {
         let status = lock(&self.status).clone();
-        if let Some(stored) = start_positions::load(&status.details, id) {
+        if let Some(stored) = start_positions::load(&start_positions::of_status(&status), id) {
             return Ok(stored);
         }
 
-        let state = start_positions::load(&self.spec.details, id).unwrap_or(state);
+        let state = start_positions::load(&self.spec.details.start_positions, id).unwrap_or(state);
         if let Some(status) = start_positions::with_position(status, id, &state) {
             self.store_update(JobUpdate::new(self.job.to_string()).status(status))?;
         } else {

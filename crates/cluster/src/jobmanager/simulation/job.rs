@@ -104,7 +104,11 @@ pub(super) struct SimulatedJob {
 
 /// The number of the upgrade that has installed a spec.
 pub(super) fn version_of(spec: &JobSpec) -> u32 {
-    spec.details["version"].as_u64().map_or(0, |version| version as u32)
+    spec.details
+        .unknown
+        .get("version")
+        .and_then(|version| version.as_u64())
+        .map_or(0, |version| version as u32)
 }
 
 impl SimulatedJob {

@@ -32,7 +32,7 @@ impl Simulation {
     fn request_upgrade(&mut self, version: u32, parallelism: u32) {
         self.trace(|| format!("a client requests version {version}"));
         let details = json!({ "version": version, "compared_with": self.stored_version() });
-        let mut spec = JobSpec { details, ..self.job.spec() };
+        let mut spec = JobSpec { details: details.try_into().expect("valid details"), ..self.job.spec() };
         spec.configuration.insert(SAVEPOINT_FALLBACK_TIMEOUT.to_owned(), "1 s".to_owned());
         let id = format!("{version}-{}", self.steps.get());
         let request = UpgradeRequest { id, spec, parallelism, savepoint_directory: PathBuf::new() };

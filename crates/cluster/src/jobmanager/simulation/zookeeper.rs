@@ -178,7 +178,10 @@ impl LeaderStore for SimulatedStore {
             if let Some(spec) = update.spec {
                 let stored = zookeeper.job.spec.as_ref().map_or(0, |stored| version_of(&stored.value));
                 if version_of(&spec) > stored {
-                    assert_eq!(spec.details["compared_with"], stored, "the upgrade replaces another version");
+                    assert_eq!(
+                        spec.details.unknown["compared_with"], stored,
+                        "the upgrade replaces another version"
+                    );
                 }
                 set_document(&mut zookeeper.job.spec, spec);
             }

@@ -41,7 +41,6 @@ use super::documents;
 use super::documents::desired::last_upgrade;
 pub use super::documents::desired::{UpgradeState, UpgradeStatus};
 use super::documents::expiry;
-use crate::planner;
 use crate::tables::TableMarker;
 
 /// The prefix of the problem that a job reports when it lacks slots. [`JobView::problems`] is a public list
@@ -295,7 +294,10 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
     JobView {
         id: id.to_owned(),
         name: spec.map(|s| s.name.clone()).or(result.map(|r| r.name.clone())).unwrap_or_default(),
-        is_query: spec.map(|s| &s.details).or(result.map(|r| &r.details)).is_some_and(planner::is_query),
+        is_query: match spec {
+            Some(spec) => spec.role().is_query(),
+            None => result.is_some_and(|result| result.details[documents::QUERY_KEY] == true),
+        },
         table: spec.and_then(TableMarker::of),
         state: result.map(|r| r.state).or(status.map(|s| s.state)).unwrap_or_default(),
         submitted_ms: spec.map(|s| s.submitted_ms).or(result.map(|r| r.submitted_ms)).unwrap_or(0),

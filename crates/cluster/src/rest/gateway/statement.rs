@@ -19,7 +19,6 @@ use super::operation::{AwaitedEvent, Operation, cancel};
 use super::page::{ColumnKind, ResultTable};
 use crate::console::{Session, Settings, StatementError, StatementOutcome};
 use crate::rest::writes;
-use crate::tables::plain::WriteMarker;
 
 /// How long to wait until a submitted job appears in the job list.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +46,7 @@ pub(super) fn execute_outcome(
     outcome: StatementOutcome,
     changes: Vec<Change>,
 ) -> Result<Operation, RestError> {
-    let is_job = matches!(&outcome, StatementOutcome::Job { spec, .. } if WriteMarker::of(spec).is_none());
+    let is_job = matches!(&outcome, StatementOutcome::Job { spec, .. } if !spec.role().is_write());
     if !is_job {
         change_catalog(api, request, &changes)?;
     }

@@ -31,7 +31,7 @@ fn disable_alert_delays(at: SocketAddr) {
 
 fn submit_job(at: SocketAddr, name: &str, parallelism: u32, details: Value) -> String {
     let mut spec = spec(name, parallelism);
-    spec.details = details;
+    spec.details = details.try_into().unwrap();
     let submitted = post(at, "/v1/streamkeeper/jobs", &json!({ "spec": spec }));
     submitted["jobid"].as_str().unwrap().to_owned()
 }

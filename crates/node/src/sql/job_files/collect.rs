@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use streamkeeper_cluster::job_files::{FileKind, PackedFile, SCRIPT_DIRECTORY, too_large};
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_cluster::job_files::{PackedFile, too_large};
+use streamkeeper_coordination::jobs::{FileKind, JobSpec};
 use streamkeeper_sql_parser::parser::{Statement, parse_script};
 use streamkeeper_sql_parser::planning::bounded;
 
@@ -80,8 +80,7 @@ pub fn set_script_directory(spec: &mut JobSpec, directory: Option<&Path>) {
     if let Some(directory) = directory
         && !UdfDependencies::from_spec(spec).python_modules.is_empty()
     {
-        spec.details[SCRIPT_DIRECTORY] =
-            resolve_path(&directory.to_string_lossy(), spec).to_string_lossy().into();
+        spec.details.script_directory = Some(resolve_path(&directory.to_string_lossy(), spec));
     }
 }
 
@@ -199,7 +198,8 @@ impl ModulePath {
         for name in configured.split(',').map(str::trim).filter(|name| !name.is_empty()) {
             self.add_configured(resolve_path(name, spec))?;
         }
-        for directory in [Some("."), spec.details[SCRIPT_DIRECTORY].as_str()].into_iter().flatten() {
+        let script_directory = spec.details.script_directory.as_deref().and_then(Path::to_str);
+        for directory in [Some("."), script_directory].into_iter().flatten() {
             self.get_or_add_directory(resolve_path(directory, spec));
         }
 
@@ -327,7 +327,7 @@ mod tests {
         let mut spec = JobSpec {
             statements: vec![format!("CREATE TEMPORARY FUNCTION f AS {function}")],
             configuration: [(PYTHON_FILES_KEY.to_owned(), python_files.to_owned())].into(),
-            details: json!({ "directory": root.path() }),
+            details: json!({ "directory": root.path() }).try_into().unwrap(),
             ..JobSpec::default()
         };
         set_script_directory(&mut spec, Some(Path::new("jobs")));
@@ -336,7 +336,9 @@ mod tests {
         for packed in collect(&spec, limit)? {
             packed.chunks().for_each(|(name, chunk)| std::fs::write(store.path().join(name), chunk).unwrap());
             let directory = tempfile::tempdir().unwrap();
-            let copy = packed.file().extract(store.path(), directory.path()).unwrap();
+            let copy =
+                streamkeeper_cluster::job_files::extract(packed.file(), store.path(), directory.path())
+                    .unwrap();
             let is_copied = |name: &&str| match root.path().join(name).strip_prefix(&packed.file().path) {
                 Ok(relative) => relative.as_os_str().is_empty() || copy.join(relative).is_file(),
                 Err(_) => false,

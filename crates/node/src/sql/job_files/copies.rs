@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use streamkeeper_cluster::PlanError;
-use streamkeeper_cluster::job_files::{FileKind, JobFile, files_of, store_of};
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_cluster::job_files::{extract, files_of, store_of};
+use streamkeeper_coordination::jobs::{FileKind, JobFile, JobSpec};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql_expr::udf::ScratchDirectory;
@@ -57,7 +57,7 @@ impl LocalCopy {
         // subdirectory.
         let private = directory.path().join("files");
         streamkeeper_files::private::create_dir_all(&private)?;
-        let path = file.extract(store, &private)?;
+        let path = extract(&file, store, &private)?;
         if file.kind == FileKind::PythonModules {
             link_data_files(&file.path, &path)?;
         }

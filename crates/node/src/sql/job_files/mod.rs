@@ -14,7 +14,6 @@ use streamkeeper_sql_expr::udf::python::{Archive, Requirements};
 
 pub use self::collect::{collect, set_script_directory, uses_files};
 pub(super) use self::copies::LocalCopies;
-use super::job_spec::DIRECTORY_KEY;
 
 const PYTHON_FILES_KEY: &str = "python.files";
 const PYTHON_ARCHIVES_KEY: &str = "python.archives";
@@ -23,7 +22,7 @@ const JARS_KEY: &str = "pipeline.jars";
 
 /// The directory to which the paths in a spec are relative.
 fn base_directory(spec: &JobSpec) -> &Path {
-    Path::new(spec.details[DIRECTORY_KEY].as_str().unwrap_or("."))
+    spec.details.directory.as_deref().unwrap_or(Path::new("."))
 }
 
 /// The absolute path of a file that a statement or a configuration value names.
