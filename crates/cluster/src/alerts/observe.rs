@@ -174,7 +174,7 @@ fn has_lost_task_manager(job: &JobView, now: i64) -> bool {
             && !failure.worker.is_empty()
             && now - failure.at_ms < LOSS_ATTRIBUTION_WINDOW_MS
     };
-    let waits = job.slot_shortage().is_some();
+    let waits = job.slot_shortage.is_some();
     job.failures.entries.iter().any(is_loss) || (waits && job.started_ms > 0)
 }
 
@@ -241,7 +241,7 @@ impl JobObservation {
     fn evaluate(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
         let mut matches = self.evaluate_restarts(job, settings, now);
         matches.extend(checkpoints::evaluate(job, self.first_seen_ms, settings, now));
-        if let Some(reason) = job.slot_shortage() {
+        if let Some(reason) = job.slot_shortage.as_deref() {
             matches.push((&SLOTS, Some(format!("{}: {reason}", job_label(job)))));
         }
 
@@ -394,7 +394,7 @@ mod tests {
     use super::*;
     use crate::jobmanager::view::{
         CheckpointHistory, CheckpointOutcome, CheckpointSettingsView, CheckpointView, SubtaskView,
-        VertexDescription, VertexView, WAITS_FOR_SLOTS, view_from_documents,
+        VertexDescription, VertexView, view_from_documents,
     };
 
     const SECOND: i64 = 1_000;
@@ -416,7 +416,7 @@ mod tests {
             ..VertexDescription::default()
         };
         let subtask = SubtaskView {
-            state: "RUNNING",
+            state: crate::jobmanager::view::ExecutionState::Running,
             since: Vec::new(),
             attempt: 0,
             worker: String::new(),
@@ -426,6 +426,7 @@ mod tests {
             call: None,
             hot_key: None,
             own: Vec::new(),
+            source: Default::default(),
         };
         JobView {
             vertices: vec![VertexView { shape: Arc::new(shape), subtasks: vec![subtask] }],
@@ -571,7 +572,7 @@ mod tests {
     #[test]
     fn missing_slots_and_backpressure_raise_alerts() {
         let mut starved = job_with_metrics(&[("numRecordsIn", 1)], 950.0);
-        starved.problems = vec![format!("{WAITS_FOR_SLOTS}: 4 needed, 2 available")];
+        starved.slot_shortage = Some("waiting for slots: 4 needed, 2 available".into());
         assert_eq!(
             matching_rules(&mut JobObservations::default(), vec![starved], 0),
             ["slots", "back-pressure"]

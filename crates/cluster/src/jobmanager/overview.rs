@@ -9,6 +9,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use super::dispatcher::{Dispatcher, TaskManager};
 use super::job::ManagedJob;
 use super::job::phase::Phase;
+use super::view::ExecutionState;
 use super::view::metrics::{named_rates, named_values, operator_views};
 use super::view::{
     CallView, CheckpointSettingsView, ClusterView, JobView, SubtaskView, TaskManagerView, VertexView,
@@ -79,6 +80,7 @@ impl Overview<'_> {
 
         if running.is_some() && !view.state.is_terminal() {
             view.state = job.state();
+            view.slot_shortage = job.slot_shortage();
             let wait_reasons = job.wait_reasons(monotonic_ms()).into_iter();
             let wait_reasons: Vec<String> =
                 wait_reasons.filter(|reason| !view.problems.contains(reason)).collect();
@@ -144,11 +146,12 @@ fn subtask_view(job: &ManagedJob, vertex: usize, subtask: usize, now: u64) -> Su
                 call: if execution.is_terminal() { None } else { execution.call.and_then(call) },
                 hot_key: execution.hot_key.clone(),
                 own: execution.user_metrics.clone(),
+                source: execution.source.clone(),
             }
         }
         None => SubtaskView {
-            state: "CREATED",
-            since: vec![("CREATED", job.graph.created_ms)],
+            state: ExecutionState::Created,
+            since: vec![(ExecutionState::Created, job.graph.created_ms)],
             attempt: 0,
             worker: String::new(),
             metrics: Vec::new(),
@@ -157,6 +160,7 @@ fn subtask_view(job: &ManagedJob, vertex: usize, subtask: usize, now: u64) -> Su
             call: None,
             hot_key: None,
             own: Vec::new(),
+            source: Default::default(),
         },
     }
 }

@@ -15,16 +15,16 @@ use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState};
-use streamkeeper_dataflow::api::source::blocks_checkpoints;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::monitoring::table_status::TableStatus;
+use streamkeeper_dataflow::monitoring::table_status::{SourceStatus, TableStatus};
 
 use super::backfill::BackfillScope;
 use super::documents::desired::{
     UpgradeRequest, UpgradeState, last_upgrade, stored_upgrade_status, upgrade_request,
 };
-use super::documents::retained_spec::{self};
+use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
+use super::view::ExecutionState;
 use super::view::JobView;
 use crate::pipeline::{MAX_FAILED_STARTS, PipelineAction, PipelineController, PipelineJob, RevisionCause};
 use crate::plan_version::generations;
@@ -61,13 +61,13 @@ fn needs_controller(job: &Job) -> bool {
 
 /// The status of each CDC table of a job.
 pub(crate) fn source_tables(job: &JobView) -> Vec<TableStatus> {
-    let metrics = job.vertices.iter().flat_map(|vertex| &vertex.subtasks).flat_map(|subtask| &subtask.own);
-    TableStatus::from_metrics(metrics.map(|(name, value)| (name.as_str(), *value)))
+    let subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
+    SourceStatus::merge(subtasks.map(|subtask| subtask.source.clone())).into_tables()
 }
 
 fn is_blocked(job: &JobView) -> bool {
     let mut subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
-    subtasks.any(|subtask| subtask.state == "RUNNING" && blocks_checkpoints(&subtask.own))
+    subtasks.any(|subtask| subtask.state == ExecutionState::Running && subtask.source.blocks_checkpoints)
 }
 
 fn is_on_trial(job: &JobView) -> bool {

@@ -8,7 +8,6 @@ use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::handle::JobManagerHandle;
-use super::view::WAITS_FOR_SLOTS;
 use crate::tables::TableDetails;
 
 /// How long a statement waits for the jobs that it starts. Small tables are recomputed within this time, so
@@ -103,9 +102,10 @@ impl JobManagerHandle {
                  effect until that job has caught up"
             )));
         }
+        let lacks_slots = view.as_ref().is_some_and(|view| view.slot_shortage == problem);
         Ok(match (view.map(|view| view.state), problem) {
             (Some(JobState::Running), _) => StartState::Running,
-            (_, Some(problem)) if problem.starts_with(WAITS_FOR_SLOTS) => StartState::Pending(format!(
+            (_, Some(problem)) if lacks_slots => StartState::Pending(format!(
                 "cannot run yet: its job is {problem}. Add a TaskManager, or rescale job {job} to \
                  parallelism 1, at which it takes no slot"
             )),

@@ -256,10 +256,10 @@ fn vertex_json(job: &JobView, vertex_index: usize, vertex: &VertexView) -> Value
         let rates = subtask.rates.iter().map(|(name, rate)| (name.to_string(), json!(rate)));
         let user_metrics = subtask.own.iter().map(|(name, value)| (name.clone(), json!(value)));
         let call = subtask.call.as_ref();
-        let states = subtask.since.iter().map(|(state, at)| json!({ "state": state, "since_ms": at }));
+        let states = subtask.since.iter().map(|(state, at)| json!({ "state": state.name(), "since_ms": at }));
         json!({
             "subtask": index,
-            "state": subtask.state,
+            "state": subtask.state.name(),
             "states": states.collect::<Vec<_>>(),
             "attempt": subtask.attempt,
             "started_ms": Some(subtask.start_ms()).filter(|at| *at >= 0),

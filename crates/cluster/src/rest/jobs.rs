@@ -178,7 +178,7 @@ fn vertex_json(vertex: &VertexView, job: &JobView, is_fixed: bool, now: i64) -> 
         // Report a fixed parallelism as the maximum, so that Flink's autoscaler does not scale the vertex.
         "maxParallelism": if is_fixed { shape.parallelism } else { job.max_parallelism.into() },
         "parallelism": shape.parallelism,
-        "status": vertex.state(),
+        "status": vertex.state().name(),
         "start-time": start,
         "end-time": end,
         "duration": elapsed_ms(start, end, now),
@@ -244,7 +244,7 @@ pub(super) fn task_state_counts<'a>(
 ) -> Map<String, Value> {
     let mut counts = [0_u64; TASK_STATES.len()];
     for subtask in subtasks {
-        if let Some(state) = TASK_STATES.iter().position(|state| *state == subtask.state) {
+        if let Some(state) = TASK_STATES.iter().position(|state| *state == subtask.state.name()) {
             counts[state] += 1;
         }
     }

@@ -309,7 +309,7 @@ mod tests {
 
     fn subtask(records: i64) -> SubtaskView {
         SubtaskView {
-            state: "RUNNING",
+            state: crate::jobmanager::view::ExecutionState::Running,
             since: Vec::new(),
             attempt: 3,
             worker: "tm-1".into(),
@@ -319,6 +319,7 @@ mod tests {
             call: None,
             hot_key: None,
             own: Vec::new(),
+            source: Default::default(),
         }
     }
 

@@ -25,7 +25,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// What a query is waiting for, with the remedy for a lack of slots.
 fn wait_reasons(job: &JobView) -> Vec<String> {
     let with_remedy = |problem: &String| {
-        if job.slot_shortage() != Some(problem.as_str()) {
+        if job.slot_shortage.as_ref() != Some(problem) {
             return problem.clone();
         }
         let lower = if job.parallelism > 1 { "lower parallelism.default, " } else { "" };

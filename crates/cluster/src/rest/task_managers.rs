@@ -43,7 +43,7 @@ pub(super) fn find<'a>(
 fn task_counts_by_job<'a>(view: &'a ClusterView, worker: &'a str) -> impl Iterator<Item = (&'a str, usize)> {
     view.jobs.iter().filter(|job| !job.state.is_terminal()).map(move |job| {
         let subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
-        let hosted = subtasks.filter(|s| s.worker == worker && matches!(s.state, "RUNNING" | "FINISHED"));
+        let hosted = subtasks.filter(|s| s.worker == worker && s.state.is_running_or_finished());
         (job.id.as_str(), hosted.count())
     })
 }

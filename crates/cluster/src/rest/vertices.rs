@@ -91,7 +91,7 @@ pub(super) fn subtask_times(api: &ApiState, request: &RestRequest) -> Result<Rep
     let now = now_ms();
     let subtasks = vertex.subtasks.iter().enumerate().map(|(s, subtask)| {
         let at = |state: &str| {
-            subtask.since.iter().find(|(entered, _)| *entered == state).map_or(0, |(_, at)| *at)
+            subtask.since.iter().find(|(entered, _)| entered.name() == state).map_or(0, |(_, at)| *at)
         };
         let timestamps = TASK_STATES.iter().map(|state| ((*state).to_owned(), at(state).into()));
         json!({
@@ -127,7 +127,7 @@ pub(super) fn task_managers(api: &ApiState, request: &RestRequest) -> Result<Rep
         let end = hosted_part.end_ms();
         json!({
             "endpoint": endpoints.address_of(worker),
-            "status": hosted_part.state(),
+            "status": hosted_part.state().name(),
             "start-time": start,
             "end-time": end,
             "duration": elapsed_ms(start, end, now),
@@ -269,7 +269,7 @@ fn subtask_json(index: usize, subtask: &SubtaskView, endpoints: &TaskManagerEndp
         TIMED_STATES.iter().map(|state| ((*state).to_owned(), time_in_state(subtask, state, now).into()));
     json!({
         "subtask": index,
-        "status": subtask.state,
+        "status": subtask.state.name(),
         "attempt": subtask.attempt,
         "endpoint": endpoints.address_of(&subtask.worker),
         "start-time": start,
@@ -284,7 +284,7 @@ fn subtask_json(index: usize, subtask: &SubtaskView, endpoints: &TaskManagerEndp
 
 /// How long a subtask was in a state, or has been.
 fn time_in_state(subtask: &SubtaskView, state: &str, now: i64) -> i64 {
-    let Some(index) = subtask.since.iter().position(|(entered, _)| *entered == state) else { return 0 };
+    let Some(index) = subtask.since.iter().position(|(entered, _)| entered.name() == state) else { return 0 };
     let end = subtask.since.get(index + 1).map_or(now, |(_, next)| *next);
     (end - subtask.since[index].1).max(0)
 }

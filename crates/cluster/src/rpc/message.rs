@@ -15,6 +15,7 @@ use streamkeeper_dataflow::monitoring::calls::LongRunningCall;
 use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
+use streamkeeper_dataflow::monitoring::table_status::SourceStatus;
 
 /// The first frame of a connection, sent by the connecting process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -221,7 +222,7 @@ pub(crate) struct Registration {
     pub(crate) jobs: BTreeSet<JobId>,
 }
 
-/// A task's metrics and diagnostics.
+/// A task's status, metrics and diagnostics.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskProgress {
     /// The task's id.
@@ -234,4 +235,6 @@ pub struct TaskProgress {
     pub hot_key: Option<HotKey>,
     /// The user-defined metrics.
     pub own: Vec<(String, f64)>,
+    /// The status of the task's source.
+    pub source: SourceStatus,
 }

@@ -228,7 +228,8 @@ impl HostedJob {
                 let call = metrics.lasting_call();
                 let hot_key = metrics.keys.hottest();
                 let own = metrics.own.snapshot();
-                Some(TaskProgress { task, metrics: metrics.values(), call, hot_key, own })
+                let source = metrics.source_status();
+                Some(TaskProgress { task, metrics: metrics.values(), call, hot_key, own, source })
             })
             .collect();
         if progress == self.reported_progress {

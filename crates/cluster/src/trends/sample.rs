@@ -135,7 +135,7 @@ fn estimate_latency(job: &JobView, checkpoint: &CheckpointView) -> Option<f64> {
 /// Whether all of the job's tasks are running or finished.
 fn is_available(job: &JobView) -> bool {
     let mut subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
-    job.state == JobState::Running && subtasks.all(|subtask| matches!(subtask.state, "RUNNING" | "FINISHED"))
+    job.state == JobState::Running && subtasks.all(|subtask| subtask.state.is_running_or_finished())
 }
 
 /// The share of input rows that were neither malformed nor too late for a window.

@@ -19,15 +19,6 @@ pub const PENDING_RECORDS: &str = "pendingRecords";
 /// The metric that is 1 while a reader [defers](SourceReader::defers_checkpoint) a barrier for long.
 pub const CHECKPOINT_DEFERRED: &str = "checkpointDeferred";
 
-/// The metric that is 1 once a reader lets no further barrier pass. The job can then continue only from its last
-/// checkpoint.
-pub const CHECKPOINTS_BLOCKED: &str = "checkpointsBlocked";
-
-/// Whether a subtask's user metrics have [`CHECKPOINTS_BLOCKED`] set.
-pub fn blocks_checkpoints(metrics: &[(String, f64)]) -> bool {
-    metrics.iter().any(|(name, value)| name == CHECKPOINTS_BLOCKED && *value > 0.0)
-}
-
 /// The name of the metric that counts a reader's assigned splits. Only readers that know their backlog report
 /// it.
 pub const ASSIGNED_SPLITS: &str = "numAssignedSplits";

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use super::calls::{CallTracker, LongRunningCall};
 pub use super::counter::{Counter, Gauge};
 use super::hot_key::HotKeys;
+use super::table_status::SourceStatus;
 use super::user_metrics::UserMetrics;
 use crate::base::sync::lock;
 use crate::base::time::MIN_WATERMARK;
@@ -125,6 +126,7 @@ pub struct TaskMetrics {
     pub keys: HotKeys,
     /// The user-defined metrics.
     pub own: UserMetrics,
+    pub(super) source_status: Mutex<SourceStatus>,
     chained: Vec<Arc<ChainedMetrics>>,
 }
 
@@ -144,6 +146,7 @@ impl Default for TaskMetrics {
             calls: CallTracker::default(),
             keys: HotKeys::default(),
             own: UserMetrics::default(),
+            source_status: Mutex::default(),
             chained: Vec::new(),
         }
     }

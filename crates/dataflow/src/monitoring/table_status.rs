@@ -1,14 +1,24 @@
-//! The status of each table of a CDC source. It is published as the gauges `table.NAME.FIELD`.
+//! The status of a CDC source and its tables, on which the control plane acts.
+//!
+//! Invariant: gauges repeat the status for monitoring, and nothing reads it back from them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::user_metrics::{Level, TABLE_METRIC_PREFIX, UserMetrics};
+use serde::{Deserialize, Serialize};
 
+use super::metrics::TaskMetrics;
+use super::user_metrics::Level;
+use crate::base::sync::lock;
+
+/// The fields of a table's gauges `table.NAME.FIELD`.
 const FIELDS: [&str; 4] = ["phase", "rows", "lagMs", "position"];
 
+/// The gauge for [`SourceStatus::blocks_checkpoints`].
+const CHECKPOINTS_BLOCKED: &str = "checkpointsBlocked";
+
 /// What a source is doing with a table. The discriminant is the value of the gauge `phase`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TablePhase {
     #[default]
     Snapshot = 0,
@@ -29,7 +39,7 @@ impl TablePhase {
 }
 
 /// The progress of one table.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableStatus {
     /// The name of the SQL table.
     pub table: String,
@@ -42,44 +52,97 @@ pub struct TableStatus {
     pub position: u64,
 }
 
-impl TableStatus {
-    /// Collects the tables among a subtask's user metrics, sorted by name.
-    pub fn from_metrics<'a>(metrics: impl IntoIterator<Item = (&'a str, f64)>) -> Vec<Self> {
-        let mut tables: BTreeMap<&str, [u64; 4]> = BTreeMap::new();
-        for (name, value) in metrics {
-            if let Some((table, field)) =
-                name.strip_prefix(TABLE_METRIC_PREFIX).and_then(|name| name.rsplit_once('.'))
-                && let Some(index) = FIELDS.iter().position(|known| *known == field)
-            {
-                tables.entry(table).or_default()[index] = value as u64;
-            }
-        }
+/// What a task's source reports to the control plane.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceStatus {
+    /// The status of each table, by name.
+    pub tables: BTreeMap<String, TableStatus>,
+    /// Whether the source lets no further barrier pass. The job can then continue only from its last checkpoint.
+    pub blocks_checkpoints: bool,
+}
 
-        let mut statuses = Vec::new();
-        for (table, [phase, rows, lag_ms, position]) in tables {
-            let phase = match phase {
-                0 => TablePhase::Snapshot,
-                1 => TablePhase::Streaming,
-                _ => TablePhase::Suspended,
-            };
-            statuses.push(Self { table: table.to_owned(), phase, rows, lag_ms, position });
+impl SourceStatus {
+    /// Combines the statuses of a job's tasks.
+    pub fn merge(statuses: impl IntoIterator<Item = Self>) -> Self {
+        let mut merged = Self::default();
+        for status in statuses {
+            merged.tables.extend(status.tables);
+            merged.blocks_checkpoints |= status.blocks_checkpoints;
         }
-        statuses
+        merged
+    }
+
+    /// The tables, sorted by name.
+    pub fn into_tables(self) -> Vec<TableStatus> {
+        self.tables.into_values().collect()
     }
 }
 
-/// The gauges of one table.
-pub struct TableGauges([Arc<Level>; 4]);
-
-impl TableGauges {
-    pub fn register(metrics: &UserMetrics, table: &str) -> Self {
-        Self(FIELDS.map(|field| metrics.table_level(&format!("{table}.{field}"))))
+impl TaskMetrics {
+    /// The status that the task's source has published last.
+    pub fn source_status(&self) -> SourceStatus {
+        lock(&self.source_status).clone()
     }
 
-    pub fn publish(&self, status: &TableStatus) {
+    /// Publishes that the task's source lets no further barrier pass.
+    pub fn block_checkpoints(&self) {
+        lock(&self.source_status).blocks_checkpoints = true;
+        self.own.status_level(CHECKPOINTS_BLOCKED.to_owned()).set(1.0);
+    }
+}
+
+/// Publishes the status of one table.
+pub struct TableReporter {
+    table: String,
+    task: Arc<TaskMetrics>,
+    gauges: [Arc<Level>; 4],
+}
+
+impl TableReporter {
+    /// Registers a table, which starts in the phase [`TablePhase::Snapshot`].
+    pub fn register(task: &Arc<TaskMetrics>, table: &str) -> Self {
+        let gauges = FIELDS.map(|field| task.own.status_level(format!("table.{table}.{field}")));
+        let reporter = Self { table: table.to_owned(), task: Arc::clone(task), gauges };
+        reporter.publish(TableStatus::default());
+        reporter
+    }
+
+    /// Publishes a status under the registered name.
+    pub fn publish(&self, status: TableStatus) {
         let values = [status.phase as u64, status.rows, status.lag_ms, status.position];
-        for (gauge, value) in self.0.iter().zip(values) {
+        for (gauge, value) in self.gauges.iter().zip(values) {
             gauge.set(value as f64);
         }
+        let status = TableStatus { table: self.table.clone(), ..status };
+        lock(&self.task.source_status).tables.insert(self.table.clone(), status);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_is_exact_and_independent_of_user_metrics() {
+        let task = Arc::new(TaskMetrics::default());
+        task.own.level(CHECKPOINTS_BLOCKED).set(1.0);
+        task.own.level("table.t.phase").set(2.0);
+        assert_eq!(task.source_status(), SourceStatus::default());
+
+        // No f64 holds this position.
+        let status = TableStatus { table: "t".into(), position: u64::MAX - 1, ..TableStatus::default() };
+        TableReporter::register(&task, "t").publish(status.clone());
+        assert_eq!(task.source_status().into_tables(), [status]);
+    }
+
+    #[test]
+    fn source_with_more_gauges_than_the_limit_reports_blocked_checkpoints() {
+        let task = Arc::new(TaskMetrics::default());
+        for table in 0..50 {
+            TableReporter::register(&task, &table.to_string());
+        }
+        task.block_checkpoints();
+        assert!(task.source_status().blocks_checkpoints);
+        assert!(task.own.snapshot().contains(&(CHECKPOINTS_BLOCKED.to_owned(), 1.0)));
     }
 }

@@ -14,9 +14,6 @@ use crate::base::sync::lock;
 /// Maximum number of user-defined metrics per subtask. Further metrics are not reported.
 const MAX_USER_METRICS: usize = 100;
 
-/// The prefix of the gauges of a source's tables.
-pub(super) const TABLE_METRIC_PREFIX: &str = "table.";
-
 /// Number of most recent values from which a histogram computes quantiles.
 const HISTOGRAM_WINDOW: usize = 1_024;
 
@@ -111,10 +108,10 @@ impl UserMetrics {
         }
     }
 
-    /// Registers a gauge of a source's table. The plan bounds their number, so no limit applies.
-    pub(super) fn table_level(&self, name: &str) -> Arc<Level> {
+    /// Registers a gauge of a source's status. The plan bounds their number, so no limit applies.
+    pub(super) fn status_level(&self, name: String) -> Arc<Level> {
         let level = Arc::new(Level::default());
-        lock(&self.0).insert(format!("{TABLE_METRIC_PREFIX}{name}"), UserMetric::Level(Arc::clone(&level)));
+        lock(&self.0).insert(name, UserMetric::Level(Arc::clone(&level)));
         level
     }
 

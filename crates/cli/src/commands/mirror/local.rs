@@ -4,12 +4,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use streamkeeper_cluster::pipeline::MAX_FAILED_STARTS;
-use streamkeeper_dataflow::api::source::blocks_checkpoints;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config, RECOVERY_PATH};
 use streamkeeper_dataflow::job::trigger::Reply;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
-use streamkeeper_dataflow::monitoring::table_status::TableStatus;
+use streamkeeper_dataflow::monitoring::table_status::{SourceStatus, TableStatus};
 use streamkeeper_mirror::{
     Controller, ErrorKind, FailedVersion, JobObservation, Rereads, Revision, State, short_name,
 };
@@ -59,7 +58,7 @@ impl RunningVersion {
     fn observe(&self, tables: &[TableStatus]) -> JobObservation {
         let mut observation = JobObservation::of_running(tables);
         observation.has_checkpoint = self.has_checkpoint();
-        observation.is_blocked = is_blocked(&self.job);
+        observation.is_blocked = source_status(&self.job).blocks_checkpoints;
         if !observation.has_checkpoint && self.restart_count() >= u64::from(MAX_FAILED_STARTS) {
             let cause = "the job kept restarting, with the error above".to_owned();
             observation.failed_version = Some(FailedVersion { state: self.state.clone(), cause });
@@ -78,7 +77,8 @@ impl RunningVersion {
         JobProgress {
             obstacle,
             attempt: format!("{} {}", self.id, self.restart_count()),
-            positions: source_tables(&self.job)
+            positions: source_status(&self.job)
+                .into_tables()
                 .into_iter()
                 .map(|status| (status.table, status.position))
                 .collect(),
@@ -254,11 +254,14 @@ impl LocalMirror<'_> {
     }
 
     fn check(&mut self, version: &RunningVersion) -> Result<Option<Revision>, Failure> {
-        let tables = source_tables(&version.job);
+        let tables = source_status(&version.job).into_tables();
         self.printer.tables(&tables);
 
         // The first checkpoint waits for the tables that are read again, which frequent DDL must not starve.
-        if !version.has_checkpoint() && version.restart_count() == 0 && !is_blocked(&version.job) {
+        if !version.has_checkpoint()
+            && version.restart_count() == 0
+            && !source_status(&version.job).blocks_checkpoints
+        {
             return Ok(None);
         }
         self.step(&version.state, &version.observe(&tables))
@@ -279,7 +282,7 @@ impl LocalMirror<'_> {
                 responder.respond(&outcome.map(drop).map_err(failed));
             })),
             Request::Reread(tables) => {
-                let mut observation = version.observe(&source_tables(&version.job));
+                let mut observation = version.observe(&source_status(&version.job).into_tables());
                 observation.rereads =
                     Rereads::Tables(tables.iter().map(|name| short_name(name).to_owned()).collect());
 
@@ -307,18 +310,9 @@ impl LocalMirror<'_> {
     }
 }
 
-fn source_tables(job: &JobHandle) -> Vec<TableStatus> {
+fn source_status(job: &JobHandle) -> SourceStatus {
     let vertices = job.vertices();
-    let metrics = Vec::from_iter(
-        vertices.iter().flat_map(|vertex| &vertex.subtasks).flat_map(|task| task.own.snapshot()),
-    );
-    TableStatus::from_metrics(metrics.iter().map(|(name, value)| (name.as_str(), *value)))
-}
-
-/// Whether a suspended table blocks the job's checkpoints.
-fn is_blocked(job: &JobHandle) -> bool {
-    let vertices = job.vertices();
-    vertices.iter().flat_map(|vertex| &vertex.subtasks).any(|task| blocks_checkpoints(&task.own.snapshot()))
+    SourceStatus::merge(vertices.iter().flat_map(|vertex| &vertex.subtasks).map(|task| task.source_status()))
 }
 
 fn await_checkpoint(job: &JobHandle) {
@@ -326,7 +320,7 @@ fn await_checkpoint(job: &JobHandle) {
     job.trigger_aligned_checkpoint(Reply::new(move |outcome| drop(sender.send(outcome))));
 
     let started_at = Instant::now();
-    while started_at.elapsed() < SWITCH_TIMEOUT && !is_blocked(job) {
+    while started_at.elapsed() < SWITCH_TIMEOUT && !source_status(job).blocks_checkpoints {
         match receiver.recv_timeout(POLL_INTERVAL) {
             Err(RecvTimeoutError::Timeout) => {}
             outcome => return tracing::debug!(?outcome, "the checkpoint before the pipeline's next version"),

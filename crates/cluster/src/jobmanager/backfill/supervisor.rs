@@ -177,9 +177,8 @@ impl JobManagerHandle {
     pub(in crate::jobmanager) fn has_recovered(&self, job: JobId) -> Result<bool> {
         let Some(view) = self.job(job)? else { return Ok(false) };
         let mut subtasks = view.vertices.iter().flat_map(|vertex| &vertex.subtasks);
-        let is_stable = subtasks.all(|task| {
-            matches!(task.state, "RUNNING" | "FINISHED") && task.start_ms() + RECOVERY_MS < now_ms()
-        });
+        let is_stable = subtasks
+            .all(|task| task.state.is_running_or_finished() && task.start_ms() + RECOVERY_MS < now_ms());
         Ok(view.state == JobState::Running && is_stable)
     }
 

@@ -148,7 +148,7 @@ impl JobManagerHandle {
     /// replacement takes over at once.
     fn needs_slots_of(&self, id: JobId, serving: &str) -> Result<bool> {
         let Some(job) = self.job(id)? else { return Ok(false) };
-        if job.started_ms > 0 || job.slot_shortage().is_none() {
+        if job.started_ms > 0 || job.slot_shortage.is_none() {
             return Ok(false);
         }
         let view = self.view()?;

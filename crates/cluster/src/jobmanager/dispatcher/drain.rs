@@ -19,6 +19,7 @@ use streamkeeper_dataflow::job::JobStatus;
 
 use super::{Dispatcher, Effect};
 use crate::jobmanager::job::ManagedJob;
+use crate::jobmanager::job::execution::ExecutionState;
 use crate::jobmanager::job::phase::Phase;
 use crate::jobmanager::slot_manager::{DrainMode, SlotManager};
 use crate::jobmanager::view::placement::{PlacementState, PlacementView, TaskManagerPlacement};
@@ -77,7 +78,7 @@ impl Dispatcher {
             for task in
                 job.graph.executions.values_mut().filter(|task| task.worker == *worker && !task.is_terminal())
             {
-                task.transition_to("CANCELED", self.now.unix_ms);
+                task.transition_to(ExecutionState::Canceled, self.now.unix_ms);
             }
             self.replace_master(
                 id,

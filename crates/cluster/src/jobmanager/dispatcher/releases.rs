@@ -11,6 +11,7 @@ use streamkeeper_dataflow::executor::order::Report;
 
 use super::Dispatcher;
 use crate::jobmanager::job::ManagedJob;
+use crate::jobmanager::job::execution::ExecutionState;
 use crate::jobmanager::job::phase::Phase;
 use crate::planner::PLAN_MISMATCH;
 use crate::rpc::version::is_previous_release;
@@ -28,7 +29,7 @@ impl Dispatcher {
             let execution = job.graph.executions.get(&(task.vertex, task.subtask));
             execution.is_some_and(|execution| {
                 execution.attempt == task.attempt
-                    && execution.transitions.iter().all(|(state, _)| *state != "RUNNING")
+                    && execution.transitions.iter().all(|(state, _)| *state != ExecutionState::Running)
             })
         };
         let is_starting = self.jobs.get(&id).is_some_and(is_starting);

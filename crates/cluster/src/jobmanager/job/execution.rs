@@ -3,6 +3,7 @@
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::monitoring::calls::LongRunningCall;
 use streamkeeper_dataflow::monitoring::hot_key::HotKey;
+use streamkeeper_dataflow::monitoring::table_status::SourceStatus;
 
 /// Minimum window over which rates are computed.
 const RATE_WINDOW_MS: u64 = 5_000;
@@ -10,13 +11,52 @@ const RATE_WINDOW_MS: u64 = 5_000;
 /// A task that has reported nothing for this long is assumed not to have changed since.
 const IDLE_TIMEOUT_MS: u64 = 2_000;
 
+/// The state of an execution, as in Flink.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExecutionState {
+    /// The task has no slot yet.
+    Created,
+    /// The task was sent to its TaskManager.
+    Deploying,
+    /// The task processes records.
+    Running,
+    /// The task has processed all its input.
+    Finished,
+    /// The task was stopped.
+    Canceled,
+    /// The task has failed, or its TaskManager was lost.
+    Failed,
+}
+
+impl ExecutionState {
+    /// The state's name in the REST API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Created => "CREATED",
+            Self::Deploying => "DEPLOYING",
+            Self::Running => "RUNNING",
+            Self::Finished => "FINISHED",
+            Self::Canceled => "CANCELED",
+            Self::Failed => "FAILED",
+        }
+    }
+
+    pub(crate) fn is_terminal(self) -> bool {
+        matches!(self, Self::Finished | Self::Canceled | Self::Failed)
+    }
+
+    pub(crate) fn is_running_or_finished(self) -> bool {
+        matches!(self, Self::Running | Self::Finished)
+    }
+}
+
 /// One attempt of a subtask.
 #[derive(Debug, Clone)]
 pub(crate) struct Execution {
     pub(crate) worker: WorkerId,
     pub(crate) attempt: u32,
     /// The state transitions, with their times in Unix milliseconds. The last is the current state.
-    pub(crate) transitions: Vec<(&'static str, i64)>,
+    pub(crate) transitions: Vec<(ExecutionState, i64)>,
     pub(crate) samples: MetricSamples,
     /// The task's long-running call, and when it was reported, on the monotonic clock.
     pub(crate) call: Option<(LongRunningCall, u64)>,
@@ -24,11 +64,12 @@ pub(crate) struct Execution {
     pub(crate) hot_key: Option<HotKey>,
     /// User-defined metrics.
     pub(crate) user_metrics: Vec<(String, f64)>,
+    pub(crate) source: SourceStatus,
 }
 
 impl Execution {
     pub(crate) fn new(worker: WorkerId, attempt: u32, created_ms: i64) -> Self {
-        let transitions = vec![("CREATED", created_ms)];
+        let transitions = vec![(ExecutionState::Created, created_ms)];
         Self {
             worker,
             attempt,
@@ -37,19 +78,20 @@ impl Execution {
             call: None,
             hot_key: None,
             user_metrics: Vec::new(),
+            source: SourceStatus::default(),
         }
     }
 
-    pub(crate) fn state(&self) -> &'static str {
-        self.transitions.last().map_or("CREATED", |(state, _)| *state)
+    pub(crate) fn state(&self) -> ExecutionState {
+        self.transitions.last().map_or(ExecutionState::Created, |(state, _)| *state)
     }
 
     pub(crate) fn is_terminal(&self) -> bool {
-        matches!(self.state(), "FINISHED" | "CANCELED" | "FAILED")
+        self.state().is_terminal()
     }
 
     /// Transitions to `state`, unless that is the current state.
-    pub(crate) fn transition_to(&mut self, state: &'static str, now: i64) {
+    pub(crate) fn transition_to(&mut self, state: ExecutionState, now: i64) {
         if self.state() != state {
             self.transitions.retain(|(earlier, _)| *earlier != state);
             self.transitions.push((state, now));
@@ -59,7 +101,7 @@ impl Execution {
     /// Corrects the last state of a task that seemed cancelled but had finished.
     pub(crate) fn correct_to_finished(&mut self) {
         if let Some((_, at)) = self.transitions.pop() {
-            self.transition_to("FINISHED", at);
+            self.transition_to(ExecutionState::Finished, at);
         }
     }
 }
@@ -132,15 +174,15 @@ mod tests {
     #[test]
     fn repeated_state_transition_is_recorded_once() {
         let mut task = Execution::new("a".into(), 0, 5);
-        task.transition_to("RUNNING", 7);
-        task.transition_to("RUNNING", 9);
+        task.transition_to(ExecutionState::Running, 7);
+        task.transition_to(ExecutionState::Running, 9);
         assert_eq!(
             (task.transitions.as_slice(), task.is_terminal()),
-            ([("CREATED", 5), ("RUNNING", 7)].as_slice(), false)
+            ([(ExecutionState::Created, 5), (ExecutionState::Running, 7)].as_slice(), false)
         );
-        task.transition_to("CANCELED", 11);
+        task.transition_to(ExecutionState::Canceled, 11);
         assert!(task.is_terminal());
         task.correct_to_finished();
-        assert_eq!(task.transitions.last(), Some(&("FINISHED", 11)));
+        assert_eq!(task.transitions.last(), Some(&(ExecutionState::Finished, 11)));
     }
 }

@@ -17,6 +17,7 @@ use streamkeeper_dataflow::processing::pacing::overtaken_operator;
 use streamkeeper_dataflow::snapshot::manifest::StateEntry;
 
 use super::execution::Execution;
+use super::execution::ExecutionState;
 use super::messages::MasterAction;
 use crate::jobmanager::view::{
     CheckpointHistory, CheckpointedSize, Failure, Failures, NoticeHistory, VertexDescription,
@@ -58,10 +59,10 @@ impl ExecutionGraph {
     /// Updates the tasks and checkpoints from a TaskManager's report.
     pub(crate) fn on_report(&mut self, worker: &WorkerId, report: &Report, now: ClockReading) {
         match report {
-            Report::Running(task) => self.enter(worker, *task, "RUNNING", now),
-            Report::Finished(task) => self.enter(worker, *task, "FINISHED", now),
+            Report::Running(task) => self.enter(worker, *task, ExecutionState::Running, now),
+            Report::Finished(task) => self.enter(worker, *task, ExecutionState::Finished, now),
             Report::Exited(task, Some(error)) => {
-                self.enter(worker, *task, "FAILED", now);
+                self.enter(worker, *task, ExecutionState::Failed, now);
                 let name = self.vertices.get(task.vertex).map(|vertex| vertex.name.clone());
                 Arc::make_mut(&mut self.failures).add(Failure {
                     at_ms: now.unix_ms,
@@ -72,10 +73,15 @@ impl ExecutionGraph {
             }
             Report::Exited(task, None) => {
                 let execution = self.executions.get(&(task.vertex, task.subtask));
-                let finished =
-                    execution.is_some_and(|e| e.attempt == task.attempt && e.state() == "FINISHED");
+                let finished = execution
+                    .is_some_and(|e| e.attempt == task.attempt && e.state() == ExecutionState::Finished);
                 let finished = finished || self.checkpoints.has_final_checkpoint();
-                self.enter(worker, *task, if finished { "FINISHED" } else { "CANCELED" }, now);
+                self.enter(
+                    worker,
+                    *task,
+                    if finished { ExecutionState::Finished } else { ExecutionState::Canceled },
+                    now,
+                );
             }
             Report::Passed(task, checkpoint, passage) => {
                 let subtask = (task.vertex, task.subtask);
@@ -131,13 +137,15 @@ impl ExecutionGraph {
         }
     }
 
-    /// Records a task's metrics.
+    /// Records a task's metrics and status.
     pub(crate) fn on_progress(&mut self, worker: &WorkerId, progress: TaskProgress, now: ClockReading) {
-        let TaskProgress { task, metrics, call, hot_key, own } = progress;
+        let TaskProgress { task, metrics, call, hot_key, own, source } = progress;
         let subtask = (task.vertex, task.subtask);
         let execution = self.executions.get(&subtask).filter(|execution| execution.attempt == task.attempt);
-        let state =
-            execution.map(Execution::state).filter(|state| *state != "DEPLOYING").unwrap_or("RUNNING");
+        let state = execution
+            .map(Execution::state)
+            .filter(|state| *state != ExecutionState::Deploying)
+            .unwrap_or(ExecutionState::Running);
         self.enter(worker, task, state, now);
         if let Some(execution) = self.executions.get_mut(&subtask)
             && execution.attempt == task.attempt
@@ -146,6 +154,7 @@ impl ExecutionGraph {
             execution.call = call.map(|call| (call, now.ms));
             execution.hot_key = hot_key;
             execution.user_metrics = own;
+            execution.source = source;
         }
     }
 
@@ -154,7 +163,7 @@ impl ExecutionGraph {
         let at = now.unix_ms;
         match action {
             MasterAction::Deploy { worker, tasks, restore, attempts } => {
-                tasks.into_iter().for_each(|task| self.enter(&worker, task, "DEPLOYING", now));
+                tasks.into_iter().for_each(|task| self.enter(&worker, task, ExecutionState::Deploying, now));
                 if let Some(checkpoint) = restore {
                     Arc::make_mut(&mut self.checkpoints).record_restore(checkpoint, &attempts, at);
                 }
@@ -200,10 +209,10 @@ impl ExecutionGraph {
         now: ClockReading,
     ) {
         let state = match state {
-            TaskState::Running => "RUNNING",
-            TaskState::Finished => "FINISHED",
-            TaskState::Exited(Some(_)) => "FAILED",
-            TaskState::Exited(None) => "CANCELED",
+            TaskState::Running => ExecutionState::Running,
+            TaskState::Finished => ExecutionState::Finished,
+            TaskState::Exited(Some(_)) => ExecutionState::Failed,
+            TaskState::Exited(None) => ExecutionState::Canceled,
         };
         self.enter(worker, task, state, now);
     }
@@ -213,7 +222,7 @@ impl ExecutionGraph {
         let mut has_failed_tasks = false;
         for task in self.executions.values_mut().filter(|task| task.worker == *worker && !task.is_terminal())
         {
-            task.transition_to("FAILED", now.unix_ms);
+            task.transition_to(ExecutionState::Failed, now.unix_ms);
             has_failed_tasks = true;
         }
         if has_failed_tasks {
@@ -232,15 +241,18 @@ impl ExecutionGraph {
     pub(crate) fn on_end(&mut self, finished: bool, now: ClockReading) {
         for task in self.executions.values_mut() {
             match task.state() {
-                "CANCELED" if finished => task.correct_to_finished(),
+                ExecutionState::Canceled if finished => task.correct_to_finished(),
                 _ if task.is_terminal() => {}
-                _ => task.transition_to(if finished { "FINISHED" } else { "CANCELED" }, now.unix_ms),
+                _ => task.transition_to(
+                    if finished { ExecutionState::Finished } else { ExecutionState::Canceled },
+                    now.unix_ms,
+                ),
             }
         }
     }
 
     /// Records a task's state. Reports from earlier attempts are ignored.
-    fn enter(&mut self, worker: &WorkerId, task: TaskId, state: &'static str, now: ClockReading) {
+    fn enter(&mut self, worker: &WorkerId, task: TaskId, state: ExecutionState, now: ClockReading) {
         let new = |created_ms| Execution::new(worker.clone(), task.attempt, created_ms);
         let created_ms = self.created_ms;
         let execution = self.executions.entry((task.vertex, task.subtask)).or_insert_with(|| new(created_ms));

@@ -15,7 +15,7 @@
 //! - `execution_graph`, `execution`: its tasks, for display; `journal_entries`: its journal events
 
 pub(crate) mod backoff;
-mod execution;
+pub(super) mod execution;
 mod execution_graph;
 pub(crate) mod fallback;
 pub(crate) mod journal_entries;
@@ -306,8 +306,9 @@ impl ManagedJob {
     /// their state or failing to restore it.
     fn stored_state(&self) -> JobState {
         let stored = lock(&self.documents.status);
-        let runs = |state| matches!(state, "RUNNING" | "FINISHED");
-        let is_down = || self.is_down || !self.graph.executions.values().all(|task| runs(task.state()));
+        let is_down = || {
+            self.is_down || !self.graph.executions.values().all(|task| task.state().is_running_or_finished())
+        };
         match self.status {
             _ if stored.state != JobState::Running => stored.state,
             JobStatus::Restarting => JobState::Restarting,

@@ -5,7 +5,6 @@
 
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::ClockReading;
-use streamkeeper_dataflow::api::source::blocks_checkpoints;
 use streamkeeper_dataflow::job::JobStatus;
 
 use super::ManagedJob;
@@ -43,8 +42,7 @@ impl ManagedJob {
     /// Whether a source lets no barrier pass any more.
     fn is_blocked(&self) -> bool {
         let mut tasks = self.graph.executions.values();
-        self.all_tasks_run()
-            && tasks.any(|task| !task.is_terminal() && blocks_checkpoints(&task.user_metrics))
+        self.all_tasks_run() && tasks.any(|task| !task.is_terminal() && task.source.blocks_checkpoints)
     }
 
     /// Why a request should stop waiting for its savepoint, if it should.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use streamkeeper_cluster_common::lock::lock;
 
 use super::ManagedJob;
+use super::execution::ExecutionState;
 
 /// Cancelled tasks are reported as a wait reason only if they take longer than this to stop.
 const REPORT_DELAY_MS: u64 = 2_000;
@@ -12,13 +13,19 @@ const REPORT_DELAY_MS: u64 = 2_000;
 impl ManagedJob {
     /// Describes each reason why the job is waiting: a retry backoff, missing slots, or cancelled tasks.
     pub(crate) fn wait_reasons(&self, now_ms: u64) -> Vec<String> {
-        let slot_shortage = || self.phase.master().and_then(|master| lock(&master.slot_shortage).clone());
-        let start = self.backoff.as_ref().map(|backoff| backoff.reason.clone()).or_else(slot_shortage);
+        let start =
+            self.backoff.as_ref().map(|backoff| backoff.reason.clone()).or_else(|| self.slot_shortage());
         let slots = self
             .rescale
             .describe_slot_shortage()
             .or_else(|| self.scaling.describe_slot_shortage(self.rescale.current_parallelism));
         start.into_iter().chain(slots).chain(self.describe_stopping_tasks(now_ms)).collect()
+    }
+
+    /// Describes the slots that the job lacks in order to start, unless it waits for a retry.
+    pub(crate) fn slot_shortage(&self) -> Option<String> {
+        let master = self.phase.master().filter(|_| self.backoff.is_none())?;
+        lock(&master.slot_shortage).clone()
     }
 
     /// Describes the cancelled tasks that have not stopped yet.
@@ -30,7 +37,7 @@ impl ManagedJob {
 
         let mut tasks: BTreeMap<usize, Vec<String>> = BTreeMap::new();
         for ((vertex, subtask), task) in &self.graph.executions {
-            if task.state() != "CREATED" && !task.is_terminal() {
+            if task.state() != ExecutionState::Created && !task.is_terminal() {
                 tasks.entry(*vertex).or_default().push(format!("{subtask} on {}", task.worker));
             }
         }

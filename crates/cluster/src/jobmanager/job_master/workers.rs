@@ -29,7 +29,6 @@ use crate::jobmanager::fence::Fence;
 use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::MasterAction;
 use crate::jobmanager::leader_store::{LeaderStore, StoreError};
-use crate::jobmanager::view::WAITS_FOR_SLOTS;
 use crate::planner::JobCheckpointLocation;
 use crate::rpc::message::{Command, OpenJob};
 
@@ -143,7 +142,7 @@ impl Workers for JobWorkers {
 
         let Some(slots) = placed else {
             let free = lock(&self.context.slots).available_slots(self.job);
-            let mut reason = format!("{WAITS_FOR_SLOTS}: {needed} needed, {free} available");
+            let mut reason = format!("waiting for slots: {needed} needed, {free} available");
             if let Some(exclusion) = lock(&self.context.slots).exclusion_reason(self.job) {
                 reason = format!("{reason}; {exclusion}");
             }

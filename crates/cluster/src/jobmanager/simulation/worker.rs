@@ -175,7 +175,14 @@ impl TaskManager {
             if busy_subtasks.contains(slot_index) && !slot.exited {
                 let metrics = vec![now; busy_time_index() + 1];
                 let task = tasks(*slot_index, slot.attempt)[0];
-                progress.push(TaskProgress { task, metrics, call: None, hot_key: None, own: Vec::new() });
+                progress.push(TaskProgress {
+                    task,
+                    metrics,
+                    call: None,
+                    hot_key: None,
+                    own: Vec::new(),
+                    source: Default::default(),
+                });
             }
         }
         let load_permille = 1000 * progress.len() as u64;

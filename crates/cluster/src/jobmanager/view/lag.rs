@@ -3,6 +3,7 @@
 //! Invariant: lag has the same definition wherever it is displayed or evaluated. A watermark delay that an
 //! operator adds deliberately, such as a ten-minute interval join, does not count as lag.
 
+use super::ExecutionState;
 use super::{JobView, SubtaskView, VertexView};
 
 /// A watermark outside this range means that there is none yet, or that all input has ended.
@@ -58,7 +59,7 @@ impl JobView {
             self.vertices
                 .iter()
                 .filter(|vertex| vertex.shape.is_source)
-                .all(|vertex| vertex.state() == "FINISHED")
+                .all(|vertex| vertex.state() == ExecutionState::Finished)
         };
         self.table.as_ref().is_some_and(|marker| marker.is_suspended || has_ended())
     }
@@ -89,7 +90,7 @@ pub(crate) mod tests {
                 ..VertexDescription::default()
             };
             let subtask = |metrics: &&[(&'static str, i64)]| SubtaskView {
-                state: "RUNNING",
+                state: ExecutionState::Running,
                 since: Vec::new(),
                 attempt: 0,
                 worker: String::new(),
@@ -99,6 +100,7 @@ pub(crate) mod tests {
                 call: None,
                 hot_key: None,
                 own: Vec::new(),
+                source: Default::default(),
             };
             VertexView { shape: Arc::new(shape), subtasks: subtasks.iter().map(subtask).collect() }
         };

@@ -27,6 +27,7 @@ use streamkeeper_coordination::jobs::{Job, JobResult, JobState};
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
+use streamkeeper_dataflow::monitoring::table_status::SourceStatus;
 
 pub use self::calls::CallView;
 pub use self::checkpointing::CheckpointSettingsView;
@@ -41,11 +42,8 @@ use super::documents;
 use super::documents::desired::last_upgrade;
 pub use super::documents::desired::{UpgradeState, UpgradeStatus};
 use super::documents::expiry;
+pub use super::job::execution::ExecutionState;
 use crate::tables::TableMarker;
-
-/// The prefix of the problem that a job reports when it lacks slots. [`JobView::problems`] is a public list
-/// of plain strings, so callers recognize a slot shortage by this prefix.
-pub(crate) const WAITS_FOR_SLOTS: &str = "waiting for slots";
 
 /// A cluster, as a JobManager sees it. Only the leader sees tasks and free slots.
 #[derive(Debug, Clone, Default)]
@@ -112,6 +110,8 @@ pub struct JobView {
     pub can_rerun: bool,
     /// Messages that describe what the job is waiting for, and its invalid documents.
     pub problems: Vec<String>,
+    /// Describes the slots that the job lacks in order to start, if any. It is also one of the problems.
+    pub slot_shortage: Option<String>,
     /// The ids of the job's retained completed checkpoints.
     pub checkpoints: Vec<u64>,
     /// The ids of older checkpoints that are retained because rows were lost after them.
@@ -156,10 +156,10 @@ pub struct VertexView {
 /// A subtask.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SubtaskView {
-    /// The subtask's execution state, under Flink's name.
-    pub state: &'static str,
+    /// The subtask's execution state.
+    pub state: ExecutionState,
     /// The state transitions of this attempt, with their times in Unix milliseconds.
-    pub since: Vec<(&'static str, i64)>,
+    pub since: Vec<(ExecutionState, i64)>,
     /// The attempt number, starting at 0.
     pub attempt: u32,
     /// The current or most recent TaskManager; empty before deployment.
@@ -176,14 +176,11 @@ pub struct SubtaskView {
     pub hot_key: Option<HotKey>,
     /// User-defined metrics.
     pub own: Vec<(String, f64)>,
+    /// The status of the subtask's source.
+    pub source: SourceStatus,
 }
 
 impl JobView {
-    /// The description of the slots that the job lacks in order to start, if any.
-    pub(crate) fn slot_shortage(&self) -> Option<&str> {
-        self.problems.iter().map(String::as_str).find(|problem| problem.starts_with(WAITS_FOR_SLOTS))
-    }
-
     /// The path of a checkpoint, from which a new job can be restored.
     pub fn checkpoint_path(&self, checkpoint: u64) -> String {
         format!("{}/chk-{checkpoint}", self.checkpoint_directory)
@@ -251,25 +248,31 @@ impl VertexView {
     }
 
     /// The aggregate state of the subtasks. Failures take precedence, then unfinished states.
-    pub fn state(&self) -> &'static str {
-        const STATE_PRECEDENCE: [&str; 7] =
-            ["FAILED", "CANCELING", "CANCELED", "CREATED", "DEPLOYING", "INITIALIZING", "RUNNING"];
-        let any_subtask_in = |state: &&&str| self.subtasks.iter().any(|subtask| subtask.state == **state);
-        STATE_PRECEDENCE.iter().find(any_subtask_in).copied().unwrap_or("FINISHED")
+    pub fn state(&self) -> ExecutionState {
+        const STATE_PRECEDENCE: [ExecutionState; 5] = [
+            ExecutionState::Failed,
+            ExecutionState::Canceled,
+            ExecutionState::Created,
+            ExecutionState::Deploying,
+            ExecutionState::Running,
+        ];
+        let any_subtask_in =
+            |state: &ExecutionState| self.subtasks.iter().any(|subtask| subtask.state == *state);
+        STATE_PRECEDENCE.into_iter().find(any_subtask_in).unwrap_or(ExecutionState::Finished)
     }
 }
 
 impl SubtaskView {
     /// When the subtask was deployed, in milliseconds since 1970; -1 before deployment.
     pub fn start_ms(&self) -> i64 {
-        let begun = self.since.iter().find(|(state, _)| *state != "CREATED" && *state != "SCHEDULED");
+        let begun = self.since.iter().find(|(state, _)| *state != ExecutionState::Created);
         begun.map_or(-1, |(_, at)| *at)
     }
 
     /// When the subtask ended; -1 if it has not ended.
     pub fn end_ms(&self) -> i64 {
         match self.since.last() {
-            Some(("FINISHED" | "CANCELED" | "FAILED", at)) => *at,
+            Some((state, at)) if state.is_terminal() => *at,
             _ => -1,
         }
     }
@@ -308,6 +311,7 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
         error: result.and_then(|r| r.error.clone()).or(status.and_then(|s| s.error.clone())),
         can_rerun: result.is_some_and(documents::retained_spec::is_retained),
         problems: documents::document_problems(job),
+        slot_shortage: None,
         checkpoints: pointer
             .map(|p| p.retained.clone())
             .or(result.map(|r| expiry::unexpired_checkpoints(r, now_ms()).retained))

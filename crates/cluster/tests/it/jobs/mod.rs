@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use streamkeeper_cluster::jobmanager::view::ExecutionState;
 use streamkeeper_cluster::jobmanager::view::JobView;
 use streamkeeper_cluster::{
     Heartbeat, JobManager, JobManagerHandle, JobManagerOptions, TaskManager, TaskManagerOptions,
@@ -166,7 +167,7 @@ fn wait_for_tasks(handle: &JobManagerHandle) -> JobView {
         let subtasks: Vec<_> = job.vertices.iter().flat_map(|vertex| &vertex.subtasks).collect();
         job.state == JobState::Running
             && !subtasks.is_empty()
-            && subtasks.iter().all(|subtask| subtask.state == "RUNNING")
+            && subtasks.iter().all(|subtask| subtask.state == ExecutionState::Running)
     };
     wait_for("all tasks run", || job(handle).is_some_and(|job| runs(&job)));
     job(handle).unwrap()

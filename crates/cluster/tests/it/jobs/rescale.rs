@@ -10,7 +10,9 @@ fn wait_for_parallelism(handle: &JobManagerHandle, parallelism: u32) -> JobView 
             let highest = job.vertices.iter().map(|vertex| vertex.subtasks.len()).max();
             let mut subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
             (job.parallelism, highest) == (parallelism, Some(parallelism as usize))
-                && subtasks.all(|subtask| matches!(subtask.state, "RUNNING" | "FINISHED"))
+                && subtasks.all(|subtask| {
+                    matches!(subtask.state, ExecutionState::Running | ExecutionState::Finished)
+                })
         })
     });
     job(handle).unwrap()

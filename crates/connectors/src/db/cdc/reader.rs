@@ -11,7 +11,7 @@ use streamkeeper_connector_api::sharing::ReaderObserver;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::shared_source::TableBatch;
-use streamkeeper_dataflow::api::source::{CHECKPOINTS_BLOCKED, Poll, SourceReader, Split};
+use streamkeeper_dataflow::api::source::{Poll, SourceReader, Split};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
@@ -189,7 +189,7 @@ impl<L: ChangeLogReader> Reader<L> {
         let CapturedTable { name, blocks_checkpoints, .. } = &self.spec.tables[table];
         if *blocks_checkpoints {
             self.is_blocked = true;
-            self.context.metrics.own.level(CHECKPOINTS_BLOCKED).set(1.0);
+            self.context.metrics.block_checkpoints();
         }
 
         let effect = if *blocks_checkpoints { ", and checkpoints wait for it" } else { "" };
@@ -430,7 +430,7 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
         }
 
         let names = self.spec.tables.iter().map(|table| table.name.as_str());
-        self.status = StatusPublisher::new(&self.context.metrics.own, names);
+        self.status = StatusPublisher::new(&self.context.metrics, names);
         self.start_next_stage()
     }
 

@@ -1,10 +1,11 @@
 //! Publishes the phase, rows, lag and position of a source's tables.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::monitoring::table_status::{TableGauges, TablePhase, TableStatus};
-use streamkeeper_dataflow::monitoring::user_metrics::UserMetrics;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
+use streamkeeper_dataflow::monitoring::table_status::{TablePhase, TableReporter, TableStatus};
 
 use super::follow::ChangeLogReader;
 use super::stages::{Stage, StoredProgress};
@@ -16,24 +17,25 @@ const QUIET_MS: i64 = 1_000;
 
 #[derive(Default)]
 pub(super) struct StatusPublisher {
-    /// The gauges of each SQL table, and its indexes in the source. Several generations can read one table.
-    gauges: Vec<(TableGauges, Vec<usize>)>,
+    /// The reporter of each SQL table, and its indexes in the source. Several generations can read one table.
+    reporters: Vec<(TableReporter, Vec<usize>)>,
     row_counts: Vec<u64>,
     lag_ms: u64,
     last_rows_at: Timestamp,
-    /// When to publish next. `None` while the gauges are current.
+    /// When to publish next. `None` while the published status is current.
     pub(super) due_at: Option<Timestamp>,
 }
 
 impl StatusPublisher {
-    pub(super) fn new<'a>(metrics: &UserMetrics, names: impl ExactSizeIterator<Item = &'a str>) -> Self {
+    pub(super) fn new<'a>(metrics: &Arc<TaskMetrics>, names: impl ExactSizeIterator<Item = &'a str>) -> Self {
         let row_counts = vec![0; names.len()];
         let mut tables: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (table, name) in names.enumerate() {
             tables.entry(name).or_default().push(table);
         }
-        let gauges = tables.into_iter().map(|(name, tables)| (TableGauges::register(metrics, name), tables));
-        Self { gauges: gauges.collect(), row_counts, due_at: Some(Timestamp::MIN), ..Self::default() }
+        let reporters =
+            tables.into_iter().map(|(name, tables)| (TableReporter::register(metrics, name), tables));
+        Self { reporters: reporters.collect(), row_counts, due_at: Some(Timestamp::MIN), ..Self::default() }
     }
 
     pub(super) fn on_progress(&mut self, now_ms: Timestamp) {
@@ -67,7 +69,7 @@ impl StatusPublisher {
             let index = stage.tables.binary_search(table).ok()?;
             (!L::has_unread(&stage.progress, index)).then(|| L::position(&stage.progress, index))
         };
-        for (gauges, tables) in &self.gauges {
+        for (reporter, tables) in &self.reporters {
             let rows = tables.iter().map(|table| self.row_counts[*table]).sum();
             let mut status = TableStatus { rows, ..TableStatus::default() };
             if tables.iter().any(|table| stored.suspension(*table).is_some()) {
@@ -76,7 +78,7 @@ impl StatusPublisher {
                 status =
                     TableStatus { phase: TablePhase::Streaming, lag_ms: self.lag_ms, position, ..status };
             }
-            gauges.publish(&status);
+            reporter.publish(status);
         }
     }
 }

@@ -31,8 +31,7 @@ impl SourceReader {
     fn tables(&mut self) -> Result<Vec<TableStatus>, Failure> {
         let mut tables = Vec::new();
         for subtask in self.running_job()?.vertices().into_iter().flat_map(|vertex| vertex.subtasks) {
-            let metrics = subtask.own.snapshot();
-            tables.extend(TableStatus::from_metrics(metrics.iter().map(|(name, value)| (&**name, *value))));
+            tables.extend(subtask.source_status().into_tables());
         }
 
         if let Some(status) = tables.iter().find(|status| status.phase == TablePhase::Suspended) {
