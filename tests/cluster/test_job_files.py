@@ -229,7 +229,8 @@ def test_a_peer_of_an_unsupported_release_is_reported(cluster):
         hello = b"\x05" + texts[0] + b"\x00" + texts[1] + b"\x00\x00"
         with socket.create_connection(("127.0.0.1", cluster.rpc[leader]), 10) as peer:
             peer.sendall(struct.pack(">I", len(hello)) + hello)
-            check(b"not 5" in peer.recv(999), "the peer was not rejected")
+            # The frame's length is followed by the variant `Welcome::UnsupportedProtocol`.
+            check(peer.recv(999)[4:5] == b"\x02", "the peer was not rejected")
         return "incompatible-release" in json.dumps(cluster.ask("/v1/streamkeeper/alerts")["causes"])
 
     until("the alert", is_reported)

@@ -20,7 +20,6 @@ from harness.checks import until
 from harness.mariadb import MariaDb
 from harness.network_faults import CLIENT_PORT, DATA_PORT, ELECTION_PORT, FAULTS, QUORUM_PORT, Connection, NetworkedCluster, add_rules, client_ports
 from harness.postgres import Postgres
-from harness.releases import PREVIOUS, needs_previous_release
 
 pytestmark = [pytest.mark.netns, pytest.mark.needs("nft")]
 
@@ -71,10 +70,9 @@ class Counts:
         print(f"longest pause: {max(pauses):.1f} s")
 
 
-def start_cluster(binary, directory, cleanup, unmounted=(), keys=(), binaries=(), **sizes):
+def start_cluster(binary, directory, cleanup, unmounted=(), keys=(), **sizes):
     cluster = NetworkedCluster(binary, directory, **sizes)
     cluster.unmounted, cluster.keys = set(unmounted), list(keys)
-    cluster.binaries = dict(binaries)
     cleanup.callback(cluster.stop_all)
     cluster.start_all()
     return cluster
@@ -156,20 +154,6 @@ def test_output_resumes_while_the_fault_lasts(binary, directory, cleanup, kind, 
     assert epoch <= (3 if kind == "between-jobmanagers" else 2), "leadership flaps"
     if not kind.startswith(("data", "taskmanager-leader", "all-taskmanagers")):
         assert until("the job is shown", lambda: cluster.job(job))["restarts"] == 0
-
-
-@pytest.mark.nightly
-@needs_previous_release
-@pytest.mark.parametrize(("old", "kind", "fault"), [("tm1", "data", "dropped-flow"), ("jm0", "all-taskmanagers-leader", "blocked-port")])
-def test_output_resumes_beside_a_process_of_the_previous_release(binary, directory, cleanup, old, kind, fault):
-    cluster = start_cluster(binary, directory, cleanup, binaries={old: PREVIOUS})
-    counts, job = start_job(cluster)
-    time.sleep(OBSERVATION_S)
-    assert cluster.job(job)["restarts"] == 0
-
-    for connection in CONNECTIONS[kind][1](cluster):
-        cluster.inject(fault, connection)
-    counts.check_progress(0)
 
 
 @pytest.mark.nightly

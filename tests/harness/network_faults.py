@@ -51,8 +51,6 @@ class NetworkedCluster(Cluster):  # type: ignore[misc]
         self.net = hosts.Hosts([*self.keepers, *self.rest, *self.workers])
         # The processes that see an empty local directory in place of the checkpoint storage.
         self.unmounted: set[str] = set()
-        # The processes that run another release.
-        self.binaries: dict[str, str] = {}
         self.checkpoints = f"{directory}/checkpoints"
         os.mkdir(self.checkpoints, 0o700)
 
@@ -80,7 +78,7 @@ class NetworkedCluster(Cluster):  # type: ignore[misc]
         else:
             arguments = ["jobmanager" if name in self.rest else "taskmanager", *self.keys_of(name)]
         with open(f"{self.directory}/logs/{name}.log", "a") as log:
-            self.running[name] = subprocess.Popen([*self.within(name), self.binaries.get(name, self.binary), *arguments], stdout=log, stderr=log)
+            self.running[name] = subprocess.Popen([*self.within(name), self.binary, *arguments], stdout=log, stderr=log)
 
     def write_keeper_config(self, name: str) -> str:
         data = Path(self.directory, name)

@@ -1,4 +1,4 @@
-"""The binary and the plan version of the previous release, for the tests of upgrades and rollbacks."""
+"""The binary and the plan version of the previous release, for the tests of upgrades."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Random queries give the same rows when this build and the previous release share them: side by side, or one after the other.
+"""Random queries give the same rows when this build continues them from the checkpoints of the previous release.
 
 A mismatch is printed with its seed. `--param seeds=17..18` reproduces it.
 """
@@ -13,9 +13,8 @@ import time
 import pytest
 
 from harness import query_generator
-from harness.checks import expect_that, until
+from harness.checks import expect_that
 from harness.releases import PREVIOUS, needs_previous_release
-from processes import Cluster
 
 pytestmark = [pytest.mark.nightly, needs_previous_release]
 
@@ -28,43 +27,6 @@ def queries(directory, seeds):
             with open(f"{directory}/{seed}/{table}/1.csv", "w") as file:
                 file.writelines(line + "\n" for line in query_generator.rows(seed, table))
         yield seed, query_generator.Generator(seed, False).statements(f"{directory}/{seed}")
-
-
-def final_rows(binary, statements, *options):
-    """The rows of a query after all changes, or its error."""
-    script = ";\n".join(statement.replace("CREATE TABLE", "CREATE TEMPORARY TABLE").replace("CREATE VIEW", "CREATE TEMPORARY VIEW") for statement in statements)
-    command = [binary, "sql", "--quiet", "--format", "changelog", "-p", "2", "-f", "-", *options]
-    done = subprocess.run(command, input=script, capture_output=True, text=True, timeout=120, check=False)
-    if done.returncode != 0:
-        return done.stderr
-    rows = collections.Counter()
-    for line in done.stdout.splitlines():
-        change = line.partition("> ")[2] if line[0].isdigit() else line
-        rows[change[2:]] += 1 if change[0] == "+" else -1
-    return +rows
-
-
-def test_both_releases_share_a_job(parameters, directory, cleanup):
-    """One TaskManager of each release has one of the two subtasks, so they must plan and partition alike."""
-    args = parameters(seeds=("0..60", "0..1000"))
-    cluster = Cluster(PREVIOUS, f"keeper:{PREVIOUS}", directory, job_managers=1, task_managers=2, slots=4)
-    cleanup.callback(cluster.stop_all)
-    for name in ("zk", "jm0", "tm0"):
-        cluster.start(name)
-    cluster.binary = args.binary
-    cluster.start("tm1")
-    until("both TaskManagers", lambda: (cluster.ask("/overview") or {}).get("taskmanagers") == 2)
-    compared = 0
-    for seed, statements in queries(directory, args.seeds):
-        expected = final_rows(PREVIOUS, statements)
-        # The previous release rejects the query, or computes a wrong result.
-        if isinstance(expected, str) or expected != final_rows(args.binary, statements):
-            continue
-        actual = final_rows(PREVIOUS, statements, "-m", f"127.0.0.1:{cluster.rest['jm0']}")
-        expect_that(f"seed {seed}: {statements[-1]}\nexpected {expected}\nfound {actual}", actual == expected)
-        compared += 1
-    print(f"{compared} queries compared")
-    expect_that("no query was compared", compared > 0)
 
 
 def committed(directory):
@@ -90,8 +52,6 @@ def run_in_turns(releases, statements, directory, rate, write="CREATE TABLE sink
 
     for turn, release in enumerate(releases, 1):
         restore = [part for lineage in glob.glob(f"{directory}/state/*") for part in ("--from-checkpoint", lineage)]
-        if release != PREVIOUS and PREVIOUS in releases[turn:]:
-            restore += ["--set", "execution.checkpointing.incremental=false"]
         target = latest() + 4
         with subprocess.Popen([release, "sql", "--quiet", *options, *restore], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
             while turn < len(releases) and process.poll() is None:
@@ -104,18 +64,18 @@ def run_in_turns(releases, statements, directory, rate, write="CREATE TABLE sink
     return "the last run was killed"
 
 
-def test_each_release_restores_the_state_of_the_other(parameters, directory):
+def test_state_of_the_previous_release_is_restored(parameters, directory):
     args = parameters(seeds=("0..30", "0..500"), rate=15)
     restored = 0
     for seed, statements in queries(directory, args.seeds):
         old, new = (run_in_turns([release], statements, f"{directory}/{seed}/{n}", 100_000) for n, release in enumerate((PREVIOUS, args.binary)))
         if isinstance(old, str) or old != new:
             continue
-        actual = run_in_turns([PREVIOUS, args.binary, PREVIOUS, args.binary], statements, f"{directory}/{seed}/turns", args.rate)
+        actual = run_in_turns([PREVIOUS, args.binary, args.binary], statements, f"{directory}/{seed}/turns", args.rate)
         expect_that(f"seed {seed}: {statements[-1]}\nexpected {old[0]}\nfound {actual}", actual[0] == old[0])
         restored += not isinstance(actual, str) and actual[1] >= 3
-    print(f"{restored} queries were upgraded and rolled back")
-    expect_that("no query was rolled back", restored > 0)
+    print(f"{restored} queries were upgraded")
+    expect_that("no query was upgraded", restored > 0)
 
 
 PLAIN_SINK = "CREATE TABLE sink (k STRING, n INT) WITH ({options}); INSERT INTO sink {query}"
@@ -132,14 +92,14 @@ PATTERN_WITHIN = """SELECT k, n FROM a MATCH_RECOGNIZE (PARTITION BY k ORDER BY 
     pytest.param(UPDATED_ROWS, f"{KEYED_SINK} ON CONFLICT DO DEDUPLICATE", id="deduplicate"),
     pytest.param(KEYED_ROWS, f"{KEYED_SINK} ON CONFLICT DO NOTHING", id="nothing"),
 ])
-def test_each_release_restores_state_that_no_random_query_has(parameters, directory, query, write):
+def test_state_that_no_random_query_has_is_restored(parameters, directory, query, write):
     args = parameters(seeds=("0..4", "0..20"), rate=15)
     restored = 0
     for seed, _ in queries(directory, args.seeds):
         statements = [*query_generator.tables(f"{directory}/{seed}"), query]
         expected = run_in_turns([PREVIOUS], statements, f"{directory}/{seed}/once", 100_000, write)
-        actual = run_in_turns([PREVIOUS, args.binary, PREVIOUS, args.binary], statements, f"{directory}/{seed}/turns", args.rate, write)
+        actual = run_in_turns([PREVIOUS, args.binary, args.binary], statements, f"{directory}/{seed}/turns", args.rate, write)
         assert not isinstance(expected, str), expected
         assert actual[0] == expected[0], f"seed {seed}: {actual}"
         restored += bool(actual[0]) and actual[1] >= 3
-    assert restored > 0, "no query with rows was rolled back"
+    assert restored > 0, "no query with rows was upgraded"
