@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::api::sink::Committable;
 use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::zone::Zone;
 
-use super::partition_time::{PartitionTime, Zone};
+use super::partition_time::PartitionTime;
 
 /// Maximum number of uncommitted partitions per subtask. Every checkpoint stores them all.
 const MAX_PENDING_PARTITIONS: usize = 500_000;
@@ -94,9 +95,10 @@ impl PartitionCommitTracker {
         }
         let since = match &self.commit_policy.trigger {
             Trigger::ProcessTime => Some(self.clock.now_ms()),
-            Trigger::PartitionTime(time, zone) => {
-                time.extract_time(values).map_err(OperatorError::fatal)?.map(|time| zone.to_epoch_ms(time))
-            }
+            Trigger::PartitionTime(time, zone) => time
+                .extract_time(values)
+                .map_err(OperatorError::fatal)?
+                .map(|time| zone.first_instant(time.and_utc().timestamp_millis())),
         };
         let due = since.map(|since| since.saturating_add(self.commit_policy.delay_ms));
         self.pending.insert(directory.to_owned(), due);
@@ -213,7 +215,7 @@ mod tests {
     #[test]
     fn partitions_are_complete_when_event_time_has_passed_them() {
         let directory = tempfile::tempdir().unwrap();
-        let trigger = Trigger::PartitionTime(PartitionTime::default(), Zone::Fixed(0));
+        let trigger = Trigger::PartitionTime(PartitionTime::default(), Zone::UTC);
         let sink = sink(directory.path(), trigger, 86_400_000);
         let mut writer = sink.writer(&OperatorContext::detached("sink", 0, 1)).unwrap();
 

@@ -1,7 +1,7 @@
 //! Extracts a timestamp from partition values, like Flink's partition time extractor: `dt=2024-05-01/hour=08`
 //! is 2024-05-01 08:00:00.
 
-use chrono::{NaiveDate, NaiveDateTime, Offset, TimeDelta, TimeZone};
+use chrono::{NaiveDate, NaiveDateTime, TimeDelta};
 
 /// The pattern and formatter that turn partition values into a timestamp.
 #[derive(Debug, Clone, Default)]
@@ -185,46 +185,6 @@ impl Formatter {
     }
 }
 
-/// The time zone in which a partition's time is interpreted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Zone {
-    Named(chrono_tz::Tz),
-    /// Seconds east of UTC.
-    Fixed(i32),
-}
-
-impl Zone {
-    /// Parses a zone name such as `Asia/Shanghai`, or an offset such as `GMT+08:00`.
-    pub(crate) fn of(name: &str) -> Option<Self> {
-        if let Ok(zone) = name.parse() {
-            return Some(Self::Named(zone));
-        }
-        let offset = ["UTC", "GMT", "UT"].iter().find_map(|zone| name.strip_prefix(zone)).unwrap_or(name);
-        let (sign, offset) = match offset.split_at_checked(1)? {
-            ("+", offset) => (1, offset),
-            ("-", offset) => (-1, offset),
-            _ => return None,
-        };
-        let (hours, minutes) = offset.split_once(':').unwrap_or((offset, "0"));
-        let number = |text: &str, max| text.parse::<i32>().ok().filter(|value| (0..=max).contains(value));
-        Some(Self::Fixed(sign * (number(hours, 18)? * 3_600 + number(minutes, 59)? * 60)))
-    }
-
-    /// Converts a local time to epoch milliseconds. An ambiguous time resolves to the earlier instant.
-    pub(super) fn to_epoch_ms(self, time: NaiveDateTime) -> i64 {
-        let offset = match self {
-            Self::Fixed(offset) => offset,
-            Self::Named(zone) => {
-                let before = time - TimeDelta::hours(3);
-                let offset = zone.offset_from_local_datetime(&time).earliest();
-                let offset = offset.or_else(|| zone.offset_from_local_datetime(&before).earliest());
-                offset.map_or(0, |offset| offset.fix().local_minus_utc())
-            }
-        };
-        time.and_utc().timestamp_millis() - i64::from(offset) * 1_000
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -262,16 +222,5 @@ mod tests {
             "2024-05-01 08:30:00"
         );
         assert!(Formatter::new("EEE").is_err());
-    }
-
-    #[test]
-    fn zone_is_parsed_from_a_name_or_an_offset() {
-        let noon = NaiveDate::from_ymd_opt(2024, 5, 1).unwrap().and_hms_opt(12, 0, 0).unwrap();
-        let hours = |name: &str| Some(12 - (Zone::of(name)?.to_epoch_ms(noon) / 3_600_000) % 24);
-        assert_eq!(hours("UTC"), Some(0));
-        assert_eq!(hours("Asia/Shanghai"), Some(8));
-        assert_eq!(hours("GMT-08:00"), Some(-8));
-        assert_eq!(hours("+02:00"), Some(2));
-        assert_eq!(hours("Nowhere"), None);
     }
 }

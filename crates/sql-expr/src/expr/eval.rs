@@ -61,8 +61,7 @@ impl EvalContext {
     }
 
     /// Creates the context of a streaming query that starts now, in the given time zone.
-    pub fn new(time_zone: impl Into<Zone>) -> Self {
-        let time_zone = time_zone.into();
+    pub fn new(time_zone: Zone) -> Self {
         let query_start_ms = chrono::Utc::now().timestamp_millis();
         let (functions, models) = Default::default();
         Self {

@@ -13,7 +13,7 @@ fn typed_value(kind: TypeKind, text: &str) -> ScalarExpr {
 pub(in crate::expr) fn run(expr: &ScalarExpr) -> String {
     let options = RecordBatchOptions::new().with_row_count(Some(1));
     let batch = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &options).unwrap();
-    let ctx = EvalContext::new(chrono_tz::Europe::Berlin);
+    let ctx = EvalContext::new("Europe/Berlin".parse().unwrap());
     match compile(expr, &ctx).unwrap().eval(&batch).and_then(|v| v.into_array(1)) {
         Ok(value) => {
             let value: ArrayRef = value;

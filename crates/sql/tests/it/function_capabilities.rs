@@ -68,7 +68,7 @@ fn propagates_null(name: &str, args: &[ScalarExpr], position: usize, ctx: &EvalC
 
 #[test]
 fn strict_functions_return_null_for_a_null_in_any_position() {
-    let ctx = EvalContext::new(chrono_tz::UTC);
+    let ctx = EvalContext::new(streamkeeper_types::zone::Zone::UTC);
     let lists = argument_lists();
     let mut violations = Vec::new();
     for name in strict_functions(LATEST_VERSION) {

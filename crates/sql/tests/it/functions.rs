@@ -73,7 +73,7 @@ fn function_results_match_flink() {
     files.retain(|path| path.extension().is_some_and(|e| e == "case"));
     files.sort();
 
-    let ctx = EvalContext::new(chrono_tz::Tz::Europe__Berlin);
+    let ctx = EvalContext::new("Europe/Berlin".parse().unwrap());
     let mut cases = 0;
     let mut differences = String::new();
     for path in &files {
@@ -97,7 +97,7 @@ fn function_results_match_flink() {
 /// orders and negations.
 #[test]
 fn overlaps_and_between_symmetric_match_flink() {
-    let ctx = EvalContext::new(chrono_tz::Tz::UTC);
+    let ctx = EvalContext::new(streamkeeper_types::zone::Zone::UTC);
     let cases = [
         ("(DATE '2024-02-01', DATE '2024-01-01') OVERLAPS (DATE '2024-03-01', DATE '2024-01-15')", "TRUE"),
         ("(DATE '2024-01-01', DATE '2024-02-01') OVERLAPS (DATE '2024-02-02', DATE '2024-03-01')", "FALSE"),
@@ -129,7 +129,7 @@ fn overlaps_and_between_symmetric_match_flink() {
 #[test]
 fn array_cast_skips_null_and_sliced_out_elements() {
     use arrow::array::{ArrayRef, ListBuilder, StringBuilder};
-    let ctx = EvalContext::new(chrono_tz::Tz::UTC);
+    let ctx = EvalContext::new(streamkeeper_types::zone::Zone::UTC);
     let mut lists = ListBuilder::new(StringBuilder::new());
     for list in
         [Some(vec![Some("x")]), Some(vec![Some("1"), None]), None, Some(vec![]), Some(vec![Some("3")])]

@@ -3,10 +3,8 @@
 //! Invariant: a zone's rules are read once per process, from the system's time zone data, unless that is
 //! missing or older than the built-in data.
 
-mod built_in;
-mod posix;
+mod database;
 mod rules;
-mod system;
 
 use std::cell::Cell;
 use std::fmt;
@@ -127,6 +125,11 @@ impl Zone {
         Some(until)
     }
 
+    /// Looks up an IANA name, ignoring case as PostgreSQL does.
+    pub fn named_ignoring_case(name: &str) -> Option<Self> {
+        database::rules(name).map(Self::new)
+    }
+
     /// Parses a name as `java.util.TimeZone` does: legacy three-letter ids are accepted, and an unknown name
     /// means UTC.
     pub fn of_any(name: &str) -> Self {
@@ -151,14 +154,7 @@ impl FromStr for Zone {
         if let Some(offset) = parse_offset(name, 18 * HOUR_MS) {
             return Ok(Self(Kind::Fixed(offset)));
         }
-        system::rules(name).or_else(|| built_in::rules(name)).map(Self::new).ok_or(UnknownZone)
-    }
-}
-
-impl From<chrono_tz::Tz> for Zone {
-    /// The zone with the built-in rules.
-    fn from(zone: chrono_tz::Tz) -> Self {
-        Self::new(built_in::rules_of(zone))
+        database::rules(name).filter(|rules| rules.name == name).map(Self::new).ok_or(UnknownZone)
     }
 }
 

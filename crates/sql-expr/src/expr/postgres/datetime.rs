@@ -326,14 +326,13 @@ pub(super) fn zone_named(name: &str) -> Result<Zone> {
     let posix = || {
         input::parse_utc_offset(split_while(name, |c| c.is_ascii_alphabetic()).1).map(|west| -west / SECOND)
     };
-    let iana = || chrono_tz::TZ_VARIANTS.iter().find(|zone| zone.name().eq_ignore_ascii_case(name));
     let zone = match abbreviated.map(|(_, minutes)| minutes * 60).or_else(posix) {
         Some(east) => {
             let sign = if east < 0 { '-' } else { '+' };
             let east = east.abs();
             format!("{sign}{:02}:{:02}:{:02}", east / 3600, east / 60 % 60, east % 60).parse().ok()
         }
-        None => iana().and_then(|zone| zone.name().parse().ok()),
+        None => Zone::named_ignoring_case(name),
     };
     zone.ok_or_else(|| {
         EvalError(SqlState::InvalidParameterValue.tag(format!("time zone \"{name}\" not recognized")))

@@ -217,7 +217,7 @@ mod tests {
     }
 
     fn compile_in_berlin(expr: &ScalarExpr) -> ExprRef {
-        compile(expr, &EvalContext::new(chrono_tz::Europe::Berlin)).unwrap()
+        compile(expr, &EvalContext::new("Europe/Berlin".parse().unwrap())).unwrap()
     }
 
     #[test]
