@@ -4,6 +4,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_diagnostics::secret::names_secret;
 use streamkeeper_formats::options::Options;
+use wildmatch::WildMatch;
 
 use crate::capabilities::ResolvedConnector;
 use crate::connector::OptionMap;
@@ -72,7 +73,7 @@ impl ResolvedConnector {
         let mut declared =
             self.definition.into_iter().flat_map(|connector| connector.options).copied().flatten();
         names_secret(name)
-            || patterns.any(|pattern| matches(pattern, name))
+            || patterns.any(|pattern| WildMatch::new(pattern).matches(name))
             || declared.find(|option| option.is(name)).is_some_and(|option| !option.has_effect())
     }
 }
@@ -82,16 +83,6 @@ pub fn decodes_by_position(options: &OptionMap) -> bool {
     options
         .iter()
         .any(|(name, value)| name.ends_with("format") && matches!(&**value, "csv" | "tsv" | "avro" | "xlsx"))
-}
-
-fn matches(pattern: &str, name: &str) -> bool {
-    let text = pattern.trim_matches('*');
-    match (pattern.starts_with('*'), pattern.ends_with('*')) {
-        (true, true) => name.contains(text),
-        (true, false) => name.ends_with(text),
-        (false, true) => name.starts_with(text),
-        (false, false) => name == text,
-    }
 }
 
 /// Removes the hosts, credentials and connection parameters from a URL.

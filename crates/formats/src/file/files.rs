@@ -12,6 +12,7 @@ use streamkeeper_files::disk;
 use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::path::{absolute, is_remote};
 use streamkeeper_types::ConnectorError;
+use wildmatch::WildMatch;
 
 use super::zip;
 
@@ -102,7 +103,7 @@ fn list_remote(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
         let names: Vec<_> = found.iter().map(|name| name.to_string_lossy()).collect();
         let component_matches = |(at, name): (usize, &std::borrow::Cow<'_, str>)| match components.get(at) {
             Some(pattern) if is_pattern && pattern.contains(['*', '?']) => {
-                !is_hidden(name) && matches_glob(pattern.as_bytes(), name.as_bytes())
+                !is_hidden(name) && WildMatch::new(pattern).matches(name)
             }
             Some(pattern) => pattern == name,
             None => !is_hidden(name),
@@ -131,7 +132,7 @@ pub fn would_read(path: &Path, directory: &Path) -> bool {
     let patterns = names(path);
     let found = names(directory);
     let fits = |(at, name): (usize, &String)| match patterns.get(at) {
-        Some(pattern) => matches_glob(pattern.as_bytes(), name.as_bytes()),
+        Some(pattern) => WildMatch::new(pattern).matches(name),
         None => !is_hidden(name),
     };
     found.len() >= patterns.len() && found.iter().enumerate().all(fits)
@@ -200,6 +201,7 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
             continue;
         }
 
+        let matcher = WildMatch::new(&name);
         let mut next = Vec::new();
         for directory in &found {
             // List the current directory for the empty path that a relative pattern starts with.
@@ -213,7 +215,7 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
                 let entry = entry.map_err(|e| io_error("cannot list directory", directory, e))?;
                 let file_name = entry.file_name();
                 let file_name = file_name.to_string_lossy();
-                if !is_hidden(&file_name) && matches_glob(name.as_bytes(), file_name.as_bytes()) {
+                if !is_hidden(&file_name) && matcher.matches(&file_name) {
                     next.push(directory.join(entry.file_name()));
                 }
             }
@@ -230,32 +232,6 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
         }
     }
     Ok(())
-}
-
-/// Whether `name` matches the glob `pattern`. Each `*` takes linear time.
-fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
-    let mut p = 0;
-    let mut n = 0;
-    let mut star: Option<(usize, usize)> = None;
-    while n < name.len() {
-        match pattern.get(p) {
-            Some(b'*') => {
-                star = Some((p, n));
-                p += 1;
-            }
-            Some(byte) if *byte == b'?' || *byte == name[n] => {
-                p += 1;
-                n += 1;
-            }
-            _ => {
-                let Some((at, from)) = star else { return false };
-                star = Some((at, from + 1));
-                p = at + 1;
-                n = from + 1;
-            }
-        }
-    }
-    pattern[p..].iter().all(|byte| *byte == b'*')
 }
 
 #[cfg(test)]
@@ -296,6 +272,29 @@ mod tests {
         // This relative pattern matches because tests run in the crate's directory.
         assert_eq!(list(Path::new("Cargo.t?ml")).unwrap()[0].path, Path::new("Cargo.toml"));
         assert!(list(&dir.path().join("*.xml")).unwrap_err().to_string().starts_with("no file matches"));
+    }
+
+    #[test]
+    fn question_mark_matches_one_character_and_brackets_are_literal() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["miller.csv", "müller.csv", "mueller.csv", "a[1].csv", "a1.csv", "{a,b}.csv", "a\\b.csv"]
+        {
+            std::fs::write(dir.path().join(name), "x").unwrap();
+        }
+
+        for (pattern, expected) in [
+            ("m?ller.csv", &["miller.csv", "müller.csv"][..]),
+            ("m??ller.csv", &["mueller.csv"]),
+            ("a[1]*", &["a[1].csv"]),
+            ("a[*", &["a[1].csv"]),
+            ("{a,b}.**", &["{a,b}.csv"]),
+            ("a\\*", &["a\\b.csv"]),
+        ] {
+            let files = list(&dir.path().join(pattern)).unwrap();
+            let names: Vec<_> =
+                files.iter().map(|file| file.path.file_name().unwrap().to_str().unwrap()).collect();
+            assert_eq!(names, expected, "{pattern}");
+        }
     }
 
     #[test]

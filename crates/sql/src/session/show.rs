@@ -12,6 +12,7 @@ use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Show, ShowKind, ShowLike, Statement};
 use streamkeeper_sql_planner::binder::Binder;
 use streamkeeper_sql_planner::catalog::{Catalog, CatalogObject, CatalogTable, DescribeRow};
+use wildmatch::WildMatchPattern;
 
 use super::{Session, StatementResult};
 
@@ -274,32 +275,7 @@ pub(super) fn describe_catalog(
 /// Whether `name` passes the `[NOT] LIKE` filter of a SHOW, with the wildcards `%` and `_`.
 fn matches(like: &ShowLike, name: &str) -> bool {
     let fold = |text: &str| if like.ignore_case { text.to_lowercase() } else { text.to_owned() };
-    let pattern: Vec<char> = fold(&like.pattern).chars().collect();
-    let name: Vec<char> = fold(name).chars().collect();
-    // `star` holds the pattern and name positions at the last `%`, for backtracking.
-    let mut pattern_pos = 0;
-    let mut name_pos = 0;
-    let mut star = None;
-    let matched = loop {
-        if pattern_pos < pattern.len() && pattern[pattern_pos] == '%' {
-            star = Some((pattern_pos, name_pos));
-            pattern_pos += 1;
-        } else if name_pos < name.len()
-            && pattern_pos < pattern.len()
-            && (pattern[pattern_pos] == '_' || pattern[pattern_pos] == name[name_pos])
-        {
-            pattern_pos += 1;
-            name_pos += 1;
-        } else if name_pos == name.len() && pattern_pos == pattern.len() {
-            break true;
-        } else if let Some((at, from)) = star.filter(|(_, from)| *from < name.len()) {
-            star = Some((at, from + 1));
-            (pattern_pos, name_pos) = (at + 1, from + 1);
-        } else {
-            break false;
-        }
-    };
-    matched != like.negated
+    WildMatchPattern::<'%', '_'>::new(&fold(&like.pattern)).matches(&fold(name)) != like.negated
 }
 
 #[cfg(test)]
