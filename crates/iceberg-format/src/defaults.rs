@@ -114,7 +114,7 @@ fn parse_value(json: &Value, data_type: &Type) -> Option<Literal<'static>> {
         Type::Timestamp | Type::Timestamptz => Literal::Long(timestamp()?.timestamp_micros()),
         Type::String => Literal::Bytes(text?.as_bytes().to_vec().into()),
         Type::Uuid | Type::Fixed(_) | Type::Binary => {
-            Literal::Bytes(parse_hex(&text?.replace('-', ""))?.into())
+            Literal::Bytes(hex::decode(text?.replace('-', "")).ok()?.into())
         }
         _ if data_type.has_nanoseconds() => Literal::Long(timestamp()?.timestamp_nanos_opt()?),
         _ => return None,
@@ -128,8 +128,4 @@ fn parse_decimal(text: &str, scale: u8) -> Option<i128> {
     let digits: i128 = format!("{whole}{fraction}").parse().ok()?;
     let shift = i64::from(scale) + i64::from(exponent.parse::<i32>().ok()?) - fraction.len() as i64;
     digits.checked_mul(10_i128.checked_pow(shift.try_into().ok()?)?)
-}
-
-fn parse_hex(text: &str) -> Option<Vec<u8>> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }

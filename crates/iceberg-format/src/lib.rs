@@ -6,7 +6,7 @@
 //! - `defaults`: the default values of columns; `metrics`: which statistics a manifest has for a column
 //! - [`literal`]: single values for partitions and column bounds
 //! - [`partition`]: partition specs and transforms
-//! - [`metadata`]: the table metadata JSON (schemas, snapshots, branches), split by [`raw_json`]
+//! - [`metadata`]: the table metadata JSON (schemas, snapshots, branches)
 //! - [`update`]: changes to the metadata; [`retention`]: which snapshots expire
 //! - [`manifest`]: the Avro files that list a snapshot's files
 //! - [`prune`]: skips files that cannot match a predicate
@@ -20,7 +20,6 @@ pub mod metadata;
 pub mod metrics;
 pub mod partition;
 pub mod prune;
-pub mod raw_json;
 pub mod retention;
 pub mod schema;
 pub mod update;

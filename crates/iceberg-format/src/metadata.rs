@@ -4,12 +4,14 @@
 
 use std::collections::HashMap;
 use std::io::Read;
+use std::sync::Arc;
 
 use serde::Deserialize;
+use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use super::partition::{FIRST_FIELD_ID, PartitionField, PartitionSpec};
-use super::raw_json::RawJson;
 use super::schema::{Column, Schema, Type, int, items};
 use super::update::STATISTICS_KEYS;
 use crate::Properties;
@@ -33,7 +35,7 @@ pub struct Snapshot {
     pub time_ms: i64,
     /// The URI of the snapshot's manifest list.
     pub manifest_list: String,
-    pub(super) json: RawJson,
+    pub(super) json: Arc<RawValue>,
 }
 
 #[derive(Deserialize)]
@@ -53,7 +55,7 @@ pub struct LogEntry {
     pub time_ms: i64,
     /// The id of the new head.
     pub snapshot: i64,
-    pub(super) json: RawJson,
+    pub(super) json: Arc<RawValue>,
 }
 
 #[derive(Deserialize)]
@@ -131,7 +133,7 @@ pub fn texts(object: &Value) -> Properties {
 }
 
 impl Snapshot {
-    fn from_fields((fields, json): (SnapshotFields, RawJson)) -> Self {
+    fn from_fields(fields: SnapshotFields, json: Arc<RawValue>) -> Self {
         Self {
             id: fields.snapshot_id,
             parent: fields.parent_snapshot_id.filter(|id| *id != -1),
@@ -144,12 +146,12 @@ impl Snapshot {
 
     /// Parses the snapshot's `summary` properties.
     pub fn summary(&self) -> Properties {
-        texts(&self.json.parse::<Value>().unwrap_or_default()["summary"])
+        texts(&serde_json::from_str::<Value>(self.json.get()).unwrap_or_default()["summary"])
     }
 
     /// Whether the snapshot's JSON contains this text. It is much faster than parsing the summary.
     pub fn mentions(&self, text: &str) -> bool {
-        memchr::memmem::find(self.json.bytes(), text.as_bytes()).is_some()
+        memchr::memmem::find(self.json.get().as_bytes(), text.as_bytes()).is_some()
     }
 
     /// The snapshot's operation: `append`, `replace`, `overwrite` or `delete`.
@@ -158,35 +160,73 @@ impl Snapshot {
     }
 }
 
+/// The members of a metadata document. A table's history can take hundreds of megabytes, and a commit only needs
+/// a few fields of each snapshot, so the history stays text.
+#[derive(Default)]
+struct DocumentParts<'a> {
+    fields: Map<String, Value>,
+    snapshots: Vec<&'a RawValue>,
+    log: Vec<&'a RawValue>,
+}
+
+impl<'a> Visitor<'a> for DocumentParts<'a> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("table metadata")
+    }
+
+    fn visit_map<M: MapAccess<'a>>(mut self, mut members: M) -> Result<Self, M::Error> {
+        while let Some(name) = members.next_key::<String>()? {
+            match name.as_str() {
+                "snapshots" => self.snapshots = members.next_value::<Option<_>>()?.unwrap_or_default(),
+                "snapshot-log" => self.log = members.next_value::<Option<_>>()?.unwrap_or_default(),
+                _ => drop(self.fields.insert(name, members.next_value()?)),
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// Creates a history entry from each element's parsed fields and its text.
+fn parse_each<F: DeserializeOwned, T>(
+    elements: &[&RawValue],
+    create: impl Fn(F, Arc<RawValue>) -> T,
+) -> Result<Vec<T>, String> {
+    let parse = |json: &&RawValue| {
+        let fields =
+            serde_json::from_str(json.get()).map_err(|error| format!("invalid history entry: {error}"))?;
+        Ok(create(fields, Arc::from((*json).to_owned())))
+    };
+    elements.iter().map(parse).collect()
+}
+
 impl Metadata {
     /// Parses a metadata file, which may be compressed with gzip.
     pub fn parse_file(bytes: Vec<u8>) -> Result<Self, String> {
         if !bytes.starts_with(&[0x1f, 0x8b]) {
-            return Self::parse(&RawJson::new(bytes));
+            return Self::parse(&bytes);
         }
         let mut plain = Vec::new();
         let mut decoder = flate2::read::GzDecoder::new(&*bytes).take(MAX_DOCUMENT_BYTES as u64);
         decoder.read_to_end(&mut plain).map_err(|error| error.to_string())?;
-        Self::parse(&RawJson::new(plain))
+        Self::parse(&plain)
     }
 
     /// Parses a table metadata document.
-    pub fn parse(json: &RawJson) -> Result<Self, String> {
-        let mut fields = Map::new();
-        let mut snapshots = Vec::new();
-        let mut log = Vec::new();
-        let entry = |(fields, json): (LogEntryFields, RawJson)| LogEntry {
+    pub fn parse(json: &[u8]) -> Result<Self, String> {
+        let mut deserializer = serde_json::Deserializer::from_slice(json);
+        let parsed = deserializer.deserialize_map(DocumentParts::default());
+        let DocumentParts { fields, snapshots, log } = parsed
+            .and_then(|parts| deserializer.end().map(|()| parts))
+            .map_err(|error| format!("invalid JSON: {error}"))?;
+
+        let snapshots: Vec<Snapshot> = parse_each(&snapshots, Snapshot::from_fields)?;
+        let log = parse_each(&log, |fields: LogEntryFields, json| LogEntry {
             time_ms: fields.timestamp_ms,
             snapshot: fields.snapshot_id,
             json,
-        };
-        for (name, value) in json.members()? {
-            match name.as_str() {
-                "snapshots" => snapshots = value.elements()?.into_iter().map(Snapshot::from_fields).collect(),
-                "snapshot-log" => log = value.elements()?.into_iter().map(entry).collect(),
-                _ => drop(fields.insert(name, value.parse()?)),
-            }
-        }
+        })?;
 
         let document = Value::Object(fields);
         let version = int(&document, "format-version")?;

@@ -91,7 +91,6 @@ impl RetentionPolicy {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::super::raw_json::RawJson;
     use super::super::update::Update;
     use super::*;
 
@@ -108,7 +107,7 @@ mod tests {
             "properties": properties, "snapshots": ([(1, -1), (2, 1), (3, 2), (4, 3), (5, 3), (6, 5)].map(snapshot)),
             "snapshot-log": ([1, 2, 3, 4, 3, 5, 6].map(|id| json!({"timestamp-ms": 0, "snapshot-id": id}))),
         });
-        Metadata::parse(&RawJson::new(document.to_string().into())).expect("metadata")
+        Metadata::parse(document.to_string().as_bytes()).expect("metadata")
     }
 
     #[test]
@@ -130,7 +129,7 @@ mod tests {
             let table = table(refs, &properties);
             let expiry = RetentionPolicy::of(&table).expect("a policy").expiry(&table, 100, 10);
             assert_eq!(Vec::from_iter(expiry.snapshots.clone()), expected, "{properties}");
-            let next = RawJson::new(Update::Expire(&expiry).apply(&table, "file", 100).0);
+            let next = Update::Expire(&expiry).apply(&table, "file", 100).0;
             let next = Metadata::parse(&next).expect("metadata");
             assert_eq!(next.snapshots.len(), 6 - expected.len());
             assert_eq!(next.references().len(), table.references().len() - removed_references);

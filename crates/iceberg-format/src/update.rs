@@ -208,11 +208,16 @@ impl TableUpdate<'_> {
         // Time travel needs a log without gaps, so the entries before an expired one are removed too.
         let log_start = base.log.iter().rposition(|entry| is_expired(entry.snapshot)).map_or(0, |at| at + 1);
         let mut text = next.to_string().into_bytes();
-        append_array(&mut text, "snapshots", snapshots.map(|snapshot| snapshot.json.bytes()), added_snapshot);
+        append_array(
+            &mut text,
+            "snapshots",
+            snapshots.map(|snapshot| snapshot.json.get().as_bytes()),
+            added_snapshot,
+        );
         append_array(
             &mut text,
             "snapshot-log",
-            base.log[log_start..].iter().map(|entry| entry.json.bytes()),
+            base.log[log_start..].iter().map(|entry| entry.json.get().as_bytes()),
             added_entry,
         );
         (text, dropped_files)

@@ -1,44 +1,28 @@
 //! Formats dates as text.
 
-/// Converts days since 1970 to the year, zero-based month and day of the month.
-fn civil_date(days: i64) -> (i64, i64, i64) {
-    let (year, month, day) = streamkeeper_text::calendar::civil_from_days(days);
-    (year, i64::from(month) - 1, i64::from(day))
+use chrono::DateTime;
+
+/// Formats a time in UTC. A time beyond the calendar's 262,000 years is shown as a number.
+fn format_utc(seconds: i64, pattern: &str) -> String {
+    match DateTime::from_timestamp(seconds, 0) {
+        Some(time) => time.format(pattern).to_string(),
+        None => format!("{seconds} s after 1970"),
+    }
 }
 
 /// Formats milliseconds since the Unix epoch like Java's `Date.toString`, in UTC.
 pub fn date(ms: i64) -> String {
-    const WEEKDAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
-    const MONTHS: [&str; 12] =
-        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let seconds = ms.div_euclid(1000);
-    let days = seconds.div_euclid(86_400);
-    let second = seconds.rem_euclid(86_400);
-    let weekday = WEEKDAYS[days.rem_euclid(7) as usize];
-    let (year, month, day_of_month) = civil_date(days);
-    format!(
-        "{weekday} {} {day_of_month:02} {:02}:{:02}:{:02} UTC {year}",
-        MONTHS[month as usize],
-        second / 3600,
-        second / 60 % 60,
-        second % 60
-    )
+    format_utc(ms.div_euclid(1000), "%a %b %d %H:%M:%S UTC %Y")
 }
 
 /// Formats a time to the minute in UTC, like ZooKeeper's build date.
 pub fn minute(seconds: i64) -> String {
-    let (year, month, day) = civil_date(seconds.div_euclid(86_400));
-    let minute = seconds.rem_euclid(86_400) / 60;
-    format!("{year}-{:02}-{day:02} {:02}:{:02} UTC", month + 1, minute / 60, minute % 60)
+    format_utc(seconds, "%Y-%m-%d %H:%M UTC")
 }
 
 /// Formats a time to the second in ISO 8601: `2026-12-24T18:00:00Z`.
 pub fn second(seconds: i64) -> String {
-    let (year, month, day) = civil_date(seconds.div_euclid(86_400));
-    let second = seconds.rem_euclid(86_400);
-    let hour = second / 3600;
-    let minute = second / 60 % 60;
-    format!("{year}-{:02}-{day:02}T{hour:02}:{minute:02}:{:02}Z", month + 1, second % 60)
+    format_utc(seconds, "%Y-%m-%dT%H:%M:%SZ")
 }
 
 #[cfg(test)]

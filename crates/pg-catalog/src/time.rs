@@ -3,7 +3,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use streamkeeper_text::calendar::civil_from_days;
+use chrono::DateTime;
 
 const SECOND_MICROS: i64 = 1_000_000;
 const DAY_MICROS: i64 = 86_400 * SECOND_MICROS;
@@ -38,8 +38,12 @@ fn time_of_day_text(micros: i64) -> String {
 }
 
 pub(crate) fn instant_text(micros: i64) -> String {
-    let (year, month, day) = civil_from_days(micros.div_euclid(DAY_MICROS) + POSTGRES_EPOCH_DAYS);
-    format!("{year:04}-{month:02}-{day:02} {}+00", time_of_day_text(micros.rem_euclid(DAY_MICROS)))
+    let days = micros.div_euclid(DAY_MICROS) + POSTGRES_EPOCH_DAYS;
+    match DateTime::from_timestamp(days * 86_400, 0) {
+        Some(day) => format!("{} {}+00", day.date_naive(), time_of_day_text(micros.rem_euclid(DAY_MICROS))),
+        None if micros < 0 => "-infinity".to_owned(),
+        None => "infinity".to_owned(),
+    }
 }
 
 pub(crate) fn interval_text(micros: i64) -> String {

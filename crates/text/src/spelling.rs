@@ -7,14 +7,14 @@ pub fn nearest<'a>(
     candidates: impl IntoIterator<Item = &'a str>,
     max_distance: usize,
 ) -> Option<&'a str> {
-    let letters = |text: &str| text.to_lowercase().chars().collect::<Vec<_>>();
-    let name = letters(name);
+    let name = name.to_lowercase();
+    let length = name.chars().count();
     let distance = |candidate: &'a str| {
-        let other = letters(candidate);
-        if name.len().abs_diff(other.len()) > max_distance {
+        let other = candidate.to_lowercase();
+        if length.abs_diff(other.chars().count()) > max_distance {
             return None;
         }
-        let distance = edit_distance(&name, &other);
+        let distance = strsim::levenshtein(&name, &other);
         (distance <= max_distance).then_some((distance, candidate))
     };
     let near = candidates.into_iter().filter_map(distance);
@@ -25,19 +25,4 @@ pub fn nearest<'a>(
 pub fn did_you_mean<'a>(value: &str, values: impl IntoIterator<Item = &'a str>) -> Option<String> {
     // Two swapped letters have a distance of 2.
     nearest(value, values, 2).map(|near| format!(" Did you mean '{near}'?"))
-}
-
-/// The Levenshtein distance.
-fn edit_distance(a: &[char], b: &[char]) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, ca) in a.iter().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, cb) in b.iter().enumerate() {
-            let substituted = diagonal + usize::from(ca != cb);
-            diagonal = row[j + 1];
-            row[j + 1] = substituted.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[b.len()]
 }

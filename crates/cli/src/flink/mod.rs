@@ -1,7 +1,7 @@
 //! Runs scripts on a Flink cluster through its SQL Gateway: `run --target` and `compare`.
 //!
 //! - `options`, `script`: translate a script for Flink (no I/O)
-//! - `json`, `response`: parse gateway responses into batches and errors (no I/O)
+//! - `response`: parses gateway responses into batches and errors (no I/O)
 //! - `http`, `gateway`: the HTTP client, and a gateway session
 //! - `session`: a script's Flink session, paired with a local session that analyzes the script
 //! - `submit`: `run --target`
@@ -12,7 +12,6 @@ mod compare;
 mod difference;
 mod gateway;
 mod http;
-mod json;
 mod options;
 mod plan;
 mod queries;

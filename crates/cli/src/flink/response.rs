@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int8Array, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema};
+use serde::Deserialize;
 use serde_json::Value;
+use serde_json::value::RawValue;
 use streamkeeper_formats::decode::RowDecoder;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
-
-use super::json::RawJson;
 
 /// Flink's names of the row kinds, indexed by Streamkeeper's row kind number.
 const ROW_KINDS: [&str; 4] = ["INSERT", "UPDATE_BEFORE", "UPDATE_AFTER", "DELETE"];
@@ -37,19 +37,44 @@ pub(super) enum ResponseError {
     Value(String),
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Response<'a> {
+    result_type: String,
+    #[serde(borrow)]
+    results: Option<&'a RawValue>,
+    next_result_uri: Option<String>,
+    #[serde(rename = "jobID")]
+    job_id: Option<String>,
+    is_query_result: Option<bool>,
+}
+
+#[derive(Deserialize)]
+struct Results<'a> {
+    columns: Vec<Value>,
+    #[serde(borrow)]
+    data: Vec<Row<'a>>,
+}
+
+#[derive(Deserialize)]
+struct Row<'a> {
+    kind: String,
+    /// The values stay text, because a DECIMAL can have more digits than `serde_json` preserves.
+    #[serde(borrow)]
+    fields: Vec<&'a RawValue>,
+}
+
 /// Parses a result page, or returns `None` if it is not ready. Unless `is_typed`, all values are strings as
 /// Flink formats them.
 pub(super) fn parse_page(text: &str, is_typed: bool) -> Result<Option<ResultPage>, ResponseError> {
-    let response = RawJson::new(text).ok_or(ResponseError::Malformed)?;
-    let state: String =
-        response.get("resultType").and_then(RawJson::deserialize).ok_or(ResponseError::Malformed)?;
-    if state == "NOT_READY" {
+    let response: Response<'_> = serde_json::from_str(text).map_err(|_| ResponseError::Malformed)?;
+    if response.result_type == "NOT_READY" {
         return Ok(None);
     }
 
-    let results = response.get("results").ok_or(ResponseError::Malformed)?;
-    let columns: Vec<Value> =
-        results.get("columns").and_then(RawJson::deserialize).ok_or(ResponseError::Malformed)?;
+    let results = response.results.ok_or(ResponseError::Malformed)?;
+    let Results { columns, data } =
+        serde_json::from_str(results.get()).map_err(|_| ResponseError::Malformed)?;
     let column = |column: &Value| {
         let name = column["name"].as_str().ok_or(ResponseError::Malformed)?;
         let description = &column["logicalType"];
@@ -61,13 +86,11 @@ pub(super) fn parse_page(text: &str, is_typed: bool) -> Result<Option<ResultPage
     };
     let columns: Vec<Field> = columns.iter().map(column).collect::<Result<_, _>>()?;
 
-    let data = results.get("data").ok_or(ResponseError::Malformed)?;
-    let next = response.get("nextResultUri").and_then(RawJson::deserialize::<Option<String>>).flatten();
     Ok(Some(ResultPage {
-        next_token: next.and_then(|next| page_token(&next)),
-        job: response.get("jobID").and_then(RawJson::deserialize),
-        is_query: response.get("isQueryResult").and_then(RawJson::deserialize).unwrap_or_default(),
-        rows: decode_rows(data, &columns)?,
+        next_token: response.next_result_uri.and_then(|next| page_token(&next)),
+        job: response.job_id,
+        is_query: response.is_query_result.unwrap_or_default(),
+        rows: decode_rows(&data, &columns)?,
         columns,
     }))
 }
@@ -78,7 +101,7 @@ fn page_token(uri: &str) -> Option<u64> {
     rest.split('?').next()?.parse().ok()
 }
 
-fn decode_rows(data: RawJson<'_>, columns: &[Field]) -> Result<RecordBatch, ResponseError> {
+fn decode_rows(rows: &[Row<'_>], columns: &[Field]) -> Result<RecordBatch, ResponseError> {
     // Name the columns by index, because their names may not be unique.
     let numbered: Vec<Field> = (0..)
         .zip(columns)
@@ -87,14 +110,13 @@ fn decode_rows(data: RawJson<'_>, columns: &[Field]) -> Result<RecordBatch, Resp
 
     let mut lines = String::new();
     let mut kinds = Vec::new();
-    for row in data.elements() {
-        let kind: String = row.get("kind").and_then(RawJson::deserialize).ok_or(ResponseError::Malformed)?;
-        kinds.push(ROW_KINDS.iter().position(|name| *name == kind).ok_or(ResponseError::Malformed)? as i8);
+    for row in rows {
+        kinds
+            .push(ROW_KINDS.iter().position(|name| *name == row.kind).ok_or(ResponseError::Malformed)? as i8);
         lines.push('{');
-        let fields = row.get("fields").ok_or(ResponseError::Malformed)?;
-        for (number, value) in fields.elements().enumerate() {
+        for (number, value) in row.fields.iter().enumerate() {
             let comma = if number > 0 { "," } else { "" };
-            lines.push_str(&format!("{comma}\"{number}\":{}", value.text()));
+            lines.push_str(&format!("{comma}\"{number}\":{}", value.get()));
         }
         lines.push_str("}\n");
     }

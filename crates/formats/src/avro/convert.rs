@@ -206,7 +206,9 @@ fn write_uuid(bytes: &[u8], out: &mut Vec<u8>) {
         if matches!(at, 4 | 6 | 8 | 10) {
             out.push(b'-');
         }
-        out.extend([byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]));
+        let mut digits = [0; 2];
+        hex::encode_to_slice([*byte], &mut digits).expect("there is room for two digits");
+        out.extend(digits);
     }
 }
 

@@ -98,5 +98,5 @@ impl Connection {
 
 /// A string literal for MySQL that means the same in every `sql_mode`.
 pub(super) fn mysql_literal(text: &str) -> String {
-    format!("_utf8mb4 X'{}'", String::from_iter(text.bytes().map(|byte| format!("{byte:02x}"))))
+    format!("_utf8mb4 X'{}'", hex::encode(text))
 }

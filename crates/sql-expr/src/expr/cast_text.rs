@@ -88,8 +88,7 @@ pub fn shown(array: &ArrayRef, data_type: &DataType, row: usize, zone: Zone) -> 
         return None;
     }
     if let TypeKind::Binary(_) | TypeKind::Varbinary(_) = data_type.kind {
-        let digits = array.as_binary::<i32>().value(row).iter().map(|byte| format!("{byte:02x}"));
-        return Some(format!("x'{}'", digits.collect::<String>()));
+        return Some(format!("x'{}'", hex::encode(array.as_binary::<i32>().value(row))));
     }
     Some(value_text(array, data_type, row, zone))
 }

@@ -2,9 +2,11 @@
 //!
 //! Invariant: a request that changes something is sent again only if the server rejected its token.
 
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -15,7 +17,6 @@ use streamkeeper_net::form;
 use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 
 use super::super::format::metadata::{MAX_DOCUMENT_BYTES, texts};
-use super::super::format::raw_json::RawJson;
 use super::super::storage_options::s3_settings;
 use super::History;
 use super::oauth::OAuthSession;
@@ -114,7 +115,7 @@ impl RestClient {
         &self,
         path: &str,
         history: History,
-    ) -> OperatorResult<Option<(RawJson, Value)>> {
+    ) -> OperatorResult<Option<(Vec<u8>, Value)>> {
         let query = if history == History::Heads { "?snapshots=refs" } else { "" };
         let response = self.request(&Method::GET, &format!("{path}{query}"), &Value::Null, None)?;
         if response.status == 404 {
@@ -131,10 +132,13 @@ impl RestClient {
 
         let mut metadata = None;
         let mut fields = Map::new();
-        for (name, value) in RawJson::new(response.body.into()).members().map_err(invalid)? {
+        let invalid_json = |error: serde_json::Error| invalid(format!("invalid JSON: {error}"));
+        let members: BTreeMap<String, &RawValue> =
+            serde_json::from_slice(&response.body).map_err(invalid_json)?;
+        for (name, value) in members {
             match name.as_str() {
-                "metadata" => metadata = Some(value),
-                _ => drop(fields.insert(name, value.parse().map_err(invalid)?)),
+                "metadata" => metadata = Some(value.get().as_bytes().to_vec()),
+                _ => drop(fields.insert(name, serde_json::from_str(value.get()).map_err(invalid_json)?)),
             }
         }
         Ok(Some((metadata.ok_or_else(|| invalid("it has no metadata".to_owned()))?, Value::Object(fields))))

@@ -75,11 +75,8 @@ fn numeric_literal(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
 }
 
 fn binary_literal(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
-    let digit = |b: u8| (b as char).to_digit(16).map(|d| d as u8);
-    let pairs: Option<Vec<u8>> =
-        text.as_bytes().chunks(2).map(|pair| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?)).collect();
-    let bytes = pairs
-        .ok_or_else(|| SqlError::validation(format!("X'{text}' is not a valid binary literal"), span))?;
+    let bytes = hex::decode(text)
+        .map_err(|_| SqlError::validation(format!("X'{text}' is not a valid binary literal"), span))?;
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     let array: ArrayRef = Arc::new(BinaryArray::from(vec![bytes.as_slice()]));
     Ok(literal(array, DataType::from(TypeKind::Binary(length)).not_null()))

@@ -134,10 +134,15 @@ pub(crate) const TABLE: &[Function] = &[
 ];
 
 fn hex_digits(bytes: &[u8], upper: bool, out: &mut String) {
-    let digits = if upper { b"0123456789ABCDEF" } else { b"0123456789abcdef" };
-    for byte in bytes {
-        out.push(char::from(digits[usize::from(byte >> 4)]));
-        out.push(char::from(digits[usize::from(byte & 15)]));
+    let start = out.len();
+    let mut buffer = [0; 128];
+    for chunk in bytes.chunks(buffer.len() / 2) {
+        let digits = &mut buffer[..2 * chunk.len()];
+        hex::encode_to_slice(chunk, digits).expect("there is room for two digits per byte");
+        out.push_str(str::from_utf8(digits).expect("digits are ASCII"));
+    }
+    if upper {
+        out[start..].make_ascii_uppercase();
     }
 }
 
@@ -210,18 +215,12 @@ fn hex(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 fn unhex(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = a.str(0);
     let mut result = BinaryBuilder::new();
-    let digit = |b: u8| char::from(b).to_digit(16).map(|d| d as u8);
     for row in 0..a.rows {
         let bytes = text.get(row).and_then(|text| {
-            let digits = text.bytes().map(digit).collect::<Option<Vec<u8>>>()?;
-            let (odd_digit, pairs) = digits.split_at(digits.len() % 2);
-            Some(
-                odd_digit
-                    .iter()
-                    .map(|_| 0)
-                    .chain(pairs.chunks(2).map(|p| p[0] << 4 | p[1]))
-                    .collect::<Vec<u8>>(),
-            )
+            let (odd_digit, pairs) = text.as_bytes().split_at(text.len() % 2);
+            let mut bytes = vec![0; text.len().div_ceil(2)];
+            hex::decode_to_slice(pairs, &mut bytes[odd_digit.len()..]).ok()?;
+            odd_digit.iter().all(u8::is_ascii_hexdigit).then_some(bytes)
         });
         result.append_option(bytes);
     }

@@ -112,11 +112,8 @@ pub(super) fn numeric(text: &str, max_scale: u32) -> Result<Numeric> {
 }
 
 pub(super) fn unhex(digits: &str) -> Result<Vec<u8>> {
-    let digits: Option<Vec<u32>> =
-        digits.chars().filter(|c| !c.is_whitespace()).map(|c| c.to_digit(16)).collect();
-    let digits = digits.filter(|digits| digits.len().is_multiple_of(2));
-    let digits = digits.ok_or_else(|| EvalError("invalid hexadecimal data".to_owned()))?;
-    Ok(digits.chunks(2).map(|pair| (pair[0] << 4 | pair[1]) as u8).collect())
+    hex::decode(digits.replace(char::is_whitespace, ""))
+        .map_err(|_| EvalError("invalid hexadecimal data".to_owned()))
 }
 
 pub(super) fn bytea(text: &str) -> Result<Vec<u8>> {

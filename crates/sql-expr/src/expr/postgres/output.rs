@@ -50,7 +50,7 @@ pub(super) fn format_values(
         PgType::Real => format_each(array, |value: f64| float_text(value, &format!("{:e}", value as f32), 6)),
         PgType::Double => format_each(array, |value: f64| float_text(value, &format!("{value:e}"), 15)),
         PgType::Text => format_each(array, |value: &str| value.to_owned()),
-        PgType::Bytea => format_each(array, |value: &[u8]| format!("\\x{}", hex(value))),
+        PgType::Bytea => format_each(array, |value: &[u8]| format!("\\x{}", hex::encode(value))),
         PgType::Date => {
             format_each(array, |days: i64| WallClockTime { days, time: None, offset: None }.to_string())
         }
@@ -74,11 +74,6 @@ pub fn shown_in_postgres(array: &ArrayRef, data_type: &DataType, row: usize, zon
         text.truncate(text.trim_end_matches('0').trim_end_matches('.').len());
     }
     Some(text)
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    let digit = |value: u8| char::from(b"0123456789abcdef"[usize::from(value)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
 
 /// The text of a row, given the texts of its columns. A NULL field is empty.

@@ -6,7 +6,6 @@ use streamkeeper_text::base64;
 
 use super::input::unhex;
 use super::kernel::{Bytes, Result, fail, or_budget_error};
-use super::output::hex;
 use super::table::{BOOLEAN, INTEGER, Overload, ResultTypeRule, TEXT, overload};
 use super::types::{PgType, array_of};
 use crate::expr::budget;
@@ -142,8 +141,8 @@ pub(super) const TABLE: &[Overload] = &[
             _ => format!("{:x}", n as i32),
         }),
     ),
-    overload("md5", "S", TEXT, strict!(|a, s: &str| hex(&Md5::digest(s)))),
-    overload("md5.bytea", "X", TEXT, strict!(|a, bytes: &[u8]| hex(&Md5::digest(bytes)))),
+    overload("md5", "S", TEXT, strict!(|a, s: &str| hex::encode(Md5::digest(s)))),
+    overload("md5.bytea", "X", TEXT, strict!(|a, bytes: &[u8]| hex::encode(Md5::digest(bytes)))),
     overload("sha224", "X", BYTEA, strict!(|a, bytes: &[u8]| Bytes(Sha224::digest(bytes).to_vec()))),
     overload("sha256", "X", BYTEA, strict!(|a, bytes: &[u8]| Bytes(Sha256::digest(bytes).to_vec()))),
     overload("sha384", "X", BYTEA, strict!(|a, bytes: &[u8]| Bytes(Sha384::digest(bytes).to_vec()))),
@@ -230,7 +229,7 @@ fn split_part<'a>(s: &'a str, delimiter: &str, n: i64) -> Result<&'a str> {
 
 fn encode(bytes: &[u8], format: &str) -> Result<String> {
     match &*format.to_ascii_lowercase() {
-        "hex" => Ok(hex(bytes)),
+        "hex" => Ok(hex::encode(bytes)),
         "base64" => {
             let mut out = Vec::new();
             for line in bytes.chunks(57) {
