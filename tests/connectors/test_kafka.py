@@ -511,7 +511,7 @@ def test_record_that_is_not_utf8_is_malformed(runner, form, record):
     runner.rows(query("id"), ["0", "1", "2"])
     runner.rows(query("*", **{f"{form}.ignore-parse-errors": "true"}), ["0,北京", "2,北京"])
     if form == "csv":
-        runner.rows(query("name", csv__charset="GBK"), ["北京"] * 3)
+        runner.rows(query("name", csv__charset="GBK"), ["鍖椾含", "北京", "鍖椾含"])
 
 
 def test_dead_letter_topic(runner):

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 
 import pytest
 
@@ -35,8 +36,10 @@ def test_generated_statements(binary, tmp_path, parameters):
 
         delimiter, width = draw.choice(",\t"), draw.choice([0, len(header)])
         path = tmp_path / f"{seed}.csv"
-        path.write_text("".join(delimiter.join(line + [""] * (width - len(line))) + "\r\n" for line in lines), draw.choice(charsets))
-        found = sql_rows(binary, f"SELECT COUNT(*), SUM(`{header[3]}`), MIN(`{header[2]}`) FROM '{path}'")
+        charset = draw.choice(charsets)
+        path.write_text("".join(delimiter.join(line + [""] * (width - len(line))) + "\r\n" for line in lines), charset)
+        hint = "" if charset.startswith("utf") else f"/*+ OPTIONS('csv.charset' = '{charset}') */"
+        found = sql_rows(binary, f"SELECT COUNT(*), SUM(`{header[3]}`), MIN(`{header[2]}`) FROM '{path}' {hint}")
         assert found == [f"{len(amounts)},{sum(amounts)},{merchant}"], path
 
 
@@ -49,17 +52,58 @@ def test_generated_statements(binary, tmp_path, parameters):
 ], ids=["tabs after quotes", "formulas", "imported by Excel", "summary table", "total of a longer period"])
 def test_statement_layouts(binary, tmp_path, text):
     (tmp_path / "t.csv").write_text(text, "gbk")
-    assert sql_rows(binary, f"SELECT `日期`, `金额` FROM '{tmp_path}/t.csv'") == ["2024-03-01,5", "2024-03-02,7"]
+    query = f"SELECT `日期`, `金额` FROM '{tmp_path}/t.csv' /*+ OPTIONS('csv.charset' = 'GBK') */"
+    assert sql_rows(binary, query) == ["2024-03-01,5", "2024-03-02,7"]
 
 
-def test_declared_charset_wins_over_a_guess(binary, tmp_path):
-    path = tmp_path / "t.csv"
-    path.write_text("id,s\n1,元\n", "gbk")
-    assert "charset is uncertain" in run_sql(binary, f"SELECT * FROM '{path}'").stderr
-    assert sql_rows(binary, f"SELECT * FROM '{path}' /*+ OPTIONS('csv.charset' = 'GBK') */") == ["1,元"]
+def test_declared_charset_applies_unless_there_is_a_byte_order_mark(binary, tmp_path):
+    (tmp_path / "a.csv").write_text("id,s\n1,元\n", "gbk")
+    (tmp_path / "b.csv").write_text("id,s\n2,元\n", "utf-8-sig")
+    (tmp_path / "c.csv").write_text("id,s\n3,元\n", "utf-16")
+    query = f"SELECT * FROM '{tmp_path}/*.csv' /*+ OPTIONS('csv.charset' = 'GBK') */"
+    assert sql_rows(binary, query) == ["1,元", "2,元", "3,元"]
 
-    path.write_text("id,s\n1,北京市的交易记录\n", "gbk")
-    assert "iconv -f GB18030" in sql_error(binary, f"SELECT * FROM '{path}' /*+ OPTIONS('csv.charset' = 'UTF-8') */")
+    (tmp_path / "a.csv").write_bytes(b"id,s\n1,\xd4\n4,x\n")
+    assert "the text is not GBK: line 2 has an invalid byte" in sql_error(binary, query)
+    skipping = query.replace("'GBK'", "'GBK', 'csv.ignore-parse-errors' = 'true'")
+    assert sql_rows(binary, skipping) == ["2,元", "3,元", "4,x"]
+
+
+@pytest.mark.parametrize("charset", ["cp1252", "utf-16-le"])
+@pytest.mark.parametrize(("name", "form", "column", "text"), [
+    ("t.csv", "csv", "straße", "straße,n\nKöln,1\n"),
+    ("t.json", "json", "s", '{"s": "Köln"}\n'),
+    ("t.json", "json", "straße", '{"straße": "Köln"}\n'),
+    ("t.txt", "raw", "line", "Köln\n"),
+])
+def test_hint_in_the_charset_error_can_be_pasted(binary, tmp_path, name, form, column, text, charset):
+    path = tmp_path / name
+    path.write_text(text, charset)
+    error = sql_error(binary, f"SELECT * FROM '{path}'")
+    assert re.search(r"not UTF-8: byte \d+, in line 1", error) and "were inferred" not in error, error
+    hinted = re.search(rf"as in ('.*' /\*\+ OPTIONS\('{form}.charset.*\*/)", error)[1]
+    assert sql_rows(binary, f"SELECT `{column}` FROM {hinted}") == ["Köln"]
+
+
+@pytest.mark.parametrize("charset", ["cp1252", "utf-16-le"])
+@pytest.mark.parametrize(("form", "columns", "text"), [
+    ("csv", "(message STRING)", "Köln\n"),
+    ("csv", "", "message,n\nKöln,1\n"),
+    ("json", "(message STRING)", '{"message": "Köln"}\n'),
+    ("json", "", '{"message": "Köln"}\n'),
+    ("raw", "(message STRING)", "Köln\n"),
+    ("syslog", "(message STRING)", "Dec  2 10:00:00 host cron[1]: Köln\n"),
+])
+def test_option_in_the_charset_error_can_be_pasted(binary, tmp_path, form, columns, text, charset):
+    path = tmp_path / "t"
+    path.write_text(text, charset)
+
+    def script(option):
+        options = f"'connector' = 'filesystem', 'path' = '{path}', 'format' = '{form}'{option}"
+        return f"CREATE TABLE t {columns} WITH ({options}); SELECT message FROM t"
+
+    option = re.search(r"in the table's options, as in ('.*?' = '.*?')", sql_error(binary, script("")))[1]
+    assert sql_rows(binary, script(f", {option}")) == ["Köln"]
 
 
 def test_decode_and_encode_equal_python(binary):

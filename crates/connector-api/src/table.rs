@@ -42,6 +42,8 @@ pub struct TableDescriptor {
     /// Whether the columns were [inferred](streamkeeper_formats::infer). Errors for mismatched data mention
     /// this.
     pub inferred: bool,
+    /// Whether the query names a path instead of a declared table, so that options can only be set in a hint.
+    pub is_named_by_path: bool,
     /// Whether the input may be missing, because the source is created for EXPLAIN and will not run.
     pub may_be_absent: bool,
     /// Whether timestamps may be truncated to milliseconds, the precision of a time attribute.

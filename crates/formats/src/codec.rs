@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_text::Charset;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use crate::unmatched::FieldNames;
@@ -78,8 +79,8 @@ pub const SCAN_ADVICE: &str =
     "/*+ OPTIONS('source.inference.scan-size' = 'all') */ infers the schema from the whole of each file";
 
 /// The reason for which a record with invalid text in `column` is malformed.
-pub fn invalid_text_reason(column: &str) -> String {
-    format!("column `{column}`: the text is not UTF-8")
+pub fn invalid_text_reason(column: &str, charset: Charset) -> String {
+    format!("column `{column}`: the text is not {}", charset.name())
 }
 
 /// The parse warnings of a decoder, at most one of each kind.

@@ -93,17 +93,6 @@ impl Bytes {
         self.offsets.len() - 1
     }
 
-    /// Replaces each value with the bytes that `write` appends for it.
-    pub fn replace(&mut self, mut write: impl FnMut(&[u8], &mut Vec<u8>)) {
-        let mut values = Vec::with_capacity(self.values.len());
-        let mut offsets = vec![0];
-        for row in 0..self.rows() {
-            write(self.value(row), &mut values);
-            offsets.push(values.len() as i32);
-        }
-        (self.values, self.offsets) = (values, offsets);
-    }
-
     #[inline]
     pub fn push(&mut self, value: &[u8]) {
         self.values.extend_from_slice(value);

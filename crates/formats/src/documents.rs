@@ -20,9 +20,8 @@ pub struct DocumentDecoder {
     /// Whether invalid UTF-8 makes a document malformed even in a field that is not read.
     validates_unread_fields: bool,
     ignores_parse_errors: bool,
-    /// The declared charset, unless it is UTF-8.
-    charset: Option<Charset>,
-    transcoded: String,
+    charset: Charset,
+    transcoded: Vec<u8>,
     /// The number of documents that were skipped for invalid UTF-8.
     skipped: u64,
     has_reported_skip: bool,
@@ -58,13 +57,8 @@ impl DocumentDecoder {
             is_text: matches!(format, Format::Csv(_) | Format::Json(_) | Format::Changes(_) | Format::Log(_)),
             validates_unread_fields: false,
             ignores_parse_errors: format.ignores_parse_errors(),
-            charset: match format {
-                Format::Csv(options) => {
-                    options.charset.declared().filter(|charset| *charset != Charset::UTF_8)
-                }
-                _ => None,
-            },
-            transcoded: String::new(),
+            charset: format.charset(),
+            transcoded: Vec::new(),
             skipped: 0,
             has_reported_skip: false,
             watch: UnmatchedColumns::default().watch(),
@@ -92,22 +86,34 @@ impl DocumentDecoder {
 
     /// Appends all rows of a document or none, and returns their number.
     pub fn push(&mut self, document: &[u8]) -> Result<usize, DocumentError> {
-        if !self.is_text || document.is_ascii() {
+        if !self.is_text {
             return self.decode(document);
         }
-        if let Some(charset) = self.charset.filter(|charset| !charset.is_contradicted_by(document)) {
-            let mut text = std::mem::take(&mut self.transcoded);
-            text.clear();
-            charset.decode(document, &mut text);
-            let decoded = self.decode(text.as_bytes());
-            self.transcoded = text;
-            return decoded;
+        if self.charset == Charset::UTF_8 {
+            return self.decode_text(document);
+        }
+
+        let (charset, bom_len) = Charset::for_bom(document).unwrap_or((self.charset, 0));
+        let mut text = std::mem::take(&mut self.transcoded);
+        text.clear();
+        charset.transcode(&document[bom_len..], &mut text);
+        let decoded = self.decode_text(&text);
+        self.transcoded = text;
+        decoded
+    }
+
+    /// Validates and decodes a document that should be UTF-8.
+    fn decode_text(&mut self, document: &[u8]) -> Result<usize, DocumentError> {
+        if document.is_ascii() {
+            return self.decode(document);
         }
         match std::str::from_utf8(document) {
             Ok(_) => self.decode(document),
-            Err(error) if self.validates_unread_fields => {
-                Err(DocumentError::Malformed(format!("byte {} is not UTF-8", error.valid_up_to())))
-            }
+            Err(error) if self.validates_unread_fields => Err(DocumentError::Malformed(format!(
+                "byte {} is not {}",
+                error.valid_up_to(),
+                self.charset.name()
+            ))),
             Err(_) => self.decode_invalid_text(document),
         }
     }
@@ -118,9 +124,8 @@ impl DocumentDecoder {
         let first_row = self.rows();
         let rows = self.decode(document)?;
         let Values::Records(decoder) = &mut self.values else { return Ok(rows) };
-        let Some(reason) = decoder.invalid_text_column(first_row).map(invalid_text_reason) else {
-            return Ok(rows);
-        };
+        let Some(column) = decoder.invalid_text_column(first_row) else { return Ok(rows) };
+        let reason = invalid_text_reason(column, self.charset);
 
         decoder.take_back(first_row);
         if !self.ignores_parse_errors {

@@ -194,7 +194,7 @@ impl Format {
         match self {
             Self::Csv(options) => Box::new(csv::CsvDecoder::new(options.clone(), columns, projection)),
             Self::Json(options) => Box::new(json::JsonDecoder::new(options.clone(), columns, projection)),
-            Self::Raw(options) => Box::new(raw::RawDecoder::new(options.clone(), columns, projection)),
+            Self::Raw(_) => Box::new(raw::RawDecoder::new(columns, projection)),
             Self::Log(options) => Box::new(log::LogDecoder::new(*options, columns, projection)),
             Self::Avro(_, options) => Box::new(avro::AvroDecoder::new(options.clone(), columns, projection)),
             Self::Protobuf(options) => Box::new(protobuf::ProtobufDecoder::new(options, columns, projection)),
@@ -222,12 +222,8 @@ impl Format {
     pub fn check_written(&self) -> Result<(), ConnectorError> {
         let what = match self {
             Self::Log(options) => format!("the format '{}'", options.name),
-            Self::Csv(options)
-                if options.by_name
-                    || options.charset.without_settings() != Charset::UTF_8
-                    || options.sheet.is_some() =>
-            {
-                "a table with 'csv.columns-by-name', 'csv.charset' or 'csv.sheet'".to_owned()
+            Self::Csv(options) if options.by_name || options.sheet.is_some() => {
+                "a table with 'csv.columns-by-name' or 'csv.sheet'".to_owned()
             }
             Self::Csv(options)
                 if options.written != Notation::default() || !options.other_decimal.is_empty() =>
@@ -237,10 +233,8 @@ impl Format {
             Self::Csv(options) if options.missing_values.is_some() => {
                 "a table with 'csv.missing-values'".to_owned()
             }
-            Self::Raw(options) if options.charset != Charset::UTF_8 => {
-                "a table with 'raw.charset'".to_owned()
-            }
             Self::Json(options) if options.multi_line => "a table with 'json.multi-line'".to_owned(),
+            _ if self.charset() != Charset::UTF_8 => format!("a table with '{}.charset'", self.name()),
             _ => return Ok(()),
         };
         Err(ConnectorError::invalid(format!("{what} is read-only: declare another table to write to")))
@@ -301,6 +295,26 @@ impl Format {
         }
     }
 
+    /// The declared charset of the input.
+    pub(crate) fn charset(&self) -> Charset {
+        match self {
+            Self::Csv(options) => options.charset,
+            Self::Json(options) => options.charset,
+            Self::Changes(options) => options.json.charset,
+            Self::Raw(options) => options.charset,
+            Self::Log(options) => options.charset,
+            Self::Avro(..) | Self::Protobuf(_) => Charset::UTF_8,
+        }
+    }
+
+    /// The option that declares the charset. `None` for a source that is not a table.
+    pub fn charset_option(&self) -> Option<String> {
+        match self {
+            Self::Raw(options) if !options.is_of_table => None,
+            _ => Some(format!("{}.charset", self.name())),
+        }
+    }
+
     /// How the format reads a file with these columns.
     pub fn content(&self, columns: &[Field]) -> Content {
         let is_binary =
@@ -308,13 +322,10 @@ impl Format {
         match self {
             Self::Raw(_) if columns.iter().any(is_binary) => Content::Bytes,
             Self::Avro(..) | Self::Protobuf(_) => Content::Bytes,
-            Self::Csv(options) => {
-                options.sheet.map_or(Content::Text(options.charset.without_settings()), Content::Sheet)
-            }
+            Self::Csv(options) => options.sheet.map_or(Content::Text(options.charset), Content::Sheet),
             Self::Raw(options) if options.exact => Content::Lines(options.charset),
-            Self::Raw(options) => Content::Text(options.charset),
-            Self::Log(_) => Content::Lines(Charset::UTF_8),
-            _ => Content::Text(Charset::UTF_8),
+            Self::Log(options) => Content::Lines(options.charset),
+            _ => Content::Text(self.charset()),
         }
     }
 }

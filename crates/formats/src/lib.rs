@@ -25,6 +25,7 @@
 
 pub mod avro;
 pub mod cells;
+pub mod charset;
 pub mod codec;
 pub mod column;
 pub mod csv;
@@ -41,7 +42,6 @@ pub mod infer;
 pub mod infinity;
 pub mod ipc;
 pub mod json;
-mod late_charset;
 mod log;
 mod misfits;
 pub mod options;

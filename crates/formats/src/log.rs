@@ -5,17 +5,20 @@
 use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_text::Charset;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::notation::{DateOrder, moment};
 
 use super::column::Column;
 use crate::codec::{Decoder, RecordError, projected_schema};
-use crate::declared::{OptionSpec, flag};
+use crate::declared::{OptionSpec, flag, text};
 use crate::options::Options;
 
-pub(crate) const OPTIONS: &[OptionSpec] =
-    &[flag("ignore-parse-errors", "false", "skips lines that do not match the format")];
+pub(crate) const OPTIONS: &[OptionSpec] = &[
+    flag("ignore-parse-errors", "false", "skips lines that do not match the format"),
+    text("charset", "`UTF-8`", "[charset](#charsets) of the files, such as `windows-1252`"),
+];
 
 /// The columns of a web server's access log.
 const ACCESS_COLUMNS: &[(&str, ColumnKind)] = &[
@@ -53,6 +56,7 @@ enum ColumnKind {
 pub struct LogOptions {
     pub name: &'static str,
     ignore_parse_errors: bool,
+    pub(crate) charset: Charset,
 }
 
 impl LogOptions {
@@ -63,7 +67,7 @@ impl LogOptions {
             )));
         }
         let ignore_parse_errors = options.bool(&format!("{name}.ignore-parse-errors"), false)?;
-        Ok(Self { name, ignore_parse_errors })
+        Ok(Self { name, ignore_parse_errors, charset: crate::charset::parse(options, name)? })
     }
 
     fn is_syslog(self) -> bool {
@@ -413,8 +417,11 @@ mod tests {
         assert_eq!(parse_access_line(b"started"), None);
 
         let columns = columns("nginx");
-        let mut decoder =
-            LogDecoder::new(LogOptions { name: "nginx", ignore_parse_errors: false }, &columns, &[2, 6]);
+        let mut decoder = LogDecoder::new(
+            LogOptions { name: "nginx", ignore_parse_errors: false, charset: Charset::UTF_8 },
+            &columns,
+            &[2, 6],
+        );
         let bytes = [&combined[..], b"\n\n", common].concat();
         assert_eq!(decoder.decode(&bytes, true, usize::MAX, 10).unwrap(), bytes.len());
 

@@ -13,8 +13,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::column::Column;
-use super::late_charset::transcode_to_utf8;
-use crate::codec::{Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, projected_schema};
+use crate::codec::{Decoder, Encoder, RecordError, projected_schema};
 use crate::declared::{OptionSpec, choice, text};
 use crate::options::Options;
 
@@ -22,7 +21,7 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
     text(
         "charset",
         "`UTF-8`",
-        "encoding of non-Unicode files, such as `windows-1252`; other connectors support only UTF-8",
+        "[charset](#charsets) of files, such as `windows-1252`; other connectors support only UTF-8",
     ),
     choice("endianness", &["big-endian", "little-endian"], "byte order of numbers"),
 ];
@@ -36,16 +35,13 @@ pub struct RawOptions {
     is_little_endian: bool,
     /// Whether the table's schema was inferred.
     pub(crate) exact: bool,
+    /// Whether the options come from a table, and not from the DataStream API.
+    pub(crate) is_of_table: bool,
 }
 
 impl RawOptions {
     pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
-        let name = options.get("raw.charset").unwrap_or("UTF-8");
-        let charset = Charset::named(name)
-            .ok_or_else(|| options.invalid("raw.charset", name, "an encoding such as windows-1252"))?;
-        if charset != Charset::UTF_8 && !options.is_of("filesystem") {
-            return Err(options.invalid("raw.charset", name, "UTF-8, the only charset supported"));
-        }
+        let charset = crate::charset::parse_for_files(options, "raw")?;
         let is_little_endian = match options.get("raw.endianness") {
             None | Some("big-endian") => false,
             Some("little-endian") => true,
@@ -53,12 +49,24 @@ impl RawOptions {
                 return Err(options.invalid("raw.endianness", other, "big-endian or little-endian"));
             }
         };
-        Ok(Self { charset, has_lines: options.is_of("filesystem"), is_little_endian, exact: false })
+        Ok(Self {
+            charset,
+            has_lines: options.is_of("filesystem"),
+            is_little_endian,
+            exact: false,
+            is_of_table: true,
+        })
     }
 
     /// Creates the options that read each UTF-8 line as one value.
     pub fn of_lines() -> Self {
-        Self { charset: Charset::UTF_8, has_lines: true, is_little_endian: false, exact: false }
+        Self {
+            charset: Charset::UTF_8,
+            has_lines: true,
+            is_little_endian: false,
+            exact: false,
+            is_of_table: false,
+        }
     }
 }
 
@@ -126,10 +134,6 @@ pub(super) fn push(column: &mut Column, message: &[u8], options: &RawOptions) ->
 }
 
 pub(crate) struct RawDecoder {
-    exact: bool,
-    /// The charset that was detected for non-Unicode lines. `None` until the first such line.
-    charset: Option<Charset>,
-    parse_warnings: ParseWarnings,
     column: Option<Column>,
     projected_column_count: usize,
     schema: SchemaRef,
@@ -137,12 +141,9 @@ pub(crate) struct RawDecoder {
 }
 
 impl RawDecoder {
-    pub(crate) fn new(options: RawOptions, columns: &[Field], projection: &[usize]) -> Self {
+    pub(crate) fn new(columns: &[Field], projection: &[usize]) -> Self {
         let column = (!projection.is_empty()).then(|| Column::new(&columns[0].data_type));
         Self {
-            exact: options.exact,
-            charset: None,
-            parse_warnings: ParseWarnings::default(),
             column,
             projected_column_count: projection.len(),
             schema: projected_schema(columns, projection),
@@ -177,7 +178,7 @@ impl Decoder for RawDecoder {
     }
 
     fn invalid_text_column(&self, first_row: usize) -> Option<&str> {
-        let is_invalid = !self.exact && self.column.as_ref()?.has_invalid_text(first_row);
+        let is_invalid = self.column.as_ref()?.has_invalid_text(first_row);
         is_invalid.then(|| self.schema.field(0).name().as_str())
     }
 
@@ -195,11 +196,6 @@ impl Decoder for RawDecoder {
     }
 
     fn finish(&mut self) -> OperatorResult<RecordBatch> {
-        if self.exact
-            && let Some(column) = &mut self.column
-        {
-            transcode_to_utf8(column, &mut self.charset, &mut self.parse_warnings);
-        }
         let array = self.column.as_mut().map(Column::finish).transpose()?;
         let options = RecordBatchOptions::new().with_row_count(Some(std::mem::take(&mut self.rows)));
         let columns = array
@@ -207,10 +203,6 @@ impl Decoder for RawDecoder {
             .flat_map(|array| std::iter::repeat_n(array, self.projected_column_count))
             .collect();
         Ok(RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)?)
-    }
-
-    fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.parse_warnings.pending)
     }
 
     fn take_skipped(&mut self) -> u64 {

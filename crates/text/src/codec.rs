@@ -1,6 +1,6 @@
-//! Converts single values between UTF-8 and a named charset, without any detection.
+//! Converts single values between UTF-8 and a named charset.
 
-use encoding_rs::{EncoderResult, WINDOWS_1252, WINDOWS_1254};
+use encoding_rs::{CoderResult, EncoderResult, WINDOWS_1252, WINDOWS_1254};
 
 use crate::Charset;
 
@@ -16,7 +16,8 @@ pub struct Codec {
 impl Codec {
     /// Looks up a legacy charset by its WHATWG or Java name.
     pub fn named(name: &str) -> Option<Self> {
-        let charset = Charset::named(name).filter(|charset| *charset != Charset::UTF_8)?;
+        let charset =
+            Charset::named(name).filter(|charset| *charset != Charset::UTF_8 && !charset.is_utf16())?;
         let has_c1_controls = [WINDOWS_1252, WINDOWS_1254].contains(&charset.0) && !name.contains("125");
         Some(Self { charset, has_c1_controls })
     }
@@ -24,14 +25,29 @@ impl Codec {
     /// Appends the decoded bytes, and returns whether they were valid. An invalid sequence becomes U+FFFD.
     pub fn decode(self, bytes: &[u8], out: &mut String) -> bool {
         if !self.has_c1_controls {
-            return self.charset.decode(bytes, out);
+            return self.decode_lossy(bytes, out);
         }
         for part in bytes.split_inclusive(is_c1_control) {
             let control = part.last().copied().filter(is_c1_control);
-            self.charset.decode(&part[..part.len() - usize::from(control.is_some())], out);
+            self.decode_lossy(&part[..part.len() - usize::from(control.is_some())], out);
             out.extend(control.map(char::from));
         }
         true
+    }
+
+    fn decode_lossy(self, mut bytes: &[u8], out: &mut String) -> bool {
+        let mut decoder = self.charset.0.new_decoder_without_bom_handling();
+        let mut buffer = [0; 256];
+        let mut is_valid = true;
+        loop {
+            let (result, read, written, has_errors) = decoder.decode_to_utf8(bytes, &mut buffer, true);
+            out.push_str(&String::from_utf8_lossy(&buffer[..written]));
+            is_valid &= !has_errors;
+            bytes = &bytes[read..];
+            if result == CoderResult::InputEmpty {
+                return is_valid;
+            }
+        }
     }
 
     /// Appends the encoded text, and returns the first character that the charset lacks. Each such character

@@ -12,19 +12,14 @@ fn utf16(text: &str, mark: bool, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
 fn every_unicode_encoding_decodes_to_the_same_text() {
     let text = "id,name\r\n1,Zoë €🦀\r\n";
     let utf8 = |mark: &str| format!("{mark}{text}").into_bytes();
-    for bytes in [
-        utf8(""),
-        utf8("\u{feff}"),
-        utf16(text, true, u16::to_le_bytes),
-        utf16(text, true, u16::to_be_bytes),
-        utf16(text, false, u16::to_le_bytes),
-        utf16(text, false, u16::to_be_bytes),
-    ] {
-        assert_eq!(decode(bytes.clone()).as_deref(), Ok(text), "{bytes:x?}");
+    for bytes in
+        [utf8(""), utf8("\u{feff}"), utf16(text, true, u16::to_le_bytes), utf16(text, true, u16::to_be_bytes)]
+    {
+        assert_eq!(decode(&bytes).unwrap(), text, "{bytes:x?}");
     }
-    assert_eq!(decode(Vec::new()).as_deref(), Ok(""));
-    assert_eq!(decode(vec![0xff, 0xfe]).as_deref(), Ok(""));
-    assert_eq!(decode(b"a\0".to_vec()).as_deref(), Ok("a\0"));
+    assert_eq!(decode(b"").unwrap(), "");
+    assert_eq!(decode(b"\xff\xfe").unwrap(), "");
+    assert_eq!(decode(b"a\0").unwrap(), "a\0");
 }
 
 /// A reader that returns one byte at a time.
@@ -37,32 +32,51 @@ impl Read for OneByteReader<'_> {
     }
 }
 
-#[test]
-fn characters_split_across_reads_are_decoded() {
-    let bytes = utf16("a🦀é", false, u16::to_le_bytes);
-    let read = |bytes: &[u8]| {
-        let mut text = String::new();
-        Utf16Reader::new(OneByteReader(bytes), Encoding::Utf16Le)
-            .read_to_string(&mut text)
-            .expect("failed to decode UTF-16");
-        text
-    };
-    assert_eq!(read(&bytes), "a🦀é");
-    assert_eq!(read(&bytes[..5]), "a\u{fffd}\u{fffd}");
+/// Converts a text at once, and checks that a reader yields the same from single bytes.
+fn transcode(bytes: &[u8], charset: &str) -> Vec<u8> {
+    let charset = Charset::named(charset).unwrap();
+    let mut whole = Vec::new();
+    charset.transcode(bytes, &mut whole);
+
+    let mut streamed = Vec::new();
+    CharsetReader::new(OneByteReader(bytes), charset).read_to_end(&mut streamed).unwrap();
+    assert_eq!(whole, streamed);
+    whole
 }
 
 #[test]
-fn invalid_utf8_error_reports_the_line_and_byte_offset() {
-    let error = decode(b"\xef\xbb\xbfid,name\n1,Zo\xeb\n".to_vec()).expect_err("Latin-1 must be rejected");
-    assert_eq!((error.line, error.byte), (2, 15));
-    assert_eq!(
-        error.to_string(),
-        "the text is not UTF-8: byte 15, in line 2, is 0xEB ('ë' in Windows-1252); save it as UTF-8, or convert it from the encoding that \
-         it has, as in: iconv -f WINDOWS-1252 -t UTF-8 FILE > NEW"
-    );
-    let shown = |byte| NotUtf8::new(&[byte], 0).to_string();
-    assert!(shown(0x80).contains("'€' in Windows-1252") && shown(0x9f).contains("'Ÿ'"));
-    assert!(!shown(0x81).contains("in Windows-1252"));
+fn declared_charset_decides_even_if_the_bytes_are_valid_utf8() {
+    let long_text = "a🦀é".repeat(1000);
+    for (bytes, charset, text) in [
+        (&b"M\xfcller, 5 \x80"[..], "Cp1252", "Müller, 5 €"),
+        (b"M\xc3\xbc", "windows-1252", "MÃ¼"),
+        (b"\x93\x8c\x8b\x9e", "Shift_JIS", "東京"),
+        (b"5,\xd4\xaa\n", "GBK", "5,元\n"),
+        (b"\xc3\xa9\xcc\xa8", "MS936", "茅台"),
+        (&utf16(&long_text, false, u16::to_le_bytes), "UTF-16LE", &long_text),
+        (&utf16(&long_text, false, u16::to_be_bytes), "UTF_16BE", &long_text),
+    ] {
+        assert_eq!(transcode(bytes, charset), text.as_bytes(), "{charset}");
+    }
+    assert_eq!(Charset::named("latin"), None);
+}
+
+#[test]
+fn invalid_sequence_stays_invalid_and_keeps_the_line_end() {
+    assert_eq!(transcode(b"a\xd4\nb\xd4", "GBK"), b"a\xff\xff\xff\nb\xff\xff\xff");
+}
+
+#[test]
+fn invalid_text_error_reports_the_position_and_a_remedy() {
+    for (bytes, expected) in [
+        (&b"\xef\xbb\xbfid,name\n1,Zo\xeb\n"[..], "UTF-8: byte 15, in line 2, is 0xEB"),
+        (b"i\0d\0", "UTF-8: byte 1, in line 1, is 0x00"),
+        (b"\xff\xfea\0\n\0\x3e\xd8b\0", "UTF-16LE: line 2 has an invalid byte"),
+        (b"\xfe\xff\0a\0", "UTF-16BE: line 1 has an invalid byte"),
+    ] {
+        let error = decode(bytes).unwrap_err().to_string();
+        assert_eq!(error, format!("the text is not {expected}; save the file as UTF-8"));
+    }
 }
 
 #[test]
@@ -72,18 +86,6 @@ fn text_over_the_size_limit_is_rejected() {
         read(&b"abcd"[..], 3).expect_err("the text exceeds the limit").to_string(),
         "it is larger than 3 bytes"
     );
-}
-
-#[test]
-fn conversion_is_advised_only_from_a_certain_charset() {
-    let error = |before: &str, text: &str| {
-        let mut bytes = before.as_bytes().to_vec();
-        Codec::named("GBK").unwrap().encode(text, &mut bytes);
-        decode(bytes).unwrap_err().to_string()
-    };
-    assert!(error("", "-- 按月统计订单金额\n").contains("iconv -f GB18030 "));
-    assert!(!error("", "-- 男\n").contains("iconv"));
-    assert!(!error("-- 订单\n", "-- 按月统计订单金额\n").contains("iconv"));
 }
 
 #[test]

@@ -116,16 +116,21 @@ fn read(setting: &'static str, store: &Store) -> Result<Contents, Error> {
     let password = match &store.password_path {
         None => store.password.clone().unwrap_or_default().0,
         Some(path) => {
-            String::from_utf8_lossy(&to_utf8(open(path)?)).lines().next().unwrap_or_default().to_owned()
+            let text = streamkeeper_text::decode(&open(path)?).map_err(|source| Error::Read {
+                what: setting,
+                path: path.clone(),
+                source,
+            })?;
+            text.lines().next().unwrap_or_default().to_owned()
         }
     };
     let key_password = store.key_password.as_ref().map_or(&password, |password| &password.0);
     let contents = match detect_kind(&bytes, store.kind) {
         StoreKind::Pem => {
-            let mut text = to_utf8(bytes);
+            let mut text = to_utf8(&bytes);
             if let Some(key) = &store.key {
                 text.push(b'\n');
-                text.extend_from_slice(&to_utf8(open(key)?));
+                text.extend_from_slice(&to_utf8(&open(key)?));
             }
             pem(&text, key_password)
         }

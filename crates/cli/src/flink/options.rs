@@ -83,6 +83,11 @@ pub(super) fn translate_option(
         | "csv.date-order"
         | "csv.missing-values"
         | "csv.charset"
+        | "json.charset"
+        | "canal-json.charset"
+        | "debezium-json.charset"
+        | "maxwell-json.charset"
+        | "ogg-json.charset"
         | "csv.sheet"
         | "json.multi-line" => OptionTranslation::Rejected(format!(
             "Flink does not support '{key}': first convert the file to plain CSV or JSON with \

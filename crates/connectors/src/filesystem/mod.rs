@@ -11,6 +11,7 @@
 //! - [`watch`]: continuous file discovery; [`shares`]: divides it among readers
 //! - [`tail`]: lines appended to files
 //! - [`version`]: detects a replaced file
+//! - [`legacy`]: resumes at a position whose charset was not stored
 //! - [`sink`]: writes files that become visible exactly when their checkpoint is durable
 //! - [`writer`]: the files of one directory; [`pending`]: closed files that wait for a checkpoint; [`sync`]:
 //!   their `fsync`
@@ -31,6 +32,7 @@ mod deleted_files;
 mod digest;
 pub(crate) mod file_columns;
 mod inference;
+mod legacy;
 pub(crate) mod lines;
 mod parallel_decode;
 mod partition_commit;

@@ -226,7 +226,14 @@ mod tests {
         let columns = [Field::new("n", TypeKind::BigInt.into()), Field::new("t", DataType::string())];
         let format = Format::Csv(CsvOptions { by_name: true, ..CsvOptions::default() });
         let start = text.find("\"line").unwrap() as u64;
-        let range = FileRange { path, start: 0, end: None, position: Some(start), version: None };
+        let range = FileRange {
+            path,
+            start: 0,
+            end: None,
+            position: Some(start),
+            version: None,
+            is_transcoded: false,
+        };
         let Some(mut parallel) =
             ParallelDecoder::new(&format, &columns, &[0], &range, &ReportedWarnings::default())
         else {

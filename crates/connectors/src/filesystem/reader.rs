@@ -19,6 +19,7 @@ use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::tag::is_growing;
 use streamkeeper_formats::avro::AvroRows;
+use streamkeeper_formats::charset::CharsetRemedy;
 use streamkeeper_formats::codec::{BATCH_ROWS, ReportedWarnings, SCAN_ADVICE};
 use streamkeeper_formats::file::content::Content;
 use streamkeeper_formats::file::input::{self, Compression, Input};
@@ -29,6 +30,7 @@ use streamkeeper_formats::ipc::IpcRows;
 use streamkeeper_formats::parquet::{ParquetFile, ParquetRows, ParquetScanConfig};
 use streamkeeper_formats::unmatched::ColumnWatch;
 use streamkeeper_formats::widening::InferredProjection;
+use streamkeeper_text::Charset;
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
@@ -262,7 +264,14 @@ impl FileReader {
                  first line: the old file was not read after byte {position}"
             );
             notice::lost(0, message);
-            *range = FileRange { path: path.clone(), start: 0, end: None, position: None, version: None };
+            *range = FileRange {
+                path: path.clone(),
+                start: 0,
+                end: None,
+                position: None,
+                version: None,
+                is_transcoded: false,
+            };
         }
 
         if range.version.is_none() {
@@ -403,7 +412,8 @@ impl FileReader {
 
     /// Opens a split and finds its first record.
     fn open_records(&mut self, format: &Format, mut range: FileRange) -> OperatorResult<OpenSplit> {
-        let content = format.content(&self.columns);
+        let declared = format.content(&self.columns);
+        let mut content = declared;
         if self.buffer.is_empty() {
             self.buffer = vec![0; CHUNK_BYTES];
         }
@@ -414,11 +424,22 @@ impl FileReader {
             || std::fs::metadata(zip::stored_at(path))
                 .map_err(|e| OperatorError::io(format!("cannot read {}", path.display()), &e))?
                 .is_file();
+        if is_file && content.charset().is_some_and(|charset| charset != Charset::UTF_8) {
+            if let Some(position) = range.position.filter(|_| !range.is_transcoded) {
+                content = super::legacy::content_at(path, position, declared)?;
+            }
+            range.is_transcoded = content == declared;
+        }
+
         let mut may_grow = false;
         let (text, position, at_start) = if is_file {
-            let Input { text, position, at_start, is_plain, tag } = input::open(path, begin, content)?;
+            let Input { text, position, at_start, is_plain, tag, .. } = input::open(path, begin, content)?;
+            if !is_plain && range.start > 0 && range.position.is_none() && range.is_transcoded {
+                // The file was divided at byte offsets, which the conversion moves.
+                return Err(super::legacy::changed_charset_error(path));
+            }
             let is_appendable = !is_remote(path) || tag.as_deref().is_some_and(is_growing);
-            may_grow = self.is_tailing && is_plain && is_appendable;
+            may_grow = self.is_tailing && is_plain && is_appendable && content == declared;
             if may_grow && range.end.is_none() {
                 range.end = tail::settled_length(path);
             }
@@ -448,9 +469,16 @@ impl FileReader {
                 .map_err(|e| OperatorError::fatal(format!("{}: {}", path.display(), e.reason)))?;
         }
 
+        let named_by_path = self.inferred_schema.as_ref().filter(|inferred| inferred.is_named_by_path);
         let mut split = OpenSplit {
             text,
             content,
+            charset_remedy: CharsetRemedy {
+                option: format.charset_option(),
+                queried_path: named_by_path.map(|inferred| inferred.path.clone()),
+            },
+            has_checked_start: false,
+            has_charset_error: Default::default(),
             decoder,
             reported_warnings: self.reported_warnings.clone(),
             position,
@@ -558,7 +586,10 @@ impl SourceReader<RecordBatch> for FileReader {
                 &mut self.dead_letters,
                 &mut self.watch,
             );
-            let inferred = if self.scan_config.is_none() { self.inferred_schema.as_ref() } else { None };
+            let has_charset_error =
+                matches!(&split.rows, SplitRowReader::Records(records) if records.has_charset_error.get());
+            let inferred =
+                self.inferred_schema.as_ref().filter(|_| self.scan_config.is_none() && !has_charset_error);
             next.map_err(|error| with_inference_advice(error, inferred))?
         };
         match next {

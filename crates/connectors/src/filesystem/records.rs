@@ -1,6 +1,7 @@
 //! Reads the records of a text file split through a sliding buffer.
 
-use std::io::Read;
+use std::cell::Cell;
+use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -9,6 +10,7 @@ use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows, RowNumbers, SourcePo
 use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::charset::CharsetRemedy;
 use streamkeeper_formats::codec::{
     Decoder, ParseWarning, RecordError, ReportedWarnings, invalid_text_reason,
 };
@@ -16,7 +18,7 @@ use streamkeeper_formats::file::content::Content;
 use streamkeeper_formats::file::input;
 use streamkeeper_formats::file::pipe::Pipe;
 use streamkeeper_formats::unmatched::ColumnWatch;
-use streamkeeper_text::NotUtf8;
+use streamkeeper_text::{Charset, InvalidText};
 
 use super::dead_letters::{DeadLetters, MalformedLine, find_invalid_utf8};
 use super::source::FileRange;
@@ -53,6 +55,11 @@ pub(super) struct OpenSplit {
     pub(super) range: FileRange,
     pub(super) text: SplitInput,
     pub(super) content: Content,
+    pub(super) charset_remedy: CharsetRemedy,
+    /// Whether the first bytes that were read have been checked for zero padding.
+    pub(super) has_checked_start: bool,
+    /// Whether the current poll has made an error about the charset.
+    pub(super) has_charset_error: Cell<bool>,
     pub(super) decoder: Box<dyn Decoder>,
     pub(super) reported_warnings: ReportedWarnings,
     /// The file offset of `buffer[start]`.
@@ -191,7 +198,7 @@ impl OpenSplit {
                 Ok(read) => {
                     self.filled += read;
                     self.eof = read == 0;
-                    return Ok(());
+                    return self.check_start(buffer);
                 }
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(e) => {
@@ -201,6 +208,36 @@ impl OpenSplit {
                 }
             }
         }
+    }
+
+    /// Rejects text that starts with zero padding, which the decoder would accept as UTF-8.
+    fn check_start(&mut self, buffer: &[u8]) -> OperatorResult<()> {
+        if std::mem::replace(&mut self.has_checked_start, true) || self.content == Content::Bytes {
+            return Ok(());
+        }
+        let Some(at) = InvalidText::find_zero_padding(&buffer[..self.filled]) else { return Ok(()) };
+        let invalid = self.describe_invalid_byte(at, buffer);
+        Err(OperatorError::fatal(format!("{}: {invalid}", self.range.path.display())))
+    }
+
+    fn charset(&self) -> Charset {
+        self.content.charset().unwrap_or(Charset::UTF_8)
+    }
+
+    /// Describes the invalid byte `offset` bytes after the current position, with the remedy.
+    fn describe_invalid_byte(&self, offset: usize, buffer: &[u8]) -> String {
+        let invalid = InvalidText {
+            charset: self.charset(),
+            offset: self.position + offset as u64,
+            line: self.line_at(offset, buffer).unwrap_or(1),
+            byte: buffer[self.start + offset],
+        };
+        self.describe_invalid_text(invalid)
+    }
+
+    fn describe_invalid_text(&self, invalid: InvalidText) -> String {
+        self.has_charset_error.set(true);
+        self.charset_remedy.describe(&self.range.path, invalid)
     }
 
     /// Decodes up to `max_rows` rows. Stops earlier at the end of the split, at the batch size limit, or if
@@ -231,9 +268,11 @@ impl OpenSplit {
                     || self.text_check != TextCheck::Line && !self.decoder.at_line_start())
             {
                 decoded = match self.text_check {
-                    TextCheck::Line => {
-                        Err(RecordError { offset: 0, end: at, reason: "it is not UTF-8".to_owned() })
-                    }
+                    TextCheck::Line => Err(RecordError {
+                        offset: 0,
+                        end: at,
+                        reason: format!("it is not {}", self.charset().name()),
+                    }),
                     _ => self.decode_checked_record(buffer, eof),
                 };
             }
@@ -303,9 +342,8 @@ impl OpenSplit {
     fn decode_checked_record(&mut self, buffer: &[u8], eof: bool) -> Result<usize, RecordError> {
         let first_row = self.decoder.rows();
         let used = self.decoder.decode(&buffer[self.start..self.filled], eof, 1, first_row + 1)?;
-        let Some(reason) = self.decoder.invalid_text_column(first_row).map(invalid_text_reason) else {
-            return Ok(used);
-        };
+        let Some(column) = self.decoder.invalid_text_column(first_row) else { return Ok(used) };
+        let reason = invalid_text_reason(column, self.charset());
 
         self.decoder.take_back(first_row);
         if self.text_check != TextCheck::IgnoreRecord {
@@ -334,6 +372,7 @@ impl OpenSplit {
         watch: &mut ColumnWatch,
     ) -> OperatorResult<RecordPoll> {
         let from = self.position;
+        self.has_charset_error.set(false);
         let collected = self.decode_rows(buffer, max_rows, dead_letters, watch);
         metrics
             .num_records_in_errors
@@ -362,17 +401,21 @@ impl OpenSplit {
         Ok(RecordPoll::Batch(batch))
     }
 
-    /// Formats the location `offset` bytes after the current position as `file, line n`.
-    fn location(&self, offset: usize, buffer: &[u8]) -> String {
-        let path = self.range.path.display();
-        let line = match &self.text {
+    /// The number of the line `offset` bytes after the current position.
+    fn line_at(&self, offset: usize, buffer: &[u8]) -> Option<u64> {
+        match &self.text {
             SplitInput::Pipe(_, line) => {
                 let before = &buffer[self.start..(self.start + offset).min(self.filled)];
                 Some(line + memchr::memchr_iter(b'\n', before).count() as u64)
             }
             SplitInput::File(_) => line_number(&self.range.path, self.position + offset as u64, self.content),
-        };
-        match line {
+        }
+    }
+
+    /// Formats the location `offset` bytes after the current position as `file, line n`.
+    fn location(&self, offset: usize, buffer: &[u8]) -> String {
+        let path = self.range.path.display();
+        match self.line_at(offset, buffer) {
             Some(line) => format!("{path}, line {line}"),
             None => format!("{path}, byte {}", self.position + offset as u64),
         }
@@ -451,12 +494,22 @@ impl OpenSplit {
     fn malformed_record_error(&self, error: &RecordError, buffer: &[u8]) -> OperatorError {
         let record = &buffer[(self.start + error.offset).min(self.filled)..self.filled];
         let record = &record[..memchr::memchr2(b'\n', b'\r', record).unwrap_or(record.len())];
-        OperatorError::fatal(format!(
+        let mut message = format!(
             "{}: {} in the record: {}",
             self.location(error.offset, buffer),
             error.reason,
             streamkeeper_formats::codec::shorten(record)
-        ))
+        );
+
+        // Only the end of the buffer can cut a character.
+        let is_cut = !self.eof && self.start + error.offset + record.len() == self.filled;
+        if let Err(invalid) = std::str::from_utf8(record)
+            && (invalid.error_len().is_some() || !is_cut)
+        {
+            let invalid = self.describe_invalid_byte(error.offset + invalid.valid_up_to(), buffer);
+            message = format!("{message}; {invalid}");
+        }
+        OperatorError::fatal(message)
     }
 
     /// Locates the first invalid UTF-8 byte in the input of a batch that could not be built.
@@ -465,11 +518,10 @@ impl OpenSplit {
         let find = || {
             let SplitInput::File(_) = self.text else { return None };
             let input = input::open(path, from, self.content).ok()?;
-            let mut bytes = Vec::new();
-            input.text.take(self.position - from).read_to_end(&mut bytes).ok()?;
-            let at = std::str::from_utf8(&bytes).err()?.valid_up_to();
-            let lines = line_number(path, from, self.content)? - 1;
-            Some(NotUtf8::new(&bytes, at).behind(from, lines))
+            let text = BufReader::new(input.text.take(self.position - from));
+            let line = line_number(path, from, self.content)?;
+            let invalid = InvalidText::find(text, self.charset(), from, line).ok()??;
+            Some(self.describe_invalid_text(invalid))
         };
         match find() {
             Some(location) => self

@@ -193,7 +193,14 @@ mod tests {
 
         let moved = |name: &str| {
             let path = old.path().join(name);
-            let range = FileRange { path, start: 0, end: None, position: Some(2), version: None };
+            let range = FileRange {
+                path,
+                start: 0,
+                end: None,
+                position: Some(2),
+                version: None,
+                is_transcoded: false,
+            };
             let split = Split { watermark: 7, ..encode_split(&range).unwrap() };
             let Some(split) = before.relocate_split(&after, split)? else { return OperatorResult::Ok(None) };
             assert_eq!(split.watermark, 7);

@@ -71,7 +71,7 @@ impl FileShareV1 {
     fn upgrade(self) -> OperatorResult<FileShare> {
         let Self { number, of, root, known, open } = self;
         let range = |FileRangeV1 { path, start, end, position }| {
-            let range = FileRange { path, start, end, position, version: None };
+            let range = FileRange { path, start, end, position, version: None, is_transcoded: false };
             encode_split(&range).map(|split| split.payload)
         };
         let open = open.into_iter().map(range).collect::<OperatorResult<_>>()?;

@@ -4,7 +4,7 @@
 //! rows are late. Other files are cut into ranges of at most 16 MiB when there are several readers. A record
 //! belongs to the range in which its first byte lies, so a reader skips a partial first line, and may read
 //! past its range's end. A file that contains a quote or escape character is never cut, because a line end
-//! may be part of a value. Nor is a UTF-16 file.
+//! may be part of a value. Nor is a file in another charset than UTF-8.
 //!
 //! The source reads the files that existed when the job started, unless it [monitors](super::watch) the path.
 //! If the table's path has changed after a restore, each file is resumed at the new path
@@ -32,7 +32,7 @@ use streamkeeper_formats::file::workbook::is_workbook;
 use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::parquet::{ParquetFile, ParquetOptions, ParquetScanConfig};
 use streamkeeper_formats::unmatched::UnmatchedColumns;
-use streamkeeper_text::{Charset, Encoding, encoding};
+use streamkeeper_text::Charset;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
@@ -64,6 +64,9 @@ pub(crate) struct FileRange {
     /// releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) version: Option<Version>,
+    /// Whether `position` is known to count text that was converted from a declared charset.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_transcoded: bool,
 }
 
 /// The source of a `filesystem` table.
@@ -96,6 +99,8 @@ pub(crate) struct FileSource {
 pub(crate) struct InferredSchema {
     /// The path as the query spells it.
     pub(crate) path: String,
+    /// Whether the query names the path instead of a declared table.
+    pub(crate) is_named_by_path: bool,
     /// Whether timestamps are truncated to milliseconds, because a column is a time attribute.
     pub(crate) truncates_timestamps: bool,
 }
@@ -201,8 +206,14 @@ impl FileSource {
     }
 
     fn ranges(&self, file: &InputFile, parallelism: usize) -> OperatorResult<Vec<FileRange>> {
-        let range =
-            |start, end| FileRange { path: file.path.clone(), start, end, position: None, version: None };
+        let range = |start, end| FileRange {
+            path: file.path.clone(),
+            start,
+            end,
+            position: None,
+            version: None,
+            is_transcoded: false,
+        };
         let is_small = parallelism == 1 || file.length <= self.split_bytes;
         let format = match &self.format {
             FileFormat::Arrow | FileFormat::Avro => return Ok(vec![range(0, None)]),
@@ -264,8 +275,9 @@ impl FileSource {
         let (mut file, _) = object::open(path).map_err(failed)?;
         let mut buffer = vec![0; 256 << 10];
         let mut read = file.read(&mut buffer).map_err(failed)?;
-        if let Some(charset) = format.content(&self.columns).charset()
-            && (charset != Charset::UTF_8 || encoding(&buffer[..read]).0 != Encoding::Utf8)
+        let bom_charset = Charset::for_bom(&buffer[..read]).map(|(charset, _)| charset);
+        if let Some(declared) = format.content(&self.columns).charset()
+            && bom_charset.unwrap_or(declared) != Charset::UTF_8
         {
             return Ok(false);
         }

@@ -30,12 +30,13 @@ use streamkeeper_formats::unmatched::UnmatchedColumns;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
+use streamkeeper_types::zone::Zone;
 
 use super::contents::DirectoryContents;
 use super::deleted_files;
 use super::file_columns::{self, FileColumns, FileConstant};
 use super::partition_commit::{PartitionCommitPolicy, Trigger};
-use super::partition_time::{Formatter, PartitionTime, Zone};
+use super::partition_time::{Formatter, PartitionTime};
 use super::partitioned::Partitions;
 use super::sink::{FileSink, ReplacingFileSink};
 use super::source::{FileSource, InferredSchema, Selection};
@@ -306,8 +307,9 @@ fn commit_policy(options: &Options<'_>) -> Result<Option<PartitionCommitPolicy>,
     };
     let name = "sink.partition-commit.watermark-time-zone";
     let zone = options.get(name).unwrap_or("UTC");
-    let zone = Zone::of(zone)
-        .ok_or_else(|| options.invalid(name, zone, "a time zone, such as Asia/Shanghai or GMT+08:00"))?;
+    let zone = zone
+        .parse::<Zone>()
+        .map_err(|_| options.invalid(name, zone, "a time zone, such as Asia/Shanghai or GMT+08:00"))?;
     let trigger = match options.get("sink.partition-commit.trigger") {
         None | Some("process-time") => Trigger::ProcessTime,
         Some("partition-time") => Trigger::PartitionTime(time, zone),
@@ -400,7 +402,11 @@ fn table_source(
 
     let (format, inferred) = match options.required("path")? {
         path if table.inferred => {
-            let inferred = InferredSchema { path: path.to_owned(), truncates_timestamps: table.cuts_times };
+            let inferred = InferredSchema {
+                path: path.to_owned(),
+                is_named_by_path: table.is_named_by_path,
+                truncates_timestamps: table.cuts_times,
+            };
             (format.exact(table.cuts_times), Some(inferred))
         }
         _ => (format, None),

@@ -85,6 +85,7 @@ impl Tail {
             end,
             position: None,
             version: None,
+            is_transcoded: false,
         };
 
         let previous_length = self.length.replace(length);

@@ -141,7 +141,14 @@ impl MonitoredShare {
                     )));
                 }
                 let path = file.path.clone();
-                let range = FileRange { path, start: 0, end: None, position: None, version: None };
+                let range = FileRange {
+                    path,
+                    start: 0,
+                    end: None,
+                    position: None,
+                    version: None,
+                    is_transcoded: false,
+                };
                 self.files.add_split(encode_split(&range)?)?;
                 self.open.insert(name, seen);
             } else if !self.open.contains_key(&name)
@@ -589,8 +596,14 @@ mod tests {
         let share = FileShare::of(&split).unwrap().expect("the split is a share");
         assert_eq!((share.of, share.known.as_slice()), (1, [*b"ABCDEFGHIJKLMNOP"].as_slice()));
         let file_split = Split { payload: share.open[0].clone(), ..split };
-        let range =
-            FileRange { path: "/d/a".into(), start: 0, end: None, position: Some(300), version: None };
+        let range = FileRange {
+            path: "/d/a".into(),
+            start: 0,
+            end: None,
+            position: Some(300),
+            version: None,
+            is_transcoded: false,
+        };
         assert_eq!(decode_split(&file_split).unwrap(), range);
         let payload = br#"{"path":"/d/a","start":0,"end":null,"position":300}"#.to_vec();
         assert_eq!(decode_split(&Split { payload, ..file_split }).unwrap(), range);

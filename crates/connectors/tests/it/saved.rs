@@ -163,7 +163,7 @@ fn parse_errors_suggest_the_likely_cause() {
         (
             "latin.csv",
             b"1,a\n2,Zo\xeb\n",
-            "latin.csv: the text is not UTF-8: byte 8, in line 2, is 0xEB ('\u{eb}' in Windows-1252); save it as UTF-8",
+            "latin.csv: the text is not UTF-8: byte 8, in line 2, is 0xEB; declare the file's charset in the table's options, as in 'csv.charset' = 'windows-1252'",
         ),
         ("data.csv", &gzip(b"1,a\n"), "its name must end in .gz"),
         ("book.csv", b"PK\x03\x04\x14\0", "its name must end in .zip, or in .xlsx"),

@@ -92,7 +92,7 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
     text(
         "charset",
         "`UTF-8`",
-        "encoding of non-Unicode input, such as `windows-1252` or `GBK`; not in Flink",
+        "[charset](#charsets) of the input, such as `windows-1252` or `GBK`; not in Flink",
     ),
     text(
         "sheet",
@@ -142,7 +142,9 @@ pub struct CsvOptions {
     pub written: Notation,
     /// The columns whose decimal separator differs from the table's.
     pub other_decimal: Vec<String>,
-    /// The charset of files. It also carries `csv.unwrap-formulas`, and the `csv.charset` of messages.
+    /// Whether `="007"` is the quoted value `007`.
+    pub unwraps_formulas: bool,
+    /// The charset of the input.
     pub charset: Charset,
     /// The workbook sheet to read; `None` selects the first that contains a table.
     pub sheet: Option<SheetName>,
@@ -174,6 +176,7 @@ impl Default for CsvOptions {
             trims: false,
             written: Notation::default(),
             other_decimal: Vec::new(),
+            unwraps_formulas: false,
             charset: Charset::UTF_8,
             sheet: None,
             exact: false,
@@ -184,11 +187,6 @@ impl Default for CsvOptions {
 }
 
 impl CsvOptions {
-    /// Whether values that are not UTF-8 are converted instead of rejected.
-    pub(crate) fn guesses_charset(&self) -> bool {
-        self.exact && self.charset.declared() != Some(Charset::UTF_8)
-    }
-
     /// Whether `csv.missing-values` makes this field NULL in a column that is not a string.
     pub(crate) fn is_missing_value(&self, field: &[u8]) -> bool {
         self.missing_values.as_ref().is_some_and(|markers| {
@@ -222,11 +220,6 @@ impl CsvOptions {
         }
 
         let is_filesystem = options.is_of("filesystem");
-        let charset = match options.get("csv.charset") {
-            Some(name) if is_filesystem => Charset::named(name)
-                .ok_or_else(|| options.invalid("csv.charset", name, "an encoding such as windows-1252"))?,
-            _ => Charset::UTF_8,
-        };
         let sheet = match options.get("csv.sheet") {
             Some(name) if is_filesystem => Some(
                 SheetName::new(name)
@@ -259,10 +252,8 @@ impl CsvOptions {
                 .flat_map(|names| names.split(';'))
                 .map(str::to_owned)
                 .collect(),
-            charset: charset.with_settings(
-                options.get("csv.charset").and_then(Charset::named),
-                options.bool("csv.unwrap-formulas", false)?,
-            ),
+            unwraps_formulas: options.bool("csv.unwrap-formulas", false)?,
+            charset: crate::charset::parse(options, "csv")?,
             sheet,
             exact: false,
             cuts_times: false,

@@ -69,8 +69,7 @@ pub(super) fn scan_field(
     if at >= bytes.len() {
         return Ok((incomplete(eof), false));
     }
-    if options.charset.unwraps_formulas()
-        && options.quote.is_some_and(|quote| bytes[at..].starts_with(&[b'=', quote]))
+    if options.unwraps_formulas && options.quote.is_some_and(|quote| bytes[at..].starts_with(&[b'=', quote]))
     {
         at += 1;
     }

@@ -112,7 +112,7 @@ impl Syntax {
         let CsvOptions { delimiter, quote, escape, trims, .. } = *options;
         let roles = [Some(delimiter), quote, escape, Some(b'\n'), Some(b'\r'), trims.then_some(b' ')];
         let is_ambiguous = (1..roles.len()).any(|i| roles[i].is_some() && roles[..i].contains(&roles[i]));
-        (!is_ambiguous && !options.charset.unwraps_formulas()).then_some(Self {
+        (!is_ambiguous && !options.unwraps_formulas).then_some(Self {
             delimiter,
             quote,
             escape,

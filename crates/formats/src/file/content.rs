@@ -7,7 +7,7 @@ use super::workbook::SheetName;
 /// How a format reads a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
-    /// Text, with the charset to use if it is not Unicode.
+    /// Text, with the charset to use if it has no byte order mark.
     Text(Charset),
     /// Like `Text`, but lines may end with CR alone.
     Lines(Charset),

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk;
 use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::object::{self, SeekableRead};
-use streamkeeper_text::{Charset, CharsetReader, Encoding, START_BYTES, Utf16Reader, encoding};
+use streamkeeper_text::{Charset, CharsetReader};
 
 use super::files::InputFile;
 use super::line_ends::{self, LineEndNormalizer};
@@ -25,6 +25,8 @@ use crate::file::content::Content;
 pub(crate) const PIPE_SAMPLE_BYTES: usize = 2 << 20;
 /// Maximum decompressed size of a pipe's sample.
 const MAX_PIPE_TEXT_BYTES: usize = 16 * PIPE_SAMPLE_BYTES;
+/// The number of leading bytes that hold a byte order mark, or the magic number of a file format.
+const START_BYTES: usize = 4;
 /// The length of the longest magic number of a compressed stream, which is bzip2's.
 const MAGIC_BYTES: usize = 10;
 
@@ -102,6 +104,8 @@ pub struct Input {
     pub is_plain: bool,
     /// The ETag, if the file is in an object store.
     pub tag: Option<String>,
+    /// The charset that the file's byte order mark names.
+    bom_charset: Option<Charset>,
 }
 
 /// Opens a file at a position in its text.
@@ -119,7 +123,7 @@ pub fn open(path: &Path, position: u64, content: Content) -> OperatorResult<Inpu
     })
 }
 
-/// The first bytes of a file's text in their stored charset, and whether they are the whole text.
+/// The first bytes of a file's text, and whether they are the whole text.
 ///
 /// # Errors
 /// As [`open`].
@@ -144,6 +148,14 @@ pub fn first_bytes(path: &Path, max_bytes: usize, content: Content) -> OperatorR
     Ok((bytes, whole))
 }
 
+/// The charset that a file's byte order mark names. `None` also for a pipe or an unreadable file.
+pub fn bom_charset(path: &Path) -> Option<Charset> {
+    if disk::about(zip::stored_at(path)).ok()?.kind != Kind::File {
+        return None;
+    }
+    open_at(path, 0, Content::Text(Charset::UTF_8)).ok()?.bom_charset
+}
+
 /// The first four raw bytes of a file, which identify some formats. `None` if the file is shorter or
 /// unreadable.
 pub(crate) fn read_magic(path: &Path) -> Option<[u8; 4]> {
@@ -162,17 +174,16 @@ pub(crate) fn last_bytes(file: &InputFile, max_bytes: usize, charset: Charset) -
     let is_plain = file.length > 0
         && matches!(Compression::of(&file.path), Ok(Compression::None))
         && !is_workbook(&file.path);
-    let length = max_bytes.min(usize::try_from(file.length).unwrap_or(usize::MAX));
-    let read = || RandomAccessFile::open(&file.path).ok()?.read(file.length - length as u64, length).ok();
-    let mut bytes = is_plain.then(read).flatten().unwrap_or_default();
-    bytes.drain(..memchr::memchr(b'\n', &bytes).map_or(bytes.len(), |end| end + 1));
-
-    if charset == Charset::UTF_8 {
-        return bytes;
+    if !is_plain {
+        return Vec::new();
     }
+    // An even offset is at a UTF-16 code unit.
+    let offset = file.length.saturating_sub(max_bytes as u64).next_multiple_of(2);
+    let read = || RandomAccessFile::open(&file.path).ok()?.read(offset, (file.length - offset) as usize).ok();
+
     let mut text = Vec::new();
-    // Ignore the result, because reading from memory cannot fail.
-    let _ = CharsetReader::new(bytes.as_slice(), charset).read_to_end(&mut text);
+    bom_charset(&file.path).unwrap_or(charset).transcode(&read().unwrap_or_default(), &mut text);
+    text.drain(..memchr::memchr(b'\n', &text).map_or(text.len(), |end| end + 1));
     text
 }
 
@@ -225,32 +236,46 @@ fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
         if skipped < position {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        return Ok(Input { text, position, at_start: position == 0, is_plain: false, tag: about.tag });
+        return Ok(Input {
+            text,
+            position,
+            at_start: position == 0,
+            is_plain: false,
+            tag: about.tag,
+            bom_charset: None,
+        });
     }
 
-    let (encoding, mark, charset) = detect_encoding(&start, content)?;
-    let is_utf8 = encoding == Encoding::Utf8;
+    let (charset, mark) = select_charset(&start, content)?;
+    let bom_charset = (mark > 0).then_some(charset);
+    let is_utf8 = charset == Charset::UTF_8;
     let first = if is_utf8 { mark as u64 } else { 0 };
     let position = position.max(first);
     let at_start = position == first;
     if let DecompressedInput::Plain(file) = &mut stored
         && is_utf8
-        && charset.is_none()
         && about.kind == Kind::File
     {
         if about.length < position {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         file.seek(SeekFrom::Start(position))?;
-        return Ok(Input { text: Box::new(stored), position, at_start, is_plain: true, tag: about.tag });
+        return Ok(Input {
+            text: Box::new(stored),
+            position,
+            at_start,
+            is_plain: true,
+            tag: about.tag,
+            bom_charset,
+        });
     }
 
-    let mut text = utf8_reader(Cursor::new(start.split_off(mark)).chain(stored), encoding, charset);
+    let mut text = utf8_reader(Cursor::new(start.split_off(mark)).chain(stored), charset);
     let skipped = io::copy(&mut (&mut text).take(position - first), &mut io::sink())?;
     if skipped < position - first {
         return Err(ErrorKind::UnexpectedEof.into());
     }
-    Ok(Input { text, position, at_start, is_plain: false, tag: about.tag })
+    Ok(Input { text, position, at_start, is_plain: false, tag: about.tag, bom_charset })
 }
 
 /// Whether a file starts like a workbook. Some programs save text files with a workbook extension.
@@ -258,26 +283,15 @@ fn is_stored_as_workbook(start: &[u8]) -> bool {
     start.starts_with(b"PK\x03\x04") || start.starts_with(&[0xd0, 0xcf, 0x11, 0xe0])
 }
 
-/// Detects a file's encoding from its first bytes. Also returns the length of the byte order mark, and the
-/// fallback charset if the text may not be Unicode.
-fn detect_encoding(start: &[u8], content: Content) -> io::Result<(Encoding, usize, Option<Charset>)> {
-    let Some(charset) = content.charset() else { return Ok((Encoding::Utf8, 0, None)) };
+/// The charset of a file that has these first bytes, and the length of its byte order mark.
+fn select_charset(start: &[u8], content: Content) -> io::Result<(Charset, usize)> {
+    let Some(declared) = content.charset() else { return Ok((Charset::UTF_8, 0)) };
     check_text(start)?;
-    let (encoding, mark) = encoding(start);
-    // Drop the fallback charset after a byte order mark, which implies Unicode.
-    Ok((encoding, mark, Some(charset).filter(|charset| *charset != Charset::UTF_8 && mark == 0)))
+    Ok(Charset::for_bom(start).unwrap_or((declared, 0)))
 }
 
-fn utf8_reader(
-    bytes: impl Read + Send + 'static,
-    encoding: Encoding,
-    charset: Option<Charset>,
-) -> Box<dyn Read + Send> {
-    match charset {
-        _ if encoding != Encoding::Utf8 => Box::new(Utf16Reader::new(bytes, encoding)),
-        Some(charset) => Box::new(CharsetReader::new(bytes, charset)),
-        None => Box::new(bytes),
-    }
+fn utf8_reader(bytes: impl Read + Send + 'static, charset: Charset) -> Box<dyn Read + Send> {
+    if charset == Charset::UTF_8 { Box::new(bytes) } else { Box::new(CharsetReader::new(bytes, charset)) }
 }
 
 /// Decodes a non-seekable stream as text. Its compression is detected from its first bytes.
@@ -298,8 +312,8 @@ pub(super) fn decode_stream(
         (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
     }
 
-    let (encoding, mark, charset) = detect_encoding(&start, content)?;
-    let text = utf8_reader(Cursor::new(start.split_off(mark)).chain(bytes), encoding, charset);
+    let (charset, mark) = select_charset(&start, content)?;
+    let text = utf8_reader(Cursor::new(start.split_off(mark)).chain(bytes), charset);
     Ok(if matches!(content, Content::Lines(_)) {
         Box::new(LineEndNormalizer { text, has_cr_line_ends: None })
     } else {

@@ -2,6 +2,7 @@
 //!
 //! - `csv`, `json`, `log`: text formats; `self_described`: Parquet, Arrow and Avro files; `partitions`:
 //!   partition directories; `blanks`: invisible whitespace; `scan`: the input beyond the sample
+//! - `invalid_text`: samples that are not in the expected charset
 //! - `changes`: JSON change events; `messages`: the keys and values of topics
 //!
 //! Invariant: the result is an ordinary `filesystem` table. A later record that does not match its columns is
@@ -10,6 +11,7 @@
 mod blanks;
 mod changes;
 mod csv;
+mod invalid_text;
 mod json;
 mod log;
 mod messages;
@@ -18,9 +20,9 @@ mod scan;
 mod self_described;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use streamkeeper_text::{Charset, CharsetGuess};
+use streamkeeper_text::Charset;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
@@ -63,6 +65,7 @@ pub struct InferredTable {
 #[derive(Default)]
 struct Sample {
     name: String,
+    path: PathBuf,
     bytes: Vec<u8>,
     /// Whether the sample is the whole file.
     is_whole_file: bool,
@@ -89,6 +92,8 @@ struct UserOptions {
     options: BTreeMap<String, String>,
     /// The parsed CSV options, if any was specified.
     csv: Option<CsvOptions>,
+    /// The `charset` option of any format.
+    charset: Option<Charset>,
     /// `source.inference.scan-size`, in bytes.
     scan_size: Option<u64>,
 }
@@ -98,7 +103,9 @@ impl UserOptions {
         let is_csv = options.keys().any(|name| name.starts_with("csv."));
         let parser = Options::new("files", "filesystem", options);
         let csv = is_csv.then(|| CsvOptions::from_options(&parser)).transpose()?;
-        Ok(Self { options: options.clone(), csv, scan_size: scan_size(&parser)? })
+        let format = options.keys().find_map(|name| name.strip_suffix(".charset"));
+        let charset = format.map(|format| crate::charset::parse(&parser, format)).transpose()?;
+        Ok(Self { options: options.clone(), csv, charset, scan_size: scan_size(&parser)? })
     }
 
     fn value(&self, name: &str) -> Option<&str> {
@@ -109,10 +116,9 @@ impl UserOptions {
         self.options.contains_key(name)
     }
 
-    /// The charset of non-Unicode text.
-    fn charset(&self) -> Option<Charset> {
-        let name = self.value("csv.charset").or_else(|| self.value("raw.charset"))?;
-        Charset::named(name)
+    fn content(&self) -> Content {
+        let sheet = self.csv.as_ref().and_then(|csv| csv.sheet);
+        sheet.map_or(Content::Text(self.charset.unwrap_or(Charset::UTF_8)), Content::Sheet)
     }
 }
 
@@ -166,8 +172,10 @@ pub fn infer_table_with_warnings(
         Some(kind) => self_described::infer(kind, &files, user_options.scan_size),
         None => {
             let scan_budget = scan::budget_bytes(&files, user_options.scan_size);
-            let (samples, charset) = read_samples(&files, base_dir, &user_options, scan_budget > 0)?;
-            infer(&samples, &user_options, scan_budget).map(|inferred| inferred.record_charset(charset))
+            let samples = read_samples(&files, base_dir, &user_options, scan_budget > 0)?;
+            let inferred = infer(&samples, &user_options, scan_budget);
+            invalid_text::check(path, &samples, &user_options, inferred.as_ref().ok())?;
+            inferred
         }
     };
     let mut inferred = inferred.map_err(|reason| {
@@ -187,6 +195,7 @@ pub fn infer_table_with_warnings(
     let mut options =
         vec![("connector".to_owned(), "filesystem".to_owned()), ("path".to_owned(), path.to_owned())];
     options.extend(inferred.options.into_iter().map(|(key, value)| (key.to_owned(), value)));
+    options.extend(user_options.options.clone().into_iter().filter(|(key, _)| key.ends_with(".charset")));
 
     let mut descriptions: Vec<String> = inferred
         .columns
@@ -232,75 +241,37 @@ impl InferredFormat {
             self.remarks.push(format!("/*+ OPTIONS('csv.sheet' = '…') */ reads another sheet: '{others}'"));
         }
     }
-
-    /// Records the charset, if the text is not Unicode.
-    fn record_charset(mut self, guess: CharsetGuess) -> Self {
-        let CharsetGuess { charset, is_certain } = guess;
-        let format =
-            self.options.iter().find(|(name, _)| *name == "format").map(|(_, format)| format.as_str());
-        let option = match format {
-            Some("csv") => "csv.charset",
-            Some("raw") => "raw.charset",
-            _ => return self,
-        };
-        if !is_certain {
-            self.warnings.push(format!(
-                "its charset is uncertain, and it is read as {}; if the text looks wrong, declare the charset \
-                 with /*+ OPTIONS('{option}' = '…') */, such as GBK, Big5, Shift_JIS, EUC-KR or windows-1252",
-                charset.name()
-            ));
-        }
-        if charset != Charset::UTF_8 {
-            self.options.push((option, charset.name().to_owned()));
-            self.format = format!("{} in {}", self.format, charset.name());
-        }
-        self
-    }
 }
 
-/// Samples the first non-empty files, and detects the charset of those that are not Unicode.
+/// Samples the first non-empty files.
 fn read_samples(
     files: &[InputFile],
     base_dir: &Path,
     user_options: &UserOptions,
     is_scanned: bool,
-) -> Result<(Vec<Sample>, CharsetGuess), ConnectorError> {
+) -> Result<Vec<Sample>, ConnectorError> {
     let mut samples = Vec::new();
-    let sheet = user_options.csv.as_ref().and_then(|csv| csv.sheet);
-    let content = |charset| sheet.map_or(Content::Text(charset), Content::Sheet);
-    let mut charset = user_options.charset().unwrap_or(Charset::UTF_8);
-    let mut is_certain = true;
+    let content = user_options.content();
+    let charset = user_options.charset.unwrap_or(Charset::UTF_8);
 
     for file in files {
         let name = file.path.strip_prefix(base_dir).unwrap_or(&file.path).display().to_string();
         let max_bytes = if samples.is_empty() { FIRST_SAMPLE_BYTES } else { FURTHER_SAMPLE_BYTES };
         let failed = |error: streamkeeper_dataflow::OperatorError| ConnectorError::invalid(error.to_string());
-        let (mut bytes, mut whole) = first_bytes(&file.path, max_bytes, content(charset)).map_err(failed)?;
-        let mut tail = if whole { Vec::new() } else { last_bytes(file, TAIL_BYTES, charset) };
-
-        let may_guess = charset == Charset::UTF_8 && user_options.charset().is_none();
-        let texts = [&bytes, &tail].into_iter().filter(|text| may_guess && !text.contains(&0));
-        let guesses =
-            texts.map(|text| CharsetGuess::of(text)).inspect(|guess| is_certain &= guess.is_certain);
-        if let Some(guess) =
-            guesses.filter(|guess| guess.charset != Charset::UTF_8).min_by_key(|guess| !guess.is_certain)
-        {
-            CharsetGuess { charset, is_certain } = guess;
-            (bytes, whole) = first_bytes(&file.path, max_bytes, content(charset)).map_err(failed)?;
-            tail = if whole { Vec::new() } else { last_bytes(file, TAIL_BYTES, charset) };
-        }
+        let (bytes, whole) = first_bytes(&file.path, max_bytes, content).map_err(failed)?;
+        let tail = if whole { Vec::new() } else { last_bytes(file, TAIL_BYTES, charset) };
 
         if !bytes.is_empty() {
             // A pipe, whose length is reported as 0, cannot be read again for a scan.
             let can_scan = is_scanned && !whole && file.length > 0;
-            let source = can_scan.then(|| ScanSource { path: file.path.clone(), content: content(charset) });
-            samples.push(Sample { name, bytes, is_whole_file: whole, tail, source });
+            let source = can_scan.then(|| ScanSource { path: file.path.clone(), content });
+            samples.push(Sample { name, path: file.path.clone(), bytes, is_whole_file: whole, tail, source });
         }
         if samples.len() == if is_scanned { MAX_SCANNED_FILES } else { MAX_SAMPLED_FILES } {
             break;
         }
     }
-    Ok((samples, CharsetGuess { charset, is_certain }))
+    Ok(samples)
 }
 
 /// How a text is laid out.

@@ -17,6 +17,7 @@ mod shape;
 mod template;
 mod values;
 
+use streamkeeper_text::Charset;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::TimestampFormat;
@@ -51,6 +52,7 @@ pub const OPTIONS: &[OptionSpec] = &[
          reads both, also with an offset such as `+01:00`",
     ),
     flag("multi-line", "false", "a record may span several lines. For `filesystem` only; not in Flink"),
+    text("charset", "`UTF-8`", "[charset](#charsets) of files, such as `windows-1252`; not in Flink"),
     choice("map-null-key.mode", &["FAIL", "DROP", "LITERAL"], "what to write for a NULL key of a map"),
     text("map-null-key.literal", "`null`", "what `LITERAL` writes"),
     flag("encode.decimal-as-plain-number", "false", ""),
@@ -68,6 +70,7 @@ pub struct JsonOptions {
     pub(crate) accepts_any_time_notation: bool,
     /// Line ends are ordinary whitespace, so a record may span lines.
     pub multi_line: bool,
+    pub(crate) charset: Charset,
     pub(crate) map_null_key: MapNullKey,
     pub(crate) plain_decimals: bool,
     /// Doubles are written in human-readable form, avoiding exponents.
@@ -94,6 +97,7 @@ impl Default for JsonOptions {
             timestamps: TimestampFormat::Sql,
             accepts_any_time_notation: false,
             multi_line: false,
+            charset: Charset::UTF_8,
             map_null_key: MapNullKey::Fail,
             plain_decimals: false,
             plain_doubles: false,
@@ -147,6 +151,7 @@ impl JsonOptions {
             timestamps,
             accepts_any_time_notation,
             multi_line: options.is_of("filesystem") && options.bool(&name("multi-line"), false)?,
+            charset: crate::charset::parse_for_files(options, format)?,
             map_null_key,
             plain_decimals: options.bool(&name("encode.decimal-as-plain-number"), false)?,
             plain_doubles: false,

@@ -72,7 +72,7 @@ impl DynamicFiles {
     /// Rewrites `zoo.cfg` to refer to a dynamic file instead of listing the members. Other lines are
     /// preserved.
     fn point_config_to(&self, dynamic: &Path, has_client_port: bool) -> io::Result<()> {
-        let original = String::from_utf8_lossy(&streamkeeper_text::to_utf8(fs::read(&self.0)?)).into_owned();
+        let original = String::from_utf8_lossy(&streamkeeper_text::to_utf8(&fs::read(&self.0)?)).into_owned();
         let dynamic = fs::canonicalize(dynamic)?;
         let reference_line =
             format!("dynamicConfigFile={}", dynamic.display().to_string().replace('\\', "/"));

@@ -34,6 +34,7 @@ pub(crate) fn descriptor(table: &Table, base_dir: &std::path::Path) -> TableDesc
         primary_key: table.primary_key.iter().filter_map(physical).collect(),
         base_dir: base_dir.to_owned(),
         inferred: table.inferred || table.options.contains_key(INFERRED_OPTION),
+        is_named_by_path: table.inferred,
         may_be_absent: table.may_be_absent,
         cuts_times: table.watermark.is_some(),
         partition_keys: table.partition_keys.clone(),

@@ -73,8 +73,9 @@ fn scripts_and_configurations_saved_on_windows_are_read() {
     let directory = tempfile::tempdir().expect("temp dir");
     let file = directory.path().join("streamkeeper.yaml");
     for (mark, text) in [("\u{feff}", "# ours\r\npipeline.name: ours\r\n"), ("", "pipeline.name: ours")] {
+        let utf16 = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         let text = format!("{mark}{text}");
-        for bytes in [text.clone().into_bytes(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        for bytes in [text.clone().into_bytes(), utf16] {
             std::fs::write(&file, bytes).expect("file should be written");
             let mut command = command(&["--quiet"]);
             command.env("STREAMKEEPER_CONF", &file);

@@ -61,15 +61,24 @@ fn rank_and_totals_over_piped_input_cover_all_rows() {
 }
 
 #[test]
-fn non_utf8_bytes_late_in_a_file_are_decoded_as_windows_1252() {
+fn non_utf8_bytes_late_in_a_file_need_a_declared_charset() {
     let directory = tempfile::tempdir().expect("temp dir");
     let lines: String = (0..250_000).map(|n| format!("{n},Berlin\n")).collect();
     let text = [b"id,city\n", lines.as_bytes(), b"250000,M\xfcnchen\n", lines.as_bytes()].concat();
     std::fs::write(directory.path().join("a.csv"), text).expect("file should be written");
-    let sql = "SELECT city, COUNT(*) AS n FROM 'a.csv' GROUP BY city";
-    let output = run(query_command(directory.path(), sql, &["--format", "csv"]), "");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "city,n\nBerlin,500000\nMünchen,1\n");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("windows-1252"), "{output:?}");
+    let count_cities = |table: &str| {
+        let sql = format!("SELECT city, COUNT(*) AS n FROM {table} GROUP BY city");
+        run(query_command(directory.path(), &sql, &["--format", "csv"]), "")
+    };
+
+    let hinted = "'a.csv' /*+ OPTIONS('csv.charset' = 'windows-1252') */";
+    let output = count_cities("'a.csv'");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && error.contains("in line 250002") && error.contains(hinted),
+        "{output:?}"
+    );
+    assert_eq!(String::from_utf8_lossy(&count_cities(hinted).stdout), "city,n\nBerlin,500000\nMünchen,1\n");
 }
 
 #[test]

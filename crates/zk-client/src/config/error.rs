@@ -26,6 +26,14 @@ pub enum ConfigError {
         /// The line.
         line: usize,
     },
+    /// An entry of a properties file is not UTF-8 text.
+    #[error("{}:{line}: the text is not UTF-8; save the file as UTF-8", path.display())]
+    NotUtf8 {
+        /// The file.
+        path: PathBuf,
+        /// The line.
+        line: usize,
+    },
     /// An invalid value.
     #[error(transparent)]
     Value(Box<InvalidValue>),

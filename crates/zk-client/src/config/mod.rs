@@ -18,9 +18,9 @@ pub use self::client::ClientSettings;
 pub use self::error::{ConfigError, InvalidValue, Result, Warning};
 pub use self::settings::Origin;
 
-/// Reads a configuration file as UTF-8. `what` names the file in the error.
+/// Reads a configuration file, without validating its text. `what` names the file in the error.
 pub fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>> {
     let bytes =
         std::fs::read(path).map_err(|source| ConfigError::Read { what, path: path.to_owned(), source })?;
-    Ok(streamkeeper_text::to_utf8(bytes))
+    Ok(streamkeeper_text::to_utf8(&bytes))
 }

@@ -11,18 +11,19 @@ pub struct Entry {
     pub line: usize,
 }
 
-/// The error for a `\u` without four hexadecimal digits. It holds the first line of the affected entry.
+/// A malformed entry, with its first line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BadEscape(pub usize);
+pub enum BadEntry {
+    /// A `\u` lacks its four hexadecimal digits.
+    Escape(usize),
+    /// The entry is not UTF-8 text.
+    NotUtf8(usize),
+}
 
-/// Parses a properties file into its entries, in file order.
-///
-/// The file is decoded as UTF-8 if it is valid UTF-8, and otherwise as Latin-1, which Java always uses.
-pub fn parse(bytes: &[u8]) -> Result<Vec<Entry>, BadEscape> {
-    let text = match std::str::from_utf8(bytes) {
-        Ok(text) => text.to_owned(),
-        Err(_) => bytes.iter().map(|byte| char::from(*byte)).collect(),
-    };
+/// Parses a properties file into its entries, in file order. Entries must be UTF-8; comments may be in any
+/// charset.
+pub fn parse(bytes: &[u8]) -> Result<Vec<Entry>, BadEntry> {
+    let text = String::from_utf8_lossy(bytes);
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
 
     let mut entries = Vec::new();
@@ -40,8 +41,11 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Entry>, BadEscape> {
             }
         }
 
+        if logical_line.contains([char::REPLACEMENT_CHARACTER, '\0']) {
+            return Err(BadEntry::NotUtf8(at + 1));
+        }
         let (key, value) = split(&logical_line);
-        let unescaped = |text| unescape(text).ok_or(BadEscape(at + 1));
+        let unescaped = |text| unescape(text).ok_or(BadEntry::Escape(at + 1));
         entries.push(Entry {
             key: unescaped(key)?.trim().to_owned(),
             value: unescaped(value)?.trim().to_owned(),
@@ -170,9 +174,9 @@ mod tests {
             let got: Vec<_> = entries.iter().map(|entry| (&*entry.key, &*entry.value, entry.line)).collect();
             assert_eq!(got, *expected, "{text:?}");
         }
-        assert_eq!(parse(b"a=1\nb=\\u12"), Err(BadEscape(2)));
-        assert_eq!(parse(b"a=\\u00g0"), Err(BadEscape(1)));
-        assert_eq!(parse(b"a=\xe9").unwrap()[0].value, "é");
+        assert_eq!(parse(b"a=1\nb=\\u12"), Err(BadEntry::Escape(2)));
+        assert_eq!(parse(b"a=\\u00g0"), Err(BadEntry::Escape(1)));
+        assert_eq!(parse(b"# \xe9\na=\xe9"), Err(BadEntry::NotUtf8(2)));
         assert_eq!(parse("a=é".as_bytes()).unwrap()[0].value, "é");
     }
 }

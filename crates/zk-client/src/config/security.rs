@@ -7,7 +7,7 @@ use streamkeeper_kerberos::Login as KerberosLogin;
 use streamkeeper_tls::{ClientAuth, Secret, Settings as TlsSettings, Store, StoreKind};
 
 use super::settings::{Setting, Settings};
-use super::{ConfigError, Result, jaas, read_file};
+use super::{ConfigError, Result, jaas};
 
 /// A JAAS configuration: the file that `java.security.auth.login.config` names, or the text of
 /// `sasl.jaas.config`.
@@ -47,10 +47,13 @@ impl JaasConfig {
         };
         let inline = setting.value.contains(';');
         let path = PathBuf::from(if inline { "sasl.jaas.config" } else { &setting.value });
-        let text = match inline {
-            true => setting.value.clone(),
-            false => String::from_utf8_lossy(&read_file("the JAAS configuration", &path)?).into_owned(),
-        };
+        let text =
+            match inline {
+                true => setting.value.clone(),
+                false => streamkeeper_text::read_file(&path, u64::MAX).map_err(|source| {
+                    ConfigError::Read { what: "the JAAS configuration", path: path.clone(), source }
+                })?,
+            };
 
         let syntax_error = |problem: streamkeeper_kerberos::jaas::JaasSyntaxError| ConfigError::Jaas {
             path: path.clone(),

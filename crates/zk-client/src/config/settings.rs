@@ -97,8 +97,10 @@ pub struct Settings {
 impl Settings {
     /// Adds a file's entries. A later entry wins over an earlier one of the same key, as in Java.
     pub fn add_file(&mut self, path: &Path, bytes: &[u8]) -> Result<()> {
-        let entries = properties::parse(bytes)
-            .map_err(|properties::BadEscape(line)| ConfigError::Escape { path: path.to_owned(), line })?;
+        let entries = properties::parse(bytes).map_err(|entry| match entry {
+            properties::BadEntry::Escape(line) => ConfigError::Escape { path: path.to_owned(), line },
+            properties::BadEntry::NotUtf8(line) => ConfigError::NotUtf8 { path: path.to_owned(), line },
+        })?;
         for entry in entries {
             let origin = Origin::File(path.to_owned(), entry.line);
             self.add(Setting { key: entry.key, value: entry.value, origin });

@@ -8,7 +8,6 @@ mod runs;
 use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_text::Charset;
 use streamkeeper_types::schema::{DataType, Field};
 
 use self::runs::Runs;
@@ -20,7 +19,6 @@ use super::values::{invalid_value_warning, is_null, push_localized, type_name};
 use super::{CsvOptions, header, is_missing_marker};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
-use crate::late_charset::transcode_to_utf8;
 use crate::unmatched::FieldNames;
 use crate::value_types::{drops_nanoseconds, nanoseconds_warning};
 
@@ -51,8 +49,6 @@ pub struct CsvDecoder {
     footer_bytes: Option<usize>,
     /// Whether the footer search sees all rows of the file, or only its last rows.
     coverage: Coverage,
-    /// The charset detected for values that are not valid UTF-8, once such a value has been seen.
-    charset: Option<Charset>,
     parse_warnings: ParseWarnings,
 }
 
@@ -95,7 +91,6 @@ impl CsvDecoder {
                 .collect(),
             projection: projection.to_vec(),
             schema: projected_schema(columns, projection),
-            charset: options.charset.declared(),
             canonical: CanonicalParser::new(&options),
             runs: Runs::new(&options),
             options,
@@ -591,9 +586,6 @@ impl Decoder for CsvDecoder {
     }
 
     fn invalid_text_column(&self, first_row: usize) -> Option<&str> {
-        if self.options.guesses_charset() {
-            return None;
-        }
         let is_invalid = |column: &Option<Column>| {
             column.as_ref().is_some_and(|column| column.has_invalid_text(first_row))
         };
@@ -622,13 +614,6 @@ impl Decoder for CsvDecoder {
     fn finish(&mut self) -> OperatorResult<RecordBatch> {
         self.file_position = CsvFilePosition::Later;
         let mut arrays: Vec<Option<ArrayRef>> = Vec::with_capacity(self.columns.len());
-        if self.options.guesses_charset() {
-            let Self { columns, charset, parse_warnings, .. } = self;
-            columns
-                .iter_mut()
-                .flatten()
-                .for_each(|column| transcode_to_utf8(column, charset, parse_warnings));
-        }
         for (column, field) in self.columns.iter_mut().zip(&self.fields) {
             let array = column.as_mut().map(Column::finish).transpose();
             arrays.push(array.map_err(|e| OperatorError::fatal(format!("column `{}`: {e}", field.name)))?);

@@ -368,7 +368,7 @@ pub(super) fn infer(
     let mut options = CsvOptions { delimiter, exact: true, ..user_options.csv.clone().unwrap_or_default() };
     if !user_options.has("csv.unwrap-formulas") {
         let has_formulas = samples.iter().all(|sample| sample.bytes.starts_with(b"=\""));
-        options.charset = options.charset.with_settings(options.charset.declared(), has_formulas);
+        options.unwraps_formulas = has_formulas;
     }
 
     let analyze = |remainders: &[Remainder]| {

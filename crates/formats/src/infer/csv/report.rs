@@ -52,7 +52,7 @@ fn add_dialect(csv: &CsvOptions, options: &mut Vec<(&'static str, String)>) -> V
         options.push(("csv.disable-quote-character", "true".to_owned()));
         details.push("quotes as text".to_owned());
     }
-    if csv.charset.unwraps_formulas() {
+    if csv.unwraps_formulas {
         options.push(("csv.unwrap-formulas", "true".to_owned()));
         details.push(r#"="…" as quotes"#.to_owned());
     }

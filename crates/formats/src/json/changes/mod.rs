@@ -53,7 +53,7 @@ pub(crate) const DEBEZIUM_OPTIONS: &[OptionSpec] =
 #[derive(Debug, Clone)]
 pub struct ChangeOptions {
     dialect: Dialect,
-    json: JsonOptions,
+    pub(crate) json: JsonOptions,
     /// The metadata columns, which follow the physical columns.
     metadata_columns: Vec<ChangelogMetadataColumn>,
 }
