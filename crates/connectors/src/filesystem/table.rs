@@ -117,7 +117,8 @@ const OPTIONS: &[OptionSpec] = &[
     text(
         "path",
         "required",
-        "a file, a directory (read recursively), or a glob with `*` and `?`. For a sink: a \
+        "a file, a directory (read recursively), or a glob with `*` and `?` (one character); brackets \
+         and braces are literal. For a sink: a \
          directory. Relative paths start at the current directory. `s3://bucket/path` is in \
          [S3](#files-in-s3)",
     ),
