@@ -5,7 +5,7 @@
 //! since.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+
 use std::sync::Arc;
 
 use streamkeeper_types::ConnectorError;
@@ -141,28 +141,6 @@ pub trait ExternalCatalog: Send + Sync {
             "this catalog cannot alter the columns of `{database}.{name}`: use the database's own client"
         )))
     }
-}
-
-/// An opened catalog, or `None` for an [in-memory](IN_MEMORY) one.
-type OpenResult = Result<Option<Arc<dyn ExternalCatalog>>, ConnectorError>;
-
-/// The function that opens the built-in catalog types. `streamkeeper-connectors` registers it at link time,
-/// because the planner's released `Catalog::create_catalog` has no parameter to receive it through.
-pub struct BuiltInCatalogs(pub fn(&str, &OptionMap, &Path) -> OpenResult);
-
-inventory::collect!(BuiltInCatalogs);
-
-/// Opens a catalog with the [`BuiltInCatalogs`] that are linked into this program.
-pub fn open_linked(name: &str, options: &OptionMap, base_dir: &Path) -> OpenResult {
-    if let Some(BuiltInCatalogs(open)) = inventory::iter::<BuiltInCatalogs>.into_iter().next() {
-        return open(name, options, base_dir);
-    }
-    if options.get("type").is_some_and(|kind| kind.eq_ignore_ascii_case(IN_MEMORY)) {
-        return only_options(options, &["default-database"]).map(|()| None);
-    }
-    Err(ConnectorError::invalid(format!(
-        "this program has only the catalog type '{IN_MEMORY}': use `streamkeeper_sql::catalog` for the others"
-    )))
 }
 
 /// Rejects all options except `known` and those common to all catalogs.

@@ -3,11 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_connector_api::catalog::{BuiltInCatalogs, ExternalCatalog, IN_MEMORY, only_options};
+use streamkeeper_connector_api::catalog::{ ExternalCatalog, IN_MEMORY, only_options};
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_types::ConnectorError;
-
-inventory::submit!(BuiltInCatalogs(open));
 
 /// The built-in catalog types.
 pub const BUILT_IN_TYPES: [&str; 3] = [IN_MEMORY, "iceberg", "jdbc"];

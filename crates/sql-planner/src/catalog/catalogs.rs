@@ -3,11 +3,10 @@
 //! Invariant: `default_catalog` and the current catalog always exist.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use sqlparser::ast::{Ident, ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connector_api::catalog::{IN_MEMORY, open_linked};
+use streamkeeper_connector_api::catalog::IN_MEMORY;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
@@ -83,14 +82,6 @@ impl ObjectPath {
 
 /// Opens a catalog, given its name and options. Returns `None` for an in-memory catalog.
 type CatalogOpener<'a> = &'a dyn Fn(&str, &OptionMap) -> std::result::Result<Option<Backend>, ConnectorError>;
-
-fn open_built_in(
-    name: &str,
-    options: &OptionMap,
-    base_dir: &Path,
-) -> std::result::Result<Option<Backend>, ConnectorError> {
-    Ok(open_linked(name, options, base_dir)?.map(Backend::BuiltIn))
-}
 
 /// A registered catalog.
 #[derive(Debug, Clone, PartialEq)]
@@ -180,24 +171,11 @@ impl Catalog {
         }
     }
 
-    /// Executes `CREATE CATALOG`. Relative paths are resolved against `base_dir`.
+    /// Executes `CREATE CATALOG`.
     ///
     /// # Errors
     /// When the catalog exists and `IF NOT EXISTS` is not set, its options are invalid, or it is unreachable.
     pub fn create_catalog(
-        &mut self,
-        name: (&Ident, bool),
-        comment: Option<&String>,
-        options: &[(String, String)],
-        base_dir: &Path,
-    ) -> Result<()> {
-        self.create_catalog_from(name, comment, options, &|name, options| {
-            open_built_in(name, options, base_dir)
-        })
-    }
-
-    /// Like [`Self::create_catalog`], but the catalog may come from a JAR.
-    pub fn create_catalog_from(
         &mut self,
         (name, if_not_exists): (&Ident, bool),
         comment: Option<&String>,
@@ -221,12 +199,7 @@ impl Catalog {
     ///
     /// # Errors
     /// As [`Self::create_catalog`]. The catalog is then unchanged.
-    pub fn alter_catalog(&mut self, name: &Ident, operation: &AlterCatalog, base_dir: &Path) -> Result<()> {
-        self.alter_catalog_from(name, operation, &|name, options| open_built_in(name, options, base_dir))
-    }
-
-    /// Like [`Self::alter_catalog`], but the catalog may come from a JAR.
-    pub fn alter_catalog_from(
+    pub fn alter_catalog(
         &mut self,
         name: &Ident,
         operation: &AlterCatalog,

@@ -57,12 +57,12 @@ impl Session {
         options: &[(String, String)],
     ) -> Result<()> {
         let sources = self.catalog_sources();
-        self.catalog.create_catalog_from(name, comment, options, &|name, options| sources.open(name, options))
+        self.catalog.create_catalog(name, comment, options, &|name, options| sources.open(name, options))
     }
 
     pub(super) fn alter_catalog(&mut self, name: &Ident, operation: &AlterCatalog) -> Result<()> {
         let sources = self.catalog_sources();
-        self.catalog.alter_catalog_from(name, operation, &|name, options| sources.open(name, options))
+        self.catalog.alter_catalog(name, operation, &|name, options| sources.open(name, options))
     }
 
     pub(super) fn alter_table(

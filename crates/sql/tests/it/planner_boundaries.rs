@@ -108,14 +108,3 @@ fn sql_crates_do_not_depend_on_implementations() {
         assert!(dependencies("postgres").contains(forbidden), "the scan misses `{forbidden}`");
     }
 }
-
-#[test]
-fn catalog_without_a_session_opens_external_catalogs() {
-    let directory = tempfile::tempdir().unwrap();
-    let options = [("type", "iceberg"), ("catalog-type", "hadoop"), ("warehouse", "lake")];
-    let options = options.map(|(key, value)| (key.to_owned(), value.to_owned()));
-
-    let mut catalog = Catalog::new();
-    catalog.create_catalog((&Ident::new("lake"), false), None, &options, directory.path()).unwrap();
-    assert!(catalog.is_external("lake"));
-}
