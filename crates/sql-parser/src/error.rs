@@ -112,6 +112,12 @@ impl SqlError {
         self
     }
 
+    /// Removes a location that refers to a generated or stored text.
+    #[must_use]
+    pub fn without_location(self) -> Self {
+        Self { location: None, ..self }
+    }
+
     /// The error message, with the secrets in the SQL `text` redacted.
     pub fn told(&self, text: &str) -> String {
         redact_message(&self.message, secrets(text).into_iter().map(|secret| &text[secret])).to_string()

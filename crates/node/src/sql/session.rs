@@ -197,7 +197,7 @@ impl ClientSession {
         } else {
             settings
         };
-        let is_postgres_ddl = statement.postgres_ddl().is_some();
+        let is_postgres_ddl = matches!(statement, Statement::PostgresDdl(_));
         let temporary_before = if is_postgres_ddl { self.temporary_names() } else { Vec::new() };
         let loaded = catalog::load_from(catalog, &mut self.session);
         let planned = self

@@ -118,6 +118,10 @@ pub enum Statement {
     Update { table: ObjectName, assignments: Vec<(Ident, Expr)>, selection: Option<Expr> },
     /// `CALL procedure(…)`.
     Call(Expr),
+    /// `FLUSH`.
+    Flush,
+    /// DDL in the PostgreSQL dialect.
+    PostgresDdl(Box<super::PostgresDdl>),
     /// `COMPILE [AND EXECUTE] PLAN 'file' [IF NOT EXISTS] FOR …`.
     CompilePlan { execute: bool, path: String, if_not_exists: bool, statement: Box<Statement> },
     /// `EXECUTE PLAN 'file'`.

@@ -571,10 +571,9 @@ impl Statement {
                     comma_separated(assignments.iter().map(|(c, e)| format!("{c} = {}", to_sql(e))));
                 write!(f, "UPDATE {table} SET {assignments}{}", where_clause(filter))
             }
-            Self::Call(expr) => match self.postgres_ddl() {
-                Some((text, _)) => write!(f, "CALL {}", super::canonical_query(text)),
-                None => write!(f, "CALL {}", to_sql(expr)),
-            },
+            Self::Call(expr) => write!(f, "CALL {}", to_sql(expr)),
+            Self::Flush => f.write_str("FLUSH"),
+            Self::PostgresDdl(statement) => write!(f, "CALL {}", super::canonical_query(&statement.text)),
             Self::CompilePlan { execute, path, if_not_exists, statement } => {
                 let execute = words_if(*execute, "AND EXECUTE ");
                 let exists = words_if(*if_not_exists, "IF NOT EXISTS ");

@@ -44,8 +44,8 @@ impl Effect {
     /// Classifies a statement. If its effect depends on the objects that it names, this is the strongest one.
     pub fn of(statement: &Statement) -> Self {
         match statement {
-            _ if statement.is_flush() => Self::Session,
-            _ if statement.postgres_ddl().is_some() => Self::TableDefinition,
+            Statement::Flush => Self::Session,
+            Statement::PostgresDdl(_) => Self::TableDefinition,
             Statement::Show(show) => Self::of_show(show.kind),
             Statement::Drop(drop) => Self::of_drop(drop),
             Statement::Use(_) | Statement::Describe { .. } => Self::Names,

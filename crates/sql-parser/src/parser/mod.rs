@@ -69,7 +69,7 @@ pub use effect::Effect;
 pub use field_access::{field_access, field_name};
 pub use parameters::ParameterValues;
 pub use postgres::{
-    AlterRelation, ColumnChange, ColumnChanges, Ddl, DropBehavior, DropObjects, QueryText, RelationChange,
+    AlterRelation, ColumnChange, ColumnChanges, Ddl, PostgresDdl, DropBehavior, DropObjects, QueryText, RelationChange,
     TableAction, check_supported, double_quoted,
 };
 pub use postgres::{

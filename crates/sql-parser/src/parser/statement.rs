@@ -9,17 +9,8 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use super::ast::*;
 use super::cursor::Cursor;
 use super::walk;
-use super::{Result, alter, create};
+use super::{PostgresDdl, Result, alter, create};
 use crate::error::SqlError;
-
-const FLUSH: &str = "FLUSH";
-
-impl Statement {
-    /// Whether this is `FLUSH`, which is short for `CALL FLUSH`.
-    pub fn is_flush(&self) -> bool {
-        matches!(self, Self::Call(Expr::Identifier(name)) if name.value == FLUSH)
-    }
-}
 
 /// Parses one whole statement.
 pub(crate) fn parse(cursor: &mut Cursor) -> Result<Statement> {
@@ -120,8 +111,8 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
     if cursor.take(&["ANALYZE", "TABLE"]) {
         return analyze(cursor);
     }
-    if cursor.take(&[FLUSH]) {
-        return Ok(Statement::Call(Expr::Identifier(Ident::new(FLUSH))));
+    if cursor.take(&["FLUSH"]) {
+        return Ok(Statement::Flush);
     }
     if cursor.peek(&["COPY"]) {
         let message =
@@ -150,7 +141,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
 
     if cursor.take(&["CALL"]) {
         if let Some((text, span)) = cursor.postgres_text() {
-            return Ok(Statement::from_postgres_ddl(text, span));
+            return Ok(Statement::PostgresDdl(Box::new(PostgresDdl::parse(text, span)?)));
         }
         return Ok(Statement::Call(cursor.expr()?));
     }

@@ -7,7 +7,7 @@ use streamkeeper_sql_parser::parser::{
     AlterMaterializedTable, DescribeObject, DropKind, ExplainDetail, ShowKind, Statement,
 };
 
-use super::{Result, Session, StatementResult, functions, show};
+use super::{PlannedJob, Result, Session, StatementResult, functions, show};
 
 impl Session {
     pub(super) fn execute_on_current_thread(&mut self, statement: &Statement) -> Result<StatementResult> {
@@ -17,10 +17,6 @@ impl Session {
         }
 
         let ok = || Ok(StatementResult::Ok("OK".to_owned()));
-        if let Some((text, span)) = statement.postgres_ddl() {
-            return self.execute_postgres_ddl(text, span).and_then(|()| ok());
-        }
-
         match statement {
             Statement::Query(query) => Ok(StatementResult::Job(Box::new(self.query_job(query)?))),
             Statement::Insert(insert) => {
@@ -137,6 +133,8 @@ impl Session {
             }
             Statement::Truncate(name) => self.truncate(name).and_then(|()| ok()),
             Statement::Call(call) => self.call(call),
+Statement::Flush => Ok(StatementResult::Job(Box::new(PlannedJob::flush()))),
+Statement::PostgresDdl(statement) => self.execute_postgres_ddl(statement).and_then(|()| ok()),
             Statement::UseCatalog(name) => self.catalog.use_catalog(name).and_then(|()| ok()),
             Statement::Use(name) => self.catalog.use_database(name).and_then(|()| ok()),
             Statement::Set(None) => Ok(show::show_configuration(&self.config)),

@@ -111,9 +111,9 @@ fn replay(path: &Path, session: &mut Session) -> Result<Vec<String>, Failure> {
 /// Whether a statement may change both the definition of a table and its stored rows.
 fn redefines_tables(statement: &Statement) -> bool {
     match statement {
-        Statement::AlterTable { .. } | Statement::Drop(_) => true,
+        Statement::AlterTable { .. } | Statement::Drop(_) | Statement::PostgresDdl(_) => true,
         Statement::CreateTable(create) => create.or_replace || create.as_query.is_some(),
-        _ => statement.postgres_ddl().is_some(),
+        _ => false,
     }
 }
 
@@ -225,8 +225,7 @@ impl SessionFile {
             | Statement::Update { .. }
             | Statement::Delete { .. }
             | Statement::Truncate(_)
-            | Statement::Execute(_) => return Ok(()),
-            _ if statement.is_flush() => return Ok(()),
+            | Statement::Execute(_) | Statement::Flush => return Ok(()),
             _ => {}
         }
         let view = self.view_with_tables(statement, source).map_err(Failure::job)?;

@@ -61,7 +61,8 @@ fn is_transactional(statement: &Statement, mode: DdlMode) -> bool {
             create.table.as_query.as_deref().and_then(postgres_source).is_some()
         }
         Statement::AlterTable { .. } => return mode == DdlMode::InBlock,
-        _ => return statement.postgres_ddl().is_some(),
+        Statement::PostgresDdl(_) => return true,
+_ => false,
     };
     is_creation && mode == DdlMode::InBlock
 }

@@ -1,13 +1,11 @@
 //! Parses PostgreSQL's `ALTER`, `DROP`, `COMMENT ON` and `CREATE SCHEMA`, whose grammar and rules for dependent
 //! objects differ from Flink's.
 //!
-//! The released [`Statement`] cannot gain variants, so such a statement travels as `CALL POSTGRES 'text'`, and the
-//! session parses that text.
+//! In a Flink SQL script, such as a session file, one of these statements is spelled `CALL POSTGRES 'text'`.
 
-use sqlparser::ast::{Expr, Ident, ObjectName, Value};
+use sqlparser::ast::{Ident, ObjectName};
 use sqlparser::tokenizer::Span;
 
-use super::DIALECT_KEYWORD;
 use super::ddl_actions::{TableAction, parse_actions};
 use super::ddl_cursor::{DdlCursor, unsupported};
 use super::ddl_index::{CreateIndex, parse_create_index};
@@ -73,31 +71,30 @@ pub enum RelationChange {
     Actions(Vec<TableAction>),
 }
 
-impl Statement {
-    pub(in crate::parser) fn from_postgres_ddl(text: String, span: Span) -> Self {
-        let value = Box::new(Expr::value(Value::SingleQuotedString(text)));
-        Self::Call(Expr::Prefixed { prefix: Ident::with_span(span, DIALECT_KEYWORD), value })
-    }
+/// A [`Ddl`] statement with its source.
+#[derive(Debug, Clone)]
+pub struct PostgresDdl {
+    pub ddl: Ddl,
+    /// The statement in the PostgreSQL dialect.
+    pub text: String,
+    /// The location of the whole statement. The spans within `ddl` do not refer to the user's script.
+    pub span: Span,
+}
 
-    /// The text and the source location of a DDL statement in the PostgreSQL dialect.
-    pub fn postgres_ddl(&self) -> Option<(&str, Span)> {
-        let Self::Call(Expr::Prefixed { prefix, value }) = self else { return None };
-        let Expr::Value(literal) = &**value else { return None };
-        match &literal.value {
-            Value::SingleQuotedString(text) if prefix.value == DIALECT_KEYWORD => Some((text, prefix.span)),
-            _ => None,
-        }
+/// Ignores the location, as the other nodes of the syntax tree do.
+impl PartialEq for PostgresDdl {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
     }
 }
 
-impl Ddl {
-    /// Parses the text that [`Statement::postgres_ddl`] has returned.
-    ///
-    /// # Errors
-    /// When the statement is invalid, or has an unsupported clause.
-    pub fn parse(text: &str) -> Result<Self> {
-        let statement = lexemes(text);
-        parse_ddl(text, &statement)?.ok_or_else(|| DdlCursor::new(text, &statement).syntax_error())
+impl PostgresDdl {
+    pub(in crate::parser) fn parse(text: String, span: Span) -> Result<Self> {
+        let statement = lexemes(&text);
+        let ddl = parse_ddl(&text, &statement)
+            .and_then(|ddl| ddl.ok_or_else(|| DdlCursor::new(&text, &statement).syntax_error()))
+            .map_err(|error| error.without_location().at(span))?;
+        Ok(Self { ddl, text, span })
     }
 }
 

@@ -56,19 +56,19 @@ fn literal_batch(plan: &Plan) -> Option<RecordBatch> {
     RecordBatch::try_new(to_arrow_schema(&fields(&plan.schema)), columns).ok()
 }
 
+impl PlannedJob {
+    /// The plan of a FLUSH.
+    pub(in crate::session) fn flush() -> Self {
+        Self { write: Some(PlannedWrite::FLUSH), ..Self::empty(PlannedWrite::FLUSH.summary()) }
+    }
+}
+
 impl Session {
-    /// Plans a statement if it writes to a plain table, or is a FLUSH.
+    /// Plans a statement if it writes to a plain table.
     pub(in crate::session) fn plan_write(
         &mut self,
         statement: &Statement,
     ) -> Result<Option<StatementResult>> {
-        if statement.is_flush() {
-            let job = PlannedJob {
-                write: Some(PlannedWrite::FLUSH),
-                ..PlannedJob::empty(PlannedWrite::FLUSH.summary())
-            };
-            return Ok(Some(StatementResult::Job(Box::new(job))));
-        }
         if !self.writes_plain_table(statement) {
             return Ok(None);
         }
