@@ -22,7 +22,7 @@ impl AggregateCall {
     /// The way in which the call can fail, if it has failed results.
     pub fn failure(&self) -> Option<ResultFailure> {
         if self.of_user.is_some() {
-            return self.built_in().is_none().then_some(ResultFailure::Exception);
+            return Some(ResultFailure::Exception);
         }
         match (self.function, self.arg_types.first()?.to_arrow()) {
             (Sum | Sum0 | Avg, ArrowType::Decimal128(digits, _)) if digits > MAX_SAFE_DIGITS => {

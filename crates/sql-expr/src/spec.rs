@@ -9,7 +9,6 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use crate::expr::aggregate::AggregateFunction;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr};
 use crate::udf::UserFunction;
-use crate::udf::built_in::BuiltInAggregate;
 
 /// How rows are assigned to windows by event time. All sizes are in milliseconds, and windows are
 /// `[start, end)`.
@@ -107,15 +106,13 @@ pub struct AggregateCall {
 }
 
 impl AggregateCall {
-    /// The built-in aggregate that [`Self::of_user`] wraps, or `None` for an actual UDF.
-    pub fn built_in(&self) -> Option<BuiltInAggregate> {
-        self.of_user.as_ref()?.evaluation.built_in()
-    }
-
     /// Identifies the function regardless of its registered name. For a UDF, this includes the accumulator
     /// layout.
     pub fn identity(&self) -> String {
-        let Some(function) = &self.of_user else { return self.function.sql_name().to_owned() };
+        if let AggregateFunction::Postgres(function) = self.function {
+return function.identity();
+}
+let Some(function) = &self.of_user else { return self.function.sql_name().to_owned() };
         let layout = function.evaluation.accumulation().map(|accumulation| accumulation.layout());
         format!("{} {}", function.identity, layout.unwrap_or_default())
     }

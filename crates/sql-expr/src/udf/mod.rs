@@ -11,7 +11,6 @@
 //! rows: the binder rewrites `f(x)` to `f(ARRAY_AGG(ROW(x)))`. It may also provide accumulators
 //! (`Accumulate`).
 
-pub mod built_in;
 pub mod closure;
 pub mod java;
 pub mod python;
@@ -59,11 +58,6 @@ pub trait Evaluate: Send + Sync {
 
     /// The accumulator interface, if this is an aggregate function that can process a group incrementally.
     fn accumulation(&self) -> Option<&dyn Accumulate> {
-        None
-    }
-
-    /// The built-in aggregate that this evaluator wraps, or `None` for an actual UDF.
-    fn built_in(&self) -> Option<built_in::BuiltInAggregate> {
         None
     }
 

@@ -9,7 +9,7 @@ use arrow::datatypes::{DataType as ArrowType, Int64Type};
 use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_sql_expr::udf::built_in::BitOperation;
+use streamkeeper_sql_expr::expr::aggregate::postgres::BitOperation;
 
 use super::Accumulator;
 use super::rows::{flatten_lists, list_column, list_type};

@@ -25,13 +25,14 @@ fn accumulates_values(call: &AggregateCall, retract: bool) -> bool {
     match call.function {
         F::ListAgg | F::Collect | F::ArrayAgg | F::JsonArrayAgg | F::JsonObjectAgg | F::Percentile => true,
         F::Min | F::Max | F::FirstValue | F::LastValue => retract,
+F::Postgres(function) => function.stores_values(),
         _ => false,
     }
 }
 
 /// Whether a call stores values that can expire individually.
 pub fn has_expiring_values(call: &AggregateCall, retract: bool) -> bool {
-    if call.of_user.is_some() {
+    if call.of_user.is_some() || matches!(call.function, F::Postgres(_)) {
         return false;
     }
     if call.distinct {
@@ -44,7 +45,7 @@ pub fn has_expiring_values(call: &AggregateCall, retract: bool) -> bool {
 /// Whether a call stores values that expire only with their group.
 pub fn retains_all_values(call: &AggregateCall, retract: bool) -> bool {
     let stores_values = call.distinct
-        || call.built_in().is_some_and(|function| function.stores_values())
+        
         || (call.of_user.is_none() && accumulates_values(call, retract));
     stores_values && !has_expiring_values(call, retract)
 }

@@ -5,7 +5,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
 use streamkeeper_sql_expr::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
 use streamkeeper_sql_expr::spec::AggregateCall;
-use streamkeeper_sql_expr::udf::built_in::BuiltInAggregate;
+use streamkeeper_sql_expr::expr::aggregate::postgres::PostgresAggregate;
 use streamkeeper_types::schema::DataType;
 
 use super::bits::BitsAccumulator;
@@ -38,10 +38,6 @@ impl AccumulatorArgs {
 
 /// Creates the accumulator of a call. The caller deduplicates the input of DISTINCT calls.
 pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<Box<dyn Accumulator>> {
-    if let Some(function) = call.built_in() {
-        return built_in_accumulator(function, &call.data_type.to_arrow());
-    }
-
     let is_tolerant = call.origin.starts_with(TOLERANT_ORIGIN_PREFIX);
     if let Some(function) = &call.of_user {
         let udf = UdfAccumulator::new(function.clone(), call.data_type.to_arrow());
@@ -117,22 +113,23 @@ fn standard_accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<B
         F::RowNumber | F::Rank | F::DenseRank => ranking_accumulator(args),
         F::Lag => Ok(Box::new(lag::LagAccumulator::new(args.argument()?)?)),
         F::Lead | F::Ntile | F::PercentRank | F::CumeDist => reject_whole_partition_function(args),
+F::Postgres(function) => postgres_accumulator(function, &args.result),
     }
 }
 
-fn built_in_accumulator(
-    function: BuiltInAggregate,
+fn postgres_accumulator(
+    function: PostgresAggregate,
     result: &ArrowType,
 ) -> OperatorResult<Box<dyn Accumulator>> {
     Ok(match function {
-        BuiltInAggregate::Regression(statistic) => Box::new(RegressionAccumulator::new(statistic)),
-        BuiltInAggregate::Bits(operation) => Box::new(BitsAccumulator::new(operation, result.clone())),
-        BuiltInAggregate::PercentileDisc { fraction, is_descending } => Box::new(OrderedSetAccumulator::new(
+        PostgresAggregate::Regression(statistic) => Box::new(RegressionAccumulator::new(statistic)),
+        PostgresAggregate::Bits(operation) => Box::new(BitsAccumulator::new(operation, result.clone())),
+        PostgresAggregate::PercentileDisc { fraction, is_descending } => Box::new(OrderedSetAccumulator::new(
             result,
-            OrderedSetFunction::Percentile(fraction),
+            OrderedSetFunction::Percentile(fraction.value()),
             is_descending,
         )?),
-        BuiltInAggregate::Mode { is_descending } => {
+        PostgresAggregate::Mode { is_descending } => {
             Box::new(OrderedSetAccumulator::new(result, OrderedSetFunction::Mode, is_descending)?)
         }
     })

@@ -606,7 +606,7 @@ fn fingerprint(calls: &[AggregateCall]) -> String {
         let types = call.arg_types.iter().map(|t| t.kind.to_string()).collect::<Vec<_>>().join(",");
         let distinct = if call.distinct { "DISTINCT " } else { "" };
         let filter = if call.filter.is_some() { " FILTER" } else { "" };
-        let _ = write!(text, " {:?}({distinct}{types}){filter}", call.function);
+        let _ = write!(text, " {}({distinct}{types}){filter}", call.function.stored_name());
     }
     text
 }

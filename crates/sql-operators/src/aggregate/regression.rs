@@ -13,7 +13,7 @@ use arrow::datatypes::{DataType as ArrowType, Float64Type};
 use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_sql_expr::udf::built_in::Statistic;
+use streamkeeper_sql_expr::expr::aggregate::postgres::Statistic;
 
 use super::exact_number::{ExactNumber, Scaled, take_bytes};
 use super::{Accumulator, BOX_OVERHEAD_BYTES};

@@ -10,6 +10,7 @@ use sqlparser::ast::{
     NullTreatment, Spanned,
 };
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::aggregate::postgres::PostgresAggregate;
 use streamkeeper_sql_expr::expr::aggregate::{Aggregate, AggregateFunction as F, aggregate};
 use streamkeeper_sql_expr::expr::bind::is_json;
 use streamkeeper_sql_expr::expr::postgres::unify;
@@ -38,9 +39,6 @@ pub struct BoundAggregate {
     distinct: bool,
     filter: Option<ScalarExpr>,
     data_type: DataType,
-    /// The built-in aggregate to run instead of `function`, which is then ARRAY_AGG as a placeholder; see
-    /// [`AggregateCall::built_in`].
-    built_in: Option<Arc<UserFunction>>,
 }
 
 impl PartialEq for BoundAggregate {
@@ -49,7 +47,7 @@ impl PartialEq for BoundAggregate {
             a.len() == b.len() && a.iter().zip(b).all(|(a, b)| crate::plan::is_same_expr(a, b))
         };
         self.function == other.function
-            && self.built_in == other.built_in
+            
             && self.distinct == other.distinct
             && are_equal(&self.args, &other.args)
             && are_equal(self.filter.as_slice(), other.filter.as_slice())
@@ -57,14 +55,13 @@ impl PartialEq for BoundAggregate {
 }
 
 impl BoundAggregate {
-    pub(super) fn built_in(
-        function: Arc<UserFunction>,
+    pub(super) fn postgres(function: PostgresAggregate,
         args: Vec<ScalarExpr>,
         distinct: bool,
         filter: Option<ScalarExpr>,
         data_type: DataType,
     ) -> Self {
-        Self { function: F::ArrayAgg, args, distinct, filter, data_type, built_in: Some(function) }
+        Self { function: F::Postgres(function), args, distinct, filter, data_type }
     }
 
     /// The expressions that the call reads: its arguments and its filter.
@@ -91,7 +88,7 @@ impl BoundAggregate {
             data_type: self.data_type.clone(),
             name,
             origin: String::new(),
-            of_user: self.built_in.clone(),
+            of_user: None,
         }
     }
 }
@@ -105,7 +102,6 @@ pub(super) fn count(arg: Option<ScalarExpr>) -> BoundAggregate {
         distinct: false,
         filter: None,
         data_type,
-        built_in: None,
     }
 }
 
@@ -118,7 +114,6 @@ pub(super) fn single_value(arg: ScalarExpr) -> BoundAggregate {
         distinct: false,
         filter: None,
         data_type,
-        built_in: None,
     }
 }
 
@@ -318,7 +313,7 @@ impl Binder<'_> {
         }
         let nullable = function != F::Count && (!grouped || filter.is_some());
         let data_type = if nullable { data_type.with_nullable(true) } else { data_type };
-        Ok(BoundAggregate { function, args, distinct, filter, data_type, built_in: None })
+        Ok(BoundAggregate { function, args, distinct, filter, data_type })
     }
 
     /// Replaces each argument that can fail with NULL in the rows that FILTER rejects. PostgreSQL does not

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::datatypes::{DataType, Field, TimeUnit};
-use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::spec::{WindowInput, WindowKind};
 use streamkeeper_sql_parser::parser::OnConflict;
 
@@ -16,49 +15,6 @@ macro_rules! assert_texts {
     ($($value:expr => $text:literal),+ $(,)?) => {
         $(assert_eq!(format!("{:?}", $value), $text);)+
     };
-}
-
-#[test]
-fn aggregate_functions_have_their_stored_texts() {
-    use AggregateFunction::*;
-
-    assert_texts! {
-        Count => "Count",
-        Sum => "Sum",
-        Sum0 => "Sum0",
-        Avg => "Avg",
-        Min => "Min",
-        Max => "Max",
-        FirstValue => "FirstValue",
-        LastValue => "LastValue",
-        ListAgg => "ListAgg",
-        StddevPop => "StddevPop",
-        StddevSamp => "StddevSamp",
-        VarPop => "VarPop",
-        VarSamp => "VarSamp",
-        Collect => "Collect",
-        ArrayAgg => "ArrayAgg",
-        JsonArrayAgg => "JsonArrayAgg",
-        JsonObjectAgg => "JsonObjectAgg",
-        Percentile => "Percentile",
-        BitmapBuild => "BitmapBuild",
-        BitmapBuildCardinality => "BitmapBuildCardinality",
-        BitmapAnd => "BitmapAnd",
-        BitmapAndCardinality => "BitmapAndCardinality",
-        BitmapOr => "BitmapOr",
-        BitmapOrCardinality => "BitmapOrCardinality",
-        BitmapXor => "BitmapXor",
-        BitmapXorCardinality => "BitmapXorCardinality",
-        SingleValue => "SingleValue",
-        RowNumber => "RowNumber",
-        Rank => "Rank",
-        DenseRank => "DenseRank",
-        Lag => "Lag",
-        Lead => "Lead",
-        Ntile => "Ntile",
-        PercentRank => "PercentRank",
-        CumeDist => "CumeDist",
-    }
 }
 
 #[test]

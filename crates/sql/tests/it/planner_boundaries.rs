@@ -5,10 +5,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use sqlparser::ast::Ident;
 use streamkeeper_connectors::registry::all_names;
 use streamkeeper_sql_expr::expr::functions::lookup;
-use streamkeeper_sql_planner::catalog::Catalog;
 
 use crate::layers::rust_files;
 

@@ -3,11 +3,13 @@
 //! A new function needs a variant of [`AggregateFunction`], an entry in [`TABLE`], and an accumulator in
 //! `operators::aggregate`.
 
+pub mod postgres;
 mod types;
 
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use self::AggregateFunction as F;
+use self::postgres::PostgresAggregate;
 use self::types::{
     argument_type, array_agg_type, avg_type, bitmap_build_type, bitmap_combine_type, collect_type,
     count_type, lag_lead_type, ntile_type, ordered_type, percentile_type, relative_rank_type,
@@ -88,6 +90,8 @@ pub enum AggregateFunction {
     PercentRank,
     /// `CUME_DIST`.
     CumeDist,
+    /// A function that only the PostgreSQL dialect has. It has no entry in [`TABLE`].
+    Postgres(PostgresAggregate),
 }
 
 /// An entry of [`TABLE`]: the names, description and type rule of an aggregate function.
@@ -248,12 +252,57 @@ impl F {
         TABLE
             .iter()
             .find(|row| row.function == self)
-            .expect("every function has a table entry; a test checks this")
+            .expect("every function of Flink SQL has a table entry; a test checks this")
     }
 
     /// The function's name in SQL.
     pub fn sql_name(self) -> &'static str {
-        self.table_entry().names[0]
+        match self {
+            Self::Postgres(function) => function.name(),
+            _ => self.table_entry().names[0],
+        }
+    }
+
+    /// The function's name in the fingerprints of stored state. These texts never change.
+    pub fn stored_name(self) -> &'static str {
+        match self {
+            Self::Count => "Count",
+            Self::Sum => "Sum",
+            Self::Sum0 => "Sum0",
+            Self::Avg => "Avg",
+            Self::Min => "Min",
+            Self::Max => "Max",
+            Self::FirstValue => "FirstValue",
+            Self::LastValue => "LastValue",
+            Self::ListAgg => "ListAgg",
+            Self::StddevPop => "StddevPop",
+            Self::StddevSamp => "StddevSamp",
+            Self::VarPop => "VarPop",
+            Self::VarSamp => "VarSamp",
+            Self::Collect => "Collect",
+            // The origin of a call distinguishes these functions.
+            Self::ArrayAgg | Self::Postgres(_) => "ArrayAgg",
+            Self::JsonArrayAgg => "JsonArrayAgg",
+            Self::JsonObjectAgg => "JsonObjectAgg",
+            Self::Percentile => "Percentile",
+            Self::BitmapBuild => "BitmapBuild",
+            Self::BitmapBuildCardinality => "BitmapBuildCardinality",
+            Self::BitmapAnd => "BitmapAnd",
+            Self::BitmapAndCardinality => "BitmapAndCardinality",
+            Self::BitmapOr => "BitmapOr",
+            Self::BitmapOrCardinality => "BitmapOrCardinality",
+            Self::BitmapXor => "BitmapXor",
+            Self::BitmapXorCardinality => "BitmapXorCardinality",
+            Self::SingleValue => "SingleValue",
+            Self::RowNumber => "RowNumber",
+            Self::Rank => "Rank",
+            Self::DenseRank => "DenseRank",
+            Self::Lag => "Lag",
+            Self::Lead => "Lead",
+            Self::Ntile => "Ntile",
+            Self::PercentRank => "PercentRank",
+            Self::CumeDist => "CumeDist",
+        }
     }
 
     /// The result type for these argument types. A NOT NULL result becomes nullable with FILTER and in an
@@ -265,7 +314,8 @@ impl F {
         let name = self.sql_name();
         let arg =
             match (self, args) {
-                (Self::Count, []) if distinct => {
+                (Self::Postgres(_), [arg, ..]) => return Ok(arg.clone().with_nullable(true)),
+(Self::Count, []) if distinct => {
                     return Err("COUNT(DISTINCT *) is not valid; name a column".to_owned());
                 }
                 (Self::Count | Self::RowNumber | Self::Rank | Self::DenseRank, []) => {
@@ -344,7 +394,7 @@ mod tests {
             F::Lead => Some(F::Ntile),
             F::Ntile => Some(F::PercentRank),
             F::PercentRank => Some(F::CumeDist),
-            F::CumeDist => None,
+            F::CumeDist | F::Postgres(_) => None,
         }
     }
 

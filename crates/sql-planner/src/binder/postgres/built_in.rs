@@ -1,4 +1,4 @@
-//! Binds the calls of [`BuiltInAggregate`]s, to which [`super::aggregates`] rewrites PostgreSQL's functions.
+//! Binds the calls of [`PostgresAggregate`]s, to which [`super::aggregates`] rewrites PostgreSQL's functions.
 //!
 //! Such a call is named `BUILT_IN_PREFIX` followed by its SQL name. The arguments of an ordered-set aggregate
 //! are its value, a descending flag, and its fraction, if it has one.
@@ -10,7 +10,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::postgres::{arguments, evaluate};
 use streamkeeper_sql_expr::expr::{ScalarExpr, literal_boolean};
-use streamkeeper_sql_expr::udf::built_in::BuiltInAggregate;
+use streamkeeper_sql_expr::expr::aggregate::postgres::{Fraction, PostgresAggregate};
 use streamkeeper_sql_parser::error::SqlError;
 
 use super::Result;
@@ -36,12 +36,12 @@ impl Binder<'_> {
 
         let is_descending = args.get(1) == Some(&literal_boolean(true));
         let function = match (name, &args[..]) {
-            ("mode", [_, _]) => BuiltInAggregate::Mode { is_descending },
+            ("mode", [_, _]) => PostgresAggregate::Mode { is_descending },
             ("percentile_disc", [_, _, fraction]) => {
                 let fraction = self.fraction(fraction).map_err(|error| error.at(span))?;
-                BuiltInAggregate::PercentileDisc { fraction: fraction.ok_or_else(invalid)?, is_descending }
+                PostgresAggregate::PercentileDisc { fraction: Fraction::new(fraction.ok_or_else(invalid)?), is_descending }
             }
-            _ => BuiltInAggregate::named(name).ok_or_else(invalid)?,
+            _ => PostgresAggregate::named(name).ok_or_else(invalid)?,
         };
         if function.stores_values() {
             args.truncate(1);
@@ -52,10 +52,10 @@ impl Binder<'_> {
         let filter = filter.transpose()?;
         let mut args = self.guarded_arguments(args, filter.as_ref(), span)?;
         let is_distinct = list.duplicate_treatment == Some(DuplicateTreatment::Distinct);
-        if is_distinct || matches!(function, BuiltInAggregate::Mode { .. }) {
+        if is_distinct || matches!(function, PostgresAggregate::Mode { .. }) {
             args = args.into_iter().map(|arg| self.float_key(arg)).collect();
         }
-        Ok(BoundAggregate::built_in(function.into_function(name), args, is_distinct, filter, data_type))
+        Ok(BoundAggregate::postgres(function, args, is_distinct, filter, data_type))
     }
 
     /// The value of a percentile's constant DOUBLE fraction.

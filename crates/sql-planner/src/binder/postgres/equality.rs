@@ -10,7 +10,7 @@ use streamkeeper_sql_expr::expr::float_keys::{normalized, with_float_equality};
 use streamkeeper_sql_expr::expr::postgres::interval_length;
 use streamkeeper_sql_expr::expr::{FunctionError, ScalarExpr, call};
 use streamkeeper_sql_expr::spec::AggregateCall;
-use streamkeeper_sql_expr::udf::built_in::BuiltInAggregate;
+use streamkeeper_sql_expr::expr::aggregate::postgres::PostgresAggregate;
 
 use crate::binder::Binder;
 use crate::binder::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan};
@@ -115,7 +115,7 @@ impl Binder<'_> {
 }
 
 fn most_frequent(value: ScalarExpr) -> BoundAggregate {
-    let function = BuiltInAggregate::Mode { is_descending: false }.into_function("mode");
+    let function = PostgresAggregate::Mode { is_descending: false };
     let data_type = value.data_type().clone().with_nullable(true);
-    BoundAggregate::built_in(function, vec![value], false, None, data_type)
+    BoundAggregate::postgres(function, vec![value], false, None, data_type)
 }
