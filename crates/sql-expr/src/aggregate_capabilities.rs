@@ -13,11 +13,6 @@ use crate::spec::AggregateCall;
 /// No group has enough rows for a sum of such decimals to overflow.
 const MAX_SAFE_DIGITS: u8 = 23;
 
-// The fields of a call are released API, so a logical plan stores `OnFailure` in the otherwise empty origin.
-const REQUIRED_ORIGIN: &str = "required";
-const FORWARDED_ORIGIN: &str = "forwarded";
-const STRICT_SUFFIX: &str = " strict";
-
 impl AggregateCall {
     /// The way in which the call can fail, if it has failed results.
     pub fn failure(&self) -> Option<ResultFailure> {
@@ -34,38 +29,21 @@ impl AggregateCall {
         }
     }
 
-    /// What happens to a row on which this call of a logical plan fails.
-    pub fn on_failure(&self) -> OnFailure {
-        match self.origin.trim_end_matches(STRICT_SUFFIX) {
-            REQUIRED_ORIGIN => OnFailure::FailJob,
-            FORWARDED_ORIGIN => OnFailure::Forward,
-            _ => OnFailure::DropRow,
-        }
-    }
-
     /// Replaces [`OnFailure::DropRow`] by [`OnFailure::FailJob`]. This changes no uid.
     pub fn require_result(&mut self) {
-        if self.on_failure() == OnFailure::DropRow {
-            REQUIRED_ORIGIN.clone_into(&mut self.origin);
+        if self.on_failure == OnFailure::DropRow {
+            self.on_failure = OnFailure::FailJob;
         }
     }
 
     /// Makes a required or forwarded call [strict](Self::is_strict). This changes no uid.
     pub fn make_strict(&mut self) {
-        if self.on_failure() != OnFailure::DropRow && !self.is_strict() {
-            self.origin.push_str(STRICT_SUFFIX);
-        }
-    }
-
-    /// Whether an expression that fails on the call's result must fail the job.
-    pub fn is_strict(&self) -> bool {
-        self.origin.ends_with(STRICT_SUFFIX)
+        self.is_strict |= self.on_failure != OnFailure::DropRow;
     }
 
     /// Sets [`OnFailure::Forward`].
     pub fn forward_failures(&mut self) {
-        let suffix = if self.is_strict() { STRICT_SUFFIX } else { "" };
-        self.origin = format!("{FORWARDED_ORIGIN}{suffix}");
+        self.on_failure = OnFailure::Forward;
     }
 
     /// Whether every row changes the result, as for `COUNT(*)`.

@@ -7,6 +7,7 @@ use streamkeeper_connector_api::lookup::LookupSource;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::expr::aggregate::AggregateFunction;
+use crate::expr::failed_results::OnFailure;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr};
 use crate::udf::UserFunction;
 
@@ -100,6 +101,10 @@ pub struct AggregateCall {
     /// Identifies the function and the lineage of its arguments, so that a restore can match its state. Empty
     /// if unknown.
     pub origin: String,
+    /// What happens to a row on which the call fails.
+    pub on_failure: OnFailure,
+    /// Whether an expression that fails on the call's result must fail the job.
+    pub is_strict: bool,
     /// An aggregate UDF that replaces ARRAY_AGG: it accumulates the values one at a time, and its result is
     /// emitted instead of the array.
     pub of_user: Option<Arc<UserFunction>>,
@@ -517,6 +522,8 @@ pub fn number_call(function: AggregateFunction) -> AggregateCall {
         data_type: DataType::from(TypeKind::BigInt).not_null(),
         name: "$row_number".to_owned(),
         origin: String::new(),
+        on_failure: OnFailure::DropRow,
+        is_strict: false,
         of_user: None,
     }
 }

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::{Int64Array, RecordBatch, StringArray};
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext};
 use streamkeeper_dataflow::base::shared_file::Uploader;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, StateSegment, StateWriter};
@@ -29,6 +30,8 @@ fn count_by_key(memory: StateMemory, key: TypeKind, keys: &[String]) -> impl Par
         data_type: function.return_type(&[], false).unwrap(),
         name: "n".into(),
         origin: String::new(),
+        on_failure: OnFailure::DropRow,
+        is_strict: false,
         of_user: None,
     };
     let spec = GroupAggregateSpec {

@@ -10,6 +10,7 @@ use sqlparser::ast::{
     NullTreatment, Spanned,
 };
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::aggregate::postgres::PostgresAggregate;
 use streamkeeper_sql_expr::expr::aggregate::{Aggregate, AggregateFunction as F, aggregate};
 use streamkeeper_sql_expr::expr::bind::is_json;
@@ -88,6 +89,8 @@ impl BoundAggregate {
             data_type: self.data_type.clone(),
             name,
             origin: String::new(),
+            on_failure: OnFailure::DropRow,
+            is_strict: false,
             of_user: None,
         }
     }

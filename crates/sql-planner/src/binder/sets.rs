@@ -4,6 +4,7 @@
 
 use sqlparser::ast::{SetExpr, SetOperator, SetQuantifier};
 use sqlparser::tokenizer::Span;
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::expr::{FunctionError, ScalarExpr, call, common_type, literal_int, literal_null};
 use streamkeeper_sql_expr::spec::AggregateCall;
@@ -132,6 +133,8 @@ impl Binder<'_> {
             data_type: if all { DataType::from(TypeKind::BigInt).not_null() } else { int.clone() },
             name: union.schema[at].name.clone(),
             origin: String::new(),
+            on_failure: OnFailure::DropRow,
+            is_strict: false,
             of_user: None,
         };
         let calls = vec![mark(width), mark(width + 1)];

@@ -235,7 +235,7 @@ fn aggregates_text(calls: &[AggregateCall]) -> String {
         let distinct = if call.distinct { "distinct " } else { "" };
         let filter = call.filter.map_or(String::new(), |column| format!(" filter {column}"));
         let args = list(call.args.iter().zip(&call.arg_types).map(|(arg, kind)| format!("{arg} {kind}")));
-        let failures = if call.on_failure() == OnFailure::Forward { " forwarding" } else { "" };
+        let failures = if call.on_failure == OnFailure::Forward { " forwarding" } else { "" };
         format!("{}({distinct}{args}){filter}{failures}:{}", call.identity(), call.data_type)
     }))
 }

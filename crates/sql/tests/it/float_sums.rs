@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
@@ -75,6 +76,8 @@ fn input() -> Vec<Field> {
 fn restore(origin_prefix: &str, state: &[StateSegment]) -> Harness {
     let aggregates = [F::Sum, F::VarPop, F::Avg, F::Count].map(|function| AggregateCall {
         origin: format!("{}{function:?}", if function == F::Count { "" } else { origin_prefix }),
+        on_failure: OnFailure::DropRow,
+        is_strict: false,
         ..call(&input(), function, &[1], false)
     });
     let results = aggregates.iter().map(|call| Field::new(call.name.clone(), call.data_type.clone()));

@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
 
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::spec::{AggregateCall, Bound, Frame, SortKey};
 use streamkeeper_sql_operators::first_rows::FirstRows;
@@ -27,6 +28,8 @@ fn call(function: AggregateFunction, args: &[usize]) -> AggregateCall {
         filter: None,
         name: function.sql_name().to_owned(),
         origin: String::new(),
+        on_failure: OnFailure::DropRow,
+        is_strict: false,
         of_user: None,
     }
 }

@@ -1,5 +1,6 @@
 //! Window aggregation and the window table functions.
 
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_dataflow::base::time::MAX_WATERMARK;
 use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
@@ -41,6 +42,8 @@ pub(crate) fn call(
         data_type,
         name: function.sql_name().to_lowercase(),
         origin: String::new(),
+        on_failure: OnFailure::DropRow,
+        is_strict: false,
         of_user: None,
     }
 }

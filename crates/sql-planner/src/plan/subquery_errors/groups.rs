@@ -1,5 +1,6 @@
 //! The rules for the nodes that merge the error columns of several rows or inputs.
 
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::expr::error_values::checked;
 use streamkeeper_sql_expr::expr::{ScalarExpr, literal_null};
@@ -67,6 +68,8 @@ fn least_error(position: usize, name: String) -> AggregateCall {
         data_type: DataType::string(),
         name,
         origin: String::new(),
+        on_failure: OnFailure::DropRow,
+        is_strict: false,
         of_user: None,
     }
 }

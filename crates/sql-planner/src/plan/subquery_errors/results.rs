@@ -54,7 +54,7 @@ pub(super) fn has_required_rows(plan: &Plan) -> bool {
     struct HasRequiredRows(bool);
 
     let of_input = |input: &PlanRef| input.property(|input| HasRequiredRows(has_required_rows(input))).0;
-    plan.aggregate_calls().0.iter().any(|call| call.on_failure() != OnFailure::DropRow)
+    plan.aggregate_calls().0.iter().any(|call| call.on_failure != OnFailure::DropRow)
         || plan.input_refs().into_iter().any(of_input)
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn with_strict_results(subquery: Plan, join_checks_pairs: bool) -> Pl
 
 /// Whether the call is required, and has failed results of its own type.
 pub(super) fn can_forward(call: &AggregateCall) -> bool {
-    call.on_failure() == OnFailure::FailJob
+    call.on_failure == OnFailure::FailJob
         && matches!(call.failure(), Some(ResultFailure::Overflow | ResultFailure::DuplicateKey))
 }
 

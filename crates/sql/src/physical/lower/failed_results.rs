@@ -24,7 +24,7 @@ impl Lowering<'_> {
             return Vec::new();
         }
 
-        let screened = (first..).zip(calls).filter(|(_, call)| call.on_failure() != OnFailure::Forward);
+        let screened = (first..).zip(calls).filter(|(_, call)| call.on_failure != OnFailure::Forward);
         screened.filter_map(|(column, call)| Some((column, call.failure()?))).collect()
     }
 
@@ -65,7 +65,7 @@ impl Lowering<'_> {
     ) {
         let (planned, first) = plan.aggregate_calls();
         for (call, planned) in calls.iter_mut().zip(planned) {
-            if planned.on_failure() == OnFailure::Forward {
+            if planned.on_failure == OnFailure::Forward {
                 call.origin.insert_str(0, TOLERANT_ORIGIN_PREFIX);
             }
         }
@@ -103,7 +103,7 @@ impl Lowering<'_> {
             identity,
             is_keyed: !has_update_before || matches!(plan.node, Node::Aggregate { .. }),
             has_update_before,
-            is_required: calls.iter().any(|call| call.on_failure() == OnFailure::FailJob),
+            is_required: calls.iter().any(|call| call.on_failure == OnFailure::FailJob),
         });
         node
     }
