@@ -82,8 +82,8 @@ impl Failure {
             line: location.line,
             column: location.column,
         });
-        let message = SqlState::untagged(&error.told(text)).into_owned();
-        let details = SqlDetails { message, state: error.state(), position };
+        let message = error.told(text).message;
+        let details = SqlDetails { message, state: error.state, position };
         Self { sql: Some(Box::new(details)), ..Self::usage(error.render(text, file)) }
     }
 

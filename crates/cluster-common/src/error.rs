@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use streamkeeper_diagnostics::CodedError;
+
 /// The result type of the cluster crates.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -31,7 +33,7 @@ pub enum Error {
         /// The job's name.
         job: String,
         /// Why planning failed.
-        reason: String,
+        reason: CodedError,
     },
     /// A rerun was requested for a job that has not ended.
     #[error("job {0} has not ended, so it cannot be rerun")]
@@ -42,7 +44,7 @@ pub enum Error {
         /// The object's name, qualified with its database.
         object: String,
         /// Why the object is invalid.
-        reason: String,
+        reason: CodedError,
     },
     /// A statement cannot be applied to a materialized table's job.
     #[error("materialized table {table}: {reason}")]
@@ -132,6 +134,23 @@ pub enum Error {
     /// The process is being stopped.
     #[error("{0} has been stopped")]
     Stopped(&'static str),
+}
+
+impl Error {
+    /// An [`Error::InvalidJob`].
+    pub fn invalid_job(job: String, reason: impl Into<CodedError>) -> Self {
+        Self::InvalidJob { job, reason: reason.into() }
+    }
+}
+
+impl From<Error> for CodedError {
+    fn from(mut error: Error) -> Self {
+        let state = match &mut error {
+            Error::InvalidJob { reason, .. } | Error::InvalidObject { reason, .. } => reason.state.take(),
+            _ => None,
+        };
+        Self { message: error.to_string(), state }
+    }
 }
 
 impl From<streamkeeper_zookeeper::Error> for Error {

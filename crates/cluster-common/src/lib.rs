@@ -10,6 +10,7 @@ pub mod error;
 pub mod journal;
 pub mod lock;
 pub mod logs;
+pub mod process_warning;
 pub mod time;
 
 pub use error::{Error, Result};

@@ -22,6 +22,7 @@ use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_dataflow::job::Reconfigurer;
+use streamkeeper_diagnostics::CodedError;
 
 use crate::job_files::PackedFile;
 use crate::pipeline::PipelineController;
@@ -59,7 +60,7 @@ impl IsolatedPlanner {
         &self,
         work: impl FnOnce(&dyn Planner) -> T + Send + 'static,
     ) -> Result<T, PlanError> {
-        let retryable = |reason: String| PlanError { reason, may_pass: true };
+        let retryable = |reason: String| PlanError { reason: reason.into(), may_pass: true };
         if self.abandoned_threads.load(Ordering::Relaxed) >= MAX_ABANDONED_THREADS {
             let busy = format!(
                 "{MAX_ABANDONED_THREADS} jobs that exceeded the planning timeout are still being planned; \
@@ -129,7 +130,7 @@ impl Planner for IsolatedPlanner {
         self.run(move |planner| planner.check_catalog(&decrypted, complete)).unwrap_or_else(|error| {
             let name = |(database, object): (&str, &str)| (database.to_owned(), object.to_owned());
             let all = catalog.objects().map(|(database, object, _)| name((database, object)));
-            all.map(|name| (name, error.reason.clone())).collect()
+            all.map(|name| (name, error.to_string())).collect()
         })
     }
 
@@ -198,11 +199,11 @@ impl Planner for IsolatedPlanner {
         &self,
         tables: Vec<(TableName, InheritedRows)>,
         host: &dyn TableHost,
-    ) -> Result<Box<dyn NewRows>, String> {
+    ) -> Result<Box<dyn NewRows>, CodedError> {
         self.planner.copy_rows(tables, host)
     }
 
-    fn write(&self, spec: &JobSpec, host: &dyn TableHost) -> Result<WriteSummary, String> {
+    fn write(&self, spec: &JobSpec, host: &dyn TableHost) -> Result<WriteSummary, CodedError> {
         self.planner.write(&sealed::open_job(spec)?, host)
     }
 
@@ -250,7 +251,7 @@ mod tests {
         let plan = |planner: &IsolatedPlanner, name: &str| {
             let planned = planner.plan(&JobSpec { name: name.into(), ..JobSpec::default() });
             let error = planned.err().expect("there is no plan");
-            (error.reason, error.may_pass)
+            (error.reason.message, error.may_pass)
         };
         assert_eq!(plan(&planner, "panic"), ("the planner panicked: at the disco".into(), false));
 

@@ -14,7 +14,7 @@ use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::Reconfigurer;
-use streamkeeper_diagnostics::secret::hidden;
+use streamkeeper_diagnostics::CodedError;
 
 use crate::console::SqlConsole;
 use crate::job_files::content::PackedFile;
@@ -24,9 +24,6 @@ use crate::tables::subscriptions::{Connection, CopyDefinition, SubscriptionReque
 
 /// The key under which a process advertises its newest plan version.
 pub const PLAN_VERSION: &str = "plan_version";
-
-/// Part of the error of a TaskManager whose graph differs from the leader's. It is the same in every later release.
-pub(crate) const PLAN_MISMATCH: &str = "planned a different job graph";
 
 /// A planned job: its graph and settings.
 pub struct JobPlan {
@@ -73,14 +70,20 @@ impl std::fmt::Display for ReplicationSlot {
 #[error("{reason}")]
 pub struct PlanError {
     /// The error in the spec, or in a resource that the job needs.
-    pub reason: String,
+    pub reason: CodedError,
     /// Whether the error is transient: a service that planning needs is unavailable.
     pub may_pass: bool,
 }
 
+impl From<CodedError> for PlanError {
+    fn from(reason: CodedError) -> Self {
+        Self { reason: reason.redacted(), may_pass: false }
+    }
+}
+
 impl From<String> for PlanError {
     fn from(reason: String) -> Self {
-        Self { reason: hidden(&reason).into_owned(), may_pass: false }
+        CodedError::from(reason).into()
     }
 }
 
@@ -90,9 +93,15 @@ impl From<&str> for PlanError {
     }
 }
 
-impl From<PlanError> for String {
+impl From<PlanError> for CodedError {
     fn from(error: PlanError) -> Self {
         error.reason
+    }
+}
+
+impl From<PlanError> for String {
+    fn from(error: PlanError) -> Self {
+        error.to_string()
     }
 }
 
@@ -200,7 +209,7 @@ pub trait Planner: Send + Sync {
     ///
     /// # Errors
     /// When the statement is invalid, or fails.
-    fn write(&self, _spec: &JobSpec, _host: &dyn TableHost) -> Result<WriteSummary, String> {
+    fn write(&self, _spec: &JobSpec, _host: &dyn TableHost) -> Result<WriteSummary, CodedError> {
         Err("this cluster runs a compiled program, and has no tables".into())
     }
 
@@ -212,7 +221,7 @@ pub trait Planner: Send + Sync {
         &self,
         _tables: Vec<(TableName, InheritedRows)>,
         _host: &dyn TableHost,
-    ) -> Result<Box<dyn NewRows>, String> {
+    ) -> Result<Box<dyn NewRows>, CodedError> {
         Err("this cluster runs a compiled program, and has no tables".into())
     }
 

@@ -6,8 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use std::sync::Arc;
-
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 

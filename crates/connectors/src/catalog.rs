@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_connector_api::catalog::{ ExternalCatalog, IN_MEMORY, only_options};
+use streamkeeper_connector_api::catalog::{ExternalCatalog, IN_MEMORY, only_options};
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_types::ConnectorError;
 

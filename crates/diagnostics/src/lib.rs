@@ -1,7 +1,11 @@
 //! Error codes and redaction for the messages of all layers, from the SQL parser to the runtime.
 //!
+//! - [`CodedError`]: an error message with its code
 //! - [`sql_state`]: classifies an error by its SQLSTATE code
 //! - [`secret`]: redacts secrets from quoted text
 
+mod coded_error;
 pub mod secret;
 pub mod sql_state;
+
+pub use coded_error::CodedError;

@@ -1,30 +1,13 @@
 //! SQLSTATE codes, which classify an error where it arises.
-//!
-//! An error passes through released types that hold only a string, and through processes of earlier releases.
-//! Its code therefore travels in the message, as a final tag:
-//!
-//! ```
-//! use streamkeeper_diagnostics::sql_state::SqlState;
-//!
-//! let message = SqlState::DivisionByZero.tag("division by zero");
-//! assert_eq!(message, "division by zero [SQLSTATE 22012]");
-//! assert_eq!(SqlState::of(&format!("Calc: {message}")), Some(SqlState::DivisionByZero));
-//! ```
-//!
-//! Invariant: the last tag counts, so neither a message's wording nor the data that it quotes affects its
-//! code.
 
-use std::borrow::Cow;
-use std::ops::Range;
-
-const TAG_START: &str = " [SQLSTATE ";
+use crate::CodedError;
 
 macro_rules! sql_states {
     ($($name:ident = $code:literal,)*) => {
         /// The kind of an error. Names and codes are PostgreSQL's, except for the subclasses that start with
         /// `S`.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        #[non_exhaustive]
+
         pub enum SqlState {
             $(#[doc = $code] $name,)*
         }
@@ -96,53 +79,14 @@ sql_states! {
 }
 
 impl SqlState {
-    /// Appends this code to a message.
+    /// The state with this five-character code, or `None` for an unknown code.
+    pub fn from_code(code: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|state| state.code() == code)
+    }
+
+    /// An error with this code.
     #[cold]
-    pub fn tag(self, message: impl AsRef<str>) -> String {
-        format!("{}{TAG_START}{}]", message.as_ref(), self.code())
-    }
-
-    /// The code that a message is tagged with.
-    pub fn of(message: &str) -> Option<Self> {
-        Self::find(message).map(|(state, _)| state)
-    }
-
-    /// A message without its tag.
-    pub fn untagged(message: &str) -> Cow<'_, str> {
-        match Self::find(message) {
-            Some((_, tag)) => Cow::Owned([&message[..tag.start], &message[tag.end..]].concat()),
-            None => Cow::Borrowed(message),
-        }
-    }
-
-    fn find(message: &str) -> Option<(Self, Range<usize>)> {
-        let (before, rest) = message.rsplit_once(TAG_START)?;
-        let (code, after) = rest.split_once(']')?;
-        let state = Self::ALL.iter().find(|state| state.code() == code)?;
-        Some((*state, before.len()..message.len() - after.len()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quoted_data_and_added_context_do_not_change_the_code() {
-        for state in SqlState::ALL {
-            for text in ["", "division by zero", "'é [SQLSTATE 22012]'", " [SQLSTATE "] {
-                let message = format!("before: {}; [after]", state.tag(text));
-                assert_eq!(SqlState::of(&message), Some(*state));
-                assert_eq!(SqlState::untagged(&message), format!("before: {text}; [after]"));
-            }
-        }
-    }
-
-    #[test]
-    fn unknown_or_incomplete_tag_is_left_in_the_message() {
-        for message in ["a [SQLSTATE XXXXX]", "a [SQLSTATE 22012", "out of memory"] {
-            assert_eq!(SqlState::of(message), None);
-            assert_eq!(SqlState::untagged(message), message);
-        }
+    pub fn error(self, message: impl Into<String>) -> CodedError {
+        CodedError { message: message.into(), state: Some(self) }
     }
 }

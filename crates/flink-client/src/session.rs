@@ -144,7 +144,7 @@ impl ProgramSession {
         let object = match catalog.resolve(&name) {
             Ok((_, object)) => object,
             Err(error)
-                if matches!(error.state(), Some(SqlState::UndefinedTable | SqlState::UndefinedObject)) =>
+                if matches!(error.state, Some(SqlState::UndefinedTable | SqlState::UndefinedObject)) =>
             {
                 return Ok(Value::Null);
             }

@@ -251,14 +251,14 @@ async fn peek_first_byte(stream: &TcpStream) -> Option<u8> {
     (peeked_bytes > 0).then_some(first[0])
 }
 
-/// The error for a plaintext request on a TLS-only port. Do not reword: released servers send no error code,
-/// so the CLI recognizes this text.
-pub const TLS_REQUIRED: &str = "This port speaks HTTPS, and the request came without TLS.";
+/// The `code` in the JSON response to a plaintext request on a TLS-only port.
+pub const TLS_REQUIRED: &str = "tls-required";
 
 /// The response to a plaintext request on a TLS-only port.
 fn tls_required_response() -> impl IntoResponse {
     let headers = [(header::CONTENT_TYPE, "application/json; charset=UTF-8"), (header::CONNECTION, "close")];
-    (StatusCode::BAD_REQUEST, headers, format!(r#"{{"errors":["{TLS_REQUIRED}"]}}"#))
+    let message = "This port speaks HTTPS, and the request came without TLS.";
+    (StatusCode::BAD_REQUEST, headers, format!(r#"{{"errors":["{message}"],"code":"{TLS_REQUIRED}"}}"#))
 }
 
 /// The response to a request that arrives while all connections are busy.

@@ -5,14 +5,15 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
 use streamkeeper_cluster::config::HOSTS_SECRET;
+use streamkeeper_cluster_common::process_warning::{ProcessWarning, WarningKind};
 use streamkeeper_dataflow::config::{ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
 use streamkeeper_files::private::is_open_to_others;
 
-/// Logs the warnings and returns them, one per line.
-pub(crate) fn log_and_join(warnings: impl IntoIterator<Item = Option<String>>) -> Option<String> {
-    let warnings: Vec<String> = warnings.into_iter().flatten().collect();
-    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    (!warnings.is_empty()).then(|| warnings.join("\n"))
+/// Logs the warnings and returns them.
+pub(crate) fn log_all(warnings: impl IntoIterator<Item = ProcessWarning>) -> Vec<ProcessWarning> {
+    let warnings = Vec::from_iter(warnings);
+    warnings.iter().for_each(|warning| tracing::warn!("{}", warning.text));
+    warnings
 }
 
 /// Whether the host name resolves only to loopback addresses.
@@ -21,11 +22,11 @@ pub(crate) fn is_loopback_host(host: &str) -> bool {
 }
 
 /// The warning for a REST API that is exposed without TLS or authentication.
-pub(crate) fn for_rest_api(address: SocketAddr, has_tls: bool, has_auth: bool) -> Option<String> {
+pub(crate) fn for_rest_api(address: SocketAddr, has_tls: bool, has_auth: bool) -> Option<ProcessWarning> {
     if address.ip().is_loopback() || has_tls && has_auth {
         return None;
     }
-    Some(match has_auth {
+    Some(WarningKind::Exposure.warning(match has_auth {
         false => format!(
             "The REST API listens on {address} without authentication: anyone who can reach it can \
              run jobs with this process's privileges. See docs/security.md (Authentication) to set up \
@@ -35,11 +36,11 @@ pub(crate) fn for_rest_api(address: SocketAddr, has_tls: bool, has_auth: bool) -
             "The REST API listens on {address} without TLS: anyone on the network path can read \
              passwords. See docs/security.md (TLS) to set up TLS."
         ),
-    })
+    }))
 }
 
 /// The warning for an internal port that is exposed without TLS.
-pub(crate) fn for_internal_port(port: InternalPort, host: &str, has_tls: bool) -> Option<String> {
+pub(crate) fn for_internal_port(port: InternalPort, host: &str, has_tls: bool) -> Option<ProcessWarning> {
     if has_tls || is_loopback_host(host) {
         return None;
     }
@@ -52,20 +53,20 @@ pub(crate) fn for_internal_port(port: InternalPort, host: &str, has_tls: bool) -
             ("The TaskManager's data port", "anyone who can reach it can read and inject the rows of jobs")
         }
     };
-    Some(format!(
+    Some(WarningKind::Exposure.warning(format!(
         "{port_name} listens on {host} without TLS: {danger}. Set security.ssl.internal.enabled, and certificates (docs/security.md, Mutual TLS between processes)."
-    ))
+    )))
 }
 
 /// The warning for unprotected znodes in an external ZooKeeper, in a cluster that otherwise requires
 /// authentication.
-pub(crate) fn for_open_znodes(quorum: &str, is_open: bool) -> Option<String> {
+pub(crate) fn for_open_znodes(quorum: &str, is_open: bool) -> Option<ProcessWarning> {
     is_open.then(|| {
-        format!(
+        WarningKind::Exposure.warning(format!(
             "Users are configured, but anyone who can reach ZooKeeper at {quorum} can read and \
              change the cluster's znodes, including its jobs, without authentication. Set \
              {ZOOKEEPER_ACL}: creator, and {ZOOKEEPER_DIGEST} (docs/security.md, ZooKeeper authentication)."
-        )
+        ))
     })
 }
 
@@ -78,14 +79,9 @@ pub(crate) enum InternalPort {
     Exchange,
 }
 
-/// The command that the warning about accessible data directories suggests. Do not reword: processes of every
-/// release register their warnings as text, and `streamkeeper doctor` recognizes that warning by this
-/// command.
-pub const MAKE_PRIVATE_COMMAND: &str = "chmod 700";
-
 /// The warning for data directories that other users can access. The process creates private directories, but
 /// an existing directory keeps its permissions.
-pub(crate) fn for_directories(paths: &[&Path]) -> Option<String> {
+pub(crate) fn for_directories(paths: &[&Path]) -> Option<ProcessWarning> {
     let accessible = paths.iter().filter(|path| is_open_to_others(path));
     // Use absolute paths, so that the suggested command works from any directory.
     let mut accessible: Vec<PathBuf> = accessible.filter_map(|path| path.canonicalize().ok()).collect();
@@ -96,21 +92,21 @@ pub(crate) fn for_directories(paths: &[&Path]) -> Option<String> {
     let names: Vec<String> = accessible.iter().map(|path| path.display().to_string()).collect();
     (!names.is_empty()).then(|| {
         let names = names.join(" ");
-        format!(
-            "Other users of this machine can read this process's data: run {MAKE_PRIVATE_COMMAND} {names} to \
+        WarningKind::OpenDirectories.warning(format!(
+            "Other users of this machine can read this process's data: run chmod 700 {names} to \
              prevent that."
-        )
+        ))
     })
 }
 
 /// The warning for a keeper ensemble without a shared secret. `host` is this keeper's bind address.
-pub(crate) fn for_ensemble(host: &str, has_secret: bool) -> Option<String> {
+pub(crate) fn for_ensemble(host: &str, has_secret: bool) -> Option<ProcessWarning> {
     (!has_secret && !is_loopback_host(host)).then(|| {
-        format!(
+        WarningKind::Exposure.warning(format!(
             "The keeper listens on {host} without authentication: other hosts can join the ensemble, \
              and change the cluster's znodes. Set {HOSTS_SECRET} to a file with the same secret on \
              all hosts (docs/operations/cluster.md, Shared secret)."
-        )
+        ))
     })
 }
 
@@ -128,16 +124,17 @@ mod tests {
         assert_eq!(warning_for("0.0.0.0:8081", true, true), None);
         assert!(
             warning_for("0.0.0.0:8081", true, false)
-                .is_some_and(|warning| warning.contains("without authentication"))
+                .is_some_and(|warning| warning.text.contains("without authentication"))
         );
         assert!(
-            warning_for("10.0.0.1:8081", false, true).is_some_and(|warning| warning.contains("without TLS"))
+            warning_for("10.0.0.1:8081", false, true)
+                .is_some_and(|warning| warning.text.contains("without TLS"))
         );
 
         for port in [InternalPort::Rpc, InternalPort::Exchange] {
             assert!(
                 for_internal_port(port, "0.0.0.0", false)
-                    .is_some_and(|warning| warning.contains("without TLS"))
+                    .is_some_and(|warning| warning.text.contains("without TLS"))
             );
             assert_eq!(
                 (for_internal_port(port, "::1", false), for_internal_port(port, "0.0.0.0", true)),
@@ -146,7 +143,8 @@ mod tests {
         }
 
         assert!(
-            for_open_znodes("zk:2181", true).is_some_and(|warning| warning.contains("client.acl: creator"))
+            for_open_znodes("zk:2181", true)
+                .is_some_and(|warning| warning.text.contains("client.acl: creator"))
         );
         assert!(
             for_ensemble("0.0.0.0", false).is_some()
@@ -161,7 +159,9 @@ mod tests {
             for_directories(&[Path::new("/usr/bin"), usr, Path::new("/none")]),
             for_directories(&[usr])
         );
-        assert!(for_directories(&[usr]).is_some_and(|warning| warning.contains("chmod 700 /usr to prevent")));
+        assert!(
+            for_directories(&[usr]).is_some_and(|warning| warning.text.contains("chmod 700 /usr to prevent"))
+        );
         let parent = tempfile::tempdir().expect("temp dir should be created");
         let private_dir = parent.path().join("closed");
         streamkeeper_files::private::create_dir_all(&private_dir).expect("directory should be created");

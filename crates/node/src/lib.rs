@@ -43,8 +43,3 @@ pub mod sql;
 pub mod timestamp;
 #[cfg(feature = "cluster")]
 mod znode_acls;
-
-#[cfg(feature = "cluster")]
-pub use exposure_warnings::MAKE_PRIVATE_COMMAND;
-#[cfg(feature = "cluster")]
-pub use secret_key::NO_SECRET_KEY;

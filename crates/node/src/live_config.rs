@@ -61,7 +61,7 @@ impl From<Error> for PlanError {
             Error::Coordination(streamkeeper_coordination::Error::ZooKeeper(error)) => error.is_transient(),
             _ => false,
         };
-        Self { reason: error.to_string(), may_pass: is_transient }
+        Self { reason: error.to_string().into(), may_pass: is_transient }
     }
 }
 

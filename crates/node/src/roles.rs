@@ -19,6 +19,7 @@ use streamkeeper_cluster::{
 use streamkeeper_cluster_access::Authenticator;
 use streamkeeper_cluster_common::error::Error as ClusterError;
 use streamkeeper_cluster_common::logs::{JobOutputFiles, LogFiles, LogNameLease, RotatingFile};
+use streamkeeper_cluster_common::process_warning::ProcessWarning;
 use streamkeeper_cluster_network::{NetworkEnvironment, NetworkSettings};
 use streamkeeper_coordination::config::secret::Plain;
 use streamkeeper_dataflow::base::print;
@@ -124,10 +125,10 @@ impl ClusterProcess {
         let logs = LogDestination::open(config, "jobmanager", Path::new(LOG_DIRECTORY))?;
         warn_about_jvm_options(config);
         verify_kerberos_login(config)?;
-        let warning = secret_key::init_from_config(config)?;
-        exposure_warnings::log_and_join([logs.permissions_warning(config, None)]);
+        let warnings = Vec::from_iter(secret_key::init_from_config(config)?);
+        exposure_warnings::log_all(logs.permissions_warning(config, None));
 
-        let coordinator = start_job_manager(config, None, None, &logs, warning, planner)?;
+        let coordinator = start_job_manager(config, None, None, &logs, warnings, planner)?;
         let announcement = format!(
             "jobmanager {}; REST API on {}",
             coordinator.job_manager.handle().id(),
@@ -153,8 +154,8 @@ impl ClusterProcess {
         let logs = LogDestination::open(config, "taskmanager", Path::new(LOG_DIRECTORY))?;
         warn_about_jvm_options(config);
         verify_kerberos_login(config)?;
-        let warning = secret_key::init_from_config(config)?;
-        let worker = start_task_manager(config, None, &logs, warning, planner)?;
+        let warnings = Vec::from_iter(secret_key::init_from_config(config)?);
+        let worker = start_task_manager(config, None, &logs, warnings, planner)?;
         let announcement = format!(
             "taskmanager {}; {} slots; exchange on {}",
             worker.task_manager.id(),
@@ -215,10 +216,10 @@ impl ClusterProcess {
         verify_kerberos_login(&config)?;
 
         let mut keeper_note = String::new();
-        let warning;
+        let mut warnings = Vec::new();
         let keeper = match ClusterConfig::new(config.clone()).quorum() {
             Some(_) => {
-                warning = secret_key::init_from_config(&config)?;
+                warnings.extend(secret_key::init_from_config(&config)?);
                 None
             }
             None => {
@@ -226,21 +227,12 @@ impl ClusterProcess {
                     |error| Error::configuration(format!("--data-dir {}: {error}", directory.display()));
                 private::create_dir_all(&directory).map_err(data_dir_error)?;
                 let shared_secret = hosts_secret(&config).map_err(Error::configuration)?;
-                warning = match hosts {
-                    Some(hosts) => {
-                        let key_warning = if shared_secret.is_some() {
-                            None
-                        } else {
-                            secret_key::init_from_config(&config)?
-                        };
-                        let warnings =
-                            exposure_warnings::for_ensemble(&hosts.bind(), shared_secret.is_some())
-                                .into_iter()
-                                .chain(key_warning);
-                        Some(warnings.collect::<Vec<_>>().join("\n")).filter(|warnings| !warnings.is_empty())
+                if let Some(hosts) = hosts {
+                    warnings.extend(exposure_warnings::for_ensemble(&hosts.bind(), shared_secret.is_some()));
+                    if shared_secret.is_none() {
+                        warnings.extend(secret_key::init_from_config(&config)?);
                     }
-                    None => None,
-                };
+                }
 
                 // Start the keeper first, because it gives this process exclusive use of the data directory.
                 let keeper = start_keeper(&config, &directory, zookeeper_port, hosts, shared_secret.clone())?;
@@ -283,10 +275,10 @@ impl ClusterProcess {
             own_directory,
             keeper.as_ref().map(|host_keeper| &host_keeper.keeper),
             &logs,
-            warning,
+            warnings,
             planner,
         )?;
-        let worker = start_task_manager(&config, Some(&directory), &logs, None, planner)?;
+        let worker = start_task_manager(&config, Some(&directory), &logs, Vec::new(), planner)?;
 
         let announcement = format!(
             "standalone: data in {}; REST API on {}{keeper_note}; {} slots",
@@ -408,7 +400,7 @@ fn start_job_manager(
     data_dir: Option<&Path>,
     keeper: Option<&Keeper>,
     logs: &LogDestination,
-    warning: Option<String>,
+    warnings: Vec<ProcessWarning>,
     planner: PlannerFactory<'_>,
 ) -> Result<JobManagerRole, Error> {
     let cluster = ClusterConfig::new(config.clone());
@@ -442,7 +434,7 @@ fn start_job_manager(
         exposure_warnings::for_internal_port(InternalPort::Rpc, rpc_host, internal_tls.is_some()),
         exposure_warnings::for_open_znodes(&zookeeper.quorum, cluster.has_rest_login() && is_open),
     ];
-    let warning = exposure_warnings::log_and_join(own_warnings.into_iter().chain([warning]));
+    let warnings = exposure_warnings::log_all(own_warnings.into_iter().flatten().chain(warnings));
 
     let stores = internal_tls.iter().chain(&rest_tls).flat_map(|tls| [&tls.key_store, &tls.trust_store]);
     let files = stores.flatten().map(|store| store.location.clone());
@@ -487,7 +479,7 @@ fn start_job_manager(
         tls,
         access,
         audit: cluster.audit_log(logs.0.as_ref().map(|lease| lease.file("audit.jsonl"))),
-        warning,
+        warnings,
         console,
         gateway: GatewayLimits { sessions, idleness },
         checkpoints: Some(checkpoints),
@@ -550,7 +542,7 @@ impl LogDestination {
     }
 
     /// The permissions warning for the log directory, a local checkpoint directory, and `data_dir`.
-    fn permissions_warning(&self, config: &Config, data_dir: Option<&Path>) -> Option<String> {
+    fn permissions_warning(&self, config: &Config, data_dir: Option<&Path>) -> Option<ProcessWarning> {
         let logs = self.0.as_ref().map(|lease| lease.file("log"));
         let checkpoints = ClusterConfig::new(config.clone()).checkpoint_directory();
         let checkpoints = checkpoints.filter(|path| !streamkeeper_files::path::is_remote(path));
@@ -575,7 +567,7 @@ fn start_task_manager(
     config: &Config,
     data_dir: Option<&Path>,
     logs: &LogDestination,
-    warning: Option<String>,
+    warnings: Vec<ProcessWarning>,
     planner: PlannerFactory<'_>,
 ) -> Result<TaskManagerRole, Error> {
     let cluster = ClusterConfig::new(config.clone());
@@ -589,7 +581,7 @@ fn start_task_manager(
         exposure_warnings::for_internal_port(InternalPort::Exchange, &bind_host, tls.is_some()),
         logs.permissions_warning(config, data_dir),
     ];
-    let warning = exposure_warnings::log_and_join(own_warnings.into_iter().chain([warning]));
+    let warnings = exposure_warnings::log_all(own_warnings.into_iter().flatten().chain(warnings));
 
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(EXCHANGE_THREADS)
@@ -612,7 +604,7 @@ fn start_task_manager(
         data_plane_grace: cluster.data_plane_grace(),
         network: Some((exchange.clone(), exchange.address().to_owned())),
         log_files: logs.files(),
-        warning,
+        warnings,
         ..TaskManagerOptions::new(name, layout, zookeeper)
     };
 

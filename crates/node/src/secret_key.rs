@@ -8,16 +8,13 @@
 use std::path::Path;
 
 use streamkeeper_cluster::config::{HOSTS_SECRET, hosts_secret};
+use streamkeeper_cluster_common::process_warning::{ProcessWarning, WarningKind};
 use streamkeeper_coordination::config::secret::{KEY_FILE_ENV, Key, Plain, Sharing, is_in_environment};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_files::private;
 
 use crate::roles::Error;
 use crate::znode_acls::random_secret;
-
-/// The prefix of the warning from a process that has no encryption key. Do not reword: processes of every
-/// release register their warnings as text, and `streamkeeper doctor` recognizes that warning by this prefix.
-pub const NO_SECRET_KEY: &str = "There is no key for passwords in SQL";
 
 /// The name of the key file in the data directory.
 const KEY_FILE_NAME: &str = "secret-key";
@@ -72,7 +69,7 @@ pub(crate) fn init_from_directory(
 
 /// Sets up the encryption key that all processes of the cluster must share. Returns a warning if there is no
 /// key.
-pub(crate) fn init_from_config(config: &Config) -> Result<Option<String>, Error> {
+pub(crate) fn init_from_config(config: &Config) -> Result<Option<ProcessWarning>, Error> {
     let key_error = |error: &dyn std::fmt::Display| Error::Configuration(error.to_string());
     if let Some(shared_secret) = hosts_secret(config).map_err(|error| key_error(&error))? {
         let key = derive_key(&shared_secret).expose().to_owned();
@@ -80,11 +77,11 @@ pub(crate) fn init_from_config(config: &Config) -> Result<Option<String>, Error>
         return Ok(None);
     }
     Ok((!is_in_environment()).then(|| {
-        format!(
-            "{NO_SECRET_KEY}: they are stored in plain text in ZooKeeper and in savepoints. Set \
+        WarningKind::NoSecretKey.warning(format!(
+            "There is no key for passwords in SQL: they are stored in plain text in ZooKeeper and in savepoints. Set \
              {KEY_FILE_ENV} to a file with the same key for all JobManagers and TaskManagers, or set \
              {HOSTS_SECRET} (docs/security.md, Passwords in SQL)."
-        )
+        ))
     }))
 }
 

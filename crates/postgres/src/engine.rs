@@ -9,6 +9,7 @@ use sqlparser::ast::{Ident, ObjectName};
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::job::JobHandle;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_net::scram::Verifier;
 use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql::session::{
@@ -156,7 +157,10 @@ pub trait Engine: Send {
 
     /// The cluster services for a write to a plain table. `check` fails if the statement has been
     /// interrupted.
-    fn table_host<'a>(&self, _check: &'a dyn Fn() -> Result<(), String>) -> Option<Box<dyn TableHost + 'a>> {
+    fn table_host<'a>(
+        &self,
+        _check: &'a dyn Fn() -> Result<(), CodedError>,
+    ) -> Option<Box<dyn TableHost + 'a>> {
         None
     }
 }
@@ -185,5 +189,5 @@ pub trait StagedDdl {
     ///
     /// # Errors
     /// When the cluster rejects it, or `check_cancelled` fails. The caller must then roll back.
-    fn commit(&mut self, check_cancelled: &dyn Fn() -> Result<(), String>) -> Result<Vec<String>, Error>;
+    fn commit(&mut self, check_cancelled: &dyn Fn() -> Result<(), CodedError>) -> Result<Vec<String>, Error>;
 }

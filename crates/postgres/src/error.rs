@@ -1,5 +1,6 @@
 //! Maps errors to PostgreSQL's wording and to the SQLSTATE codes that client programs depend on.
 
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql_parser::error::SqlError;
@@ -23,38 +24,30 @@ pub(crate) fn syntax_error(near: Option<&str>) -> Error {
     )
 }
 
-/// Converts an engine error message to a PostgreSQL error. The SQLSTATE comes from the [`SqlState`] tag in
-/// the message, or is `otherwise` if the message has no tag.
-pub fn of_message(otherwise: &'static str, message: &str) -> Error {
-    let Some(state) = SqlState::of(message) else { return error(otherwise, message) };
+/// Converts an engine error to a PostgreSQL error, with secrets redacted. `otherwise` is the SQLSTATE for an error
+/// that has none.
+pub fn of_coded(otherwise: &'static str, cause: impl Into<CodedError>) -> Error {
+    let CodedError { message, state } = cause.into().redacted();
     let code = match state {
-        SqlState::NotSupportedInBatchMode => "0A000",
-        SqlState::UnfinishedStatement => "42601",
-        _ => state.code(),
+        None => otherwise,
+        Some(SqlState::NotSupportedInBatchMode) => "0A000",
+        Some(SqlState::UnfinishedStatement) => "42601",
+        Some(state) => state.code(),
     };
-
-    let text = SqlState::untagged(message);
-    error(code, postgres_wording(state, &text).unwrap_or_else(|| text.into_owned()))
+    error(code, message)
 }
 
-/// Rewords the errors whose text some clients parse. The SQLSTATE never depends on the wording.
-fn postgres_wording(state: SqlState, text: &str) -> Option<String> {
-    match state {
-        SqlState::UndefinedColumn => {
-            let (name, _) = text.strip_prefix("Column '")?.split_once('\'')?;
-            Some(format!("column \"{name}\" does not exist"))
-        }
+/// PostgreSQL's message for an undefined name, which some clients parse.
+fn postgres_wording(cause: &SqlError) -> Option<String> {
+    let name = &cause.undefined.as_ref()?.name;
+    match cause.state? {
+        SqlState::UndefinedColumn => Some(format!("column \"{name}\" does not exist")),
         SqlState::UndefinedTable => {
-            let (_, path) = text.split_once("` does not exist")?.0.rsplit_once('`')?;
-            let name = path.trim_start_matches("default_catalog.").trim_start_matches("default_database.");
+            let name = name.trim_start_matches("default_catalog.").trim_start_matches("default_database.");
             Some(format!("relation \"{name}\" does not exist"))
         }
         SqlState::UndefinedFunction => {
-            let call = text.strip_prefix("No match found for function signature ")?;
-            // Strip the advice at the end of the engine's message, because it applies only to Flink SQL.
-            let advice = ["; in Flink SQL", "; did you mean"].iter().find_map(|advice| call.find(advice));
-            let call = &call[..advice.unwrap_or(call.len())];
-            Some(format!("function {} does not exist", call.replace(['<', '>'], "").to_lowercase()))
+            Some(format!("function {} does not exist", name.replace(['<', '>'], "").to_lowercase()))
         }
         _ => None,
     }
@@ -70,5 +63,6 @@ pub fn of_sql(cause: &SqlError) -> Error {
         Catalog => "42704",
         Configuration => "22023",
     };
-    of_message(code, &streamkeeper_diagnostics::secret::hidden(&cause.message))
+    let message = postgres_wording(cause).unwrap_or_else(|| cause.message.clone());
+    of_coded(code, CodedError { message, state: cause.state })
 }

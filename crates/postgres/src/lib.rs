@@ -51,7 +51,7 @@ pub use streamkeeper_pg_catalog::Error;
 
 pub use self::engine::{AuthMethod, Cluster, Engine, StatementOutput};
 pub use self::engine::{Role, StagedDdl};
-pub use self::error::{of_message, of_sql};
+pub use self::error::{of_coded, of_sql};
 pub use self::server::{Limits, Server};
 pub use self::tables::{RelationCache, Tables};
 

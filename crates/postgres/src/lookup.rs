@@ -14,7 +14,7 @@ use streamkeeper_sql_operators::materialized_table::Reader;
 use streamkeeper_sql_parser::parser::TextType;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use crate::error::{Result, of_message};
+use crate::error::{Result, of_coded};
 use crate::interrupt::Interrupt;
 use crate::lexer::{Cursor, Token, TokenKind};
 use crate::tables::{Table, Tables};
@@ -152,9 +152,7 @@ impl Lookup {
             }
         }
         let found = self.reader.look_up(keys, &|| interrupt.check().is_ok());
-        found.map_err(|failure| {
-            interrupt.check().err().unwrap_or_else(|| of_message("55000", &failure.to_string()))
-        })
+        found.map_err(|failure| interrupt.check().err().unwrap_or_else(|| of_coded("55000", failure)))
     }
 }
 

@@ -20,7 +20,7 @@ use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_types::schema::{DataType, Field};
 
 use crate::engine::Engine;
-use crate::error::{Result, error, of_message, of_sql};
+use crate::error::{Result, error, of_coded, of_sql};
 use crate::interrupt::Interrupt;
 use crate::lock;
 use crate::query_limit::{Admission, QueryLimiter, QueryPermit};
@@ -48,7 +48,7 @@ fn in_batch_or_streaming_mode<T: Send>(
         let mut attempt = |mode| session.set(RUNTIME_MODE, mode).and_then(|_| work(session, &query));
         let result = attempt("batch").or_else(|error| {
             attempt("streaming").map_err(|streaming_error| {
-                if error.state() == Some(SqlState::NotSupportedInBatchMode) { streaming_error } else { error }
+                if error.state == Some(SqlState::NotSupportedInBatchMode) { streaming_error } else { error }
             })
         });
 
@@ -254,10 +254,8 @@ impl RunningQuery {
                 Ok(JobStatus::Finished) => Ok(()),
                 Ok(_) => Err(error("57014", "canceling statement due to user request")),
                 // Strip the task and attempt prefix, which means nothing to a client.
-                Err(streamkeeper_dataflow::Error::Task { source, .. }) => {
-                    Err(of_message("22000", &source.to_string()))
-                }
-                Err(failure) => Err(of_message("22000", &failure.to_string())),
+                Err(streamkeeper_dataflow::Error::Task { source, .. }) => Err(of_coded("22000", source)),
+                Err(failure) => Err(of_coded("22000", failure)),
             });
         };
         std::thread::Builder::new()

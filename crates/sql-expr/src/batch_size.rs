@@ -154,7 +154,7 @@ pub fn ranges_of(bytes: &[usize]) -> impl Iterator<Item = Range<usize>> {
 /// When `bytes` exceeds Arrow's limit of 2 GiB per array, or memory is short.
 pub fn reserve(bytes: usize, purpose: &str) -> OperatorResult<Reservation> {
     if bytes > MAX_ALLOCATION_BYTES {
-        return Err(OperatorError::fatal(SqlState::ProgramLimitExceeded.tag(format!(
+        return Err(OperatorError::from(SqlState::ProgramLimitExceeded.error(format!(
             "{purpose} needs {} MiB, which exceeds the limit of 2 GiB per batch. Use fewer or shorter values",
             bytes >> 20
         ))));

@@ -76,7 +76,7 @@ impl Models {
         let span = create.name.span();
         if self.named.contains_key(&name) {
             let duplicate =
-                SqlError::catalog(SqlState::DuplicateTable.tag(format!("model `{name}` already exists")))
+                SqlError::catalog(SqlState::DuplicateTable.error(format!("model `{name}` already exists")))
                     .at(span);
             return if create.if_not_exists { Ok(()) } else { Err(duplicate) };
         }

@@ -115,9 +115,9 @@ impl AggregateCall {
     /// layout.
     pub fn identity(&self) -> String {
         if let AggregateFunction::Postgres(function) = self.function {
-return function.identity();
-}
-let Some(function) = &self.of_user else { return self.function.sql_name().to_owned() };
+            return function.identity();
+        }
+        let Some(function) = &self.of_user else { return self.function.sql_name().to_owned() };
         let layout = function.evaluation.accumulation().map(|accumulation| accumulation.layout());
         format!("{} {}", function.identity, layout.unwrap_or_default())
     }

@@ -112,7 +112,7 @@ pub(crate) fn explain_unskippable(bad_rows: &BadRows, error: OperatorError) -> O
     if !error.is_bad_row() || !bad_rows.has_dead_letters() {
         return error;
     }
-    let explained = error.with_message(format_args!(
+    let explained = error.map_message(|error| format!(
         "{error} (the row cannot be a dead letter, because its retraction could not be matched: catch the error in \
          the UDF, or declare the UDF deterministic)"
     ));
@@ -165,7 +165,9 @@ impl Expr for NullOnError {
         }
         let first = self.eval(&batch.slice(0, half))?.into_array(half)?;
         let second = self.eval(&batch.slice(half, row_count - half))?.into_array(row_count - half)?;
-        concat(&[&first, &second]).map(ColumnarValue::Array).map_err(|error| EvalError(error.to_string()))
+        concat(&[&first, &second])
+            .map(ColumnarValue::Array)
+            .map_err(|error| EvalError::new(error.to_string()))
     }
 
     fn data_type(&self) -> &DataType {

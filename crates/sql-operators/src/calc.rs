@@ -27,6 +27,7 @@ use streamkeeper_sql_expr::expr::watermark::{bind_watermark, reads_watermark};
 use streamkeeper_sql_expr::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, fold};
 use streamkeeper_sql_expr::spec::CalcSpec;
 use streamkeeper_sql_expr::udf::task_failure;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::Field;
 
 pub use self::failed_rows::FailedRowMatch;
@@ -102,7 +103,7 @@ impl Calc {
         let outputs = live.projection.as_ref().map(|outputs| outputs.iter().map(bind).collect::<Vec<_>>());
 
         self.program = FilteredProjection::compile(filter.as_ref(), outputs.as_deref(), &live.context)
-            .map_err(OperatorError::fatal)?;
+            .map_err(|error| OperatorError::coded(SqlError::from(error), false))?;
         Ok(())
     }
 

@@ -80,7 +80,7 @@ impl ResultScreen {
         }
         if self.spec.is_required {
             for error in errors.values_mut() {
-                *error = error.with_message(format_args!("{error} ({REQUIRED_ROW_NOTE})"));
+                *error = error.map_message(|error| format!("{error} ({REQUIRED_ROW_NOTE})"));
             }
         }
 

@@ -143,7 +143,7 @@ impl Unnest {
             return Ok(());
         };
         let Some(finisher) = function.evaluation.finisher() else { return Ok(()) };
-        let rows = finisher.finish().map_err(|error| task_failure(format!("{}: {error}", function.name)))?;
+        let rows = finisher.finish().map_err(|error| task_failure(error.0.context(&function.name)))?;
         // Emit nothing for an empty result, because an outer join must not pad the last row again.
         if rows.as_list_opt::<i32>().is_none_or(|rows| rows.values().is_empty()) {
             return Ok(());

@@ -269,7 +269,7 @@ impl WindowRows {
             if !error.is_recoverable() {
                 return Err(error);
             }
-            notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
+            notice::warn_of_failed_spill(&error);
             self.disk.next_spill_at = Some(Instant::now() + SPILL_RETRY_DELAY);
         }
         Ok(())

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use sqlparser::parser::ParserError;
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::secret::{HIDDEN, hidden, secrets};
 use streamkeeper_diagnostics::sql_state::SqlState;
 
@@ -49,31 +50,44 @@ impl Location {
     }
 }
 
+/// A name that a statement uses, but that nothing defines.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UndefinedName {
+    /// The path of a table, the name of a column, or the signature of a function.
+    pub name: String,
+    /// The suggestion with which the error's message ends. May be empty.
+    pub suggestion: String,
+}
+
 /// An error from parsing, validating or planning a statement.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SqlError {
     /// The stage that rejected the statement.
     pub kind: ErrorKind,
     /// A sentence that states the problem and the remedy.
     pub message: String,
+    /// The SQLSTATE, if the error has one that is more specific than its kind.
+    pub state: Option<SqlState>,
+    /// The table, column or function that does not exist, if that is the error.
+    pub undefined: Option<Box<UndefinedName>>,
     /// The source location, if known. It is boxed to keep `Result`s small.
     pub location: Option<Box<Location>>,
 }
 
 impl SqlError {
     /// An error without a source location.
-    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), location: None }
+    pub fn new(kind: ErrorKind, message: impl Into<CodedError>) -> Self {
+        let CodedError { message, state } = message.into();
+        Self { kind, message, state, undefined: None, location: None }
     }
 
     /// A syntax error.
-    pub fn parse(message: impl Into<String>, span: Span) -> Self {
+    pub fn parse(message: impl Into<CodedError>, span: Span) -> Self {
         Self::new(ErrorKind::Parse, message).at(span)
     }
 
     /// An error for a statement that is well-formed but invalid.
-    pub fn validation(message: impl Into<String>, span: Span) -> Self {
+    pub fn validation(message: impl Into<CodedError>, span: Span) -> Self {
         Self::new(ErrorKind::Validation, message).at(span)
     }
 
@@ -84,23 +98,27 @@ impl SqlError {
     }
 
     /// An error for a catalog object that is missing or already exists.
-    pub fn catalog(message: impl Into<String>) -> Self {
+    pub fn catalog(message: impl Into<CodedError>) -> Self {
         Self::new(ErrorKind::Catalog, message)
     }
 
-    /// The error's SQLSTATE, if it has one that is more specific than its kind.
-    pub fn state(&self) -> Option<SqlState> {
-        SqlState::of(&self.message)
+    /// Records the name that does not exist, and appends `suggestion` to the message.
+    #[must_use]
+    pub fn of_undefined(mut self, name: impl ToString, suggestion: String) -> Self {
+        self.message.push_str(&suggestion);
+        self.undefined = Some(Box::new(UndefinedName { name: name.to_string(), suggestion }));
+        self
     }
 
-    /// Edits the text of the message, and preserves its SQLSTATE.
-    pub fn edit_message(&mut self, edit: impl FnOnce(&mut String)) {
-        let mut text = SqlState::untagged(&self.message).into_owned();
-        edit(&mut text);
-        self.message = match self.state() {
-            Some(state) => state.tag(text),
-            None => text,
-        };
+    /// Appends a suggestion to the message, in place of the one for an undefined name.
+    pub fn replace_suggestion(&mut self, suggestion: &str) {
+        if let Some(undefined) = &mut self.undefined
+            && let Some(rest) = self.message.strip_suffix(&undefined.suggestion)
+        {
+            self.message.truncate(rest.len());
+            suggestion.clone_into(&mut undefined.suggestion);
+        }
+        self.message.push_str(suggestion);
     }
 
     /// Sets the source location, unless the error already has one.
@@ -118,19 +136,17 @@ impl SqlError {
         Self { location: None, ..self }
     }
 
-    /// The error message, with the secrets in the SQL `text` redacted.
-    pub fn told(&self, text: &str) -> String {
-        redact_message(&self.message, secrets(text).into_iter().map(|secret| &text[secret])).to_string()
+    /// The message and the code, with the secrets in the SQL `text` redacted.
+    pub fn told(&self, text: &str) -> CodedError {
+        let message = redact_message(&self.message, secrets(text).into_iter().map(|secret| &text[secret]));
+        CodedError { message, state: self.state }
     }
 
     /// Renders `file:line:column: message`, the source line, and carets under the construct. Secrets are
     /// redacted.
     pub fn render(&self, text: &str, file: Option<&str>) -> String {
         let secrets = secrets(text);
-        let message = redact_message(
-            &SqlState::untagged(&self.message),
-            secrets.iter().map(|secret| &text[secret.clone()]),
-        );
+        let message = redact_message(&self.message, secrets.iter().map(|secret| &text[secret.clone()]));
         let mut out = String::new();
         if let Some(file) = file {
             let _ = write!(out, "{file}:");
@@ -186,6 +202,20 @@ impl SqlError {
         let shown = line.replace('\t', TAB);
         let _ = write!(out, "\n {gutter} |\n {number} | {shown}\n {gutter} | {pad}{carets}");
         out
+    }
+}
+
+impl std::fmt::Display for SqlError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        CodedError::from(self.clone()).fmt(f)
+    }
+}
+
+impl std::error::Error for SqlError {}
+
+impl From<SqlError> for CodedError {
+    fn from(error: SqlError) -> Self {
+        Self { message: error.message, state: error.state }
     }
 }
 
@@ -286,7 +316,7 @@ impl From<ParserError> for SqlError {
             ParserError::RecursionLimitExceeded => {
                 return Self::new(
                     ErrorKind::Parse,
-                    SqlState::StatementTooComplex.tag(format!(
+                    SqlState::StatementTooComplex.error(format!(
                         "the statement is nested too deeply: more than {MAX_NESTING} levels of \
                          parentheses, subqueries or function calls; split it with views or WITH"
                     )),

@@ -91,7 +91,7 @@ fn inode(file: Option<&File>) -> io::Result<Option<u64>> {
 fn conflict(([.., name], _): &TableKey) -> OperatorError {
     let message =
         format!("another statement of the session has changed `{name}` meanwhile; run this one again");
-    OperatorError::fatal(SqlState::SerializationFailure.tag(message))
+    OperatorError::from(SqlState::SerializationFailure.error(message))
 }
 
 impl OpenTable {

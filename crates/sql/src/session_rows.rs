@@ -25,8 +25,8 @@ impl SessionRows {
         let key = (table.path.clone(), storage);
 
         let local = self.local.get(&key, shape);
-        let reader = reader
-            .of_plain_table(local.map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?);
+        let reader =
+            reader.of_plain_table(local.map_err(|error| SqlError::new(ErrorKind::Validation, error))?);
 
         Ok(match self.uncommitted.get(&key) {
             Some(changes) if !table.is_changelog() => reader.with_uncommitted(shape, changes.clone()),

@@ -107,9 +107,9 @@ pub use streamkeeper_datastream as datastream;
 #[doc = include_str!("../examples/README.md")]
 struct Manual;
 
-#[cfg(feature = "cluster")]
-pub use streamkeeper_node::{NO_SECRET_KEY, hosts, live_config, logging, roles};
 pub use streamkeeper_node::{application, interrupt, signals};
+#[cfg(feature = "cluster")]
+pub use streamkeeper_node::{hosts, live_config, logging, roles};
 
 /// The common imports for writing jobs: the typed DataStream API, its connectors, a SQL session, and the
 /// runtime.

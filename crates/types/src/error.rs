@@ -7,6 +7,9 @@ pub enum ConnectorError {
     /// The table definition uses something unknown or unsupported.
     #[error("{0}")]
     InvalidTable(String),
+    /// A catalog cannot create this table, because it exists.
+    #[error("the table `{0}` already exists")]
+    TableExists(String),
     /// A file or directory is missing or unreadable.
     #[error("{action} {path}: {reason}")]
     Io {

@@ -114,7 +114,7 @@ pub(super) fn query_job_managers(rest: &RestClient, facts: &mut Facts) {
                 manager.version = Some(Ok(version.unwrap_or_else(|| "an unknown version".into())));
                 manager.zone = value["zone"].as_str().map(str::to_owned);
                 manager.problem = value["problem"].as_str().map(str::to_owned);
-                manager.warning = value["warning"].as_str().map(str::to_owned);
+                manager.warnings = serde_json::from_value(value["warnings"].clone()).unwrap_or_default();
                 manager.clock_skew_ms = date.map(|date| date - now);
             }
             Err(reason) => manager.version = Some(Err(reason)),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use streamkeeper_cluster_common::process_warning::ProcessWarning;
 use streamkeeper_connectors::db::postgres::cdc::orphaned_slots::OrphanedSlot;
 
 /// All collected facts.
@@ -125,7 +126,7 @@ pub(super) struct JobManagerFacts {
     /// The JobManager's failing ZooKeeper operation and its error, if there is one.
     pub(super) problem: Option<String>,
     /// The warnings that the JobManager publishes.
-    pub(super) warning: Option<String>,
+    pub(super) warnings: Vec<ProcessWarning>,
     /// The JobManager's clock minus the local clock, in milliseconds. The resolution is one second.
     pub(super) clock_skew_ms: Option<i64>,
 }
@@ -144,7 +145,7 @@ pub(super) struct TaskManagerFacts {
     /// positive value means that the TaskManager's clock is ahead.
     pub(super) clock_ahead_ms: i64,
     /// The warnings that the TaskManager publishes.
-    pub(super) warning: Option<String>,
+    pub(super) warnings: Vec<ProcessWarning>,
     /// Tasks that were cancelled but have not stopped.
     pub(super) stuck_tasks: Vec<String>,
 }

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use serde_json::json;
 use streamkeeper_cluster::has_plain_passwords;
+use streamkeeper_cluster_common::process_warning::WarningKind;
 use streamkeeper_dataflow::checkpoint::location::without_scheme;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::private::is_open_to_others;
-use streamkeeper_node::{MAKE_PRIVATE_COMMAND, NO_SECRET_KEY};
 
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, ServerFacts, host};
 use super::finding::count_with_noun;
@@ -212,10 +212,10 @@ fn is_embedded_keeper(facts: &Facts, server: &ServerFacts) -> bool {
 
 fn check_passwords(facts: &Facts) -> ChecklistItem {
     let plaintext_count = facts.table_ddl.iter().filter(|statement| has_plain_passwords(statement)).count();
-    let managers = facts.job_managers.iter().map(|manager| &manager.warning);
-    let mut warnings = managers.chain(facts.task_managers.iter().map(|worker| &worker.warning)).flatten();
+    let managers = facts.job_managers.iter().map(|manager| &manager.warnings);
+    let mut warnings = managers.chain(facts.task_managers.iter().map(|worker| &worker.warnings)).flatten();
     match plaintext_count {
-        0 if warnings.any(|warning| warning.contains(NO_SECRET_KEY)) => failed_item(
+        0 if warnings.any(|warning| warning.kind == WarningKind::NoSecretKey) => failed_item(
             "passwords",
             "the processes have no key to encrypt passwords in SQL",
             PASSWORDS_REMEDY,
@@ -250,13 +250,9 @@ fn check_files(facts: &Facts) -> ChecklistItem {
     let (readable, private): (Vec<&str>, Vec<&str>) =
         local.partition(|path| is_open_to_others(Path::new(path)));
 
-    let mut warnings = facts
-        .task_managers
-        .iter()
-        .filter_map(|worker| worker.warning.as_ref())
-        .flat_map(|warning| warning.lines());
-    if let Some(warning) = warnings.find(|warning| warning.contains(MAKE_PRIVATE_COMMAND)) {
-        return failed_item("files", warning, FILES_REMEDY);
+    let mut warnings = facts.task_managers.iter().flat_map(|worker| &worker.warnings);
+    if let Some(warning) = warnings.find(|warning| warning.kind == WarningKind::OpenDirectories) {
+        return failed_item("files", &warning.text, FILES_REMEDY);
     }
 
     match readable.first() {
@@ -347,7 +343,8 @@ mod tests {
         open.table_ddl = vec!["CREATE TABLE t WITH ('password' = 'x')".into()];
         assert_eq!(check_statuses(&open), [NotOk, NotOk, NotOk, NotOk, Unknown, NotOk, Fine, NotOk]);
 
-        open.task_managers[0].warning = Some("Other users can look into /x: chmod 700 /x".into());
+        open.task_managers[0].warnings =
+            vec![WarningKind::OpenDirectories.warning("Other users can look into /x: chmod 700 /x".into())];
         assert_eq!(check_statuses(&open)[6], NotOk);
 
         let mut hardened = facts(&[
@@ -371,7 +368,7 @@ mod tests {
         hardened.servers[0].four_letter_responses.insert("srvr", Some(version.into()));
         assert_eq!(check_statuses(&hardened), [Fine; 8]);
 
-        hardened.job_managers[0].warning = Some(NO_SECRET_KEY.into());
+        hardened.job_managers[0].warnings = vec![WarningKind::NoSecretKey.warning("no key".into())];
         assert_eq!((check_statuses(&hardened)[5], failed_count(&evaluate_checklist(&hardened))), (NotOk, 1));
 
         assert_eq!(check_statuses(&Facts::new("1")), [Unknown; 8]);

@@ -101,11 +101,11 @@ fn check_reported_problems(managers: &[JobManagerFacts]) -> Vec<Finding> {
 
 /// Converts the warnings that processes publish to findings, one per line.
 fn check_exposure(facts: &Facts) -> Vec<Finding> {
-    let managers = facts.job_managers.iter().map(|manager| (&manager.id, &manager.warning));
-    let workers = facts.task_managers.iter().map(|worker| (&worker.id, &worker.warning));
-    let warnings = managers.chain(workers).flat_map(|(id, warnings)| {
-        warnings.iter().flat_map(|warnings| warnings.lines()).map(move |line| (id, line))
-    });
+    let managers = facts.job_managers.iter().map(|manager| (&manager.id, &manager.warnings));
+    let workers = facts.task_managers.iter().map(|worker| (&worker.id, &worker.warnings));
+    let warnings = managers
+        .chain(workers)
+        .flat_map(|(id, warnings)| warnings.iter().map(move |warning| (id, warning.text.as_str())));
     let to_finding = |(id, warning): (&String, &str)| {
         let impact = "anyone who submits a job can read and write whatever the cluster's processes can";
         let remedy = "follow the warning (streamkeeper doctor --security lists all checks), or restrict who can \
@@ -274,7 +274,7 @@ mod tests {
             version: Some(Ok("1".into())),
             clock_skew_ms: Some(-400),
             problem: None,
-            warning: None,
+            warnings: Vec::new(),
             zone: None,
         }
     }
@@ -288,7 +288,7 @@ mod tests {
             rejection: None,
             zone: None,
             clock_ahead_ms: -30,
-            warning: None,
+            warnings: Vec::new(),
             stuck_tasks: Vec::new(),
         }
     }

@@ -263,7 +263,7 @@ fn read_task_managers(client: &mut Client, layout: &Layout) -> Result<Vec<TaskMa
         version: streamkeeper_cluster::describe_release(&document["details"]).unwrap_or_default(),
         rejection: document["details"]["rejected"].as_str().map(str::to_owned),
         clock_ahead_ms: document["started_ms"].as_i64().unwrap_or_default() - created_ms,
-        warning: document["details"]["warning"].as_str().map(str::to_owned),
+        warnings: serde_json::from_value(document["details"]["warnings"].clone()).unwrap_or_default(),
         stuck_tasks: super::stuck_tasks::describe_stuck_tasks(&document["details"]),
     };
     Ok(read_child_documents(client, &layout.task_managers())?.iter().map(to_facts).collect())

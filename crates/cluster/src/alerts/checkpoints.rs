@@ -5,7 +5,7 @@ use streamkeeper_cluster_alerts::core::AlertCondition;
 use streamkeeper_cluster_alerts::rules::{CHECKPOINT_FILES_LOST, NO_CHECKPOINT, SLOW_CHECKPOINT};
 use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
-use streamkeeper_dataflow::snapshot::increment::FILES_LOST;
+use streamkeeper_dataflow::base::notice::Kind;
 
 use super::observe::{RuleMatches, job_label};
 use super::tasks::slowest_operator;
@@ -87,7 +87,7 @@ fn idle_end_ms(job: &JobView, now: i64) -> Option<i64> {
 
 /// Detects a recent notice that files of the job's checkpoints are missing.
 pub(super) fn detect_lost_files(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
-    let notices = job.notices.iter().filter(|notice| notice.text.starts_with(FILES_LOST));
+    let notices = job.notices.iter().filter(|notice| notice.kind == Kind::FilesLost);
     let last = notices.max_by_key(|notice| notice.last_ms)?;
     (now - last.last_ms < settings.time_ms(&CHECKPOINT_FILES_LOST)).then(|| {
         let text = Some(format!("{}: {}", job_label(job), last.sentence()));
@@ -171,7 +171,7 @@ fn describe_longest_phase(job: &JobView, checkpoint: &CheckpointView, end: i64) 
 mod tests {
     use std::sync::Arc;
 
-    use streamkeeper_dataflow::base::notice::{Kind, Notice};
+    use streamkeeper_dataflow::base::notice::Notice;
     use streamkeeper_dataflow::config::Config;
     use streamkeeper_dataflow::data::element::BarrierKind;
     use streamkeeper_dataflow::task::BarrierTimings;
@@ -182,15 +182,15 @@ mod tests {
 
     #[test]
     fn lost_files_raise_an_alert_for_an_hour() {
-        let fires = |text: &str, now| {
+        let fires = |kind, now| {
             let mut job = job_of(&[]);
-            let notice = Notice { source: 1, kind: Kind::Warning, text: text.into(), times: 1, rows: 0 };
+            let notice = Notice { source: 1, kind, text: "a notice".into(), times: 1, rows: 0 };
             Arc::make_mut(&mut job.notices).add(&notice, 0);
             detect_lost_files(&job, &Settings::default(), now).is_some()
         };
-        let lost = format!("{FILES_LOST} in /c");
+
         assert_eq!(
-            [fires(&lost, 1), fires(&lost, 3_600_000), fires("another warning", 1)],
+            [fires(Kind::FilesLost, 1), fires(Kind::FilesLost, 3_600_000), fires(Kind::Warning, 1)],
             [true, false, false]
         );
     }

@@ -15,7 +15,6 @@ use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTERS_METRIC;
 use streamkeeper_dataflow::base::notice::Kind;
-use streamkeeper_dataflow::monitoring::stall::STALL_MESSAGE;
 
 use super::{checkpoints, tasks};
 use crate::jobmanager::view::{ClusterView, Failure, JobView, NoticeView};
@@ -195,7 +194,7 @@ fn detect_failed_jobs(jobs: &[&JobView], settings: &Settings, now: i64) -> Vec<A
         .filter(has_failed_recently)
         .filter(|failed| !jobs.iter().any(|job| is_resubmission(failed, job)));
     let to_condition = |job: &&JobView| {
-        let error = job.error.as_deref().unwrap_or("the cause is unknown");
+        let error = job.error.clone().unwrap_or_else(|| "the cause is unknown".into());
         let text = format!("{} has failed: {error}", job_label(job));
         AlertCondition {
             happened: i64::try_from(job.ended_ms).ok(),
@@ -227,7 +226,7 @@ fn detect_lossy_plan(job: &JobView) -> Option<AlertCondition> {
 
 /// Detects that a job has deadlocked recently.
 fn detect_deadlock(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
-    let last = job.failures.entries.iter().rfind(|failure| failure.message.starts_with(STALL_MESSAGE))?;
+    let last = job.failures.entries.iter().rfind(|failure| failure.is_deadlock)?;
     let text = Some(format!("{}: {}", job_label(job), last.message));
     let condition =
         AlertCondition { happened: Some(last.at_ms), ..AlertCondition::new(&DEADLOCK, &*job.id, text) };
@@ -461,9 +460,10 @@ mod tests {
     #[test]
     fn deadlock_alert_fires_for_ten_minutes() {
         let mut stalled = job("a");
-        let message = format!("{STALL_MESSAGE}: a is backpressured by b");
+        let message = "deadlock detected: a is backpressured by b".to_owned();
         Arc::make_mut(&mut stalled.failures).add(Failure {
             at_ms: 0,
+            is_deadlock: true,
             message,
             task: None,
             worker: String::new(),

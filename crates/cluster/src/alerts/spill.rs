@@ -6,7 +6,7 @@
 use streamkeeper_cluster_alerts::core::AlertCondition;
 use streamkeeper_cluster_alerts::rules::SPILL_DISK;
 use streamkeeper_cluster_alerts::settings::Settings;
-use streamkeeper_dataflow::spill::is_spill_failure;
+use streamkeeper_dataflow::base::notice::Kind;
 
 use super::observe::job_label;
 use crate::jobmanager::view::{JobView, NoticeView};
@@ -25,7 +25,8 @@ pub(super) fn evaluate(
     now: i64,
 ) -> Option<AlertCondition> {
     let window_ms = settings.time_ms(&SPILL_DISK);
-    let is_recent = |notice: &&NoticeView| now - notice.last_ms < window_ms && is_spill_failure(&notice.text);
+    let is_recent =
+        |notice: &&NoticeView| now - notice.last_ms < window_ms && notice.kind == Kind::SpillFailed;
     let is_adopted =
         |job: &JobView| i64::try_from(job.submitted_ms).is_ok_and(|submitted_ms| submitted_ms < leads_since);
 
@@ -58,7 +59,7 @@ mod tests {
     use std::sync::Arc;
 
     use streamkeeper_coordination::jobs::Job;
-    use streamkeeper_dataflow::base::notice::{Kind, Notice};
+    use streamkeeper_dataflow::base::notice::Notice;
     use streamkeeper_dataflow::spill::SpilledRows;
 
     use super::*;
@@ -75,7 +76,8 @@ mod tests {
     /// A job that was submitted at 1 s, and has warned at `at`.
     fn job(id: &str, text: String, at: i64) -> JobView {
         let mut job = JobView { submitted_ms: 1_000, ..view_from_documents(id, &Job::default()) };
-        let notice = Notice { source: 1, kind: Kind::Warning, text, times: 1, rows: 0 };
+        let kind = if text == failure() { Kind::SpillFailed } else { Kind::Warning };
+        let notice = Notice { source: 1, kind, text, times: 1, rows: 0 };
         Arc::make_mut(&mut job.notices).add(&notice, at);
         job
     }

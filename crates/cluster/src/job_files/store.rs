@@ -160,7 +160,7 @@ impl ChunkStore {
     /// Checks that a job's files are within the limit, and records the store in its spec. Returns the path of a
     /// file whose chunks are missing, if any.
     pub(crate) fn check(&self, spec: &mut JobSpec) -> Result<Option<PathBuf>> {
-        let invalid = |reason| Error::InvalidJob { job: spec.name.clone(), reason };
+        let invalid = |reason| Error::invalid_job(spec.name.clone(), reason);
         let files = files_of(spec).map_err(invalid)?;
         if files.is_empty() {
             return Ok(None);

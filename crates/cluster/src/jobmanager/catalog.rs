@@ -75,7 +75,10 @@ impl CatalogCache {
         for change in changes {
             let Change::Object { database, object, content: Some(_), .. } = change else { continue };
             if let Some(reason) = errors.remove(&(database.clone(), object.clone())) {
-                return Err(Error::InvalidObject { object: format!("{database}.{object}"), reason });
+                return Err(Error::InvalidObject {
+                    object: format!("{database}.{object}"),
+                    reason: reason.into(),
+                });
             }
         }
         block_on(async {

@@ -18,7 +18,7 @@ impl JobManagerHandle {
         spec: &mut JobSpec,
         previous: Option<&JobSpec>,
     ) -> Result<Vec<PackedFile>> {
-        let invalid = |spec: &JobSpec, reason| Error::InvalidJob { job: spec.name.clone(), reason };
+        let invalid = |spec: &JobSpec, reason| Error::invalid_job(spec.name.clone(), reason);
         let mut local = Vec::new();
         if spec.details.files.is_none() && self.files().max_bytes() > 0 {
             local = self.planner().local_files(spec).unwrap_or_else(|reason| {

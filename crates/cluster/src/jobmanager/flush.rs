@@ -12,6 +12,7 @@ use streamkeeper_dataflow::backend::queryable::versions::{InputVersions, TableVe
 use streamkeeper_dataflow::backend::queryable::{
     Directory, ExpectedSchema, ShardError, ShardQuery, TableName,
 };
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::handle::JobManagerHandle;
@@ -57,8 +58,11 @@ fn dependents(catalog: &Catalog) -> BTreeMap<TableName, BTreeSet<TableName>> {
 }
 
 impl JobManagerHandle {
-    pub(super) fn flush(&self, check_cancelled: &dyn Fn() -> Result<(), String>) -> Result<(), String> {
-        let dependents = dependents(&*self.catalog().map_err(|error| error.to_string())?);
+    pub(super) fn flush(
+        &self,
+        check_cancelled: &dyn Fn() -> Result<(), CodedError>,
+    ) -> Result<(), CodedError> {
+        let dependents = dependents(&*self.catalog()?);
         let started_at = Instant::now();
         let mut required = BTreeMap::new();
 
@@ -68,12 +72,12 @@ impl JobManagerHandle {
                 let reason = match self.has_caught_up(table, sources, &mut required, is_retry) {
                     Ok(true) | Err(ShardError::Gone(_)) => break,
                     Ok(false) => "it is still processing earlier changes".to_owned(),
-                    Err(error) => error.to_string(),
+                    Err(error) => CodedError::from(error).message,
                 };
                 if started_at.elapsed() > FLUSH_TIMEOUT {
                     let seconds = FLUSH_TIMEOUT.as_secs();
                     let message = format!("`{table}` has not caught up within {seconds} s: {reason}");
-                    return Err(SqlState::ObjectNotInPrerequisiteState.tag(message));
+                    return Err(SqlState::ObjectNotInPrerequisiteState.error(message));
                 }
 
                 check_cancelled()?;

@@ -24,6 +24,7 @@ use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, parse_directory};
 use streamkeeper_dataflow::job::check_restorable_from;
 use streamkeeper_dataflow::job::trigger::Trigger;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_zookeeper::block_on;
 
 use super::catalog::CatalogCache;
@@ -152,8 +153,9 @@ impl JobManagerHandle {
             default_interval::apply(&*self.planner, &mut spec);
         }
         let planned = self.plan_submission(&mut spec, existing);
-        let fail = |reason: String| Error::InvalidJob { job: spec.name.clone(), reason };
-        let JobPlan { graph, settings, .. } = planned.map_err(fail)?;
+        let fail = |reason: String| Error::invalid_job(spec.name.clone(), reason);
+        let JobPlan { graph, settings, .. } =
+            planned.map_err(|error| Error::invalid_job(spec.name.clone(), error))?;
         ScalingSettings::check(&spec.configuration).map_err(fail)?;
 
         if let Some(path) = &settings.recovery_path
@@ -198,7 +200,7 @@ impl JobManagerHandle {
         &self,
         spec: &mut JobSpec,
         existing: impl Fn() -> Option<JobSpec>,
-    ) -> std::result::Result<JobPlan, String> {
+    ) -> std::result::Result<JobPlan, CodedError> {
         let planner = &*self.planner;
         let mut planned = key_groups::plan_submission(planner, spec, &existing);
         // Prefer the plan's restore path, because the job's statements can set it too.
@@ -209,7 +211,7 @@ impl JobManagerHandle {
         match path.map(|path| plan_version::inherit_from_path(planner, spec, &path)) {
             Some(Ok(true)) => planned = key_groups::plan_submission(planner, spec, &existing),
             // An existing job no longer needs the savepoint that it started from.
-            Some(Err(reason)) if existing().is_none() => return Err(reason),
+            Some(Err(reason)) if existing().is_none() => return Err(reason.into()),
             _ => {}
         }
 
@@ -254,7 +256,7 @@ impl JobManagerHandle {
         let id = job.to_string();
         if let Some(spec) = block_on(store.get(&id))?.spec {
             let spec = JobSpec { parallelism, ..spec.value };
-            let fail = |reason| Error::InvalidJob { job: spec.name.clone(), reason };
+            let fail = |reason| Error::invalid_job(spec.name.clone(), reason);
             let planned = self.planner.plan(&spec).map_err(|error| fail(error.reason))?;
             if planned.graph.results.is_some() {
                 return Err(fail(

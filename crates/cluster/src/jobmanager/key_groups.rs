@@ -6,6 +6,7 @@
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, MAX_MAX_PARALLELISM};
 use streamkeeper_dataflow::job::max_parallelism::{KEY, derive};
+use streamkeeper_diagnostics::CodedError;
 
 use crate::planner::{JobPlan, Planner};
 
@@ -20,7 +21,7 @@ pub(super) fn plan_submission(
     planner: &dyn Planner,
     spec: &mut JobSpec,
     existing: impl FnOnce() -> Option<JobSpec>,
-) -> Result<JobPlan, String> {
+) -> Result<JobPlan, CodedError> {
     if spec.configuration.contains_key(KEY) {
         return Ok(planner.plan(spec)?);
     }

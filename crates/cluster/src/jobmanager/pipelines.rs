@@ -150,7 +150,7 @@ impl JobManagerHandle {
                 Ok(()) => delay = Duration::ZERO,
                 Err(error) => {
                     let reason = match error {
-                        Error::InvalidJob { reason, .. } => reason,
+                        Error::InvalidJob { reason, .. } => reason.to_string(),
                         other => other.to_string(),
                     };
                     problems.push(format!("cannot follow the source's schema: {reason}"));
@@ -256,7 +256,7 @@ impl JobManagerHandle {
         let spec = self.spec_of(job)?.filter(is_pipeline);
         let (Some(spec), Some(mut controller)) = (spec, self.planner().pipeline_controller()) else {
             let reason = "it was not started from a pipeline, or its script was not retained".to_owned();
-            return Err(Error::InvalidJob { job: job.to_string(), reason });
+            return Err(Error::invalid_job(job.to_string(), reason));
         };
         self.check_is_current(job, &spec)?;
 
@@ -302,8 +302,8 @@ impl JobManagerHandle {
         if has_checkpoint(view) || may_recover {
             return Ok(None);
         }
-        let last_failure = view.failures.entries.back().map(|failure| &failure.message);
-        Ok(last_failure.or(view.error.as_ref()).map(|cause| (spec.clone(), cause.clone())))
+        let last_failure = view.failures.entries.back().map(|failure| failure.message.clone());
+        Ok(last_failure.or(view.error.as_ref().map(ToString::to_string)).map(|cause| (spec.clone(), cause)))
     }
 
     fn is_upgrading(&self, job: JobId) -> Result<bool> {
@@ -369,5 +369,5 @@ impl JobManagerHandle {
 }
 
 fn invalid(spec: &JobSpec, reason: String) -> Error {
-    Error::InvalidJob { job: spec.name.clone(), reason }
+    Error::invalid_job(spec.name.clone(), reason)
 }

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_zookeeper::block_on;
 
@@ -21,7 +22,7 @@ use crate::tables::job_of;
 use crate::tables::plain::{self, WriteSummary};
 
 /// A callback that returns an error once the statement has been cancelled.
-type CancellationCheck<'a> = &'a dyn Fn() -> std::result::Result<(), String>;
+type CancellationCheck<'a> = &'a dyn Fn() -> std::result::Result<(), CodedError>;
 
 struct ClusterHost<'a> {
     handle: JobManagerHandle,
@@ -29,15 +30,15 @@ struct ClusterHost<'a> {
 }
 
 impl TableHost for ClusterHost<'_> {
-    fn start_table(&self, table: &TableName) -> std::result::Result<(), String> {
-        self.handle.start_plain_table(table).map_err(|error| error.to_string())
+    fn start_table(&self, table: &TableName) -> std::result::Result<(), CodedError> {
+        self.handle.start_plain_table(table).map_err(CodedError::from)
     }
 
-    fn flush(&self) -> std::result::Result<(), String> {
+    fn flush(&self) -> std::result::Result<(), CodedError> {
         self.handle.flush(self.check_cancelled)
     }
 
-    fn check_cancelled(&self) -> std::result::Result<(), String> {
+    fn check_cancelled(&self) -> std::result::Result<(), CodedError> {
         (self.check_cancelled)()
     }
 }
@@ -62,12 +63,12 @@ impl JobManagerHandle {
         &self,
         spec: JobSpec,
         check_cancelled: CancellationCheck<'_>,
-    ) -> std::result::Result<WriteSummary, String> {
+    ) -> std::result::Result<WriteSummary, CodedError> {
         let mut spec = self.planner().resolve(spec);
         let _deletion_guard = self.files().block_deletion();
         self.files().claim_uploads(&spec);
 
-        let admitted = self.admit_files(&mut spec, None).map_err(|error| error.to_string());
+        let admitted = self.admit_files(&mut spec, None).map_err(CodedError::from);
         let written = admitted.and_then(|_| self.planner().write(&spec, &*self.table_host(check_cancelled)));
         let created_table = match spec.role() {
             JobRole::Write { creates } => creates.as_ref().map(crate::tables::table_name),
@@ -81,8 +82,8 @@ impl JobManagerHandle {
 
     /// Drops a table whose `CREATE TABLE … AS` has failed for `reason`. The table stays if the outcome of the
     /// write is unknown. Returns the error for the user.
-    pub fn drop_unfilled_table(&self, table: &TableName, reason: String) -> String {
-        if SqlState::of(&reason) == Some(SqlState::StatementCompletionUnknown) {
+    pub fn drop_unfilled_table(&self, table: &TableName, reason: CodedError) -> CodedError {
+        if reason.state == Some(SqlState::StatementCompletionUnknown) {
             return reason;
         }
         let dropped = self.current_object(table).and_then(|found| match found {
@@ -93,7 +94,7 @@ impl JobManagerHandle {
         });
         match dropped {
             Ok(()) => reason,
-            Err(error) => format!("the empty table `{table}` remains ({error}), after: {reason}"),
+            Err(error) => reason.context(format_args!("the empty table `{table}` remains ({error}), after")),
         }
     }
 
@@ -155,7 +156,7 @@ impl JobManagerHandle {
             .or_else(|| Some(retained_spec::load(result)?.configuration.remove(RECOVERY_PATH)))
         else {
             let reason = "its job has ended without a checkpoint: restore the table from a backup".to_owned();
-            return Err(Error::InvalidObject { object: table.to_string(), reason });
+            return Err(Error::InvalidObject { object: table.to_string(), reason: reason.into() });
         };
 
         let job = JobId::random();
@@ -171,6 +172,6 @@ impl JobManagerHandle {
             return Ok(());
         }
         let reason = "it holds the table's rows, and ends only with DROP TABLE".to_owned();
-        Err(Error::InvalidJob { job: spec.value.name, reason })
+        Err(Error::invalid_job(spec.value.name, reason))
     }
 }

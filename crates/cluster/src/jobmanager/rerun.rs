@@ -47,7 +47,7 @@ impl JobManagerHandle {
         let Some(mut spec) = load(result) else {
             let reason =
                 format!("its script was not retained: resume it with `streamkeeper upgrade {job} -f FILE`");
-            return Err(Error::InvalidJob { job: result.name.clone(), reason });
+            return Err(Error::invalid_job(result.name.clone(), reason));
         };
 
         let restore_path =
@@ -84,7 +84,7 @@ impl JobManagerHandle {
         if view.upgrade.as_ref().is_some_and(|last| !last.has_ended() && last.restored.is_none()) {
             let reason =
                 "an upgrade is in progress: wait for it, or replace it with another upgrade".to_owned();
-            return Err(Error::InvalidJob { job: spec.name, reason });
+            return Err(Error::invalid_job(spec.name, reason));
         }
 
         set_reset(&mut spec, reset);
@@ -104,7 +104,7 @@ impl JobManagerHandle {
         let store = JobStore::new(self.cluster().clone());
         let documents = block_on(store.get(&job.to_string()))?;
         let result = resumable_result(job, &documents)?;
-        let fail = |reason: String| Error::InvalidJob { job: result.name.clone(), reason };
+        let fail = |reason: String| Error::invalid_job(result.name.clone(), reason);
         if expiry::has_expired(result, now_ms()) {
             return Err(state_deleted_error(result));
         }
@@ -139,7 +139,8 @@ impl JobManagerHandle {
         // Without the old spec, only the submission can derive the plan and the key groups from the checkpoint.
         if let Some(current) = &current {
             default_interval::apply(self.planner(), &mut spec);
-            let next = self.planner.plan(&spec).map_err(|error| fail(error.reason))?;
+            let next =
+                self.planner.plan(&spec).map_err(|error| Error::invalid_job(result.name.clone(), error))?;
             let allow = next.settings.allow_non_restored_state;
             self.check_state(&store, &job.to_string(), &next.graph, allow)?.map_err(fail)?;
 
@@ -213,13 +214,13 @@ fn resumable_result(job: JobId, documents: &Job) -> Result<&JobResult> {
     } else {
         return Ok(result);
     };
-    Err(Error::InvalidJob { job: result.name.clone(), reason })
+    Err(Error::invalid_job(result.name.clone(), reason))
 }
 
 fn state_deleted_error(result: &JobResult) -> Error {
     let reason =
         "it has ended, and its checkpoints are no longer retained: start it anew with `streamkeeper run`";
-    Error::InvalidJob { job: result.name.clone(), reason: reason.to_owned() }
+    Error::invalid_job(result.name.clone(), reason)
 }
 
 /// Sets the reset of event time. The one with which the job was submitted must not be repeated.

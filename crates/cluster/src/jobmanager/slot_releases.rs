@@ -59,7 +59,7 @@ impl JobManagerHandle {
             return Ok(Vec::new());
         }
         let slots = self.planner.replication_slots(spec);
-        slots.map_err(|error| Error::InvalidJob { job: spec.name.clone(), reason: error.reason })
+        slots.map_err(|error| Error::invalid_job(spec.name.clone(), error))
     }
 
     /// Stores the intent to drop these slots, in place of any earlier one.

@@ -93,7 +93,7 @@ impl JobManagerHandle {
         let view = self.job(job)?;
         let problem = view.as_ref().and_then(|view| {
             let failure = view.failures.entries.back().map(|failure| failure.message.clone());
-            view.error.clone().or(view.problems.first().cloned()).or(failure)
+            view.error.as_ref().map(ToString::to_string).or(view.problems.first().cloned()).or(failure)
         });
         if details.jobs().next() != Some(job) {
             let problem = problem.map(|problem| format!(" ({problem})")).unwrap_or_default();

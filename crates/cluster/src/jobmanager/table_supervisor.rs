@@ -203,8 +203,10 @@ fn has_failed_with_rows(job: &Job) -> bool {
 
 /// Describes how a job has ended, as a verb phrase.
 pub(super) fn describe_ending(job: &Job) -> String {
-    match job.result.as_ref().and_then(|result| result.value.error.as_ref()) {
-        Some(error) => format!("has failed ({})", error.chars().take(MAX_ERROR_CHARS).collect::<String>()),
+    match job.result.as_ref().and_then(|result| result.value.failure()) {
+        Some(error) => {
+            format!("has failed ({})", error.to_string().chars().take(MAX_ERROR_CHARS).collect::<String>())
+        }
         None => "was cancelled or stopped".to_owned(),
     }
 }

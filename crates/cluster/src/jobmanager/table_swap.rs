@@ -15,6 +15,7 @@ use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::backend::queryable::{Directory, ShardError, TableLocation, TableName};
 use streamkeeper_dataflow::base::fault;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_diagnostics::CodedError;
 
 use super::handle::JobManagerHandle;
 use super::tables::{NextRefreshJob, TableSwap};
@@ -34,10 +35,12 @@ impl Directory for JobDirectory {
         _is_suspect: bool,
     ) -> std::result::Result<Arc<TableLocation>, ShardError> {
         let job = self.job;
-        let documents =
-            self.handle.read_job_documents(job).map_err(|error| ShardError::Passing(error.to_string()))?;
+        let documents = self
+            .handle
+            .read_job_documents(job)
+            .map_err(|error| ShardError::Passing(error.to_string().into()))?;
         let Some(running) = documents.filter(|documents| documents.result.is_none()) else {
-            return Err(ShardError::Gone(format!("its new job {job} has ended")));
+            return Err(ShardError::Gone(format!("its new job {job} has ended").into()));
         };
         self.handle.directory().locate_job(&job.to_string(), &running).map(Arc::new)
     }
@@ -54,8 +57,8 @@ pub(super) fn inherited_rows(changes: &[Change]) -> Vec<(TableName, InheritedRow
     tables.filter_map(|(table, content)| Some((table, InheritedRows::of(content?)?))).collect()
 }
 
-fn rows_error(reason: String) -> Error {
-    Error::InvalidObject { object: "the change of the tables".to_owned(), reason }
+fn rows_error(reason: impl Into<CodedError>) -> Error {
+    Error::InvalidObject { object: "the change of the tables".to_owned(), reason: reason.into() }
 }
 
 impl JobManagerHandle {

@@ -23,6 +23,7 @@ use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::desired::{self, UpgradeRequest, UpgradeState, UpgradeStatus};
@@ -206,7 +207,7 @@ impl JobManagerHandle {
                 _ if has_plain_rows => {
                     let reason =
                         "it stores rows, which another definition would lose: drop it first".to_owned();
-                    Err(Error::InvalidObject { object: table.to_string(), reason })
+                    Err(Error::InvalidObject { object: table.to_string(), reason: reason.into() })
                 }
                 _ => Ok(()),
             };
@@ -534,7 +535,8 @@ pub(super) enum NextRefreshJob {
 fn with_refresh_advice(mut error: Error, request: &RefreshRequest) -> Error {
     if request.wish == RefreshAction::Resume
         && let Some(name) = request.settings.get(DEAD_LETTER_TABLE)
-        && let Error::InvalidJob { reason, .. } | Error::Table { reason, .. } = &mut error
+        && let Error::InvalidJob { reason: CodedError { message: reason, .. }, .. }
+        | Error::Table { reason, .. } = &mut error
     {
         *reason = format!(
             "{reason}. If the dead-letter table has changed the plan, recompute the table instead: \

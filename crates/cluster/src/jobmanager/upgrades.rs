@@ -78,7 +78,7 @@ impl JobManagerHandle {
             (None, _) => None,
         };
         match reason {
-            Some(reason) => Err(Error::InvalidJob { job: wanted.spec.name, reason }),
+            Some(reason) => Err(Error::invalid_job(wanted.spec.name, reason)),
             None => self.request_upgrade(job, base, wanted),
         }
     }
@@ -105,7 +105,7 @@ impl JobManagerHandle {
         }
 
         let mut wanted = UpgradeRequest { spec, ..wanted };
-        let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
+        let fail = |reason: String| Error::invalid_job(wanted.spec.name.clone(), reason);
         let view = self.job(job)?;
         let current_parallelism = view.as_ref().map_or(0, |view| view.parallelism);
         let parallelism = if wanted.parallelism > 0 { wanted.parallelism } else { current_parallelism };
@@ -125,7 +125,7 @@ impl JobManagerHandle {
             }
 
             let planned = self.planner.plan(&JobSpec { parallelism, ..wanted.spec.clone() });
-            let planned = planned.map_err(|e| fail(e.reason))?;
+            let planned = planned.map_err(|e| Error::invalid_job(wanted.spec.name.clone(), e))?;
             ScalingSettings::check(&wanted.spec.configuration).map_err(fail)?;
             let allow_non_restored_state = planned.settings.allow_non_restored_state;
             self.check_state(&store, &id, &planned.graph, allow_non_restored_state)?.map_err(fail)?;
@@ -208,13 +208,14 @@ impl JobManagerHandle {
     pub fn fit(&self, job: JobId, wanted: &UpgradeRequest) -> Result<StateCompatibility> {
         let store = JobStore::new(self.cluster().clone());
         let id = job.to_string();
-        let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
+        let fail = |reason: String| Error::invalid_job(wanted.spec.name.clone(), reason);
         let current = current_spec(&block_on(store.get(&id))?);
         let mut spec = self.resolve_upgrade(&store, &id, wanted.spec.clone(), current.as_ref())?;
         let _deletion_guard = self.files().block_deletion();
         self.admit_files(&mut spec, current.as_ref())?;
         default_interval::apply(&*self.planner, &mut spec);
-        let planned = self.planner.plan(&spec).map_err(|e| fail(e.reason))?;
+        let planned =
+            self.planner.plan(&spec).map_err(|e| Error::invalid_job(wanted.spec.name.clone(), e))?;
         self.fit_graph(job, &planned.graph)?.map_err(fail)
     }
 

@@ -88,7 +88,8 @@ fn plan_summary(plan: &PlanInfo) -> Value {
 /// `GET /v1/streamkeeper/jobs/:jobid`.
 pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let view = api.job(request)?;
-    let JobView { id, name, state, submitted_ms, started_ms, ended_ms, restarts, error, .. } = &view;
+    let JobView { id, name, state, submitted_ms, started_ms, ended_ms, restarts, .. } = &view;
+    let error = view.error.as_ref().map(ToString::to_string);
     let backfill = api.handle.backfill_status(&view)?;
     let problems = [view.problems.clone(), api.handle.problems_of_pipeline(request.job()?)].concat();
     let history = &view.history;
@@ -164,7 +165,7 @@ fn pending_checkpoint_json(job: &JobView, checkpoint: &CheckpointView) -> Value 
 
 /// The cause of a job's last restart or failure, as JSON.
 fn failure_json(failure: &Failure) -> Value {
-    let Failure { at_ms, message, task, worker } = failure;
+    let Failure { at_ms, message, task, worker, .. } = failure;
     let (task, subtask, attempt) = match task {
         Some((task, subtask, attempt)) => (Some(task), Some(subtask), Some(attempt)),
         None => (None, None, None),
@@ -182,7 +183,7 @@ fn failure_json(failure: &Failure) -> Value {
 /// A job's notice as JSON.
 fn notice_json(notice: &NoticeView) -> Value {
     json!({
-        "kind": notice.kind,
+        "kind": notice.kind.category(),
         "text": notice.text,
         "times": notice.times,
         "rows": notice.rows,
@@ -321,7 +322,8 @@ pub(super) fn leader(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
             "rest_address": leader.rest_address,
         })),
         "problem": api.handle.cluster().trouble(),
-        "warning": api.options.warning,
+        "warning": api.options.warnings.iter().map(|warning| warning.text.clone()).reduce(|a, b| a + "\n" + &b),
+        "warnings": api.options.warnings,
         "user": { "name": request.user, "role": request.role.name() },
     })
     .into())

@@ -72,7 +72,8 @@ pub(super) fn exceptions(api: &ApiState, request: &RestRequest) -> Result<Reply,
     {
         let failed = Failure {
             at_ms: saturating_i64(job.ended_ms),
-            message: error.clone(),
+            message: error.to_string(),
+            is_deadlock: false,
             task: None,
             worker: String::new(),
         };
@@ -131,7 +132,7 @@ pub(super) fn result(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
     });
     if let Some(error) = &job.error {
         result["failure-cause"] =
-            json!({ "class": "JobFailure", "stack-trace": error, "serialized-throwable": "" });
+            json!({ "class": "JobFailure", "stack-trace": error.to_string(), "serialized-throwable": "" });
     }
     Ok(json!({ "status": { "id": "COMPLETED" }, "job-execution-result": result }).into())
 }

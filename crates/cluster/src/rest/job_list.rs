@@ -190,7 +190,7 @@ fn attention_from_state(job: &JobView, has_alerting: bool, now: i64) -> Option<A
             if !has_alerting
                 && i64::try_from(job.ended_ms).is_ok_and(|at| now - at < FAILURE_ATTENTION_MS) =>
         {
-            attention(Severity::Error, job.error.clone().unwrap_or_default())
+            attention(Severity::Error, job.error.clone().unwrap_or_default().to_string())
         }
         JobState::Restarting | JobState::Failing => attention(
             Severity::Warning,

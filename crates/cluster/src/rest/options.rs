@@ -8,6 +8,7 @@ use std::time::Duration;
 use streamkeeper_cluster_access::Authenticator;
 use streamkeeper_cluster_access::audit::AuditOptions;
 use streamkeeper_cluster_common::logs::LogFiles;
+use streamkeeper_cluster_common::process_warning::ProcessWarning;
 
 use crate::alerts::Alerts;
 use crate::console::SqlConsole;
@@ -60,8 +61,8 @@ pub struct RestOptions {
     pub access: Option<Arc<Authenticator>>,
     /// The audit log's options.
     pub audit: Option<AuditOptions>,
-    /// A warning for all users, such as that authentication is disabled.
-    pub warning: Option<String>,
+    /// Warnings for all users, such as that authentication is disabled.
+    pub warnings: Vec<ProcessWarning>,
     /// The server-side SQL console; `None` if the cluster does not run SQL jobs.
     pub console: Option<Arc<dyn SqlConsole>>,
     /// The checkpoint directory.
@@ -91,7 +92,7 @@ impl Default for RestOptions {
             tls: None,
             access: None,
             audit: None,
-            warning: None,
+            warnings: Vec::new(),
             console: None,
             checkpoints: None,
             savepoints: None,

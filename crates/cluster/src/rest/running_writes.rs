@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_diagnostics::secret::hidden;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::reply::RestError;
@@ -27,7 +27,7 @@ pub(super) const RESPONSE_DELAY: Duration = Duration::from_millis(100);
 /// A write that has not been polled for this long is cancelled.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(600);
 
-type Outcome = Result<WriteSummary, String>;
+type Outcome = Result<WriteSummary, CodedError>;
 
 /// A write that is running or has ended.
 pub(super) struct Write {
@@ -44,7 +44,7 @@ impl Write {
         let waited =
             self.end_signal.wait_timeout_while(lock(&self.outcome), timeout, |outcome| outcome.is_none());
         let outcome = waited.unwrap_or_else(PoisonError::into_inner).0.clone();
-        outcome.transpose().map_err(|reason| RestError::bad_request(hidden(&reason).into_owned()))
+        outcome.transpose().map_err(|reason| RestError::bad_request(reason.to_string()))
     }
 
     /// Requests cancellation. The write may have committed already.
@@ -52,9 +52,9 @@ impl Write {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn check_cancelled(&self) -> Result<(), String> {
+    pub(super) fn check_cancelled(&self) -> Result<(), CodedError> {
         if self.is_cancelled.load(Ordering::Relaxed) || lock(&self.polled_at).elapsed() > CLIENT_TIMEOUT {
-            return Err(SqlState::QueryCanceled.tag("the statement was cancelled"));
+            return Err(SqlState::QueryCanceled.error("the statement was cancelled"));
         }
         Ok(())
     }
@@ -70,7 +70,7 @@ struct Completion(Arc<Write>, Option<Outcome>);
 impl Drop for Completion {
     fn drop(&mut self) {
         let panicked =
-            || Err(SqlState::StatementCompletionUnknown.tag("the write has ended with an internal error"));
+            || Err(SqlState::StatementCompletionUnknown.error("the write has ended with an internal error"));
         *lock(&self.0.outcome) = Some(self.1.take().unwrap_or_else(panicked));
         self.0.end_signal.notify_all();
     }
@@ -130,7 +130,7 @@ impl Writes {
         let found = id.parse().ok().and_then(|id: JobId| lock(&self.0).get(&id).cloned());
         found.ok_or_else(|| {
             let message = "The write is unknown here, as after a failover: read the table to see whether it took effect";
-            RestError::not_found(SqlState::StatementCompletionUnknown.tag(message))
+            RestError::not_found(SqlState::StatementCompletionUnknown.error(message).to_string())
         })
     }
 }

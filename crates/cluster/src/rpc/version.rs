@@ -5,7 +5,6 @@
 //! variants.
 
 use serde_json::Value;
-use streamkeeper_dataflow::OperatorError;
 use streamkeeper_dataflow::executor::order::Report;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 
@@ -104,11 +103,7 @@ impl Message for FromTaskManager {
             }
             Self::Report(job, Report::Exited(task, Some(error))) => {
                 let reason = format!("cannot send the task's error: {reason}; see the TaskManager's log");
-                let shorter = if error.is_recoverable() {
-                    OperatorError::recoverable(reason)
-                } else {
-                    OperatorError::fatal(reason)
-                };
+                let shorter = error.map_message(|_| reason);
                 Some(Self::Report(*job, Report::Exited(*task, Some(shorter))))
             }
             // The leader works without these, or its request times out.

@@ -88,41 +88,43 @@ impl TableDirectory {
     /// Looks a table up in ZooKeeper. The outer error means that ZooKeeper is unavailable.
     async fn look_up(&self, table: &TableName) -> Result<Result<ShardAssignment, ShardError>, String> {
         use streamkeeper_coordination::Error;
-        let lookup = async {
-            if table.database == subscriptions::DATABASE {
-                return self.look_up_subscription(&table.name).await;
-            }
-            self.cluster.sync().await?;
-            let object = CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
-            let is_plain = object.as_ref().is_some_and(|object| plain::is_plain(&object.value));
-            let is_materialized = object.as_ref().is_some_and(|object| is_materialized(&object.value));
-            let id = match object.and_then(|object| job_of(&object.value)) {
-                Some(id) => id,
-                None if is_plain => return Ok(Ok(ShardAssignment::default())),
-                None if is_materialized => {
-                    let reason = "it has no job yet: ALTER MATERIALIZED TABLE … REFRESH starts one";
-                    return Ok(Err(ShardError::Passing(reason.to_owned())));
+        let lookup =
+            async {
+                if table.database == subscriptions::DATABASE {
+                    return self.look_up_subscription(&table.name).await;
                 }
-                None => {
-                    return Ok(Err(ShardError::Gone(SqlState::UndefinedTable.tag("it has been dropped"))));
-                }
-            };
-            match JobStore::new(self.cluster.clone()).get(&id.to_string()).await {
+                self.cluster.sync().await?;
+                let object =
+                    CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
+                let is_plain = object.as_ref().is_some_and(|object| plain::is_plain(&object.value));
+                let is_materialized = object.as_ref().is_some_and(|object| is_materialized(&object.value));
+                let id = match object.and_then(|object| job_of(&object.value)) {
+                    Some(id) => id,
+                    None if is_plain => return Ok(Ok(ShardAssignment::default())),
+                    None if is_materialized => {
+                        let reason = "it has no job yet: ALTER MATERIALIZED TABLE … REFRESH starts one";
+                        return Ok(Err(ShardError::Passing(reason.into())));
+                    }
+                    None => {
+                        return Ok(Err(ShardError::Gone(
+                            SqlState::UndefinedTable.error("it has been dropped"),
+                        )));
+                    }
+                };
+                match JobStore::new(self.cluster.clone()).get(&id.to_string()).await {
                 Ok(Job { result: Some(result), .. }) if is_plain => {
-                    let cause = result.value.error.unwrap_or_else(|| "it was cancelled".to_owned());
-                    Ok(Err(ShardError::Passing(format!(
-                        "its job {id} has ended, and is being restored: {cause}"
-                    ))))
-                }
+                    let cause = result.value.failure().unwrap_or_else(|| "it was cancelled".into());
+Ok(Err(ShardError::Passing(cause.context(format_args!("its job {id} has ended, and is being restored")))))
+}
                 Err(Error::NoJob { .. }) if is_plain => Ok(Err(ShardError::Gone(format!(
                     "its job {id} does not exist: restore the table from a backup"
-                )))),
+                ).into()))),
                 Err(Error::NoJob { .. }) => Ok(Err(ShardError::Gone(format!(
                     "its job {id} does not exist: ALTER MATERIALIZED TABLE … REFRESH recomputes the table"
-                )))),
+                ).into()))),
                 found => found.map(|job| shard_assignment(&id.to_string(), &job)),
             }
-        };
+            };
 
         let result = tokio::time::timeout(LOOKUP_TIMEOUT, lookup)
             .await
@@ -194,7 +196,7 @@ impl queryable::Directory for TableDirectory {
             Ok(assignment) => assignment,
             Err(reason) => {
                 return last_known
-                    .ok_or_else(|| ShardError::Passing(format!("its location is unknown: {reason}")));
+                    .ok_or_else(|| ShardError::Passing(format!("its location is unknown: {reason}").into()));
             }
         };
         let mut entries = lock(&self.cache);
@@ -224,26 +226,29 @@ impl queryable::Directory for TableDirectory {
 /// The TaskManager of each subtask of the job's last vertex, which holds the table's shards.
 fn shard_assignment(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> {
     if let Some(result) = job.result.as_ref().map(|result| &result.value) {
-        let how = match (result.state, &result.error) {
-            (JobState::Failed, Some(error)) => format!("has failed ({error})"),
-            (JobState::Canceled, _) => "was cancelled".to_owned(),
-            _ => "has ended".to_owned(),
+        let how = match (result.state, result.failure()) {
+            (JobState::Failed, Some(error)) => error.map_message(|error| format!("has failed ({error})")),
+            (JobState::Canceled, _) => "was cancelled".into(),
+            _ => "has ended".into(),
         };
-        let reason = format!(
-            "its job {id} {how}: ALTER MATERIALIZED TABLE … RESUME resumes it, and REFRESH \
+        let reason = how.map_message(|how| {
+            format!(
+                "its job {id} {how}: ALTER MATERIALIZED TABLE … RESUME resumes it, and REFRESH \
              recomputes the table"
-        );
+            )
+        });
         let is_being_restored = result.state == JobState::Failed
             && result.checkpoint.latest().is_some()
             && now_ms().saturating_sub_unsigned(result.ended_ms) < RESTORE_GRACE_MS;
         return Err(if is_being_restored { ShardError::Passing(reason) } else { ShardError::Gone(reason) });
     }
 
-    let not_started =
-        || ShardError::Passing(format!("its job {id} has not been started: it may be waiting for slots"));
+    let not_started = || {
+        ShardError::Passing(format!("its job {id} has not been started: it may be waiting for slots").into())
+    };
     let assignment = &job.assignment.as_ref().ok_or_else(not_started)?.value;
     let details = AssignmentDetails::from_assignment(assignment)
-        .map_err(ShardError::Passing)?
+        .map_err(|reason| ShardError::Passing(reason.into()))?
         .ok_or_else(not_started)?;
     let vertices = assignment.regions.iter().flat_map(|region| &region.subtasks);
     let last_vertex =
@@ -258,7 +263,7 @@ fn shard_assignment(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> 
 /// Where a shared reader serves these copies. Any error is transient, because the leader replaces an ended reader.
 fn copy_assignment(id: JobId, job: &Job, copies: Vec<usize>) -> Result<ShardAssignment, ShardError> {
     let ShardAssignment { lineage, workers, .. } =
-        shard_assignment(&id.to_string(), job).map_err(|error| ShardError::Passing(error.to_string()))?;
+        shard_assignment(&id.to_string(), job).map_err(|error| ShardError::Passing(error.into()))?;
     Ok(ShardAssignment { lineage, workers: vec![workers[0].clone(); copies.len()], numbers: copies })
 }
 

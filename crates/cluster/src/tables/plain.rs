@@ -11,6 +11,7 @@ use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::backend::queryable::{Directory, TableName};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_diagnostics::CodedError;
 
 use super::documents::MATERIALIZED_KEY;
 use super::{TableDetails, is_materialized, job_of, table_name, table_path};
@@ -107,13 +108,18 @@ pub trait NewRows {
     ///
     /// # Errors
     /// When the job is unavailable, or the statement is cancelled.
-    fn load(&self, table: &TableName, job: Box<dyn Directory>, host: &dyn TableHost) -> Result<(), String>;
+    fn load(
+        &self,
+        table: &TableName,
+        job: Box<dyn Directory>,
+        host: &dyn TableHost,
+    ) -> Result<(), CodedError>;
 
     /// Checks that the rows are still current.
     ///
     /// # Errors
     /// When another session may have changed a table that they replace.
-    fn confirm(&self) -> Result<(), String>;
+    fn confirm(&self) -> Result<(), CodedError>;
 }
 
 /// The result of a statement that writes to a plain table.

@@ -63,7 +63,9 @@ impl Peer {
             io::ErrorKind::UnexpectedEof => "the connection was closed".to_owned(),
             _ => error.to_string(),
         };
-        ShardError::Passing(format!("cannot reach its rows on the TaskManager at {}: {reason}", self.address))
+        ShardError::Passing(
+            format!("cannot reach its rows on the TaskManager at {}: {reason}", self.address).into(),
+        )
     }
 
     fn acquire_connection(&self) -> io::Result<TableConnection> {

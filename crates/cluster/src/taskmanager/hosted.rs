@@ -23,10 +23,10 @@ use streamkeeper_dataflow::job::job_config;
 use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
 use streamkeeper_dataflow::transport::network::Network;
-use streamkeeper_dataflow::{Error as RuntimeError, OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::local_state::{self, LocalState};
-use crate::planner::{JobPlan, PLAN_MISMATCH, Planner};
+use crate::planner::{JobPlan, Planner};
 use crate::rpc::message::{OpenJob, TaskProgress};
 
 /// An event that a hosted job sends to the main thread.
@@ -89,7 +89,7 @@ impl HostedJob {
         let graph = Arc::new(planned.graph);
 
         let storage = CheckpointStorage::directory(&open.checkpoint_directory, &open.lineage);
-        let mut storage = storage.map_err(to_task_error)?;
+        let mut storage = storage.map_err(OperatorError::from)?;
         let local_copies =
             local_state.and_then(|local| local.directory(open.job, &open.checkpoint_directory));
         if let Some(directory) = &local_copies {
@@ -119,7 +119,7 @@ impl HostedJob {
             }),
         };
 
-        let executor = TaskExecutor::start(setup).map_err(to_task_error)?;
+        let executor = TaskExecutor::start(setup).map_err(OperatorError::from)?;
         let listener = sender.clone();
         executor.on_idle(move |since| drop(listener.send(JobEvent::Idle(job, instance, since).into())));
         executor.on_blocked(move |blocked| drop(sender.send(JobEvent::Blocked(job, blocked).into())));
@@ -267,25 +267,20 @@ impl HostedJob {
     }
 }
 
-/// Converts a failure to open the job into a task error.
-fn to_task_error(error: RuntimeError) -> OperatorError {
-    if error.is_recoverable() { OperatorError::recoverable(error) } else { OperatorError::fatal(error) }
-}
-
 /// Plans a job, and checks that its fingerprint matches the leader's.
 pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &dyn Planner) -> OperatorResult<JobPlan> {
     let spec: JobSpec = serde_json::from_str(&open.spec)
         .map_err(|e| OperatorError::fatal(format!("the job's spec is corrupt: {e}")))?;
-    let planned = planner.plan(&spec).map_err(|error| match error.may_pass {
-        true => OperatorError::recoverable(error),
-        false => OperatorError::fatal(error),
+    let planned = planner.plan(&spec).map_err(|error| {
+        let is_transient = error.may_pass;
+        OperatorError::coded(error, is_transient)
     })?;
     let fingerprint = planned.graph.fingerprint();
     if fingerprint != open.fingerprint {
         // The error is recoverable, so that the job retries until the upgrade of the cluster is complete.
-        return Err(OperatorError::recoverable(format!(
-            "TaskManager {} {PLAN_MISMATCH} (fingerprint {fingerprint:016x}, the JobManager's is {:016x}); \
-             run the same version of Streamkeeper everywhere",
+        return Err(OperatorError::plan_mismatch(format!(
+            "TaskManager {} planned a different job graph (fingerprint {fingerprint:016x}, the JobManager's is \
+             {:016x}); run the same version of Streamkeeper everywhere",
             worker.id, open.fingerprint
         )));
     }

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::logs::LogFiles;
+use streamkeeper_cluster_common::process_warning::ProcessWarning;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_cluster_network::tls::InternalTls;
 use streamkeeper_cluster_network::{NetworkEnvironment, TlsSettings};
@@ -95,8 +96,8 @@ pub struct TaskManagerOptions {
     pub network: Option<(Arc<dyn Network>, String)>,
     /// The log files that clients can read through the leader.
     pub log_files: Option<LogFiles>,
-    /// A warning to show with this TaskManager, for example that it accepts unauthenticated connections.
-    pub warning: Option<String>,
+    /// Warnings to show with this TaskManager, for example that it accepts unauthenticated connections.
+    pub warnings: Vec<ProcessWarning>,
 }
 
 impl TaskManagerOptions {
@@ -112,7 +113,7 @@ impl TaskManagerOptions {
             data_plane_grace: Duration::from_secs(60),
             network: None,
             log_files: None,
-            warning: None,
+            warnings: Vec::new(),
         }
     }
 }
@@ -166,7 +167,7 @@ impl TaskManager {
                 "protocol": crate::PROTOCOL,
                 crate::rpc::version::SHARED_FILES: true,
                 crate::PLAN_VERSION: streamkeeper_dataflow::snapshot::plan::LATEST_VERSION,
-                "warning": options.warning,
+                "warnings": options.warnings,
                 ZONE_KEY: host.zone,
             }),
             ..TaskManagerDocument::default()

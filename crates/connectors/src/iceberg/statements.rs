@@ -9,7 +9,6 @@ use streamkeeper_connector_api::catalog::{
 };
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::OperatorError;
-use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::ConnectorError;
 
 use super::catalog::{self, Catalog, History, MetadataChange, is_catalog_option};
@@ -105,9 +104,7 @@ impl IcebergCatalog {
 
         match self.catalog.create(database, name, &new).map_err(to_connector_error)? {
             true => Ok(()),
-            false => Err(ConnectorError::invalid(
-                SqlState::DuplicateTable.tag(format!("the table `{database}.{name}` already exists")),
-            )),
+            false => Err(ConnectorError::TableExists(format!("{database}.{name}"))),
         }
     }
 

@@ -161,12 +161,7 @@ impl Storage {
 
 /// Redacts the credentials in any path that an error quotes.
 pub(super) fn redacted(error: &OperatorError) -> OperatorError {
-    with_message(error, logins::hidden(&error.to_string()))
-}
-
-/// An error of the same kind as `error`, with the message `text`.
-pub(super) fn with_message(error: &OperatorError, text: String) -> OperatorError {
-    error.with_message(text)
+    error.map_message(logins::hidden)
 }
 
 fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {

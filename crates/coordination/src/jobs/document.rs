@@ -5,6 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use streamkeeper_diagnostics::CodedError;
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::details::{JobDetails, JobRole};
 
@@ -221,9 +223,12 @@ pub struct JobResult {
     pub name: String,
     /// Whether the job was a SQL script or a program, copied from its spec.
     pub kind: JobKind,
-    /// The error that failed the job.
+    /// The error that failed the job. [`Self::failure`] adds its code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The SQLSTATE of `error`, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sqlstate: Option<String>,
     /// When the job was submitted.
     #[serde(default)]
     pub submitted_ms: u64,
@@ -247,12 +252,30 @@ pub struct JobResult {
     pub details: Value,
 }
 
+impl JobResult {
+    /// The error that failed the job, with its code.
+    pub fn failure(&self) -> Option<CodedError> {
+        let state = self.sqlstate.as_deref().and_then(SqlState::from_code);
+        Some(CodedError { message: self.error.clone()?, state })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
     use crate::document::{decode, encode};
+
+    #[test]
+    fn result_opens_with_and_without_the_code_of_its_error() {
+        let mut stored = json!({ "state": "FAILED", "name": "a", "kind": "sql", "error": "no" });
+        let failure = |stored: &Value| JobResult::deserialize(stored).expect("a valid result").failure();
+        assert_eq!(failure(&stored), Some("no".into()));
+
+        stored["sqlstate"] = "22012".into();
+        assert_eq!(failure(&stored), Some(SqlState::DivisionByZero.error("no")));
+    }
 
     #[test]
     fn job_documents_round_trip_as_json() {

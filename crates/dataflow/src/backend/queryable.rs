@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
+use streamkeeper_diagnostics::CodedError;
 
 use self::versions::{JobProgress, Provenance, ShardDetails, TableVersion};
 use self::writes::{WriteId, WriteSession};
@@ -117,13 +118,20 @@ pub enum ShardChunk {
 pub enum ShardError {
     /// A transient error.
     #[error("{0}")]
-    Passing(String),
+    Passing(CodedError),
     /// The table does not exist, or its job has ended. Retrying does not help.
     #[error("{0}")]
-    Gone(String),
+    Gone(CodedError),
     /// The table does not support the request, for example because its schema differs from the expected one.
     #[error("{0}")]
-    Unfit(String),
+    Unfit(CodedError),
+}
+
+impl From<ShardError> for CodedError {
+    fn from(error: ShardError) -> Self {
+        let (ShardError::Passing(cause) | ShardError::Gone(cause) | ShardError::Unfit(cause)) = error;
+        cause
+    }
 }
 
 /// The partition of a table's rows that one subtask serves.

@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind};
 
-use streamkeeper_diagnostics::secret::hidden;
+use streamkeeper_diagnostics::CodedError;
 
 use super::ids::CheckpointId;
 
@@ -11,18 +11,15 @@ pub type OperatorResult<T> = Result<T, OperatorError>;
 
 /// The failure of one operator. The runtime adds job, operator, subtask and attempt.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
-#[error("{message}")]
+#[error("{error}")]
 pub struct OperatorError {
-    message: String,
+    error: CodedError,
     recoverable: bool,
-    /// The category of the cause. It is only used in the process where the error occurred.
-    #[serde(skip)]
     cause: FailureCause,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 enum FailureCause {
-    #[default]
     Unspecified,
     /// A file or an object does not exist.
     MissingData,
@@ -32,17 +29,19 @@ enum FailureCause {
     BadRow,
     /// The spill directory is full or unusable.
     SpillDirectory,
+    /// A TaskManager has planned a different job graph than the leader.
+    PlanMismatch,
 }
 
 impl OperatorError {
-    /// Creates an error with secrets redacted, because a message can quote job options and appears in logs,
-    /// events and the job's status.
+    /// A failure that retains the SQLSTATE of `error`. Secrets are redacted, because a message can quote job options
+    /// and appears in logs, events and the job's status.
+    pub fn coded(error: impl Into<CodedError>, recoverable: bool) -> Self {
+        Self { error: error.into().redacted(), recoverable, cause: FailureCause::Unspecified }
+    }
+
     fn new(message: impl std::fmt::Display, recoverable: bool) -> Self {
-        Self {
-            message: hidden(&message.to_string()).into_owned(),
-            recoverable,
-            cause: FailureCause::Unspecified,
-        }
+        Self::coded(message.to_string(), recoverable)
     }
 
     /// A failure that a restart may cure (a lost connection, a file that was not there yet).
@@ -88,10 +87,25 @@ impl OperatorError {
         self.cause == FailureCause::SpillDirectory
     }
 
-    /// Returns a copy of this error with a different message.
+    /// The failure of a TaskManager whose job graph differs from the leader's. Another TaskManager may run the job.
+    pub fn plan_mismatch(message: impl std::fmt::Display) -> Self {
+        Self { cause: FailureCause::PlanMismatch, ..Self::recoverable(message) }
+    }
+
+    /// Whether this is a [plan mismatch](Self::plan_mismatch).
+    pub fn is_plan_mismatch(&self) -> bool {
+        self.cause == FailureCause::PlanMismatch
+    }
+
+    /// The message, without the SQLSTATE that `Display` appends.
+    pub fn message(&self) -> &str {
+        &self.error.message
+    }
+
+    /// Returns a copy of this error with a rewritten message.
     #[must_use]
-    pub fn with_message(&self, message: impl std::fmt::Display) -> Self {
-        Self { cause: self.cause, ..Self::new(message, self.recoverable) }
+    pub fn map_message(&self, rewrite: impl FnOnce(&str) -> String) -> Self {
+        Self { error: self.error.clone().map_message(rewrite).redacted(), ..*self }
     }
 
     /// Attributes the error to the values of a row, so that the policy for bad rows applies. The failed call
@@ -116,7 +130,7 @@ impl OperatorError {
     pub(crate) fn is_output_lost(&self) -> bool {
         match self.cause {
             FailureCause::MissingData => true,
-            FailureCause::Service | FailureCause::SpillDirectory => false,
+            FailureCause::Service | FailureCause::SpillDirectory | FailureCause::PlanMismatch => false,
             FailureCause::Unspecified | FailureCause::BadRow => !self.recoverable,
         }
     }
@@ -150,11 +164,24 @@ impl From<arrow::error::ArrowError> for OperatorError {
     }
 }
 
+/// A fatal failure.
+impl From<CodedError> for OperatorError {
+    fn from(error: CodedError) -> Self {
+        Self::coded(error, false)
+    }
+}
+
+impl From<OperatorError> for CodedError {
+    fn from(error: OperatorError) -> Self {
+        error.error
+    }
+}
+
 /// Why a job, or a step of it, failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A task failed.
-    #[error("{operator} (subtask {subtask}, attempt {attempt}): {source}")]
+    #[error("{}: {source}", task_label(operator, *subtask, *attempt))]
     Task {
         /// The task's name, its chained operators joined by ` -> `.
         operator: String,
@@ -194,6 +221,35 @@ pub enum Error {
     /// The job graph or the configuration is invalid.
     #[error("{0}")]
     InvalidJob(String),
+    /// The process lacks the threads or the memory to run the job.
+    #[error("{0}")]
+    Resources(CodedError),
+    /// Tasks wait for each other in a cycle.
+    #[error("{0}")]
+    Deadlock(String),
+}
+
+impl From<Error> for CodedError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Task { operator, subtask, attempt, source } => {
+                source.error.context(task_label(&operator, subtask, attempt))
+            }
+            Error::Resources(error) => error,
+            other => other.to_string().into(),
+        }
+    }
+}
+
+impl From<Error> for OperatorError {
+    fn from(error: Error) -> Self {
+        let recoverable = error.is_recoverable();
+        Self::coded(error, recoverable)
+    }
+}
+
+fn task_label(operator: &str, subtask: usize, attempt: u32) -> String {
+    format!("{operator} (subtask {subtask}, attempt {attempt})")
 }
 
 impl Error {
@@ -202,16 +258,31 @@ impl Error {
     pub fn is_recoverable(&self) -> bool {
         match self {
             Self::Task { source, .. } => source.is_recoverable(),
-            Self::CheckpointWrite { .. } | Self::CheckpointRead { .. } => true,
+            Self::CheckpointWrite { .. } | Self::CheckpointRead { .. } | Self::Deadlock(_) => true,
             Self::CheckpointDirectory { reason, .. } => is_transient(reason),
-            Self::InvalidJob(_) => false,
+            Self::InvalidJob(_) | Self::Resources(_) => false,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_diagnostics::sql_state::SqlState;
+
     use super::*;
+
+    #[test]
+    fn code_survives_added_context_and_serialization() {
+        let error = OperatorError::from(SqlState::DivisionByZero.error("x [SQLSTATE 22P02]"));
+        let sent = postcard::to_allocvec(&error.map_message(|message| format!("{message} (note)"))).unwrap();
+        let source = postcard::from_bytes(&sent).unwrap();
+        let failure = Error::Task { operator: "Calc".into(), subtask: 1, attempt: 2, source };
+
+        let expected =
+            SqlState::DivisionByZero.error("Calc (subtask 1, attempt 2): x [SQLSTATE 22P02] (note)");
+        assert_eq!(failure.to_string(), expected.to_string());
+        assert_eq!(CodedError::from(failure), expected);
+    }
 
     #[test]
     fn io_errors_are_transient_unless_the_path_or_input_is_invalid() {

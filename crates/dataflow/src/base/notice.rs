@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use super::error::OperatorError;
 use super::sync::lock;
 
 /// The log target under which users filter notices.
@@ -44,9 +45,19 @@ pub enum Kind {
     Uncommitted,
     /// A split without records holds back the watermark.
     HeldBack,
+    /// Files of the job's checkpoints are missing or truncated.
+    FilesLost,
+    /// The spill directory is full or unusable.
+    SpillFailed,
 }
 
 impl Kind {
+    /// The kind that users see. Only alerts distinguish the causes of warnings.
+    #[must_use]
+    pub fn category(self) -> Self {
+        if matches!(self, Self::FilesLost | Self::SpillFailed) { Self::Warning } else { self }
+    }
+
     /// Whether rows are lost.
     pub fn is_loss(self) -> bool {
         matches!(self, Self::RowsLost | Self::Uncommitted)
@@ -105,6 +116,11 @@ pub fn warn_of_rows(rows: u64, text: &str) {
 /// Reports lost rows for the current thread's job. Pass 0 if their number is unknown.
 pub fn lost(rows: u64, text: impl fmt::Display) {
     Notices::current().lost(rows, text);
+}
+
+/// Warns that an operator continues in memory after `error` has ended its attempt to spill.
+pub fn warn_of_failed_spill(error: &OperatorError) {
+    Notices::current().warn_of_error(error, "The state stays in memory until spilling succeeds");
 }
 
 /// The remedy for idle splits.
@@ -175,6 +191,18 @@ impl Notices {
     /// Raises a warning for this handle's job, like [`warn`].
     pub fn warn(&self, text: impl fmt::Display) {
         self.raise(Kind::Warning, 0, &text.to_string());
+    }
+
+    /// Warns of an error that the job survives. `consequence` is a sentence that says how.
+    pub(crate) fn warn_of_error(&self, error: &OperatorError, consequence: &str) {
+        let kind = if error.is_spill_failure() { Kind::SpillFailed } else { Kind::Warning };
+        self.raise(kind, 0, &format!("{}. {consequence}", error.message()));
+    }
+
+    /// Warns that checkpoint files in `location` are lost. `details` continues the sentence.
+    pub(crate) fn warn_of_lost_files(&self, location: impl fmt::Display, details: &str) {
+        let text = format!("checkpoint files are missing or truncated in {location}, {details}");
+        self.raise(Kind::FilesLost, 0, &text);
     }
 
     /// Reports lost rows for this handle's job, like [`lost`].

@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use object_store::ObjectStoreExt;
-use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_files::explain;
 
 use crate::base::shared_file::{ListedFile, SharedFile};
@@ -131,10 +130,9 @@ impl<'a> StateObject<'a> {
             return Ok(());
         }
         self.storage.is_exhausted.store(true, Ordering::Relaxed);
-        Err(SqlState::OutOfMemory.tag(
-            "out of memory: without execution.checkpointing.dir, checkpoints are stored in memory, with all \
-             state in them. Set it to a directory",
-        ))
+        Err("out of memory: without execution.checkpointing.dir, checkpoints are stored in memory, with all \
+             state in them. Set it to a directory"
+            .to_owned())
     }
 
     /// Writes a part, and returns its object name and offset.

@@ -64,10 +64,7 @@ impl ExecutorLoop {
         let reused_tasks = self.choose_reused_tasks(earlier, &local_tasks, deployment.restore);
 
         if let Err(error) = self.try_deploy(&deployment, &local_tasks, reused_tasks) {
-            let failure = match error.is_recoverable() {
-                true => OperatorError::recoverable(error),
-                false => OperatorError::fatal(error),
-            };
+            let failure = OperatorError::from(error);
             for task in local_tasks {
                 if let Some(started) = self.tasks.remove(&(task.vertex, task.subtask)) {
                     self.stop(vec![started]);
@@ -421,8 +418,8 @@ impl ExecutorLoop {
         };
 
         std::thread::Builder::new().name(thread_name).spawn(run).map_err(|e| {
-            Error::InvalidJob(
-                SqlState::InsufficientResources.tag(format!("cannot start a thread for `{name}`: {e}")),
+            Error::Resources(
+                SqlState::InsufficientResources.error(format!("cannot start a thread for `{name}`: {e}")),
             )
         })
     }

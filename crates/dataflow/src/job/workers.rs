@@ -37,7 +37,7 @@ pub trait Workers: Send {
     fn send(&mut self, worker: &WorkerId, order: Order);
 
     /// Reports the cause of a restart that no worker has reported. For monitoring only.
-    fn restarts(&mut self, reason: &str) {
+    fn restarts(&mut self, reason: &crate::Error) {
         let _ = reason;
     }
 

@@ -19,10 +19,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::ids::{Subtask, TaskId, VertexId, WorkerId};
 
-/// The prefix of the failure message of a stalled region. Stored failures have no error code, so alerts match
-/// this text.
-pub const STALL_MESSAGE: &str = "deadlock detected";
-
 /// How long a task must wait for the same thing before it is reported.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -109,7 +105,7 @@ pub(crate) struct WaitCycle(pub(crate) Vec<(Subtask, WaitReason)>);
 impl WaitCycle {
     /// The failure message, with the tasks named by `name`.
     pub(crate) fn describe(&self, name: impl Fn(Subtask) -> String) -> String {
-        let mut text = format!("{STALL_MESSAGE}: for {} s, ", STALL_TIMEOUT.as_secs());
+        let mut text = format!("deadlock detected: for {} s, ", STALL_TIMEOUT.as_secs());
         for (subtask, reason) in self.0.iter().take(MAX_NAMED_TASKS) {
             let which = if *subtask == self.0[0].0 { " " } else { ", which " };
             text += &format!("{}{which}{} ", name(*subtask), reason.description());

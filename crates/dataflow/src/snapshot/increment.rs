@@ -35,10 +35,6 @@ const MIN_INCREMENTAL_BYTES: u64 = 1 << 20;
 /// The name of the state in which a delta lists the deleted keys.
 const TOMBSTONES_STATE: &str = "gone-keys";
 
-/// The prefix of the notice that reports missing checkpoint files. Notices have no error code in the released
-/// protocol, so alerts match this text.
-pub const FILES_LOST: &str = "checkpoint files are missing or truncated";
-
 /// Whether the checkpoint after `manifest` must be a full one, to bound the retained bytes. `stored_bytes` is
 /// the size of the files that `manifest` refers to. They hold superseded state too, because all operators of
 /// a process share one file.

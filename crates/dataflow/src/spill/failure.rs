@@ -14,15 +14,6 @@ use crate::base::error::OperatorError;
 /// How long an operator keeps state in memory after a failed spill before it retries.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The start of a spill failure's message. Do not reword it: JobManagers look for it in the warnings of
-/// TaskManagers, which may run another release.
-const SPILL_ERROR_PREFIX: &str = "state that has no room in memory cannot be kept in ";
-
-/// Whether the text of an error or warning reports an I/O error of the spill directory.
-pub fn is_spill_failure(text: &str) -> bool {
-    text.starts_with(SPILL_ERROR_PREFIX)
-}
-
 pub(super) fn spill_failure(directory: &Path, error: &io::Error) -> OperatorError {
     if error.get_ref().is_some_and(|cause| cause.is::<DiskLimitExceeded>()) {
         return OperatorError::fatal(format!(
@@ -32,7 +23,8 @@ pub(super) fn spill_failure(directory: &Path, error: &io::Error) -> OperatorErro
         ));
     }
     OperatorError::spill_directory(format!(
-        "{SPILL_ERROR_PREFIX}{}: {error}. Repair that directory or free space on its disk, set io.tmp.dirs to another one, or raise \
+        "state that has no room in memory cannot be kept in {}: {error}. Repair that directory or free space on \
+         its disk, set io.tmp.dirs to another one, or raise \
          taskmanager.memory.managed.size",
         directory.display()
     ))

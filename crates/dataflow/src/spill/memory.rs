@@ -328,7 +328,7 @@ impl MemoryShare {
         {
             return Ok(());
         }
-        Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
+        Err(OperatorError::from(SqlState::OutOfMemory.error(format!(
             "out of memory: the job's state needs {} MiB, but its limit is {} MiB, and this operator cannot \
              spill its {} MiB. Raise {MEMORY_LIMIT_KEY}, and resume the job from its last checkpoint",
             job_bytes >> 20,
@@ -375,7 +375,7 @@ impl MemoryShare {
                 memory.directory.display()
             ),
         };
-        Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
+        Err(OperatorError::from(SqlState::OutOfMemory.error(format!(
             "out of memory: this operator holds {} MiB of state and needs more, but only {} of {} \
              MiB are free. {advice}, bound the state with table.exec.state.ttl, or give the process \
              more memory",

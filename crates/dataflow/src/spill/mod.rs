@@ -59,8 +59,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use self::background::{BackgroundWork, spawn};
+pub use self::failure::RETRY_INTERVAL;
 use self::failure::spill_failure;
-pub use self::failure::{RETRY_INTERVAL, is_spill_failure};
 use self::filter::BloomFilter;
 use self::live_run::{LiveRun, read_page};
 use self::merge::MergedRuns;
@@ -463,9 +463,8 @@ impl SpilledRows {
     fn back_off_on_error(&mut self, merged: io::Result<()>) {
         if let Err(error) = merged {
             let error = self.spill_error(&error);
-            notice::warn(format_args!(
-                "{error}. Until then, spill files are not merged and lookups are slower"
-            ));
+            notice::Notices::current()
+                .warn_of_error(&error, "Until then, spill files are not merged and lookups are slower");
             self.next_merge_at = Some(Instant::now() + MERGE_RETRY_DELAY);
         }
     }

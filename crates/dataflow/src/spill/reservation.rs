@@ -43,13 +43,15 @@ impl Reservation {
         let (limits, address_space) = machine::all_limits();
         match first_exceeded_limit(&limits, address_space, total, can_allocate) {
             None => Ok(reservation),
-            Some(MemoryLimit { all, free }) => Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
-                "out of memory: {purpose} needs {} MiB, but only {} of {} MiB are free. Use fewer or \
+            Some(MemoryLimit { all, free }) => {
+                Err(OperatorError::from(SqlState::OutOfMemory.error(format!(
+                    "out of memory: {purpose} needs {} MiB, but only {} of {} MiB are free. Use fewer or \
                  shorter values, or give the process more memory",
-                bytes >> 20,
-                free.saturating_sub((total - reservation.0) as u64) >> 20,
-                all >> 20
-            )))),
+                    bytes >> 20,
+                    free.saturating_sub((total - reservation.0) as u64) >> 20,
+                    all >> 20
+                ))))
+            }
         }
     }
 }
@@ -82,7 +84,7 @@ pub fn try_grow(buffer: &mut Vec<u8>, additional: usize, purpose: &str) -> Opera
 /// The error for a failed allocation of `bytes`.
 #[cold]
 pub fn allocation_failure(bytes: usize, purpose: &str) -> OperatorError {
-    OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
+    OperatorError::from(SqlState::OutOfMemory.error(format!(
         "out of memory: {purpose} cannot allocate {} MiB. Use fewer or shorter values, or give the process \
          more memory",
         bytes.div_ceil(1 << 20)

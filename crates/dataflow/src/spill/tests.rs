@@ -140,7 +140,7 @@ fn spill_failure_is_reported_with_a_remedy() {
     let mut spilled = SpilledRows::new(Path::new("/nowhere/at/all"), false);
     let refused = spilled.add(0, 1, 0, |rows| rows.push(1, b"a")).expect_err("there is no such directory");
     assert!(refused.is_recoverable() && refused.to_string().contains("io.tmp.dirs"), "{refused}");
-    assert!(refused.is_spill_failure() && is_spill_failure(&refused.to_string()));
+    assert!(refused.is_spill_failure());
 }
 
 #[test]

@@ -90,7 +90,7 @@ pub(super) fn to_job_status(result: Option<JobResult>) -> Result<JobStatus, Erro
     let Some(result) = result else { return Ok(JobStatus::Suspended) };
     match result.state {
         JobState::Failed => {
-            let reason = result.error.unwrap_or_else(|| "the job failed".into());
+            let reason = result.failure().map_or_else(|| "the job failed".into(), |error| error.to_string());
             let source = streamkeeper_dataflow::Error::InvalidJob(reason);
             Err(Error::Job { name: result.name, source })
         }

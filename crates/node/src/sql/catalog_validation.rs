@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::persistent_map::PersistentMap;
-use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_sql::session::Session;
 
 use super::catalog::load_from;
@@ -54,7 +53,7 @@ impl ValidatedCatalog {
                 Err(error) => {
                     if is_complete || session.examine(&name, false).is_err() {
                         errors
-                            .insert(name.clone(), hidden(&error.told(&object.value.statement)).into_owned());
+                            .insert(name.clone(), error.told(&object.value.statement).redacted().to_string());
                     }
                     self.unresolved.insert(name);
                 }

@@ -58,7 +58,7 @@ impl MirrorController {
             Some((controller, definition)) if definition == job.definition => controller,
             _ => {
                 let definition = serde_json::from_value(job.definition.clone()).map_err(unreadable)?;
-                let files = self.files.insert(LocalCopies::for_job(job.spec).map_err(|error| error.reason)?);
+                let files = self.files.insert(LocalCopies::for_job(job.spec)?);
                 let directory = job.spec.details.directory.clone().unwrap_or_default();
                 let mut session = session_with_jars(job.spec, files)?;
                 session.set_base_directory(directory.clone());

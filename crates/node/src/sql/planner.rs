@@ -29,6 +29,7 @@ use streamkeeper_dataflow::config::{
 use streamkeeper_dataflow::job::{Reconfigurer, max_parallelism};
 use streamkeeper_dataflow::snapshot::generations::Generations;
 use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::analysis::subscriptions::has_subscriptions;
 use streamkeeper_sql::config::PLAN_VERSION as PLAN_VERSION_KEY;
@@ -95,14 +96,17 @@ impl SqlPlanner {
         // `bounded` reports a failure to spawn its thread as a configuration error, which is retryable.
         let planned = bounded(|| Self::plan_on_this_thread(spec, &copies)).map_err(|error| PlanError {
             may_pass: error.kind == ErrorKind::Configuration,
-            reason: error.message,
+            reason: error.into(),
         })?;
         let (session, mut job) = planned?;
         job.graph.keep_alive(Arc::new(copies));
         Ok((session, job))
     }
 
-    fn plan_on_this_thread(spec: &JobSpec, copies: &LocalCopies) -> Result<(Session, PlannedJob), String> {
+    fn plan_on_this_thread(
+        spec: &JobSpec,
+        copies: &LocalCopies,
+    ) -> Result<(Session, PlannedJob), CodedError> {
         if spec.kind != JobKind::Sql {
             return Err(
                 "the job is a compiled program: start the program itself as the cluster's processes".into()
@@ -125,7 +129,7 @@ impl SqlPlanner {
         config.set(max_parallelism::KEY, &config.max_parallelism().to_string())?;
 
         let mut session = Session::new(config);
-        session.fix_plan(plan_record(spec)).map_err(|error| error.message)?;
+        session.fix_plan(plan_record(spec))?;
         if let Some(directory) = &spec.details.script_directory {
             session.set_script_directory(directory.clone());
         }
@@ -153,7 +157,7 @@ impl SqlPlanner {
             // name.
             let database = ObjectPath::quoted_database(&table.database);
             let use_db = parse_statement(&format!("USE {database}"));
-            use_db.and_then(|use_db| session.execute(&use_db.node)).map_err(|error| error.message)?;
+            use_db.and_then(|use_db| session.execute(&use_db.node))?;
         }
 
         let mut job = None;
@@ -173,11 +177,11 @@ impl SqlPlanner {
         }
 
         if let Some(table) = &plain_table {
-            job = Some(session.plain_table_job(table).map_err(|error| error.message)?);
+            job = Some(session.plain_table_job(table)?);
         }
         if let JobRole::SharedReader { copies } = spec.role() {
             let planned = session.shared_reader_job(copies, generation::of(spec));
-            job = Some(planned.map_err(|error| error.message)?);
+            job = Some(planned?);
         }
         let mut job = job.ok_or("its statements define no job: there is no INSERT")?;
         job.graph.is_suspended = table.is_some_and(|table| table.is_suspended);
@@ -335,11 +339,11 @@ impl Planner for SqlPlanner {
         &self,
         tables: Vec<(TableName, InheritedRows)>,
         host: &dyn TableHost,
-    ) -> Result<Box<dyn NewRows>, String> {
+    ) -> Result<Box<dyn NewRows>, CodedError> {
         super::staged_rows::copy_rows(self.defaults.clone(), tables, host)
     }
 
-    fn write(&self, spec: &JobSpec, host: &dyn TableHost) -> Result<WriteSummary, String> {
+    fn write(&self, spec: &JobSpec, host: &dyn TableHost) -> Result<WriteSummary, CodedError> {
         let (_session, mut job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
         let write = job.take_write().ok_or("the statement does not write to a table without a connector")?;
         if !StateMemory::is_configured() {

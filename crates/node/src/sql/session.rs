@@ -346,10 +346,10 @@ impl console::Session for ClientSession {
         catalog: &Catalog,
     ) -> Result<(StatementOutcome, Vec<Change>), StatementError> {
         let to_statement_error = |error: SqlError| StatementError {
-            message: error.told(text),
+            message: error.told(text).to_string(),
             place: error.location.as_ref().map(|location| (location.line, location.column)),
             // Only a statement set can continue past a `;`.
-            is_unfinished: error.state() == Some(SqlState::UnfinishedStatement),
+            is_unfinished: error.state == Some(SqlState::UnfinishedStatement),
         };
 
         let dialect = settings

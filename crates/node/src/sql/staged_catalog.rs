@@ -15,6 +15,7 @@ use streamkeeper_coordination::catalog::{
     Catalog, CatalogObject, Change, DatabaseContent, MAX_CHANGES, ObjectKind, ObjectName,
 };
 use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql::session::StagedNames;
 
@@ -137,9 +138,9 @@ impl StagedCatalog {
     }
 
     /// Rejects the use of a table whose rows come from a job that only the commit starts.
-    pub(super) fn check_available(&self, name: &ObjectName) -> Result<(), String> {
+    pub(super) fn check_available(&self, name: &ObjectName) -> Result<(), CodedError> {
         if self.objects.get(name).and_then(StagedObject::pending_job).is_some() {
-            return Err(SqlState::FeatureNotSupported.tag(format!(
+            return Err(SqlState::FeatureNotSupported.error(format!(
                 "cannot use `{}.{}` yet, because its job starts only when this transaction commits: COMMIT first",
                 name.0, name.1
             )));
@@ -149,7 +150,7 @@ impl StagedCatalog {
 
     /// Adds the changes of a statement that was planned against `catalog`. After an error, some of them may have
     /// been added.
-    pub(super) fn stage(&mut self, catalog: &Catalog, changes: Vec<Change>) -> Result<(), String> {
+    pub(super) fn stage(&mut self, catalog: &Catalog, changes: Vec<Change>) -> Result<(), CodedError> {
         for change in changes {
             match change {
                 Change::Database { database, content, version } => {
@@ -173,13 +174,13 @@ impl StagedCatalog {
         if self.databases.len() + self.objects.len() > MAX_CHANGES {
             let message =
                 format!("a transaction can change at most {MAX_CHANGES} objects: COMMIT more often");
-            return Err(SqlState::ProgramLimitExceeded.tag(message));
+            return Err(SqlState::ProgramLimitExceeded.error(message));
         }
         Ok(())
     }
 
     /// Passes an object's pending request for a job on to its next definition, unless that has its own.
-    fn carry_pending_job(&self, name: &ObjectName, content: &mut CatalogObject) -> Result<(), String> {
+    fn carry_pending_job(&self, name: &ObjectName, content: &mut CatalogObject) -> Result<(), CodedError> {
         let Some(pending) = self.objects.get(name).and_then(StagedObject::pending_job) else { return Ok(()) };
         if !is_materialized(content) {
             return self.check_available(name);
@@ -195,10 +196,10 @@ impl StagedCatalog {
 
     /// Fails if another session has changed a staged object. Versions do not suffice for this, since they restart
     /// when an object is created again.
-    pub(super) fn check_unchanged(&self, committed: &Catalog) -> Result<(), String> {
+    pub(super) fn check_unchanged(&self, committed: &Catalog) -> Result<(), CodedError> {
         for ((database, name), staged) in &self.objects {
             if committed.get(database, name) != staged.original.as_ref() {
-                return Err(SqlState::SerializationFailure.tag(format!(
+                return Err(SqlState::SerializationFailure.error(format!(
                     "cannot commit, because `{database}.{name}` was modified concurrently: run the transaction again"
                 )));
             }

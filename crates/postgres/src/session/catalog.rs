@@ -13,7 +13,7 @@ use streamkeeper_pg_catalog::{self as catalog, Activity, PreparedQuery, Relation
 use super::Session;
 use crate::clients::{ClientState, Clients};
 use crate::engine::Engine;
-use crate::error::{Result, error, of_message};
+use crate::error::{Result, error, of_coded};
 use crate::rows::Rows;
 use crate::settings::Settings;
 use crate::statement::{Statement, on_planner_thread};
@@ -100,7 +100,7 @@ impl catalog::Session for CatalogQueryContext<'_> {
             );
             return Err(error("53200", message));
         }
-        memory.check_growth(0).map_err(|cause| of_message("53200", &cause.to_string()))
+        memory.check_growth(0).map_err(|cause| of_coded("53200", cause))
     }
 
     fn activity(&self) -> Vec<Activity> {

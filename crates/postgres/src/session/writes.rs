@@ -12,6 +12,7 @@ use pgwire::messages::PgWireFrontendMessage as Frontend;
 use pgwire::messages::copy::CopyInResponse;
 use sqlparser::ast::{Ident, ObjectName};
 use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql::session::{CopyError, PlannedWrite, Transaction as Writes, WriteOutcome};
@@ -20,7 +21,7 @@ use super::{ExecuteOutcome, Portal, Session, column_types, result_type_changed_e
 use crate::command::TransactionModes;
 use crate::copy::{CopyDecoder, CopyFormat, DecodedBatch, error_at_line};
 use crate::engine::Role;
-use crate::error::{Result, error, of_message, of_sql, unsupported};
+use crate::error::{Result, error, of_coded, of_sql, unsupported};
 use crate::rows::{Failure, Rows};
 use crate::settings::IMPLICIT_FLUSH;
 use crate::statement::{Action, Statement};
@@ -31,8 +32,12 @@ use crate::wire::{IncomingMessage, MessageStream};
 /// Maximum size of a `CopyData` message.
 const MAX_COPY_MESSAGE_BYTES: usize = 16 << 20;
 
-fn write_error(message: &str) -> Error {
-    of_message("22000", &streamkeeper_diagnostics::secret::hidden(message))
+fn write_error(cause: impl Into<CodedError>) -> Error {
+    of_coded("22000", cause)
+}
+
+fn flush_error(cause: CodedError) -> CodedError {
+    cause.map_message(|reason| format!("the changes are committed, but {reason}"))
 }
 
 pub(super) fn is_on(value: Option<&str>) -> bool {
@@ -46,13 +51,13 @@ impl Session {
     /// statements.
     fn with_writes<T>(
         &mut self,
-        work: impl FnOnce(&mut Writes, &dyn TableHost) -> Result<T, String>,
-    ) -> Result<T, String> {
+        work: impl FnOnce(&mut Writes, &dyn TableHost) -> Result<T, CodedError>,
+    ) -> Result<T, CodedError> {
         let interrupt = &self.client.interrupt;
-        let check = || interrupt.check().map_err(|cause| SqlState::QueryCanceled.tag(cause.message));
+        let check = || interrupt.check().map_err(|cause| SqlState::QueryCanceled.error(cause.message));
         let result = match self.engine.table_host(&check) {
             Some(host) => work(&mut self.writes, &*host),
-            None => Err(SqlState::FeatureNotSupported.tag("this server has no tables without a connector")),
+            None => Err(SqlState::FeatureNotSupported.error("this server has no tables without a connector")),
         };
         self.engine.session().read_within(&self.writes);
         result
@@ -71,9 +76,9 @@ impl Session {
         let commit = |writes: &mut Writes, host: &dyn TableHost| {
             writes.commit(host)?;
             let flushed = if flushes { host.flush() } else { Ok(()) };
-            flushed.map_err(|reason| format!("the changes are committed, but {reason}"))
+            flushed.map_err(flush_error)
         };
-        self.with_writes(commit).map_err(|reason| write_error(&reason))
+        self.with_writes(commit).map_err(write_error)
     }
 
     pub(super) fn discard_writes(&mut self) {
@@ -94,11 +99,11 @@ impl Session {
         self.generation += 1;
         let interrupt = &self.client.interrupt;
         let notices =
-            ddl.commit(&|| interrupt.check().map_err(|cause| SqlState::QueryCanceled.tag(cause.message)))?;
+            ddl.commit(&|| interrupt.check().map_err(|cause| SqlState::QueryCanceled.error(cause.message)))?;
 
         if is_on(self.settings.get(IMPLICIT_FLUSH)) {
             let flushed = self.with_writes(|_, host| host.flush());
-            flushed.map_err(|reason| write_error(&format!("the changes are committed, but {reason}")))?;
+            flushed.map_err(|reason| write_error(flush_error(reason)))?;
         }
         Ok(notices)
     }
@@ -124,7 +129,7 @@ impl Session {
         }
         let interrupt = &self.client.interrupt;
         let _permit = self.shared.admission.queries.acquire(interrupt)?;
-        let check = || interrupt.check().map_err(|cause| SqlState::QueryCanceled.tag(cause.message));
+        let check = || interrupt.check().map_err(|cause| SqlState::QueryCanceled.error(cause.message));
         let host = self.engine.table_host(&check).ok_or_else(|| unsupported("ALTER TABLE on this server"))?;
         self.engine.session().copy_altered_rows(&mut self.writes, &*host).map_err(|cause| of_sql(&cause))
     }
@@ -250,7 +255,7 @@ impl Session {
             let checks_keys = self.transaction.is_some();
             self.with_writes(|writes, host| writes.execute(write, host, checks_keys))
         };
-        result.map_err(|reason| write_error(&reason))
+        result.map_err(write_error)
     }
 
     /// Executes `COPY … FROM STDIN`.
@@ -303,8 +308,7 @@ impl Session {
                 IncomingMessage::Message(Frontend::CopyData(message)) => decoder.push(&message.data)?,
                 IncomingMessage::Message(Frontend::CopyDone(_)) => {
                     rows += self.insert_batches(write, decoder.finish()?)?;
-                    self.with_writes(|writes, host| writes.finish_copy(write, host))
-                        .map_err(|reason| write_error(&reason))?;
+                    self.with_writes(|writes, host| writes.finish_copy(write, host)).map_err(write_error)?;
                     return Ok(rows);
                 }
                 IncomingMessage::Message(Frontend::CopyFail(failure)) => {
@@ -327,11 +331,11 @@ impl Session {
         for DecodedBatch { texts, line_numbers: lines } in batches {
             self.client.interrupt.check()?;
             let copied = self.with_writes(|writes, host| Ok(writes.copy(write, &texts, host)));
-            copied.map_err(|reason| write_error(&reason))?.map_err(|CopyError { row, message }| match row
-                .and_then(|row| lines.get(row))
-            {
-                Some(line) => error_at_line(*line, write_error(&message)),
-                None => write_error(&message),
+            copied.map_err(write_error)?.map_err(|CopyError { row, cause }| {
+                match row.and_then(|row| lines.get(row)) {
+                    Some(line) => error_at_line(*line, write_error(cause)),
+                    None => write_error(cause),
+                }
             })?;
             rows += lines.len() as u64;
         }

@@ -10,7 +10,7 @@ use streamkeeper_dataflow::job::{JobHandle, launch};
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_postgres::{
     AuthMethod, CertificateDer, Cluster, Engine, Error, Limits, Server, ServerConfig, StatementOutput,
-    Tables, of_message, of_sql,
+    Tables, of_coded, of_sql,
 };
 use streamkeeper_sql::session::{PlannedJob, Session};
 use streamkeeper_sql_parser::parser::parse_statement;
@@ -62,8 +62,7 @@ impl Engine for LocalEngine {
     fn start(&mut self, job: PlannedJob) -> Result<JobHandle, Error> {
         let mut settings = self.0.config().job();
         settings.restart = RestartStrategy::None;
-        launch(job.graph, "query", &settings, None, Arc::default())
-            .map_err(|error| of_message("XX000", &error.to_string()))
+        launch(job.graph, "query", &settings, None, Arc::default()).map_err(|error| of_coded("XX000", error))
     }
 
     fn execute(

@@ -24,7 +24,7 @@ pub use self::json::is_json;
 use super::functions::lookup;
 use super::parameter::Parameters;
 use super::types::is_string;
-use super::{EvalContext, FunctionError, ScalarExpr, call, cast, literal_null, literal_string};
+use super::{EvalContext, ScalarExpr, call, cast, literal_null, literal_string};
 
 /// Resolves the names in an expression.
 pub trait Scope {
@@ -128,8 +128,8 @@ impl Binder<'_> {
                 let data_type = parser::data_type(data_type).map_err(|e| e.at(span))?;
                 let input = self.bind(expr)?;
                 match kind {
-                    CastKind::Cast => cast(input, data_type, false).map_err(|e| function_error(&e, span)),
-                    CastKind::TryCast => cast(input, data_type, true).map_err(|e| function_error(&e, span)),
+                    CastKind::Cast => cast(input, data_type, false).map_err(|e| e.at(span)),
+                    CastKind::TryCast => cast(input, data_type, true).map_err(|e| e.at(span)),
                     CastKind::SafeCast | CastKind::DoubleColon => {
                         unsupported("a cast other than CAST and TRY_CAST")
                     }
@@ -390,10 +390,10 @@ impl Binder<'_> {
     fn bind_function(&self, function: &ast::Function, span: Span) -> Result<ScalarExpr, SqlError> {
         let name = function.name.to_string().replace('`', "").to_uppercase();
         // Reject another dialect's function before binding its arguments, which may use that dialect too.
-        if let Some(message) = super::equivalents::foreign_function(&name)
+        if let Some(error) = super::equivalents::foreign_function(&name)
             && self.ctx.functions.find(&function.name)?.is_none()
         {
-            return Err(SqlError::validation(message, span));
+            return Err(error.at(span));
         }
         if function.over.is_some() {
             return Err(SqlError::unsupported(format!("{name} with an OVER clause in this context"), span));
@@ -401,7 +401,7 @@ impl Binder<'_> {
         if function.filter.is_some() || !function.within_group.is_empty() {
             return Err(SqlError::validation(
                 SqlState::GroupingError
-                    .tag(format!("{name} is not an aggregate function, or is not allowed here")),
+                    .error(format!("{name} is not an aggregate function, or is not allowed here")),
                 span,
             ));
         }
@@ -425,8 +425,7 @@ impl Binder<'_> {
                 FunctionArg::Unnamed(FunctionArgExpr::Expr(arg)) => Some(arg),
                 _ => None,
             });
-            return postgres::build(name, self.arguments(name, args.collect())?)
-                .map_err(|e| function_error(&e, span));
+            return postgres::build(name, self.arguments(name, args.collect())?).map_err(|e| e.at(span));
         }
 
         let udf = self.ctx.functions.find(&function.name)?;
@@ -465,7 +464,7 @@ impl Binder<'_> {
             });
         }
         if let Some(function) = udf {
-            return function.call(args).map_err(|e| function_error(&e, span));
+            return function.call(args).map_err(|e| e.at(span));
         }
         if super::live_config::reads_config(&name)
             && let Some(i) = args.iter().position(|arg| super::live_config::text(arg).is_none())
@@ -539,10 +538,6 @@ fn build(name: &str, args: Vec<ScalarExpr>, span: Span) -> Result<ScalarExpr, Sq
     let column = args.iter().find_map(string_column_name);
     call(name, args).map_err(|error| match column.and_then(|column| error.string_column_advice(&column)) {
         Some(advice) => SqlError::validation(advice, span),
-        None => function_error(&error, span),
+        None => error.at(span),
     })
-}
-
-fn function_error(error: &FunctionError, span: Span) -> SqlError {
-    SqlError::validation(error.to_string(), span)
 }

@@ -90,7 +90,7 @@ impl Budget {
             return Err(StopReason::Split);
         }
         if self.peak_bytes > MAX_BYTES {
-            return Err(StopReason::Failed(EvalError(SqlState::ProgramLimitExceeded.tag(format!(
+            return Err(StopReason::Failed(EvalError(SqlState::ProgramLimitExceeded.error(format!(
                 "the expression needs at least {} MiB, which exceeds the limit of {} MiB. Use shorter values",
                 self.peak_bytes >> 20,
                 MAX_BYTES >> 20
@@ -100,8 +100,7 @@ impl Budget {
         let granted = MAX_BYTES.min(self.peak_bytes + self.peak_bytes / 4);
         self.reservation = None;
         let reservation = Reservation::new(granted.saturating_mul(RESERVATION_FACTOR), "the expression");
-        self.reservation =
-            Some(reservation.map_err(|error| StopReason::Failed(EvalError(error.to_string())))?);
+        self.reservation = Some(reservation.map_err(|error| StopReason::Failed(EvalError::new(error)))?);
         self.granted_bytes = granted;
         Ok(())
     }
@@ -110,14 +109,14 @@ impl Budget {
         if let Err(error) = interrupt::check()
             && self.depth > 0
         {
-            self.stop = Some(StopReason::Failed(EvalError(error.to_string())));
+            self.stop = Some(StopReason::Failed(EvalError::new(error)));
         }
     }
 
     fn status(&self) -> Result<(), EvalError> {
         match &self.stop {
             None => Ok(()),
-            Some(StopReason::Split) => Err(EvalError("the batch must be evaluated in smaller slices".into())),
+            Some(StopReason::Split) => Err(EvalError::new("the batch must be evaluated in smaller slices")),
             Some(StopReason::Failed(error)) => Err(error.clone()),
         }
     }

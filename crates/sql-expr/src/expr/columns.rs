@@ -41,7 +41,7 @@ pub(super) fn build_string_column(
             write(row, &mut bytes);
         }
         let end = i32::try_from(bytes.len());
-        offsets.push(end.map_err(|_| EvalError("the strings of one batch exceed 2 GiB".into()))?);
+        offsets.push(end.map_err(|_| EvalError::new("the strings of one batch exceed 2 GiB"))?);
     }
 
     Ok(Arc::new(StringArray::try_new(OffsetBuffer::new(offsets.into()), bytes.into(), nulls.cloned())?))

@@ -152,7 +152,7 @@ impl LogicExpr {
 impl Expr for LogicExpr {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         let Some((first, rest)) = self.terms.split_first() else {
-            return Err(EvalError("an AND or OR expression has no operands".into()));
+            return Err(EvalError::new("an AND or OR expression has no operands"));
         };
         let frame = Frame::open();
         let mut combined = first.eval_all(batch)?;

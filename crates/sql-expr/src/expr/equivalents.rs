@@ -3,7 +3,7 @@
 //!
 //! Invariant: no name in the table is a built-in function, and every replacement is valid Flink SQL.
 
-use streamkeeper_diagnostics::sql_state::SqlState;
+use super::FunctionError;
 use streamkeeper_text::nearest;
 
 use super::aggregate::TABLE as AGGREGATES;
@@ -69,14 +69,14 @@ const EQUIVALENTS: &[(&[&str], &str, &str)] = &[
     (&["ANY_VALUE", "ARBITRARY"], "FIRST_VALUE(x)", ""),
 ];
 
-/// The error message for a function of another dialect; `None` for any other name. `name` is in upper case.
-pub(crate) fn foreign_function(name: &str) -> Option<String> {
+/// The error for a function of another dialect; `None` for any other name. `name` is in upper case.
+pub(crate) fn foreign_function(name: &str) -> Option<FunctionError> {
     equivalent(name).map(|_| unknown_function(name))
 }
 
-/// The error message for an unknown function, with Flink's wording. `name` is in upper case.
-pub fn unknown_function(name: &str) -> String {
-    SqlState::UndefinedFunction.tag(format!("No match found for function signature {name}{}", advice(name)))
+/// The error for an unknown function. `name` is in upper case.
+pub fn unknown_function(name: &str) -> FunctionError {
+    FunctionError::NotFound { signature: name.to_owned(), advice: advice(name) }
 }
 
 /// The suggestion to append to the error message for an unknown function. Empty if there is none.

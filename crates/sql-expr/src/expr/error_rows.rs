@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use streamkeeper_connector_api::bad_rows::to_json;
 use streamkeeper_dataflow::api::bad_rows::BadRow;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_types::schema::Field;
 
 use super::ScalarExpr;
@@ -101,7 +102,9 @@ fn recorded_error(value: &ArrayRef) -> Option<(&str, &str)> {
 pub fn describe_failed_row(fields: &[Field], values: &[ArrayRef], error: &dyn std::fmt::Display) -> BadRow {
     let error = error.to_string();
     let mut causes = values.iter().filter_map(recorded_error);
-    let cause = causes.find(|(message, _)| error.contains(message.trim_start_matches(char::is_control)));
+    let cause = causes.find(|(stored, _)| {
+        error.contains(&CodedError::from_stored(stored.trim_start_matches(char::is_control)).message)
+    });
 
     let columns = Vec::from_iter(fields.iter().zip(values));
     BadRow::Row { json: readable_json(&columns, cause.map_or("{}", |(_, row)| row)), values: values.to_vec() }

@@ -12,6 +12,7 @@ use arrow::array::{
 };
 use arrow::compute::concat;
 use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::budget::{self, Frame};
@@ -43,7 +44,7 @@ const EXCEPTION_TAG: char = '\u{1}';
 
 /// An attempt is volatile even for a deterministic UDF, whose errors may be transient.
 pub(crate) const TABLE: &[Function] = &[internal(ATTEMPT, "the error and the value of the argument", |_| {
-    Err(EvalError("an attempt must evaluate its own argument".to_owned()))
+    Err(EvalError::new("an attempt must evaluate its own argument"))
 })
 .varies(Volatility::ByRow)];
 
@@ -303,7 +304,7 @@ impl Expr for CheckedExpr {
             if message.starts_with(EXCEPTION_TAG) {
                 task::rethrow_exception();
             }
-            return Err(EvalError(message.trim_start_matches(EXCEPTION_TAG).to_owned()));
+            return Err(EvalError(CodedError::from_stored(message.trim_start_matches(EXCEPTION_TAG))));
         }
         self.value.eval(batch)
     }
@@ -335,11 +336,8 @@ struct CaptureExpr {
 
 impl CaptureExpr {
     /// The result for one row that has failed.
-    fn failed_row(
-        &self,
-        row: &RecordBatch,
-        EvalError(mut message): EvalError,
-    ) -> Result<ArrayRef, EvalError> {
+    fn failed_row(&self, row: &RecordBatch, error: &EvalError) -> Result<ArrayRef, EvalError> {
+        let mut message = error.to_string();
         if task::catch_exception() {
             message.insert(0, EXCEPTION_TAG);
         }
@@ -395,7 +393,7 @@ impl Expr for CaptureExpr {
             }
             Ok(values) => return Ok(values),
             Err(error) if row_count == 0 || !self.may_capture() => return Err(error),
-            Err(error) if row_count == 1 => self.failed_row(batch, error)?,
+            Err(error) if row_count == 1 => self.failed_row(batch, &error)?,
             Err(_) => {
                 task::catch_exception();
                 frame.retain(0)?;

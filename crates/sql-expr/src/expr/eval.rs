@@ -124,7 +124,7 @@ impl ColumnarValue {
 
 impl From<arrow::error::ArrowError> for EvalError {
     fn from(error: arrow::error::ArrowError) -> Self {
-        Self(error.to_string())
+        Self::new(error.to_string())
     }
 }
 
@@ -333,7 +333,7 @@ impl Expr for ColumnExpr {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         match batch.columns().get(self.index) {
             Some(column) => Ok(ColumnarValue::Array(Arc::clone(column))),
-            None => Err(EvalError(format!("the batch has no column {}", self.index))),
+            None => Err(EvalError::new(format!("the batch has no column {}", self.index))),
         }
     }
 
@@ -416,7 +416,7 @@ impl CallExpr {
     fn with_function_name(&self, error: EvalError) -> EvalError {
         // Strip the suffix of a PostgreSQL overload's name, as in `extract.date`.
         let name = self.name.split_once('.').map_or(self.name, |(name, _)| name);
-        if matches!(name, "/" | "%") { error } else { EvalError(format!("{name}: {}", error.0)) }
+        if matches!(name, "/" | "%") { error } else { EvalError(error.0.context(name)) }
     }
 
     /// Runs the kernel on slices with at most [`MAX_BATCH_BYTES`] of arguments. For a kernel that is linear
@@ -515,8 +515,8 @@ impl Expr for UserExpr {
         budget::forbid_retry();
         let checked = args.iter().try_for_each(|arg| reject_null_keys(arg, "the argument of a UDF"));
         let evaluate = |()| self.function.evaluation.evaluate(&args, rows, &self.data_type);
-        let result = checked.map_err(EvalError).and_then(evaluate);
-        let result = result.map_err(|e| EvalError(format!("{}: {}", self.function.name, e.0)))?;
+        let result = checked.map_err(EvalError::new).and_then(evaluate);
+        let result = result.map_err(|e| EvalError(e.0.context(&self.function.name)))?;
         frame.retain(array_bytes(&result))?;
         Ok(ColumnarValue::Array(result))
     }

@@ -131,7 +131,7 @@ impl Expr for ValidResultExpr {
             if failure == ResultFailure::Exception {
                 task::rethrow_exception();
             }
-            return Err(EvalError(error.to_string()));
+            return Err(EvalError::new(error.clone()));
         }
         Ok(ColumnarValue::Array(Arc::clone(failure.values(&results))))
     }

@@ -3,7 +3,9 @@
 //! Invariant: in a resolved call, both operands of `=` have the same type, and both operands of decimal
 //! arithmetic are DECIMAL.
 
+use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::cast::can_cast;
@@ -19,8 +21,16 @@ use super::{ScalarExpr, coercion, literal_null};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FunctionError {
     /// No such function.
-    #[error("No match found for function signature {}", SqlState::UndefinedFunction.tag(.0))]
+    #[error("No match found for function signature {0}")]
     Unknown(String),
+    /// No function has the name that the user has written.
+    #[error("No match found for function signature {signature}{advice}")]
+    NotFound {
+        /// The name, with the argument types if they are known.
+        signature: String,
+        /// The function to use instead, as the end of a sentence. May be empty.
+        advice: String,
+    },
     /// Too few or too many arguments.
     #[error(
         "Invalid number of arguments to function '{function}'. Was expecting {expected} arguments, got {got}"
@@ -34,7 +44,7 @@ pub enum FunctionError {
         got: usize,
     },
     /// The function does not accept these argument types.
-    #[error("Cannot apply '{function}' to arguments of type '{function}({types})'{}{}", supported_signature(.function), SqlState::UndefinedFunction.tag(conversion_advice(.function, .types)))]
+    #[error("Cannot apply '{function}' to arguments of type '{function}({types})'{}{}", supported_signature(.function), conversion_advice(.function, .types))]
     Types {
         /// The function's name.
         function: String,
@@ -62,7 +72,29 @@ pub enum FunctionError {
     },
 }
 
+impl From<FunctionError> for SqlError {
+    fn from(error: FunctionError) -> Self {
+        let undefined =
+            |message| Self::new(ErrorKind::Validation, SqlState::UndefinedFunction.error(message));
+        match error {
+            FunctionError::NotFound { signature, advice } => {
+                Self::from(FunctionError::Unknown(signature.clone())).of_undefined(signature, advice)
+            }
+            FunctionError::Unknown(ref call) => {
+                undefined(error.to_string()).of_undefined(call, String::new())
+            }
+            FunctionError::Types { .. } => undefined(error.to_string()),
+            _ => Self::new(ErrorKind::Validation, error.to_string()),
+        }
+    }
+}
+
 impl FunctionError {
+    /// The error for a call at `span`.
+    pub fn at(self, span: Span) -> SqlError {
+        SqlError::from(self).at(span)
+    }
+
     /// An error for an argument that has a valid type but an invalid value.
     pub(super) fn invalid(function: &str, reason: impl Into<String>) -> Self {
         Self::OfUser { function: function.into(), reason: reason.into() }
@@ -284,7 +316,8 @@ pub fn call(name: &str, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionErr
 
 fn unknown_function_error(name: &str, args: &[ScalarExpr]) -> FunctionError {
     let types: Vec<_> = args.iter().map(|a| format!("<{}>", a.data_type().kind)).collect();
-    FunctionError::Unknown(format!("{name}({}){}", types.join(", "), super::equivalents::advice(name)))
+    let signature = format!("{name}({})", types.join(", "));
+    FunctionError::NotFound { signature, advice: super::equivalents::advice(name) }
 }
 
 /// Checks the number of arguments.

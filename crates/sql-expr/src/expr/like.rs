@@ -39,7 +39,7 @@ impl LikeMatcher {
             let regex = Regex::new(&regex);
             return regex
                 .map(Self::Regex)
-                .map_err(|e| EvalError(format!("invalid pattern '{pattern}': {e}")));
+                .map_err(|e| EvalError::new(format!("invalid pattern '{pattern}': {e}")));
         }
         let Some((prefix, rest)) = pattern.split_once('%') else { return Ok(Self::Equal) };
         let (substrings, suffix) = rest.rsplit_once('%').unwrap_or(("", rest));

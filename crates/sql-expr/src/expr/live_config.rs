@@ -45,7 +45,7 @@ pub const TABLE: &[Function] = &[
 ];
 
 fn fail_without_config(_: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    Err(EvalError("CONFIG cannot be evaluated here: no live configuration is available".into()))
+    Err(EvalError::new("CONFIG cannot be evaluated here: no live configuration is available"))
 }
 
 /// Whether the function `name` reads the configuration.

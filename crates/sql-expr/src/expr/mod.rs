@@ -48,6 +48,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::DataType;
 
@@ -204,7 +205,20 @@ pub type ExprRef = Arc<dyn Expr>;
 /// An error from evaluating an expression.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct EvalError(pub String);
+pub struct EvalError(pub CodedError);
+
+impl EvalError {
+    /// Creates an error from a message, or from another error, whose code it retains.
+    pub fn new(error: impl Into<CodedError>) -> Self {
+        Self(error.into())
+    }
+}
+
+impl From<EvalError> for CodedError {
+    fn from(error: EvalError) -> Self {
+        error.0
+    }
+}
 
 #[cfg(test)]
 mod tests;

@@ -77,7 +77,7 @@ fn arithmetic(args: &Args<'_>, op: char) -> Result<ArrayRef, EvalError> {
         ArrowType::Int64 => primitive_arithmetic::<Int64Type>(args, op, true),
         ArrowType::Float32 => primitive_arithmetic::<Float32Type>(args, op, false),
         ArrowType::Float64 => primitive_arithmetic::<Float64Type>(args, op, false),
-        other => Err(EvalError(format!("arithmetic is not supported for type {other}"))),
+        other => Err(EvalError::new(format!("arithmetic is not supported for type {other}"))),
     }
 }
 
@@ -95,7 +95,7 @@ fn negate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         ArrowType::Float32 => negate_values::<Float32Type>(array),
         ArrowType::Float64 => negate_values::<Float64Type>(array),
         ArrowType::Decimal128(..) => negate_values::<Decimal128Type>(array),
-        other => return Err(EvalError(format!("cannot negate a value of type {other}"))),
+        other => return Err(EvalError::new(format!("cannot negate a value of type {other}"))),
     })
 }
 
@@ -136,7 +136,7 @@ fn primitive_arithmetic<T: ArrowPrimitiveType>(
         let (Some(x), Some(y)) = (left.get(i), right.get(i)) else { return Ok(None) };
         if is_integer && y == zero {
             return Err(EvalError(
-                SqlState::DivisionByZero.tag(format!("division by zero in {x:?} {op} {y:?}")),
+                SqlState::DivisionByZero.error(format!("division by zero in {x:?} {op} {y:?}")),
             ));
         }
         Ok(Some(divide_or_mod(x, y)))
@@ -188,7 +188,7 @@ fn decimal_arithmetic(args: &Args<'_>, op: char, precision: u8, scale: u8) -> Re
         if y == 0 && matches!(op, '/' | '%') {
             return Err(EvalError(
                 SqlState::DivisionByZero
-                    .tag(format!("division by zero in {} {op} 0", super::cast_text::decimal_text(x, s1))),
+                    .error(format!("division by zero in {} {op} 0", super::cast_text::decimal_text(x, s1))),
             ));
         }
         Ok(super::decimal::apply(op, (x, s1), (y, s2), (precision, scale)))

@@ -72,7 +72,7 @@ fn evaluate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let columns = columns.collect::<Result<Vec<_>, _>>()?;
 
     let mut ordinals = column_ordinals(&columns[0])
-        .ok_or_else(|| EvalError(format!("an index cannot order values of type {}", args.types[1])))?;
+        .ok_or_else(|| EvalError::new(format!("an index cannot order values of type {}", args.types[1])))?;
     ordinals.iter_mut().for_each(|ordinal| *ordinal = (*ordinal).clamp(-MAX_VALUE, MAX_VALUE));
 
     let keys = &columns[1..];

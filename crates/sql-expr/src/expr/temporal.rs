@@ -68,7 +68,7 @@ pub fn millis(array: &ArrayRef) -> Result<(Int64Array, Option<Int64Array>), Eval
         }
         ArrowType::Timestamp(..) => array.as_primitive::<TimestampMillisecondType>().reinterpret_cast(),
         ArrowType::Int64 => array.as_primitive::<Int64Type>().clone(),
-        other => return Err(EvalError(format!("{other} is neither a date nor a time"))),
+        other => return Err(EvalError::new(format!("{other} is neither a date nor a time"))),
     };
     Ok((plain, None))
 }
@@ -85,7 +85,7 @@ fn units_per_day(data_type: &ArrowType) -> i64 {
 
 /// The error for a time that 64 bits of nanoseconds cannot hold.
 pub(crate) fn out_of_range(time: impl std::fmt::Display) -> EvalError {
-    EvalError(SqlState::DatetimeFieldOverflow.tag(format!(
+    EvalError(SqlState::DatetimeFieldOverflow.error(format!(
         "{time} is out of range: a timestamp with a precision of 7 to 9 covers the years 1678 to 2261; \
          use a precision of 6 or less"
     )))

@@ -38,7 +38,7 @@ fn result_type(args: &[ScalarExpr]) -> TypeKind {
 }
 
 fn fail_without_watermark(_: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    Err(EvalError("CURRENT_WATERMARK cannot be evaluated here: no watermark is available".into()))
+    Err(EvalError::new("CURRENT_WATERMARK cannot be evaluated here: no watermark is available"))
 }
 
 /// Whether the value of `expr` depends on the watermark.

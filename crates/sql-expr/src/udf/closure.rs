@@ -76,7 +76,7 @@ struct Closure<F, Args>(F, PhantomData<fn(Args)>);
 
 impl<Args, F: ScalarFunction<Args>> Evaluate for Closure<F, Args> {
     fn evaluate(&self, args: &[ArrayRef], rows: usize, result: &DataType) -> Result<ArrayRef, EvalError> {
-        self.0.evaluate(args, rows, result).map_err(|error| EvalError(error.to_string()))
+        self.0.evaluate(args, rows, result).map_err(|error| EvalError::new(error.to_string()))
     }
 }
 

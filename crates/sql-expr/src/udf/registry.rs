@@ -146,8 +146,9 @@ impl UserFunctions {
         if_not_exists: bool,
     ) -> Result<(), SqlError> {
         if self.named.contains_key(&name) {
-            let duplicate =
-                SqlError::catalog(SqlState::DuplicateTable.tag(format!("function `{name}` already exists")));
+            let duplicate = SqlError::catalog(
+                SqlState::DuplicateTable.error(format!("function `{name}` already exists")),
+            );
             return if if_not_exists { Ok(()) } else { Err(duplicate) };
         }
         Arc::make_mut(&mut self.named).insert(name, function);

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::CodedError;
 
 use super::worker::{Failure, RequestPurpose, Worker, WorkerPool};
 use crate::expr::{EvalError, budget};
@@ -40,12 +41,12 @@ pub(super) fn new_call_site() -> [u8; 8] {
 
 /// The task failure for a failed evaluation. A Python or Java UDF may depend on the outside world, so the
 /// restart strategy applies to it, as in Flink. Any other expression would fail again on the same row.
-pub fn task_failure(error: impl std::fmt::Display) -> OperatorError {
+pub fn task_failure(error: impl Into<CodedError>) -> OperatorError {
     match ERROR_ORIGIN.replace(ErrorOrigin::Expression) {
-        ErrorOrigin::Expression if budget::has_stopped() => OperatorError::fatal(error),
-        ErrorOrigin::Expression => OperatorError::fatal(error).of_bad_row(),
-        ErrorOrigin::UdfCall => OperatorError::recoverable(error).of_bad_row(),
-        ErrorOrigin::Worker => OperatorError::recoverable(error),
+        ErrorOrigin::Expression if budget::has_stopped() => OperatorError::coded(error, false),
+        ErrorOrigin::Expression => OperatorError::coded(error, false).of_bad_row(),
+        ErrorOrigin::UdfCall => OperatorError::coded(error, true).of_bad_row(),
+        ErrorOrigin::Worker => OperatorError::coded(error, true),
     }
 }
 

@@ -66,7 +66,7 @@ impl WorkerPool {
     ) -> Result<Vec<u8>, EvalError> {
         let idle = self.take_idle();
         let is_new = idle.is_none();
-        let mut worker = idle.map_or_else(start, Ok).map_err(EvalError)?;
+        let mut worker = idle.map_or_else(start, Ok).map_err(EvalError::new)?;
 
         let response = worker.request(RequestPurpose::Planning, tag, &[content]);
         if worker.is_alive() {
@@ -136,7 +136,7 @@ pub(super) enum Failure {
 
 impl From<Failure> for EvalError {
     fn from((Failure::Function(text) | Failure::BadRow(text) | Failure::Worker(text)): Failure) -> Self {
-        Self(text)
+        Self::new(text)
     }
 }
 

@@ -25,7 +25,7 @@ fn accumulates_values(call: &AggregateCall, retract: bool) -> bool {
     match call.function {
         F::ListAgg | F::Collect | F::ArrayAgg | F::JsonArrayAgg | F::JsonObjectAgg | F::Percentile => true,
         F::Min | F::Max | F::FirstValue | F::LastValue => retract,
-F::Postgres(function) => function.stores_values(),
+        F::Postgres(function) => function.stores_values(),
         _ => false,
     }
 }
@@ -44,9 +44,7 @@ pub fn has_expiring_values(call: &AggregateCall, retract: bool) -> bool {
 
 /// Whether a call stores values that expire only with their group.
 pub fn retains_all_values(call: &AggregateCall, retract: bool) -> bool {
-    let stores_values = call.distinct
-        
-        || (call.of_user.is_none() && accumulates_values(call, retract));
+    let stores_values = call.distinct || (call.of_user.is_none() && accumulates_values(call, retract));
     stores_values && !has_expiring_values(call, retract)
 }
 

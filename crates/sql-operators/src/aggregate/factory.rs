@@ -3,9 +3,9 @@
 use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::expr::aggregate::postgres::PostgresAggregate;
 use streamkeeper_sql_expr::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
 use streamkeeper_sql_expr::spec::AggregateCall;
-use streamkeeper_sql_expr::expr::aggregate::postgres::PostgresAggregate;
 use streamkeeper_types::schema::DataType;
 
 use super::bits::BitsAccumulator;
@@ -113,7 +113,7 @@ fn standard_accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<B
         F::RowNumber | F::Rank | F::DenseRank => ranking_accumulator(args),
         F::Lag => Ok(Box::new(lag::LagAccumulator::new(args.argument()?)?)),
         F::Lead | F::Ntile | F::PercentRank | F::CumeDist => reject_whole_partition_function(args),
-F::Postgres(function) => postgres_accumulator(function, &args.result),
+        F::Postgres(function) => postgres_accumulator(function, &args.result),
     }
 }
 
@@ -124,11 +124,13 @@ fn postgres_accumulator(
     Ok(match function {
         PostgresAggregate::Regression(statistic) => Box::new(RegressionAccumulator::new(statistic)),
         PostgresAggregate::Bits(operation) => Box::new(BitsAccumulator::new(operation, result.clone())),
-        PostgresAggregate::PercentileDisc { fraction, is_descending } => Box::new(OrderedSetAccumulator::new(
-            result,
-            OrderedSetFunction::Percentile(fraction.value()),
-            is_descending,
-        )?),
+        PostgresAggregate::PercentileDisc { fraction, is_descending } => {
+            Box::new(OrderedSetAccumulator::new(
+                result,
+                OrderedSetFunction::Percentile(fraction.value()),
+                is_descending,
+            )?)
+        }
         PostgresAggregate::Mode { is_descending } => {
             Box::new(OrderedSetAccumulator::new(result, OrderedSetFunction::Mode, is_descending)?)
         }

@@ -29,9 +29,9 @@ impl UdfAccumulator {
     }
 
     fn invoke<T>(&self, invoke: impl FnOnce(&dyn Accumulate) -> Result<T, EvalError>) -> OperatorResult<T> {
-        let no_accumulators = || Err(EvalError("the function has no accumulators".into()));
+        let no_accumulators = || Err(EvalError::new("the function has no accumulators"));
         let outcome = self.function.evaluation.accumulation().map_or_else(no_accumulators, invoke);
-        outcome.map_err(|error| task_failure(format!("{}: {error}", self.function.name)))
+        outcome.map_err(|error| task_failure(error.0.context(&self.function.name)))
     }
 
     fn serialized_accumulators(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {

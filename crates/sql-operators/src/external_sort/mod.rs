@@ -176,7 +176,7 @@ impl ExternalSort {
         let sorted = SortedBatches::new(self.buffer.batches.clone(), &self.order, self.limit)?;
         match Run::write(&mut [Run::in_memory(sorted, codec.clone())], self.limit, directory, 0) {
             Err(error) if error.is_recoverable() => {
-                notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
+                notice::warn_of_failed_spill(&error);
                 self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
                 return Ok(());
             }

@@ -11,11 +11,11 @@ use arrow::array::{AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{concat_batches, take_record_batch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_connector_api::lookup::LookupTable;
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::spec::{JoinKind, LookupJoinSpec};
 use streamkeeper_types::schema::Field;
 
@@ -97,7 +97,7 @@ impl LookupJoin {
         // The cache cannot spill, but charging it makes other operators free memory.
         share.is_too_large(self.keys.bytes(extra_keys) + self.rows.memory_bytes());
         share.check_growth(self.keys.bytes(extra_keys).saturating_sub(self.keys.bytes(0))).map_err(|error| {
-            OperatorError::fatal(format!(
+            error.map_message(|error| format!(
                 "a lookup join caches {} rows of its table in each subtask; look up fewer rows or columns, or join \
                  without FOR SYSTEM_TIME AS OF, which spills: {error}",
                 self.rows.rows.len()

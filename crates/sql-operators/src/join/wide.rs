@@ -213,7 +213,7 @@ impl WideRows {
         keys.dedup();
         match self.spill(side, &keys) {
             Err(error) if error.is_spill_failure() => {
-                notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
+                notice::warn_of_failed_spill(&error);
                 self.spill_retry = Some((Instant::now() + RETRY_INTERVAL, error));
                 Ok(())
             }
@@ -246,7 +246,7 @@ impl WideRows {
 fn check_memory(limit: Option<MemoryLimit>, cause: &OperatorError) -> OperatorResult<()> {
     match limit {
         Some(MemoryLimit { all, free }) if free < all / FREE_MEMORY_DIVISOR => {
-            Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
+            Err(OperatorError::from(SqlState::OutOfMemory.error(format!(
                 "out of memory: only {} of {} MiB are free for the rows of one join key, and {cause}",
                 free >> 20,
                 all >> 20

@@ -3,13 +3,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::{Int64Array, RecordBatch, StringArray};
-use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext};
 use streamkeeper_dataflow::base::shared_file::Uploader;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, StateSegment, StateWriter};
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::spill::runs::{KeyRange, OwnedKey, RunStore, WriteBatch};
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 

@@ -18,6 +18,7 @@ use streamkeeper_dataflow::backend::queryable::{
 use streamkeeper_dataflow::data::batch::Batch;
 use streamkeeper_dataflow::data::key_group::{key_group, subtask_of};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_sql_expr::batch_size::{self, row_bytes, widest_row};
@@ -60,10 +61,6 @@ pub(super) type ShardResponses = Vec<Box<dyn ShardResponse>>;
 
 /// Returns whether the caller still wants the rows.
 pub(super) type ShouldContinue<'a> = &'a (dyn Fn() -> bool + Sync);
-
-fn unfit_error(error: impl ToString) -> ShardError {
-    ShardError::Unfit(error.to_string())
-}
 
 /// Fails if a shard no longer has the version that was chosen for the query.
 fn check_version(chosen: Option<&TableVersion>, head: &ShardHeader) -> Result<(), ShardError> {
@@ -123,7 +120,7 @@ impl Reader {
 
         let location = directory()?.find(&self.name, may_be_stale)?;
         if location.shards.is_empty() && !self.is_plain {
-            return Err(ShardError::Gone(SqlState::UndefinedTable.tag("it has been dropped")));
+            return Err(ShardError::Gone(SqlState::UndefinedTable.error("it has been dropped")));
         }
         Ok(location)
     }
@@ -208,16 +205,12 @@ impl Reader {
     /// Converts a shard error to an operator error that names the table.
     pub(super) fn to_operator_error(&self, shard_error: &ShardError) -> OperatorError {
         let kind = if self.is_plain { "table" } else { "materialized table" };
-        let mut message = format!("{kind} `{}` cannot be read: {shard_error}", self.name);
-        if SqlState::of(&message).is_none() {
-            message = SqlState::ObjectNotInPrerequisiteState.tag(message);
-        }
-
-        if matches!(shard_error, ShardError::Unfit(_)) {
-            OperatorError::fatal(message)
-        } else {
-            OperatorError::recoverable(message)
-        }
+        let cause = CodedError::from(shard_error.clone()).or_state(SqlState::ObjectNotInPrerequisiteState);
+        let is_recoverable = !matches!(shard_error, ShardError::Unfit(_));
+        OperatorError::coded(
+            cause.context(format_args!("{kind} `{}` cannot be read", self.name)),
+            is_recoverable,
+        )
     }
 
     /// Runs a request against the table, retrying transient errors with backoff.
@@ -308,7 +301,9 @@ impl Reader {
         });
 
         let emit_chunk = |chunk: ReceivedChunk<'_>| match chunk.chunk {
-            ShardChunk::Rows(rows) => self.emit_stored(&rows, &mut |rows| each(rows)).map_err(unfit_error),
+            ShardChunk::Rows(rows) => self
+                .emit_stored(&rows, &mut |rows| each(rows))
+                .map_err(|error| ShardError::Unfit(error.into())),
             ShardChunk::Whole => Ok(true),
         };
         responses
@@ -378,7 +373,7 @@ pub(super) fn read_all(
         for (shard, response) in responses {
             let thread = std::thread::Builder::new().name("table-reader".into());
             if let Err(error) = thread.spawn_scoped(scope, move || read(shard, response)) {
-                let _ = ended.set(Err(ShardError::Passing(format!("cannot start a thread: {error}"))));
+                let _ = ended.set(Err(ShardError::Passing(format!("cannot start a thread: {error}").into())));
             }
         }
         first_response.into_iter().for_each(|(shard, response)| read(shard, response));
@@ -414,7 +409,8 @@ fn partition_by_shard(
         }
     };
     let mut hashes = Vec::new();
-    hash_columns(keys.columns(), keys.num_rows(), &mut hashes).map_err(unfit_error)?;
+    hash_columns(keys.columns(), keys.num_rows(), &mut hashes)
+        .map_err(|error| ShardError::Unfit(error.to_string().into()))?;
     let targets: Vec<u32> =
         hashes.iter().map(|hash| subtask_of(key_group(*hash, groups), shards, groups) as u32).collect();
     Ok(keys.clone().partition(&targets, shards))

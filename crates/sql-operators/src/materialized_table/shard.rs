@@ -213,7 +213,7 @@ impl Shard {
         let altered = |what: String| {
             ShardError::Unfit(
                 SqlState::FeatureNotSupported
-                    .tag(format!("it has been altered, and {what}: run the statement again")),
+                    .error(format!("it has been altered, and {what}: run the statement again")),
             )
         };
         if !wanted.key.is_empty() && wanted.key != *key {

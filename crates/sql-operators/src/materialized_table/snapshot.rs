@@ -90,7 +90,7 @@ fn await_agreement(
                  versions to agree; retry later, or read each table in a query of its own",
                 names.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
             );
-            return Err(OperatorError::recoverable(SqlState::ObjectNotInPrerequisiteState.tag(message)));
+            return Err(OperatorError::coded(SqlState::ObjectNotInPrerequisiteState.error(message), true));
         }
         std::thread::sleep(RETRY_DELAY);
     }

@@ -53,7 +53,7 @@ pub(super) struct CopyShard {
 impl Shard for CopyShard {
     fn ask(&self, request: &Request<'_>) -> Result<Box<dyn ShardResponse>, ShardError> {
         match self.copy.failure.get() {
-            Some(cause) => Err(ShardError::Gone(cause.clone())),
+            Some(cause) => Err(ShardError::Gone(cause.clone().into())),
             None => self.rows.ask(request),
         }
     }

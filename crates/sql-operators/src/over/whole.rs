@@ -8,6 +8,7 @@
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::backend::store::{CapturedState, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -15,7 +16,6 @@ use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp}
 use streamkeeper_dataflow::data::batch::Rows;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::spec::{ExtendedFrame, SortKey};
 use streamkeeper_types::schema::to_arrow_schema;
 
@@ -175,7 +175,7 @@ impl Evaluator<'_> {
         // free memory.
         self.share.is_too_large(pending.bytes + pending.evaluation_bytes);
         self.share.check_growth(pending.evaluation_bytes).map_err(|error| {
-            OperatorError::fatal(format!(
+            error.map_message(|error| format!(
                 "OVER in batch mode needs each partition in memory, and one has {} rows or more; add columns to \
                  PARTITION BY, or select fewer columns: {error}",
                 pending.rows

@@ -68,7 +68,7 @@ pub(crate) fn check(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
             _ => level.other_operators += 1,
         }
         if outer_depth + level.depth() > MAX_DEPTH {
-            let message = SqlState::StatementTooComplex.tag(format!(
+            let message = SqlState::StatementTooComplex.error(format!(
                 "the statement is nested too deeply: more than {MAX_DEPTH} parentheses and operators \
                  in one expression; split it with views or WITH"
             ));

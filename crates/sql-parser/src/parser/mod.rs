@@ -69,8 +69,8 @@ pub use effect::Effect;
 pub use field_access::{field_access, field_name};
 pub use parameters::ParameterValues;
 pub use postgres::{
-    AlterRelation, ColumnChange, ColumnChanges, Ddl, PostgresDdl, DropBehavior, DropObjects, QueryText, RelationChange,
-    TableAction, check_supported, double_quoted,
+    AlterRelation, ColumnChange, ColumnChanges, Ddl, DropBehavior, DropObjects, PostgresDdl, QueryText,
+    RelationChange, TableAction, check_supported, double_quoted,
 };
 pub use postgres::{
     CreateIndex, TextType, TokenKind, clause_marker, column_name, folded, scan_tokens, using_alias,

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use sqlparser::tokenizer::{Span, Token, TokenWithSpan, Word};
+use streamkeeper_diagnostics::CodedError;
 
 use super::Result;
 use super::tokens::{is_word, tokenize};
@@ -81,7 +82,7 @@ pub(super) fn bind(tokens: Vec<TokenWithSpan>, values: &ParameterValues) -> Resu
             }
             value => value.tokens(),
         };
-        let literal = literal.map_err(|error| SqlError::validation(error.message, token.span))?;
+        let literal = literal.map_err(|error| SqlError::validation(error, token.span))?;
         out.extend(literal.into_iter().map(|part| TokenWithSpan::new(part, token.span)));
     }
     lookup.check_all_used().map(|()| out)
@@ -175,7 +176,7 @@ impl Parameter {
     }
 }
 
-fn invalid(message: impl Into<String>) -> SqlError {
+fn invalid(message: impl Into<CodedError>) -> SqlError {
     SqlError::new(ErrorKind::Validation, message)
 }
 

@@ -260,7 +260,7 @@ pub(crate) fn parse_inserts_until_end(cursor: &mut Cursor) -> Result<Statement> 
         if !cursor.peek(&["INSERT"]) {
             let mut error = cursor.expected("INSERT or END in the statement set");
             if cursor.peek_token(&Token::EOF) {
-                error.message = SqlState::UnfinishedStatement.tag(error.message);
+                error.state = Some(SqlState::UnfinishedStatement);
             }
             return Err(error);
         }

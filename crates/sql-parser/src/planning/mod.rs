@@ -68,7 +68,7 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
         let thread = SPARE_STACK.spawn(|| builder().spawn_scoped(scope, run)).map_err(|e| {
             SqlError::new(
                 ErrorKind::Configuration,
-                SqlState::InsufficientResources.tag(format!("cannot start a thread for planning: {e}")),
+                SqlState::InsufficientResources.error(format!("cannot start a thread for planning: {e}")),
             )
         })?;
         let joined = thread.join();
@@ -77,7 +77,7 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
             Ok(result) => Ok(result),
             Err(panic) if panic.is::<StepLimitExceeded>() => Err(SqlError::new(
                 ErrorKind::Validation,
-                SqlState::StatementTooComplex.tag(format!(
+                SqlState::StatementTooComplex.error(format!(
                     "the statement is too large: with its views, subqueries and functions expanded, \
                      it has more than {MAX_STEPS} nodes, or constants of equivalent size; split it \
                      into several jobs, or use smaller views"

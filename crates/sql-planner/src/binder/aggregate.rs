@@ -3,22 +3,19 @@
 //! Invariant: grouping by both `window_start` and `window_end` yields a window aggregation; any other
 //! grouping yields an unbounded aggregation.
 
-use std::sync::Arc;
-
 use sqlparser::ast::{
     self, DuplicateTreatment, FunctionArg, FunctionArgExpr, FunctionArgumentClause, FunctionArguments,
     NullTreatment, Spanned,
 };
 use sqlparser::tokenizer::Span;
-use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::aggregate::postgres::PostgresAggregate;
 use streamkeeper_sql_expr::expr::aggregate::{Aggregate, AggregateFunction as F, aggregate};
 use streamkeeper_sql_expr::expr::bind::is_json;
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::postgres::unify;
 use streamkeeper_sql_expr::expr::types::is_string;
 use streamkeeper_sql_expr::expr::{self, ScalarExpr, literal_null, literal_string};
 use streamkeeper_sql_expr::spec::{AggregateCall, WindowProperty};
-use streamkeeper_sql_expr::udf::UserFunction;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{self, walk};
 use streamkeeper_types::schema::{DataType, TypeKind};
@@ -48,7 +45,6 @@ impl PartialEq for BoundAggregate {
             a.len() == b.len() && a.iter().zip(b).all(|(a, b)| crate::plan::is_same_expr(a, b))
         };
         self.function == other.function
-            
             && self.distinct == other.distinct
             && are_equal(&self.args, &other.args)
             && are_equal(self.filter.as_slice(), other.filter.as_slice())
@@ -56,7 +52,8 @@ impl PartialEq for BoundAggregate {
 }
 
 impl BoundAggregate {
-    pub(super) fn postgres(function: PostgresAggregate,
+    pub(super) fn postgres(
+        function: PostgresAggregate,
         args: Vec<ScalarExpr>,
         distinct: bool,
         filter: Option<ScalarExpr>,
@@ -111,13 +108,7 @@ pub(super) fn count(arg: Option<ScalarExpr>) -> BoundAggregate {
 /// An aggregate that returns the value of its only row, and fails if there are several rows.
 pub(super) fn single_value(arg: ScalarExpr) -> BoundAggregate {
     let data_type = arg.data_type().clone().with_nullable(true);
-    BoundAggregate {
-        function: F::SingleValue,
-        args: vec![arg],
-        distinct: false,
-        filter: None,
-        data_type,
-    }
+    BoundAggregate { function: F::SingleValue, args: vec![arg], distinct: false, filter: None, data_type }
 }
 
 /// An aggregate that returns one of its non-NULL values. It is the least one if the type has an order, so that
@@ -209,7 +200,7 @@ impl Binder<'_> {
                     let value = self.json_value(value, scope, true)?;
                     let entry = [expr::call("JSON_STRING", vec![key]), Ok(literal_string(":")), Ok(value)];
                     let entry = entry.into_iter().reduce(|a, b| expr::call("||", vec![a?, b?]));
-                    args.extend(entry.transpose().map_err(|e| SqlError::validation(e.to_string(), span))?);
+                    args.extend(entry.transpose().map_err(|e| e.at(span))?);
                 }
                 FunctionArg::Unnamed(FunctionArgExpr::Wildcard) if function == F::Count => {}
                 other => {
@@ -250,7 +241,7 @@ impl Binder<'_> {
         };
         if treatment == Some(NullTreatment::IgnoreNulls) {
             let is_not_null = expr::call("IS NOT NULL", vec![args[0].clone()]);
-            let is_not_null = is_not_null.map_err(|e| SqlError::validation(e.to_string(), span))?;
+            let is_not_null = is_not_null.map_err(|e| e.at(span))?;
             filter = Some(expr::and_all(filter.into_iter().chain([is_not_null]).collect()));
         }
         if function == F::Count && !distinct && args.first().is_some_and(|a| !a.data_type().nullable) {
@@ -335,7 +326,7 @@ impl Binder<'_> {
         for arg in args.iter_mut().filter(|arg| arg.can_fail() && !arg.is_constant()) {
             let null = literal_null(arg.data_type().clone().with_nullable(true));
             let guarded = expr::call("CASE", vec![filter.clone(), arg.clone(), null]);
-            *arg = guarded.map_err(|error| SqlError::validation(error.to_string(), span))?;
+            *arg = guarded.map_err(|error| error.at(span))?;
         }
         Ok(args)
     }
@@ -362,7 +353,7 @@ impl Binder<'_> {
         }
 
         let value = self.scalar(value, scope)?;
-        let to_sql_error = |e: expr::FunctionError| SqlError::validation(e.to_string(), span);
+        let to_sql_error = |e: expr::FunctionError| e.at(span);
         let json = if is_json(&value) {
             value
         } else {

@@ -383,6 +383,8 @@ impl Binder<'_> {
                 self.views = inner.views;
                 let plan = plan.map_err(|mut e| {
                     e.message = format!("In view '{}': {}", path[2], e.message);
+                    // The statement itself does not contain the name.
+                    e.undefined = None;
                     e.location = None;
                     e.at(span)
                 })?;

@@ -146,7 +146,7 @@ impl Binder<'_> {
         if self.ctx.streaming && !scope.schema[index].proctime && copies_processing_time(plan, index) {
             // As in Flink, the window reads the clock again after a join or an aggregation.
             let clock = call("PROCTIME", Vec::new());
-            let clock = clock.map_err(|error| SqlError::validation(error.to_string(), time.span()))?;
+            let clock = clock.map_err(|error| error.at(time.span()))?;
             index = plan.schema.len();
             plan.replace(|plan| plan.with_columns(&[clock]).0);
         } else {

@@ -60,7 +60,7 @@ impl Binder<'_> {
                  statement set, a compiled plan or EXPLAIN",
                 table.name()
             );
-            return Err(SqlError::validation(SqlState::FeatureNotSupported.tag(message), span));
+            return Err(SqlError::validation(SqlState::FeatureNotSupported.error(message), span));
         }
         if table.is_materialized() {
             let message = format!(
@@ -143,7 +143,7 @@ impl Binder<'_> {
             let value = self.scalar(value, &Scope::default())?;
             let data_type = table.physical[*at].data_type.clone();
             let value = cast(value, data_type, false);
-            Ok(Some((*at, value.map_err(|e| SqlError::validation(e.to_string(), column.span))?)))
+            Ok(Some((*at, value.map_err(|e| e.at(column.span))?)))
         };
         partition.iter().filter_map(|part| value(part).transpose()).collect()
     }
@@ -250,8 +250,7 @@ fn to_sink(
     // Cast metadata columns to the types that the connector declares for them.
     for (value, metadata) in projection[table.physical.len()..].iter_mut().zip(table.written_metadata()) {
         let data_type = metadata.field.data_type.clone();
-        *value =
-            cast(value.clone(), data_type, false).map_err(|e| SqlError::validation(e.to_string(), span))?;
+        *value = cast(value.clone(), data_type, false).map_err(|e| e.at(span))?;
     }
 
     let names: Vec<String> = written.iter().map(|f| f.name.clone()).collect();

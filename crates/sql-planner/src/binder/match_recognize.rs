@@ -375,9 +375,7 @@ impl ExprScope for MatchScope<'_, '_> {
                 &name,
                 self.time.clone(),
             ))),
-            "MATCH_PROCTIME" => {
-                Some(call("PROCTIME", vec![]).map_err(|e| SqlError::validation(e.to_string(), span)))
-            }
+            "MATCH_PROCTIME" => Some(call("PROCTIME", vec![]).map_err(|e| e.at(span))),
             "PREV" | "NEXT" => {
                 let message =
                     "Flink does not support physical offsets within partition: use LAST(variable.column, n)";

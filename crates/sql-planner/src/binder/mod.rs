@@ -493,7 +493,7 @@ pub(crate) fn implicit_cast(
     if expr.data_type().kind == data_type.kind {
         return Ok(expr);
     }
-    cast(expr, data_type.clone(), false).map_err(|e| SqlError::validation(e.to_string(), span))
+    cast(expr, data_type.clone(), false).map_err(|e| e.at(span))
 }
 
 /// Casts the plan's columns to the types of `schema`, and gives them its names.

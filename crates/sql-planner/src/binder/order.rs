@@ -121,7 +121,7 @@ fn top_ranks(plan: Plan, order: &[SortKey], last_rank: u64) -> Result<Plan, SqlE
 
     let last_rank = literal_bigint(i64::try_from(last_rank).unwrap_or(i64::MAX));
     let is_fetched = call("<=", vec![column(&schema, schema.len() - 1), last_rank]);
-    let is_fetched = is_fetched.map_err(|error| SqlError::validation(error.to_string(), Span::empty()))?;
+    let is_fetched = is_fetched.map_err(|error| error.at(Span::empty()))?;
     let node = Node::Over {
         input: PlanRef::new(plan),
         partition: Vec::new(),

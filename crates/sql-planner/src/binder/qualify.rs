@@ -25,7 +25,7 @@ pub(super) fn condition_as_select_item(
         });
         match (named.next(), named.next()) {
             (Some(_), Some(_)) => ControlFlow::Break(SqlError::validation(
-                SqlState::AmbiguousColumn.tag(format!(
+                SqlState::AmbiguousColumn.error(format!(
                     "Column '{}' is ambiguous: it appears more than once in the select list",
                     name.value
                 )),

@@ -55,7 +55,7 @@ impl Binder<'_> {
             sample.seed.iter().map(|seed| constant(&ast::Expr::Value(seed.value.clone()), TypeKind::Int));
         let seed = seed.collect::<Result<Vec<_>, _>>()?;
 
-        let invalid = |error: FunctionError| SqlError::validation(error.to_string(), span);
+        let invalid = |error: FunctionError| error.at(span);
         let draw = call("RAND", seed).and_then(|random| call("*", vec![random, literal_int(100)]));
         let projection = all_columns(&plan.schema);
         let names = plan.schema.iter().map(|c| c.name.clone()).collect();

@@ -83,7 +83,7 @@ impl Scope {
         match (found.next(), found.next()) {
             (Some(relation), None) => Ok(relation),
             (Some(_), Some(_)) => Err(SqlError::validation(
-                SqlState::AmbiguousAlias.tag(format!("Table '{}' is ambiguous", name.join("."))),
+                SqlState::AmbiguousAlias.error(format!("Table '{}' is ambiguous", name.join("."))),
                 span,
             )),
             (None, _) => Err(SqlError::validation(format!("Table '{}' not found", name.join(".")), span)),
@@ -112,7 +112,7 @@ impl Scope {
             if let Some(index) = found.next() {
                 if found.next().is_some() {
                     return Err(SqlError::validation(
-                        SqlState::AmbiguousColumn.tag(format!(
+                        SqlState::AmbiguousColumn.error(format!(
                             "Column '{}' is ambiguous; qualify it with a table name",
                             names[qualifier_len]
                         )),
@@ -168,7 +168,7 @@ impl Scope {
                     (None, _) => {}
                     (Some(_), Some(_)) => {
                         let span = Span::union_iter(parts.iter().map(|part| part.span));
-                        let message = SqlState::AmbiguousColumn.tag(format!(
+                        let message = SqlState::AmbiguousColumn.error(format!(
                             "Column '{}' is ambiguous: several ROW columns have a field of that \
                              name; qualify it with the name of the ROW column",
                             path[0]
@@ -201,10 +201,8 @@ impl Scope {
             relations.iter().flat_map(|r| r.start..r.start + r.len).map(|i| self.schema[i].name.as_str());
         let searched = table.map_or("any table".to_owned(), |t| format!("table '{}'", t.join(".")));
         let hint = suggestion(name, names).map_or(String::new(), |s| format!("; did you mean '{s}'?"));
-        SqlError::validation(
-            SqlState::UndefinedColumn.tag(format!("Column '{name}' not found in {searched}{hint}")),
-            span,
-        )
+        let error = SqlState::UndefinedColumn.error(format!("Column '{name}' not found in {searched}"));
+        SqlError::validation(error, span).of_undefined(name, hint)
     }
 }
 

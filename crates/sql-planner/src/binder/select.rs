@@ -532,7 +532,7 @@ fn row_field_items(scope: &Scope, name: &ast::ObjectName) -> Option<Vec<SelectLi
 
 fn not_grouped_error(expr: &str, span: Span) -> SqlError {
     SqlError::validation(
-        SqlState::GroupingError.tag(format!("Expression '{expr}' is not being grouped")),
+        SqlState::GroupingError.error(format!("Expression '{expr}' is not being grouped")),
         span,
     )
 }

@@ -14,16 +14,12 @@ use streamkeeper_sql_parser::parser::{to_sql, walk};
 /// Adds a suggested fix, if there is one, to an error from binding `select`.
 pub(super) fn with_advice(mut error: SqlError, select: &Select) -> SqlError {
     let Some(span) = error.location.as_ref().map(|location| location.span) else { return error };
-    if error.state() == Some(SqlState::GroupingError) {
-        error.edit_message(|text| text.extend(position_advice(select, span)));
-    } else if matches!(error.state(), Some(SqlState::UndefinedColumn | SqlState::AmbiguousColumn))
+    if error.state == Some(SqlState::GroupingError) {
+        error.message.extend(position_advice(select, span));
+    } else if matches!(error.state, Some(SqlState::UndefinedColumn | SqlState::AmbiguousColumn))
         && let Some(advice) = alias_advice(select, span)
     {
-        error.edit_message(|text| {
-            // The advice replaces the "did you mean" suggestion, if there is one.
-            text.truncate(text.find("; did you mean").unwrap_or(text.len()));
-            text.push_str(&advice);
-        });
+        error.replace_suggestion(&advice);
     }
     error
 }

@@ -4,8 +4,8 @@
 
 use sqlparser::ast::{SetExpr, SetOperator, SetQuantifier};
 use sqlparser::tokenizer::Span;
-use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::{FunctionError, ScalarExpr, call, common_type, literal_int, literal_null};
 use streamkeeper_sql_expr::spec::AggregateCall;
 use streamkeeper_sql_parser::error::SqlError;
@@ -146,7 +146,7 @@ impl Binder<'_> {
 
         let test_marker = |at, test: &str| call(test, vec![column(&plan.schema, at)]);
         let in_right = if is_intersect { "IS NOT NULL" } else { "IS NULL" };
-        let invalid = |error: FunctionError| SqlError::validation(error.to_string(), span);
+        let invalid = |error: FunctionError| error.at(span);
         let conditions = vec![
             test_marker(width, "IS NOT NULL").map_err(invalid)?,
             test_marker(width + 1, in_right).map_err(invalid)?,
@@ -166,7 +166,7 @@ fn repeat_rows(plan: Plan, width: usize, is_intersect: bool, span: Span) -> Resu
     let right = column(&plan.schema, width + 1);
     let times = if is_intersect { call("LEAST", vec![left, right]) } else { call("-", vec![left, right]) };
     let collection = times.and_then(|times| call("$REPEATED", vec![times]));
-    let collection = collection.map_err(|error| SqlError::validation(error.to_string(), span))?;
+    let collection = collection.map_err(|error| error.at(span))?;
     let mut schema = plan.schema.clone();
     schema.push(Column::new("$repeated", TypeKind::Boolean.into()));
     let node = Node::Unnest { input: PlanRef::new(plan), collection, outer: false, with_ordinality: false };

@@ -35,7 +35,7 @@ use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, all_columns, colum
 
 /// Binds a call of a built-in function, and reports any error at the subquery's `span`.
 fn apply(function: &str, args: Vec<ScalarExpr>, span: Span) -> Result<ScalarExpr, SqlError> {
-    call(function, args).map_err(|error| SqlError::validation(error.to_string(), span))
+    call(function, args).map_err(|error| error.at(span))
 }
 
 impl Binder<'_> {
@@ -131,7 +131,7 @@ impl Binder<'_> {
     }
 
     fn bind_equality(&self, left: ScalarExpr, right: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
-        self.equals(left, right).map_err(|error| SqlError::validation(error.to_string(), span))
+        self.equals(left, right).map_err(|error| error.at(span))
     }
 
     /// Retains the rows for which `[NOT] EXISTS (right)` is true, or `values [NOT] IN (right)` if `values` is

@@ -26,7 +26,7 @@ use crate::plan::Plan;
 
 /// Flink's error for an unknown function.
 pub(super) fn unknown_function(name: &str, span: Span) -> SqlError {
-    SqlError::validation(streamkeeper_sql_expr::expr::equivalents::unknown_function(name), span)
+    streamkeeper_sql_expr::expr::equivalents::unknown_function(name).at(span)
 }
 
 /// Qualifier that marks an aggregate UDF call whose arguments are collected with ARRAY_AGG.
@@ -96,7 +96,7 @@ impl Binder<'_> {
             other => Err(SqlError::unsupported(format!("the argument `{other}` of {name}"), span)),
         });
         let call = udf.call(args.collect::<Result<_, _>>()?);
-        let collection = call.map_err(|error| SqlError::validation(error.to_string(), span))?;
+        let collection = call.map_err(|error| error.at(span))?;
 
         let elements = UnnestCall { function_name: &name, collection, with_ordinality: false, alias, span };
         self.join_unnested((left, scope), elements, kind, condition)

@@ -5,6 +5,8 @@
 
 use sqlparser::ast::{Ident, TableFactor};
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::CodedError;
+use streamkeeper_sql_expr::expr::FunctionError;
 use streamkeeper_sql_expr::expr::call;
 use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_sql_parser::error::SqlError;
@@ -13,6 +15,11 @@ use super::Binder;
 use super::from::join_plans;
 use super::scope::{Relation, Scope};
 use crate::plan::{Plan, all_columns, column};
+
+fn using_error(column: impl std::fmt::Display, error: FunctionError, span: Span) -> SqlError {
+    let cause = CodedError::from(SqlError::from(error));
+    SqlError::validation(cause.context(format_args!("USING ({column})")), span)
+}
 
 impl Binder<'_> {
     /// Binds `USING (…) AS alias`: adds a relation with copies of the join's first `merged_count` columns.
@@ -83,7 +90,7 @@ impl Binder<'_> {
             let left = scope.column_index(&name, span)?;
             let right = right_scope.column_index(&name, span)?;
             let equal = self.equals(column(&joined_scope.schema, left), column(&joined_scope.schema, right));
-            condition.push(equal.map_err(|e| SqlError::validation(format!("USING ({name}): {e}"), span))?);
+            condition.push(equal.map_err(|e| using_error(&name, e, span))?);
             if kind == JoinKind::Full {
                 joined_scope.hidden.extend([left, right]);
                 coalesced.push((name, left, right));
@@ -119,7 +126,7 @@ impl Binder<'_> {
         let start = names.len();
         for (name, left, right) in coalesced {
             let value = call("COALESCE", vec![column(&plan.schema, left), column(&plan.schema, right)]);
-            projection.push(value.map_err(|e| SqlError::validation(format!("USING ({name}): {e}"), span))?);
+            projection.push(value.map_err(|e| using_error(&name, e, span))?);
             names.push(name);
         }
 

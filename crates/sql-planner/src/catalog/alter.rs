@@ -28,11 +28,11 @@ impl Catalog {
             if if_exists {
                 return Ok(());
             }
-            let message = SqlState::UndefinedTable.tag(format!(
+            let message = SqlState::UndefinedTable.error(format!(
                 "table `{path}` does not exist or is temporary; ALTER TABLE applies only to \
                  permanent tables"
             ));
-            return Err(SqlError::catalog(message).at(name.span()));
+            return Err(SqlError::catalog(message).of_undefined(&path, String::new()).at(name.span()));
         }
 
         match operation {
@@ -73,8 +73,9 @@ impl Catalog {
 
         let Some(CatalogObject::View(view)) = self.object_mut(&path) else {
             return Err(SqlError::catalog(
-                SqlState::UndefinedTable.tag(format!("view `{path}` does not exist")),
+                SqlState::UndefinedTable.error(format!("view `{path}` does not exist")),
             )
+            .of_undefined(&path, String::new())
             .at(name.span()));
         };
 
@@ -121,7 +122,7 @@ impl Catalog {
             if self.is_temporary(path) { self.is_temporary(new_path) } else { self.has_permanent(new_path) };
         if is_taken {
             return Err(SqlError::catalog(
-                SqlState::DuplicateTable.tag(format!("`{new_path}` already exists")),
+                SqlState::DuplicateTable.error(format!("`{new_path}` already exists")),
             ));
         }
         if let Some(object) = self.temporary.remove(path) {
@@ -272,7 +273,7 @@ pub(super) fn drop_column(table: &mut CatalogTable, column: &Ident) -> Result<()
 fn rename_column(table: &mut CatalogTable, from: &Ident, to: &Ident) -> Result<()> {
     if table.column(&to.value).is_some() {
         return Err(SqlError::validation(
-            SqlState::DuplicateColumn.tag(format!("column `{}` already exists", to.value)),
+            SqlState::DuplicateColumn.error(format!("column `{}` already exists", to.value)),
             to.span,
         ));
     }

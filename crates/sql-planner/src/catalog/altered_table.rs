@@ -37,7 +37,7 @@ pub struct AlteredTable {
 }
 
 fn invalid(state: SqlState, message: String) -> SqlError {
-    SqlError::new(ErrorKind::Validation, state.tag(message))
+    SqlError::new(ErrorKind::Validation, state.error(message))
 }
 
 /// The declared spelling of a name. An unquoted name matches in any case, unless there is a closer match.
@@ -126,7 +126,7 @@ impl AlteredTable {
         if !is_conditional {
             return Err(error);
         }
-        self.notes.push(format!("{}, skipping", SqlState::untagged(&error.message)));
+        self.notes.push(format!("{}, skipping", error.message));
         Ok(())
     }
 

@@ -7,6 +7,7 @@ use streamkeeper_connector_api::catalog::{Change, ColumnChange, ExternalCatalog,
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::AlterTable;
+use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
 use super::external::CachedExternalCatalog;
@@ -32,7 +33,13 @@ impl BuiltIn<'_> {
     }
 
     fn change(self, mode: ExternalChanges, database: &str, change: Change<'_>, span: Span) -> Result<()> {
-        self.external.modify(mode, span, || self.catalog.change(database, change))
+        let mut state = None;
+        let changed = self.external.modify(mode, span, || {
+            self.catalog.change(database, change).inspect_err(|error| {
+                state = matches!(error, ConnectorError::TableExists(_)).then_some(SqlState::DuplicateTable);
+            })
+        });
+        changed.map_err(|error| SqlError { state, ..error })
     }
 
     pub(super) fn add(
@@ -47,7 +54,7 @@ impl BuiltIn<'_> {
         };
         if mode != ExternalChanges::Skipped && self.has_table(path, span)? {
             let message = SqlState::DuplicateTable
-                .tag(format!("the table `{path}` already exists; drop it first, or use IF NOT EXISTS"));
+                .error(format!("the table `{path}` already exists; drop it first, or use IF NOT EXISTS"));
             return if if_not_exists {
                 Ok(CreateOutcome::Before)
             } else {

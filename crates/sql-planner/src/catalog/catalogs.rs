@@ -154,7 +154,7 @@ impl Catalog {
             let there = if self.catalogs.len() == 1 { "is only" } else { "are" };
             SqlError::catalog(
                 SqlState::UndefinedObject
-                    .tag(format!("catalog `{catalog}` does not exist; there {there} `{known}`")),
+                    .error(format!("catalog `{catalog}` does not exist; there {there} `{known}`")),
             )
             .at(span)
         })
@@ -188,8 +188,10 @@ impl Catalog {
                 CatalogEntry::open(name, comment.cloned(), options.to_vec(), open)?,
             );
         } else if !if_not_exists {
-            let message = SqlState::DuplicateTable
-                .tag(format!("catalog `{}` already exists; drop it first, or use IF NOT EXISTS", name.value));
+            let message = SqlState::DuplicateTable.error(format!(
+                "catalog `{}` already exists; drop it first, or use IF NOT EXISTS",
+                name.value
+            ));
             return Err(SqlError::catalog(message).at(name.span));
         }
         Ok(())

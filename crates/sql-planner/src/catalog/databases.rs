@@ -83,7 +83,7 @@ impl Catalog {
 
         if self.has_database(&path, span)? {
             let message = SqlState::DuplicateTable
-                .tag(format!("database `{}` already exists in `{}`", path.database, path.catalog));
+                .error(format!("database `{}` already exists in `{}`", path.database, path.catalog));
             return if if_not_exists { Ok(()) } else { Err(SqlError::catalog(message).at(span)) };
         }
 
@@ -135,7 +135,7 @@ impl Catalog {
             return Ok(());
         }
         let message = SqlState::UndefinedObject
-            .tag(format!("database `{}` does not exist in `{}`", path.database, path.catalog));
+            .error(format!("database `{}` does not exist in `{}`", path.database, path.catalog));
         Err(SqlError::catalog(message).at(span))
     }
 

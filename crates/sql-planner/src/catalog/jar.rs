@@ -37,8 +37,7 @@ impl JarBacked<'_> {
         let Some(stored) = stored.map_err(|error| load_error(&error.to_string()))? else { return Ok(None) };
 
         // Drop the error's location: it refers to a generated statement, which the user has not written.
-        let object =
-            parse_object(path, stored).map_err(|error| load_error(&SqlState::untagged(&error.message)))?;
+        let object = parse_object(path, stored).map_err(|error| load_error(&error.message))?;
         Ok(Some(object))
     }
 
@@ -72,7 +71,7 @@ impl JarBacked<'_> {
             }
             let kind = if existing == ObjectKind::View { "view" } else { "table" };
             let message = format!("the {kind} `{path}` already exists; drop it first, or use IF NOT EXISTS");
-            return Err(SqlError::catalog(SqlState::DuplicateTable.tag(message)).at(span));
+            return Err(SqlError::catalog(SqlState::DuplicateTable.error(message)).at(span));
         }
 
         let name = &path.object;

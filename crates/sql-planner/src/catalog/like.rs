@@ -100,12 +100,12 @@ fn merge_columns(
             }
             _ => {
                 let message = SqlState::DuplicateColumn
-                    .tag(format!("a column `{name}` already exists in the base table"));
+                    .error(format!("a column `{name}` already exists in the base table"));
                 return Err(SqlError::validation(message, def.name.span));
             }
         };
         if strategies.of(feature) != LikeStrategy::Overwriting {
-            let message = SqlState::DuplicateColumn.tag(format!(
+            let message = SqlState::DuplicateColumn.error(format!(
                 "a column `{name}` already exists in the base table; you might want EXCLUDING {keyword} or OVERWRITING {keyword}"
             ));
             return Err(SqlError::validation(message, def.name.span));

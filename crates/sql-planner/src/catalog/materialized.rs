@@ -148,8 +148,9 @@ impl Catalog {
             self.forget_object(&path);
         } else if !drop.if_exists {
             return Err(SqlError::catalog(
-                SqlState::UndefinedTable.tag(format!("materialized table `{path}` does not exist")),
+                SqlState::UndefinedTable.error(format!("materialized table `{path}` does not exist")),
             )
+            .of_undefined(&path, String::new())
             .at(drop.name.span()));
         }
         Ok(())

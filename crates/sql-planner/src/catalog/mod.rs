@@ -276,11 +276,7 @@ impl Catalog {
             return Ok(Cow::Borrowed(object));
         }
         if let Some(Err(reason)) = self.read(path) {
-            return Err(SqlError::catalog(format!(
-                "`{path}` cannot be used: {}",
-                SqlState::untagged(&reason.message)
-            ))
-            .at(span));
+            return Err(SqlError::catalog(format!("`{path}` cannot be used: {}", reason.message)).at(span));
         }
         let object = self.external(&path.catalog).map(|external| external.object(path, span)).transpose()?;
         object.flatten().map(Cow::Owned).ok_or_else(|| self.not_found(path, span))
@@ -302,10 +298,9 @@ impl Catalog {
 
     fn not_found(&self, path: &ObjectPath, span: Span) -> SqlError {
         let hint = self.spelling_hint(path).unwrap_or_default();
-        SqlError::catalog(
-            SqlState::UndefinedTable.tag(format!("table or view `{path}` does not exist{hint}")),
-        )
-        .at(span)
+        SqlError::catalog(SqlState::UndefinedTable.error(format!("table or view `{path}` does not exist")))
+            .of_undefined(path, hint)
+            .at(span)
     }
 
     /// The sorted names of a database's tables and views, each with whether it is a view. Includes temporary
@@ -452,7 +447,7 @@ impl Catalog {
                 }
             }
             let message = SqlState::DuplicateTable
-                .tag(format!("the {kind} `{path}` already exists; drop it first, or use IF NOT EXISTS"));
+                .error(format!("the {kind} `{path}` already exists; drop it first, or use IF NOT EXISTS"));
             return Err(SqlError::catalog(message).at(name.span()));
         }
         if temporary {
@@ -508,8 +503,9 @@ impl Catalog {
         }
         let temporary = if drop.temporary { "temporary " } else { "" };
         Err(SqlError::catalog(
-            SqlState::UndefinedTable.tag(format!("{temporary}{kind} `{path}` does not exist")),
+            SqlState::UndefinedTable.error(format!("{temporary}{kind} `{path}` does not exist")),
         )
+        .of_undefined(&path, String::new())
         .at(span))
     }
 }

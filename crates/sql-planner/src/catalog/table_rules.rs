@@ -20,8 +20,8 @@ use super::{
     Catalog, CatalogObject, CatalogTable, ColumnSource, DEFAULT_DATABASE, DatabasePath, ObjectPath, Result,
 };
 
-fn invalid(state: SqlState, message: impl AsRef<str>) -> SqlError {
-    SqlError::new(ErrorKind::Validation, state.tag(message))
+fn invalid(state: SqlState, message: impl Into<String>) -> SqlError {
+    SqlError::new(ErrorKind::Validation, state.error(message))
 }
 
 /// Renames a column in a check's condition. Returns `None` if the condition does not read the column.

@@ -91,7 +91,7 @@ fn has_temporal_filter(plan: &Plan) -> bool {
 }
 
 fn unsupported(expr: &ScalarExpr) -> SqlError {
-    let message = SqlState::FeatureNotSupported.tag(format!(
+    let message = SqlState::FeatureNotSupported.error(format!(
         "a materialized view cannot keep `{expr}` up to date. The current time is supported in WHERE, HAVING \
          and the ON of an inner join, in conditions that are joined by AND and compare a timestamp or date of \
          the row with one that only grows with the clock, such as `ts > now() - interval '1 hour'`"

@@ -94,7 +94,12 @@ fn needs_change_log(plan: &Plan, readers: &Readers, usage: &JobUsage, config: &P
         }
         Node::Aggregate { calls, .. } => calls.iter().any(|call| {
             call.of_user.is_some()
-                || matches!(call.function, AggregateFunction::FirstValue | AggregateFunction::LastValue | AggregateFunction::Postgres(_))
+                || matches!(
+                    call.function,
+                    AggregateFunction::FirstValue
+                        | AggregateFunction::LastValue
+                        | AggregateFunction::Postgres(_)
+                )
         }),
         Node::Rank { order, newest_first, .. } => order.is_empty() || *newest_first,
         Node::Deduplicate { .. }

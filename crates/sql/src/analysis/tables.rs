@@ -97,7 +97,7 @@ pub(crate) fn reads_only_table_snapshots(plan: &Plan) -> bool {
 pub(crate) fn check_batch_sources(plan: &Plan, base_dir: &std::path::Path) -> Result<(), SqlError> {
     for table in tables(plan) {
         if table.is_changelog() {
-            let message = SqlState::NotSupportedInBatchMode.tag(format!(
+            let message = SqlState::NotSupportedInBatchMode.error(format!(
                 "Querying a table in batch mode is currently only possible for INSERT-only table sources. But the source for table '{}' \
                  produces other changelog messages than just INSERT.",
                 table.name()
@@ -105,7 +105,7 @@ pub(crate) fn check_batch_sources(plan: &Plan, base_dir: &std::path::Path) -> Re
             return Err(SqlError::validation(message, Span::empty()));
         }
         if !is_bounded(table, base_dir)? {
-            let message = SqlState::NotSupportedInBatchMode.tag(format!(
+            let message = SqlState::NotSupportedInBatchMode.error(format!(
                 "Querying an unbounded table '{}' in batch mode is not allowed. The table source is unbounded.",
                 table.name()
             ));

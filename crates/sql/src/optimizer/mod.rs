@@ -20,7 +20,6 @@ mod scans;
 mod statistics;
 mod times;
 
-use streamkeeper_sql_expr::spec::AggregateCall;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::optimizer::{JoinAdvice, Optimizer, rank_by_variable_bounds};
 use streamkeeper_sql_planner::plan::Plan;
@@ -131,7 +130,7 @@ pub(crate) fn optimize(
 }
 
 fn has_strict_aggregate(query: &Plan) -> bool {
-    query.nodes().iter().flat_map(|plan| plan.aggregate_calls().0).any(AggregateCall::is_strict)
+    query.nodes().iter().flat_map(|plan| plan.aggregate_calls().0).any(|call| call.is_strict)
 }
 
 /// Optimizes a query without statistics, for a caller that only inspects the result.

@@ -79,7 +79,7 @@ fn may_be_slow(kind: OperatorKind, plan: &Plan) -> Option<bool> {
         (K::Join, Node::Join { condition, .. }) => Some(condition.iter().any(calls_udf)),
         (K::MultiJoin, _) => Some(false),
         (K::GroupAggregate, Node::Aggregate { calls, .. }) => {
-            calls.iter().any(|call| call.of_user.is_some() ).then_some(true)
+            calls.iter().any(|call| call.of_user.is_some()).then_some(true)
         }
         (
             K::Source

@@ -220,7 +220,7 @@ fn with_watermark_column(
 
 fn evaluate(expression: &ExprRef, batch: &RecordBatch) -> OperatorResult<ArrayRef> {
     let value = expression.eval(batch).map_err(|e| {
-        streamkeeper_sql_expr::udf::task_failure(format!("the watermark cannot be computed: {e}"))
+        streamkeeper_sql_expr::udf::task_failure(e.0.context("the watermark cannot be computed"))
     })?;
     Ok(match value {
         ColumnarValue::Array(array) | ColumnarValue::Scalar(array) => array,

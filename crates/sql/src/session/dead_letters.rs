@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sqlparser::ast::Expr;
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::parse_expression;
 use streamkeeper_sql_planner::binder::{RelationResolver, ResolvedRelation};
 use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG, ObjectPath, stand_in};
@@ -64,7 +65,9 @@ impl Session {
                 Ok(Some(table))
             }
             Ok(_) => Err(dead_letter_table_error(name, "it is not a table with a connector")),
-            Err(error) => Err(dead_letter_table_error(name, &error.message)),
+            Err(error) => {
+                Err(SqlError { state: error.state, ..dead_letter_table_error(name, &error.message) })
+            }
         }
     }
 }

@@ -158,7 +158,7 @@ impl Session {
             .chain(object_kind)
             .any(|kind| kind == DependentKind::MaterializedView)
         {
-            let message = SqlState::DependentObjectsStillExist.tag(format!(
+            let message = SqlState::DependentObjectsStillExist.error(format!(
                 "{rejection}: {}. Use DROP … CASCADE to drop them too",
                 format_dependents(broken())
             ));

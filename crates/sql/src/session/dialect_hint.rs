@@ -48,12 +48,11 @@ impl DialectHint {
     }
 
     fn append_to(self, mut error: SqlError) -> SqlError {
-        error.edit_message(|message| {
-            if !message.ends_with(['.', '?']) {
-                message.push('.');
-            }
-            message.push_str(&format!(" For PostgreSQL's syntax, {}", self.0));
-        });
+        let message = &mut error.message;
+        if !message.ends_with(['.', '?']) {
+            message.push('.');
+        }
+        message.push_str(&format!(" For PostgreSQL's syntax, {}", self.0));
         error
     }
 }

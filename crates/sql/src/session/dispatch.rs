@@ -133,8 +133,8 @@ impl Session {
             }
             Statement::Truncate(name) => self.truncate(name).and_then(|()| ok()),
             Statement::Call(call) => self.call(call),
-Statement::Flush => Ok(StatementResult::Job(Box::new(PlannedJob::flush()))),
-Statement::PostgresDdl(statement) => self.execute_postgres_ddl(statement).and_then(|()| ok()),
+            Statement::Flush => Ok(StatementResult::Job(Box::new(PlannedJob::flush()))),
+            Statement::PostgresDdl(statement) => self.execute_postgres_ddl(statement).and_then(|()| ok()),
             Statement::UseCatalog(name) => self.catalog.use_catalog(name).and_then(|()| ok()),
             Statement::Use(name) => self.catalog.use_database(name).and_then(|()| ok()),
             Statement::Set(None) => Ok(show::show_configuration(&self.config)),

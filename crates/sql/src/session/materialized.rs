@@ -216,7 +216,7 @@ impl Session {
                 return Ok(StatementResult::Ok("OK".to_owned()));
             }
             if !create.or_alter {
-                let message = SqlState::DuplicateTable.tag(format!(
+                let message = SqlState::DuplicateTable.error(format!(
                     "the materialized table `{path}` already exists; use CREATE OR ALTER to redefine \
                      and recompute it"
                 ));

@@ -100,7 +100,6 @@ pub use self::script_order::ScriptOrder;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 use self::tables::CatalogResolver;
-pub use self::tables::DENIED;
 pub use self::verification::{CopiedTable, JobCopies, TableCopy};
 use crate::config;
 pub use crate::local_tables::StagedNames;

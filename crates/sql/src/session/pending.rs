@@ -62,7 +62,7 @@ impl Session {
         if self.pending_definition(path).is_none() {
             return Ok(());
         }
-        Err(SqlError::catalog(SqlState::ObjectNotInPrerequisiteState.tag(format!(
+        Err(SqlError::catalog(SqlState::ObjectNotInPrerequisiteState.error(format!(
             "this statement changes `{path}`, which is being recomputed with a new definition: retry once that has \
              taken over, or cancel it with ALTER MATERIALIZED TABLE … REFRESH"
         ))))

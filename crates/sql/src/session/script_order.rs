@@ -137,8 +137,9 @@ impl ScriptOrder {
             | Statement::AlterCatalog { .. }
             | Statement::AlterDatabase { .. }
             | Statement::AlterView { .. }
-            | Statement::AlterFunction(_) => true,
-            _ => statement.is_flush(),
+            | Statement::AlterFunction(_)
+            | Statement::Flush => true,
+            _ => false,
         };
         if is_harmless { Effect::Harmless } else { Effect::Destructive }
     }

@@ -264,7 +264,7 @@ impl CatalogResolver<'_> {
                  them: create it in {DEFAULT_CATALOG}, without TEMPORARY",
                 path.object
             );
-            return Err(SqlError::validation(SqlState::FeatureNotSupported.tag(message), span));
+            return Err(SqlError::validation(SqlState::FeatureNotSupported.error(message), span));
         }
 
         // A table whose connector comes from a hint is not read as a plain table.
@@ -288,7 +288,7 @@ impl CatalogResolver<'_> {
         let name = &path.object;
         // Suggest nothing to a confined session, which must not learn which files exist.
         if self.is_confined
-            || error.state() != Some(SqlState::UndefinedTable)
+            || error.state != Some(SqlState::UndefinedTable)
             || self.catalog.spelling_hint(path).is_some()
         {
             return error;
@@ -297,21 +297,20 @@ impl CatalogResolver<'_> {
         let mut files = files.iter().map(|extension| format!("{name}{extension}"));
         let tables = self.catalog.names(&path.parent());
         if let Some(file) = files.find(|file| self.base_dir.join(file).is_file()) {
-            error.edit_message(|text| *text += &format!("; to read the file, quote its path: '{file}'"));
+            error.message += &format!("; to read the file, quote its path: '{file}'");
         } else if let Some(near) = nearest(name, tables.iter().map(|(table, _)| &**table), name.len() / 4) {
-            error.edit_message(|text| *text += &format!("; did you mean `{near}`?"));
+            error.message += &format!("; did you mean `{near}`?");
         }
         error
     }
 }
 
-/// Prefix of the permission error that a [confined](super::Session::confine) session returns.
-pub const DENIED: &str = "permission denied for table";
-
+/// The permission error that a [confined](super::Session::confine) session returns.
 pub(super) fn permission_denied(table: &str, span: Span) -> SqlError {
     SqlError::validation(
-        SqlState::InsufficientPrivilege
-            .tag(format!("{DENIED} {table}: this user may read materialized tables only")),
+        SqlState::InsufficientPrivilege.error(format!(
+            "permission denied for table {table}: this user may read materialized tables only"
+        )),
         span,
     )
 }
@@ -557,7 +556,7 @@ fn resolve_columns(
     for (at, data_type) in (physical..).zip(types.map(|c| type_of(c.data_type.as_ref()))) {
         if declared[at].data_type.kind != data_type.kind {
             let value = cast(values[at].clone(), data_type.clone(), false);
-            values[at] = value.map_err(|e| SqlError::validation(e.to_string(), Span::empty()))?;
+            values[at] = value.map_err(|e| e.at(Span::empty()))?;
             declared[at].data_type = data_type;
         }
     }

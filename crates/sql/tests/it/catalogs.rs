@@ -8,8 +8,8 @@ use streamkeeper_sql_planner::catalog::ExternalChanges;
 /// Runs a script, and returns the result of its last statement.
 fn run(session: &mut Session, script: &str) -> Result<StatementResult, String> {
     let mut last = Err("no statement".to_owned());
-    for statement in parse_script(script).map_err(|error| error.message)? {
-        last = Ok(session.execute(&statement.node).map_err(|error| error.message)?);
+    for statement in parse_script(script).map_err(|error| error.to_string())? {
+        last = Ok(session.execute(&statement.node).map_err(|error| error.to_string())?);
     }
     last
 }

@@ -24,7 +24,7 @@ fn session_with_files(files: &[(&str, &str)]) -> (tempfile::TempDir, Session) {
 
 fn execute(session: &mut Session, script: &str) -> Result<Vec<StatementResult>, String> {
     let statements = parse_script(script).expect("SQL");
-    statements.iter().map(|s| session.execute(&s.node).map_err(|e| e.message)).collect()
+    statements.iter().map(|s| session.execute(&s.node).map_err(|e| e.to_string())).collect()
 }
 
 fn plan_job(session: &mut Session, script: &str) -> PlannedJob {

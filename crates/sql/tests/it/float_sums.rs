@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec};
 use streamkeeper_sql_operators::group_aggregate::GroupAggregate;
 use streamkeeper_sql_operators::harness::{Harness, batch};

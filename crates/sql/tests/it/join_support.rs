@@ -43,7 +43,7 @@ impl Expr for Less {
         let left = batch.column(self.0);
         let right = batch.column(self.1);
         let result = cmp::lt(left.as_primitive::<Int64Type>(), right.as_primitive::<Int64Type>());
-        let result: BooleanArray = result.map_err(|e| EvalError(e.to_string()))?;
+        let result: BooleanArray = result.map_err(|e| EvalError::new(e.to_string()))?;
         Ok(ColumnarValue::Array(std::sync::Arc::new(result)))
     }
 

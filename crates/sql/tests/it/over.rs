@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
-use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::spec::{AggregateCall, Bound, Frame, SortKey};
 use streamkeeper_sql_operators::first_rows::FirstRows;
 use streamkeeper_sql_operators::harness::{Harness, batch};

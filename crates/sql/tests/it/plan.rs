@@ -555,7 +555,7 @@ fn limit_on_sorted_or_updating_unbounded_input_becomes_a_top_n() {
 }
 
 fn error_message(text: &str) -> String {
-    run(text).expect_err(text).message
+    run(text).expect_err(text).to_string()
 }
 
 #[test]

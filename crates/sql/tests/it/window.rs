@@ -1,9 +1,9 @@
 //! Window aggregation and the window table functions.
 
-use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_dataflow::base::time::MAX_WATERMARK;
 use streamkeeper_dataflow::snapshot::state::StateSegment;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::spec::{
     AggregateCall, WindowAggregateSpec, WindowInput, WindowKind, WindowProperty, WindowTableFunctionSpec,
 };

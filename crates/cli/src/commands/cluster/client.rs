@@ -264,7 +264,7 @@ impl Client {
         let mut reason = if errors.is_empty() { status.to_string() } else { errors.join("\n") };
         if status == StatusCode::UNAUTHORIZED {
             reason = format!("{reason}\n{}", rest_client::LOGIN_HINT);
-        } else if status == StatusCode::BAD_REQUEST && reason == TLS_REQUIRED {
+        } else if value["code"] == TLS_REQUIRED {
             reason += " Set security.ssl.rest.enabled to true, or begin the address with https://";
         }
         Err(if status.is_client_error() { Failure::usage(reason) } else { Failure::job(reason) })

@@ -225,7 +225,8 @@ impl SessionFile {
             | Statement::Update { .. }
             | Statement::Delete { .. }
             | Statement::Truncate(_)
-            | Statement::Execute(_) | Statement::Flush => return Ok(()),
+            | Statement::Execute(_)
+            | Statement::Flush => return Ok(()),
             _ => {}
         }
         let view = self.view_with_tables(statement, source).map_err(Failure::job)?;

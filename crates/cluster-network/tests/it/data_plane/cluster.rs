@@ -107,8 +107,8 @@ impl Workers for MasterView {
         !self.control.get().has_earlier_release
     }
 
-    fn restarts(&mut self, reason: &str) {
-        self.control.get().restart_reason = Some(reason.to_owned());
+    fn restarts(&mut self, reason: &streamkeeper_dataflow::Error) {
+        self.control.get().restart_reason = Some(reason.to_string());
     }
 }
 

@@ -65,7 +65,7 @@ impl PlannedUpgrade {
     }
 
     fn error(&self, reason: impl Into<String>) -> Error {
-        Error::InvalidJob { job: self.request.spec.name.clone(), reason: reason.into() }
+        Error::invalid_job(self.request.spec.name.clone(), reason.into())
     }
 
     fn check_refusals(&self) -> Result<()> {
@@ -530,7 +530,7 @@ fn has_cdc_source(plan: &JobPlan) -> bool {
 
 fn switching_error(job: JobId) -> Error {
     let reason = "another upgrade is switching its version: retry once that has ended".to_owned();
-    Error::InvalidJob { job: job.to_string(), reason }
+    Error::invalid_job(job.to_string(), reason)
 }
 
 fn rows_read(shadow: &JobView) -> i64 {

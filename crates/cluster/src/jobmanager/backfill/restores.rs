@@ -176,7 +176,7 @@ impl JobManagerHandle {
 
         spec.configuration.remove(RESET_EVENT_TIME);
         match self.replan(record, spec) {
-            Err(Error::InvalidJob { reason, .. }) => Ok(Some(abandoned(&reason))),
+            Err(Error::InvalidJob { reason, .. }) => Ok(Some(abandoned(&reason.to_string()))),
             planned => planned.map(Some),
         }
     }
@@ -198,7 +198,7 @@ impl JobManagerHandle {
 }
 
 fn invalid(spec: &JobSpec, reason: String) -> Error {
-    Error::InvalidJob { job: spec.name.clone(), reason }
+    Error::invalid_job(spec.name.clone(), reason)
 }
 
 fn may_backfill(policy: StaleSinkPolicy, sink: &StaleSink) -> bool {

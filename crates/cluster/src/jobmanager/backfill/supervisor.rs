@@ -140,7 +140,7 @@ impl JobManagerHandle {
                 Phase::CleaningUp(Outcome::Completed)
             }
             Err(Error::InvalidJob { reason, .. }) if !matches!(record.phase, Phase::CleaningUp(_)) => {
-                Phase::CleaningUp(Outcome::Abandoned(reason))
+                Phase::CleaningUp(Outcome::Abandoned(reason.to_string()))
             }
             // The next check observes that the job has ended.
             Err(Error::Coordination(streamkeeper_coordination::Error::JobEnded { .. })) => return Ok(()),
@@ -244,7 +244,7 @@ impl JobManagerHandle {
     fn observe_shadow(&self, id: JobId, documents: Option<&Job>) -> Result<Shadow> {
         let Some(documents) = documents else { return Ok(Shadow::Missing) };
         if let Some(result) = &documents.result {
-            let failure = result.value.error.as_ref().map(|error| format!("the backfill failed: {error}"));
+            let failure = result.value.failure().map(|error| format!("the backfill failed: {error}"));
             return Ok(Shadow::Ended(failure.unwrap_or_else(|| "the backfill was cancelled".to_owned())));
         }
 
@@ -377,7 +377,7 @@ impl JobManagerHandle {
 }
 
 fn invalid(record: &BackfillRecord, reason: &dyn ToString) -> Error {
-    Error::InvalidJob { job: record.request.spec.name.clone(), reason: reason.to_string() }
+    Error::invalid_job(record.request.spec.name.clone(), reason.to_string())
 }
 
 fn latest_checkpoint(pointer: &CheckpointPointer) -> Option<CheckpointLocation> {
@@ -390,7 +390,7 @@ fn observe_target(record: &BackfillRecord, job: JobId, documents: Option<&Job>) 
     if let Some(result) = documents.result.as_ref().map(|result| &result.value) {
         let ending = format!(
             "job {job} has ended: {}",
-            result.error.clone().unwrap_or_else(|| result.state.to_string())
+            result.failure().map_or_else(|| result.state.to_string(), |error| error.to_string())
         );
         let may_resume =
             record.resumes_job || (result.state == JobState::Failed && record.repair_attempt == 0);

@@ -76,8 +76,13 @@ impl Dispatcher {
         job.phase = Phase::Ending(None);
         job.status = if state == JobState::Canceled { JobStatus::Canceled } else { JobStatus::Failed };
         let savepoint = job.stop_savepoint.clone();
-        let termination =
-            Termination { job: id, state, error, savepoint, settings: job.graph.settings.clone() };
+        let termination = Termination {
+            job: id,
+            state,
+            error: error.map(Into::into),
+            savepoint,
+            settings: job.graph.settings.clone(),
+        };
         let status = job.documents.status.clone();
         self.close_on_all_task_managers(id);
         self.effects.push(Effect::End(Box::new(termination), status));

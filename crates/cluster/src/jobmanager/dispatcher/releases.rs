@@ -13,11 +13,7 @@ use super::Dispatcher;
 use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::execution::ExecutionState;
 use crate::jobmanager::job::phase::Phase;
-use crate::planner::PLAN_MISMATCH;
 use crate::rpc::version::is_previous_release;
-
-/// The words with which release 0.2.0 rejects a checkpoint that lists shared files.
-const NEWER_MANIFEST: &str = "the manifest has version";
 
 impl Dispatcher {
     /// Returns the error in a report if it shows that this TaskManager cannot run the job, although others
@@ -55,9 +51,7 @@ impl Dispatcher {
 /// previous release reports every missing feature that way. If the job itself is at fault, it fails again on
 /// a TaskManager of this release.
 fn is_incompatible(error: &OperatorError, is_older: bool) -> bool {
-    // A report has no error code in the released protocol, so these errors are recognized by their fixed texts.
-    let text = error.to_string();
-    text.contains(PLAN_MISMATCH) || is_older && (!error.is_recoverable() || text.contains(NEWER_MANIFEST))
+    error.is_plan_mismatch() || is_older && !error.is_recoverable()
 }
 
 #[cfg(test)]
@@ -67,12 +61,11 @@ mod tests {
     #[test]
     fn only_a_plan_mismatch_or_an_older_release_counts_as_version_skew() {
         let errors = [
-            OperatorError::recoverable(format!("TaskManager a {PLAN_MISMATCH}")),
+            OperatorError::plan_mismatch("TaskManager a planned a different job graph"),
             OperatorError::fatal("unknown function"),
             OperatorError::recoverable("connection refused"),
-            OperatorError::recoverable("the manifest has version Some(4); this build reads versions 1 to 3"),
         ];
-        assert_eq!(errors.each_ref().map(|error| is_incompatible(error, true)), [true, true, false, true]);
-        assert_eq!(errors.each_ref().map(|error| is_incompatible(error, false)), [true, false, false, false]);
+        assert_eq!(errors.each_ref().map(|error| is_incompatible(error, true)), [true, true, false]);
+        assert_eq!(errors.each_ref().map(|error| is_incompatible(error, false)), [true, false, false]);
     }
 }

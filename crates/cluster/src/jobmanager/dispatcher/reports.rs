@@ -142,13 +142,13 @@ impl Dispatcher {
         if let MasterAction::CompleteCheckpoint(checkpoint) = action {
             self.count_checkpoint(id, checkpoint);
         }
-        if matches!(action, MasterAction::Restart(_) | MasterAction::AbortCheckpoint(_)) {
+        if matches!(action, MasterAction::Restart { .. } | MasterAction::AbortCheckpoint(_)) {
             self.probe_storage_of(id);
         }
         if let Some(job) = self.jobs.get_mut(&id) {
             self.effects.extend(journal_entries::action_entry(id, job, &action).map(Effect::Record));
             let trial_failure = match &action {
-                MasterAction::Restart(reason) if job.upgrade.record_restart() => Some(reason.clone()),
+                MasterAction::Restart { reason, .. } if job.upgrade.record_restart() => Some(reason.clone()),
                 _ => None,
             };
             job.graph.on_action(action, self.now);

@@ -53,6 +53,7 @@ impl From<RuntimeError> for StartError {
 
 impl From<PlanError> for StartError {
     fn from(PlanError { reason, may_pass }: PlanError) -> Self {
+        let reason = reason.to_string();
         if may_pass { Self::Recoverable(reason) } else { Self::Fatal(reason) }
     }
 }

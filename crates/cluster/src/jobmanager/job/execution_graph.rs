@@ -67,6 +67,7 @@ impl ExecutionGraph {
                 Arc::make_mut(&mut self.failures).add(Failure {
                     at_ms: now.unix_ms,
                     message: error.to_string(),
+                    is_deadlock: false,
                     task: Some((name.unwrap_or_default(), task.subtask, task.attempt)),
                     worker: worker.clone(),
                 });
@@ -178,8 +179,8 @@ impl ExecutionGraph {
                 let reason = "The checkpoint was aborted: a task failed, or it timed out.";
                 Arc::make_mut(&mut self.checkpoints).record_abort(checkpoint, reason, at);
             }
-            MasterAction::Restart(message) => {
-                let failure = Failure { at_ms: at, message, task: None, worker: String::new() };
+            MasterAction::Restart { reason: message, is_deadlock } => {
+                let failure = Failure { at_ms: at, message, is_deadlock, task: None, worker: String::new() };
                 Arc::make_mut(&mut self.failures).add(failure);
             }
             MasterAction::NextTry(in_ms) => self.next_try_ms = at.saturating_add(in_ms),
@@ -229,6 +230,7 @@ impl ExecutionGraph {
             Arc::make_mut(&mut self.failures).add(Failure {
                 at_ms: now.unix_ms,
                 message: format!("TaskManager {worker} was lost"),
+                is_deadlock: false,
                 task: None,
                 worker: worker.clone(),
             });

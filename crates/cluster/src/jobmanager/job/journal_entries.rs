@@ -67,7 +67,7 @@ pub(crate) fn action_entry(id: JobId, job: &ManagedJob, action: &MasterAction) -
         MasterAction::Notice(notice) => notice_entry(id, job, notice).map(|entry| entry.actor("leader")),
         MasterAction::Deploy { .. }
         | MasterAction::TriggerCheckpoint(..)
-        | MasterAction::Restart(_)
+        | MasterAction::Restart { .. }
         | MasterAction::NextTry(_) => None,
     }
 }

@@ -75,7 +75,7 @@ pub(crate) enum MasterAction {
     /// Discard an aborted checkpoint.
     AbortCheckpoint(CheckpointId),
     /// Informational: the master restarts the job, for this reason.
-    Restart(String),
+    Restart { reason: String, is_deadlock: bool },
     /// Informational: failed tasks restart after this many milliseconds.
     NextTry(i64),
     /// Informational: a notice for the user.

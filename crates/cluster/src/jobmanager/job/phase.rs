@@ -18,6 +18,7 @@ use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::executor::order::Inventory;
+use streamkeeper_diagnostics::CodedError;
 
 use super::messages::MasterCommand;
 use crate::jobmanager::documents::RecoveredJob;
@@ -82,7 +83,7 @@ pub(crate) struct MasterState {
 pub(crate) struct Termination {
     pub(crate) job: JobId,
     pub(crate) state: JobState,
-    pub(crate) error: Option<String>,
+    pub(crate) error: Option<CodedError>,
     /// The job's settings. If they are unknown, all checkpoints are retained.
     pub(crate) settings: Option<JobSettings>,
     /// Where to export the last checkpoint, for a stop that has fallen back to it.

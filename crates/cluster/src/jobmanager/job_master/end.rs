@@ -23,6 +23,7 @@ use streamkeeper_dataflow::checkpoint::export;
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::config::{JobSettings, Retention};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
+use streamkeeper_diagnostics::CodedError;
 
 use super::marker::CompletionMarker;
 use super::{LeaderContext, checkpoints};
@@ -51,19 +52,19 @@ const MAX_ERROR_BYTES: usize = 32 << 10;
 pub(crate) fn wait_for_outcome(
     master: JobHandle,
     external_failure: Option<String>,
-) -> Result<Option<(JobState, Option<String>)>, StartError> {
+) -> Result<Option<(JobState, Option<CodedError>)>, StartError> {
     Ok(Some(match (external_failure, master.wait()) {
         (_, Ok(JobStatus::Suspended)) => return Ok(None),
-        (Some(reason), _) => (JobState::Failed, Some(reason)),
+        (Some(reason), _) => (JobState::Failed, Some(reason.into())),
         (None, Ok(JobStatus::Finished)) => (JobState::Finished, None),
         (None, Ok(JobStatus::Canceled)) => (JobState::Canceled, None),
         (None, Ok(other)) => {
-            (JobState::Failed, Some(format!("the job master exited with the job in state {other:?}")))
+            (JobState::Failed, Some(format!("the job master exited with the job in state {other:?}").into()))
         }
         (None, Err(error @ RuntimeError::CheckpointRead { .. })) => {
             return Err(StartError::Recoverable(error.to_string()));
         }
-        (None, Err(error)) => (JobState::Failed, Some(error.to_string())),
+        (None, Err(error)) => (JobState::Failed, Some(error.into())),
     }))
 }
 
@@ -162,13 +163,15 @@ fn write_result(
         expiry::store(&mut details, expires_ms);
     }
 
-    let error = error.as_deref().map(truncate_error);
-    let ended = JournalEntry::new(kind).job(job).subject(&spec.name).reason(error.unwrap_or_default());
+    let error = error.clone().map(|error| error.map_message(|message| truncate_error(message).to_owned()));
+    let reason = error.as_ref().map(ToString::to_string).unwrap_or_default();
+    let ended = JournalEntry::new(kind).job(job).subject(&spec.name).reason(&reason);
     let result = JobResult {
         state: *state,
         name: spec.name,
         kind: spec.kind,
-        error: error.map(str::to_owned),
+        sqlstate: error.as_ref().and_then(|error| error.state).map(|state| state.code().to_owned()),
+        error: error.map(|error| error.message),
         submitted_ms: spec.submitted_ms,
         started_ms: status.started_ms,
         ended_ms,

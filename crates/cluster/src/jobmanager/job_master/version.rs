@@ -253,7 +253,8 @@ fn prepare_checkpoint(
     shadow: Option<&CheckpointLocation>,
 ) -> Result<Option<PathBuf>, SwitchError> {
     let planned = context.planner.plan(&JobSpec { parallelism, ..spec.clone() });
-    let JobPlan { graph, settings, .. } = planned.map_err(|error| SwitchError::Rejected(error.reason))?;
+    let JobPlan { graph, settings, .. } =
+        planned.map_err(|error| SwitchError::Rejected(error.to_string()))?;
     let allow = settings.allow_non_restored_state;
     let (Some(details), Some(checkpoint)) = (&recovered.details, recovered.resume_checkpoint()) else {
         if let (None, Some(path)) = (&recovered.details, &settings.recovery_path) {

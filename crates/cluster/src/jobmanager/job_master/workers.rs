@@ -215,8 +215,9 @@ impl Workers for JobWorkers {
         Ok(Some(slots))
     }
 
-    fn restarts(&mut self, reason: &str) {
-        let restart = MasterAction::Restart(reason.to_owned());
+    fn restarts(&mut self, reason: &streamkeeper_dataflow::Error) {
+        let is_deadlock = matches!(reason, streamkeeper_dataflow::Error::Deadlock(_));
+        let restart = MasterAction::Restart { reason: reason.to_string(), is_deadlock };
         self.fence.run_if_open(|| self.context.notify_dispatcher(Event::Action(self.job, restart)));
     }
 

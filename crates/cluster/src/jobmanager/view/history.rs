@@ -300,6 +300,8 @@ pub struct Failure {
     pub at_ms: i64,
     /// The error message.
     pub message: String,
+    /// Whether tasks have waited for each other in a cycle.
+    pub is_deadlock: bool,
     /// The failed task's name, subtask index and attempt; `None` if no single task failed.
     pub task: Option<(String, usize, u32)>,
     /// The TaskManager on which the failure occurred, if any.
@@ -408,7 +410,13 @@ mod tests {
         let mut failures = Failures::default();
         for at_ms in 0..MAX_FAILURES as i64 + 1 {
             assert!(!failures.truncated);
-            failures.add(Failure { at_ms, message: String::new(), task: None, worker: String::new() });
+            failures.add(Failure {
+                at_ms,
+                message: String::new(),
+                is_deadlock: false,
+                task: None,
+                worker: String::new(),
+            });
         }
         assert_eq!((failures.entries.len(), failures.entries[0].at_ms, failures.truncated), (16, 1, true));
     }

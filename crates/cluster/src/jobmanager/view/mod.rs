@@ -28,6 +28,7 @@ use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 use streamkeeper_dataflow::monitoring::table_status::SourceStatus;
+use streamkeeper_diagnostics::CodedError;
 
 pub use self::calls::CallView;
 pub use self::checkpointing::CheckpointSettingsView;
@@ -105,7 +106,7 @@ pub struct JobView {
     /// The number of restarts.
     pub restarts: u32,
     /// The error that failed the job.
-    pub error: Option<String>,
+    pub error: Option<CodedError>,
     /// Whether the job has ended and can be [rerun](crate::JobManagerHandle::rerun).
     pub can_rerun: bool,
     /// Messages that describe what the job is waiting for, and its invalid documents.
@@ -308,7 +309,9 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
         ended_ms: result.map_or(0, |r| r.ended_ms),
         since_ms: status.map_or(0, |s| s.since_ms),
         restarts: status.map(|s| s.restarts).or(result.map(|r| r.restarts)).unwrap_or(0),
-        error: result.and_then(|r| r.error.clone()).or(status.and_then(|s| s.error.clone())),
+        error: result
+            .and_then(JobResult::failure)
+            .or(status.and_then(|s| s.error.clone()).map(CodedError::from)),
         can_rerun: result.is_some_and(documents::retained_spec::is_retained),
         problems: documents::document_problems(job),
         slot_shortage: None,

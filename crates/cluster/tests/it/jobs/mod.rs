@@ -237,7 +237,7 @@ fn invalid_job_is_rejected_and_valid_job_waits_for_slots() {
     wait_for("a leader", || is_leader(&handle));
 
     let refused = handle.submit(JOB, spec("wrong", 1)).unwrap_err();
-    assert!(matches!(&refused, Error::InvalidJob { reason, .. } if reason.contains("no such table")));
+    assert!(matches!(&refused, Error::InvalidJob { reason, .. } if reason.message.contains("no such table")));
 
     handle.submit(JOB, spec("numbers", 3)).unwrap();
     let _first = cluster.task_manager("a", 2);

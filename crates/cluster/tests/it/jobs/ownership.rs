@@ -80,7 +80,7 @@ fn clusters_sharing_a_job_id_do_not_delete_each_others_checkpoints() {
         ]);
         let refused = theirs.submit(JobId([8; 16]), claiming).unwrap_err();
         assert!(
-            matches!(&refused, Error::InvalidJob { reason, .. } if reason.contains("has not ended")),
+            matches!(&refused, Error::InvalidJob { reason, .. } if reason.message.contains("has not ended")),
             "{refused}"
         );
 

@@ -116,10 +116,12 @@ impl Ledger {
     pub(super) fn release(&mut self, letter: Arc<DeadLetter>, error: &OperatorError) -> OperatorResult<()> {
         self.released_bytes += letter.num_bytes();
         if self.released_bytes > MAX_RELEASED_BYTES {
-            return Err(error.with_message(format_args!(
-                "one batch has produced more than {} MiB of dead letters, so correct the query: {error}",
-                MAX_RELEASED_BYTES >> 20
-            )));
+            return Err(error.map_message(|error| {
+                format!(
+                    "one batch has produced more than {} MiB of dead letters, so correct the query: {error}",
+                    MAX_RELEASED_BYTES >> 20
+                )
+            }));
         }
         self.released.push(letter);
         Ok(())

@@ -90,13 +90,15 @@ impl OperatorErrors {
         let error = error.of_task();
         match self.policy.disposal {
             Disposal::Fail | Disposal::DeadLetter => error,
-            Disposal::FailWithRemedy => error.with_message(format_args!(
-                "{error} (to continue without such rows, set '{DEAD_LETTER_TABLE}')"
-            )),
-            Disposal::FailForSubquery => error.with_message(format_args!(
-                "{error} (the row cannot be a dead letter, because a subquery could be wrong without it; \
+            Disposal::FailWithRemedy => error.map_message(|error| {
+                format!("{error} (to continue without such rows, set '{DEAD_LETTER_TABLE}')")
+            }),
+            Disposal::FailForSubquery => error.map_message(|error| {
+                format!(
+                    "{error} (the row cannot be a dead letter, because a subquery could be wrong without it; \
                  correct the value at its source, use TRY_CAST or NULLIF, or catch the error in the UDF)"
-            )),
+                )
+            }),
         }
     }
 

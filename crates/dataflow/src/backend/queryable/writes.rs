@@ -18,6 +18,7 @@
 
 use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
+use streamkeeper_diagnostics::CodedError;
 
 use super::{ExpectedSchema, ShardError, TableName};
 
@@ -98,7 +99,7 @@ pub enum WriteResponse {
     Applied,
     /// The final outcome. `Ok` means that the write is durable and visible. `Err` holds the reason why the
     /// write was rejected, in which case the table is unchanged.
-    Finished(Result<(), String>),
+    Finished(Result<(), CodedError>),
     /// The first position that `Reserve` has reserved.
     Reserved(u64),
 }
@@ -122,17 +123,17 @@ pub trait TableHost {
     ///
     /// # Errors
     /// When the job cannot be submitted.
-    fn start_table(&self, table: &TableName) -> Result<(), String>;
+    fn start_table(&self, table: &TableName) -> Result<(), CodedError>;
 
     /// Waits until the materialized tables that depend on plain tables reflect all committed writes.
     ///
     /// # Errors
     /// When a materialized table does not catch up in time, or the statement is cancelled.
-    fn flush(&self) -> Result<(), String>;
+    fn flush(&self) -> Result<(), CodedError>;
 
     /// Fails if the statement must end.
     ///
     /// # Errors
     /// When the user has cancelled the statement.
-    fn check_cancelled(&self) -> Result<(), String>;
+    fn check_cancelled(&self) -> Result<(), CodedError>;
 }

@@ -74,7 +74,7 @@ impl Master {
                     if self.is_stopping() {
                         return None;
                     }
-                    self.workers.restarts(&error.to_string());
+                    self.workers.restarts(&error);
                     let all = self.regions.iter().copied();
                     let is_recoverable = error.is_recoverable();
                     return self.restart_regions(all.collect(), error, is_recoverable);

@@ -25,7 +25,7 @@ use crate::job::master_snapshot::MasterSnapshot;
 use crate::processing::pacing::stored::{Marker, has_in_flight, remove_markers};
 use crate::snapshot::entry::StateEntry;
 use crate::snapshot::fingerprints;
-use crate::snapshot::increment::{FILES_LOST, needs_full_checkpoint};
+use crate::snapshot::increment::needs_full_checkpoint;
 use crate::snapshot::manifest::{Manifest, SKIPPED_ROWS_KEY, VERSION};
 use crate::snapshot::state::SnapshotFn;
 
@@ -344,11 +344,11 @@ impl Master {
     fn on_files_lost(&mut self, checkpoint: CheckpointId, error: &Error) -> Option<StopReason> {
         self.needs_full_checkpoint = true;
         // Omit the file name, because a job's number of distinct notices is limited.
-        self.notices.warn(format_args!(
-            "{FILES_LOST} in {}, so earlier checkpoints may not restore; a full checkpoint replaces them. Do not delete `chk-N` \
+        self.notices.warn_of_lost_files(
+            self.storage.location(),
+            "so earlier checkpoints may not restore; a full checkpoint replaces them. Do not delete `chk-N` \
              directories of a running job, by hand or by a lifecycle rule: later checkpoints refer to their files",
-            self.storage.location()
-        ));
+        );
         self.lost_file_failures = self.lost_file_failures.saturating_add(1);
         if self.lost_file_failures > MAX_LOSS_RETRIES {
             return self.step_coordinator(Event::WriteFailed(checkpoint, error.to_string()));

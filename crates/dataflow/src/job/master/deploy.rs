@@ -73,7 +73,7 @@ impl Master {
             Err(DeployFailure::Error(error)) => {
                 // Backdate the last check, so that a restart without delay still gets a tick.
                 self.restarts_checked_at = now - 1;
-                self.workers.restarts(&error.to_string());
+                self.workers.restarts(&error);
                 let regions = vertices.iter().map(|v| self.regions[*v]);
                 let is_recoverable = error.is_recoverable();
                 return self.restart_regions(regions.collect(), error, is_recoverable);
@@ -420,7 +420,7 @@ impl Master {
                 notice::warn(format_args!("dropping the savepoint's uncommitted output: {error}"));
                 Ok(false)
             }
-            Err(error) => Err(error.with_message(format_args!(
+            Err(error) => Err(error.map_message(|error| format!(
                 "{error}; the savepoint was taken before these rows were committed. To continue without them, \
                  restore with --allow-non-restored-state (execution.state-recovery.ignore-unclaimed-state)"
             ))),

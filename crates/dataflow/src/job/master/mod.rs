@@ -27,6 +27,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use streamkeeper_diagnostics::sql_state::SqlState;
+
 use self::checkpoints::WriteOutcome;
 pub(super) use self::deploy::states_of;
 use self::quiet_readers::QuietReaders;
@@ -457,7 +459,7 @@ impl Master {
             }
             Report::Snapshot { checkpoint, tasks, states } => self.on_snapshot(checkpoint, &tasks, states),
             Report::SnapshotFailed { reason, .. } if self.storage.is_exhausted() => {
-                Some(StopReason::Failed(Error::InvalidJob(reason)))
+                Some(StopReason::Failed(Error::Resources(SqlState::OutOfMemory.error(reason))))
             }
             Report::SnapshotFailed { checkpoint, reason } => {
                 let reason = format!("worker {worker}: {reason}");

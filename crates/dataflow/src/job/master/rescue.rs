@@ -13,7 +13,6 @@ use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::checkpoint::coordinator::Event;
 use crate::checkpoint::storage::CheckpointStorage;
-use crate::snapshot::increment::FILES_LOST;
 
 /// A checkpoint counts as unreadable if its check takes longer than this.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,19 +32,20 @@ impl Master {
         // Always restart while a region is down, because no checkpoint or savepoint could save the state.
         let checked = if self.restarting.is_empty() { self.check_restore_point() } else { Ok(()) };
         let Err(cause) = checked else {
-            self.workers.restarts(&reason);
+            let error = Error::InvalidJob(reason);
+            self.workers.restarts(&error);
             let regions = self.regions.iter().copied().collect();
-            return self.restart_regions(regions, Error::InvalidJob(reason), true);
+            return self.restart_regions(regions, error, true);
         };
 
         if !self.rescue.is_active {
             tracing::warn!("{reason}; the tasks are not restarted: {cause}");
         }
-        self.notices.warn(format_args!(
-            "{FILES_LOST} in {}, or it is unreachable, and checkpoints fail. The tasks keep their state, but \
+        self.notices.warn_of_lost_files(
+            self.storage.location(),
+            "or it is unreachable, and checkpoints fail. The tasks keep their state, but \
              commit nothing. Repair the storage, or take a savepoint in another directory",
-            self.storage.location()
-        ));
+        );
         self.rescue.is_active = true;
         self.needs_full_checkpoint = true;
         self.coordinator.resume_without_restart(self.clock.steady_ms());

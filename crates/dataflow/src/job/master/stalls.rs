@@ -23,8 +23,9 @@ impl Master {
             let head = vertex.chain.first().map_or(&vertex.name, |head| &head.name);
             format!("{head} ({}/{})", subtask + 1, vertex.parallelism)
         });
-        self.workers.restarts(&reason);
+        let error = Error::Deadlock(reason);
+        self.workers.restarts(&error);
         let regions = cycle.0.iter().map(|((vertex, _), _)| self.regions[*vertex]).collect();
-        self.restart_regions(regions, Error::InvalidJob(reason), true)
+        self.restart_regions(regions, error, true)
     }
 }

@@ -240,7 +240,7 @@ impl SharedStore {
             }
             Ok(Err(error)) if may_read_remotely && error.is_recoverable() => {
                 state.retry_at[activity as usize] = Some(Instant::now() + RETRY_INTERVAL);
-                self.notices.warn(format_args!("{error}. The read is retried in the background"));
+                self.notices.warn_of_error(&error, "The read is retried in the background");
             }
             Ok(Err(error)) => {
                 state.failure.get_or_insert(error);

@@ -17,7 +17,7 @@ use crate::data::key_group::{hash_i64, range_of};
 use crate::spill::limits::{DISK_LIMIT_KEY, StateLimits};
 use crate::spill::memory::StateMemory;
 use crate::spill::pool::MAX_THREADS;
-use crate::spill::{SpilledRows, is_spill_failure, key_group_of, place};
+use crate::spill::{SpilledRows, key_group_of, place};
 
 const NEVER: Timestamp = Timestamp::MAX;
 const VALUE: &[u8] = &[7; 200];
@@ -429,7 +429,7 @@ fn unusable_directory_fails_no_write_merge_or_restore() {
         settle(&mut store);
     }
     assert_eq!((store.wait_for_room(|| Ok(())), store.entry_count()), (Ok(()), 300));
-    assert!(is_spill_failure(&store.check_disk().unwrap_err().to_string()));
+    assert!(store.check_disk().unwrap_err().is_spill_failure());
 
     let (mut remote, _) = restore_remotely(&checkpoint(&mut store), |_| ());
     store.clear();

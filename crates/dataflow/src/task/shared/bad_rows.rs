@@ -69,9 +69,11 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         if !self.errors.is_shared {
             return error;
         }
-        error.with_message(format!(
-            "{error}. The job has restored in-flight rows: if this row is already corrected, restore the \
+        error.map_message(|error| {
+            format!(
+                "{error}. The job has restored in-flight rows: if this row is already corrected, restore the \
              checkpoint with parallelism 1"
-        ))
+            )
+        })
     }
 }

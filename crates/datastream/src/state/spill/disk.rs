@@ -354,7 +354,7 @@ impl SpillStore {
         }
         if let Err(error) = &result {
             // Do not fail yet: the state may still fit in memory.
-            notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
+            notice::warn_of_failed_spill(error);
             return Ok(SpillProgress::Failed);
         }
 

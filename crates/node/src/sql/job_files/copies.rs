@@ -91,7 +91,8 @@ impl LocalCopies {
         let copy = |file: JobFile| {
             let name = file.path.display().to_string();
             LocalCopy::get_or_extract(file, store).map_err(|error| PlanError {
-                reason: format!("cannot copy the job's file {name} from the checkpoint directory: {error}"),
+                reason: format!("cannot copy the job's file {name} from the checkpoint directory: {error}")
+                    .into(),
                 may_pass: true,
             })
         };

@@ -28,11 +28,12 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::job::{JobHandle, launch};
 use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_net::scram::Verifier;
 use streamkeeper_postgres::{
     AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, RelationCache, Server,
-    ServerConfig, StagedDdl, StatementOutput, Tables, of_message, of_sql,
+    ServerConfig, StagedDdl, StatementOutput, Tables, of_coded, of_sql,
 };
 use streamkeeper_sql::config::time_zone;
 use streamkeeper_sql::session::{
@@ -109,8 +110,8 @@ struct PostgresState {
     object_locks: LockTable,
 }
 
-fn system_error(reason: impl ToString) -> Error {
-    of_message("58000", &streamkeeper_diagnostics::secret::hidden(&reason.to_string()))
+fn system_error(reason: impl Into<CodedError>) -> Error {
+    of_coded("58000", reason)
 }
 
 impl PostgresState {
@@ -325,7 +326,7 @@ impl PostgresClient {
         &mut self,
         job: JobId,
         check_cancelled: &dyn Fn() -> Result<(), Error>,
-    ) -> Result<(JobState, String), Error> {
+    ) -> Result<(JobState, CodedError), Error> {
         self.audit_statement(200);
         loop {
             if let Some(view) =
@@ -385,7 +386,7 @@ impl PostgresClient {
                     None => output.notes.push(format!("job {job} has been submitted")),
                     Some((JobState::Finished, _)) => {}
                     Some((state, reason)) => {
-                        return Err(system_error(format!("job {job} ended as {state}: {reason}")));
+                        return Err(system_error(reason.context(format_args!("job {job} ended as {state}"))));
                     }
                 }
             }
@@ -439,7 +440,11 @@ impl Engine for PostgresClient {
         let read = |documents| {
             LiveConfig::open(&self.shared.config, &job.name, documents).and_then(|live| live.snapshot())
         };
-        let config = documents.map(read).transpose().map_err(system_error)?.unwrap_or_default();
+        let config = documents
+            .map(read)
+            .transpose()
+            .map_err(|error| system_error(error.to_string()))?
+            .unwrap_or_default();
         launch(job.graph, "query", &settings, None, config).map_err(system_error)
     }
 
@@ -542,7 +547,11 @@ impl Engine for PostgresClient {
             // The name still belongs to the dropped table in the cluster. The rollback removes the new one.
             Some(table) if self.ddl.is_staged(&table) => Ok(()),
             Some(table) => Err(Error {
-                message: self.shared.handle.drop_unfilled_table(&table, failure.message.clone()),
+                message: self
+                    .shared
+                    .handle
+                    .drop_unfilled_table(&table, failure.message.clone().into())
+                    .message,
                 ..*failure
             }),
             None => Ok(()),
@@ -553,7 +562,10 @@ impl Engine for PostgresClient {
         if self.ddl.is_open() { Some(self) } else { None }
     }
 
-    fn table_host<'a>(&self, check: &'a dyn Fn() -> Result<(), String>) -> Option<Box<dyn TableHost + 'a>> {
+    fn table_host<'a>(
+        &self,
+        check: &'a dyn Fn() -> Result<(), CodedError>,
+    ) -> Option<Box<dyn TableHost + 'a>> {
         Some(self.shared.handle.table_host(check))
     }
 

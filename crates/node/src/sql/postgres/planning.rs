@@ -62,7 +62,7 @@ fn is_transactional(statement: &Statement, mode: DdlMode) -> bool {
         }
         Statement::AlterTable { .. } => return mode == DdlMode::InBlock,
         Statement::PostgresDdl(_) => return true,
-_ => false,
+        _ => false,
     };
     is_creation && mode == DdlMode::InBlock
 }
@@ -130,7 +130,7 @@ impl PostgresClient {
             if Instant::now() > deadline {
                 let message =
                     format!("another transaction is changing `{database}.{name}`: end it, and try again");
-                return Err(system_error(SqlState::LockNotAvailable.tag(message)));
+                return Err(system_error(SqlState::LockNotAvailable.error(message)));
             }
             std::thread::sleep(POLL_INTERVAL);
         }

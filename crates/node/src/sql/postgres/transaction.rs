@@ -9,6 +9,7 @@ use streamkeeper_cluster::console::StatementOutcome;
 use streamkeeper_cluster_access::audit::catalog_object;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_postgres::{Error, StagedDdl, Tables};
 
@@ -173,13 +174,13 @@ impl PostgresClient {
                 return self.publish().map(|()| None);
             }
             let message = "cannot submit a job that depends on the DDL of this transaction: COMMIT first";
-            return Err(system_error(SqlState::FeatureNotSupported.tag(message)));
+            return Err(system_error(SqlState::FeatureNotSupported.error(message)));
         }
         if !must_stage {
             return Ok(None);
         }
         if self.ddl.savepoint >= MAX_UNDO_POINTS {
-            return Err(system_error(SqlState::ProgramLimitExceeded.tag(format!(
+            return Err(system_error(SqlState::ProgramLimitExceeded.error(format!(
                 "a transaction can run DDL after at most {MAX_UNDO_POINTS} savepoints: COMMIT more often"
             ))));
         }
@@ -198,7 +199,7 @@ impl PostgresClient {
     /// Applies the staged DDL to the cluster, and returns the resulting notices.
     fn apply_staged(
         &mut self,
-        check_cancelled: &dyn Fn() -> Result<(), String>,
+        check_cancelled: &dyn Fn() -> Result<(), CodedError>,
     ) -> Result<Vec<String>, Error> {
         let changes = self.ddl.staged.changes();
         if changes.is_empty() {
@@ -208,8 +209,7 @@ impl PostgresClient {
 
         let handle = &self.shared.handle;
         // A load can take long, so check again for concurrent changes.
-        let check_catalog =
-            || self.ddl.staged.check_unchanged(&*handle.catalog().map_err(|error| error.to_string())?);
+        let check_catalog = || self.ddl.staged.check_unchanged(&*handle.catalog()?);
         let rows = StagedRows { session: &*self.session.session(), check_catalog: &check_catalog };
         let swapped = handle.change_catalog_with_rows(&changes, &rows, &*handle.table_host(check_cancelled));
 
@@ -256,7 +256,7 @@ impl StagedDdl for PostgresClient {
         self.session.session().confirm_locks().map_err(system_error)
     }
 
-    fn commit(&mut self, check_cancelled: &dyn Fn() -> Result<(), String>) -> Result<Vec<String>, Error> {
+    fn commit(&mut self, check_cancelled: &dyn Fn() -> Result<(), CodedError>) -> Result<Vec<String>, Error> {
         self.pending_audit = Some("COMMIT".to_owned());
         let committed = self.apply_staged(check_cancelled);
         if committed.is_ok() {

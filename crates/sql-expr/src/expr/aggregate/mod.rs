@@ -315,7 +315,7 @@ impl F {
         let arg =
             match (self, args) {
                 (Self::Postgres(_), [arg, ..]) => return Ok(arg.clone().with_nullable(true)),
-(Self::Count, []) if distinct => {
+                (Self::Count, []) if distinct => {
                     return Err("COUNT(DISTINCT *) is not valid; name a column".to_owned());
                 }
                 (Self::Count | Self::RowNumber | Self::Rank | Self::DenseRank, []) => {

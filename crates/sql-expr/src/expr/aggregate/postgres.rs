@@ -116,7 +116,8 @@ mod tests {
         for (name, function) in NAMED {
             assert_eq!(function.identity(), format!("postgres {name}[] "));
         }
-        let percentile = PostgresAggregate::PercentileDisc { fraction: Fraction::new(0.25), is_descending: true };
+        let percentile =
+            PostgresAggregate::PercentileDisc { fraction: Fraction::new(0.25), is_descending: true };
         assert_eq!(percentile.identity(), "postgres percentile_disc[0.25 desc] ");
         assert_eq!(PostgresAggregate::Mode { is_descending: false }.identity(), "postgres mode[asc] ");
     }

@@ -8,7 +8,7 @@ use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::{Binder, build, function_error};
+use super::{Binder, build};
 use crate::expr::{ScalarExpr, cast, literal_null, literal_string};
 
 /// The clauses of a JSON function call, such as RETURNING and ON ERROR.
@@ -107,7 +107,7 @@ pub(super) fn bind(
             args.extend([text(&empty.0), empty.1, text(&error.0), error.1]);
             let value = build(name, args, span)?;
             match clauses.returning {
-                Some(to) => cast(value, to, false).map_err(|e| function_error(&e, span)),
+                Some(to) => cast(value, to, false).map_err(|e| e.at(span)),
                 None => Ok(value),
             }
         }
@@ -127,8 +127,7 @@ impl Clauses {
             || Err(SqlError::unsupported(format!("the clause {words} {operand} of {name}"), span));
         if words == "DEFAULT" {
             let (value, on) = parser::clauses(operand);
-            let default =
-                cast(binder.bind(value)?, DataType::string(), false).map_err(|e| function_error(&e, span))?;
+            let default = cast(binder.bind(value)?, DataType::string(), false).map_err(|e| e.at(span))?;
             let [("ON", when)] = on.as_slice() else { return unsupported() };
             match when.to_string().as_str() {
                 "EMPTY" => self.on_empty = ("DEFAULT".into(), default),

@@ -50,7 +50,7 @@ pub(super) fn cast(
             let values = children.remove(0);
             Ok(Arc::new(MapEntries { offsets, keys, values, nulls }.encode(&field)?))
         }
-        _ => Err(EvalError(format!("cannot cast {from} to {to}"))),
+        _ => Err(EvalError::new(format!("cannot cast {from} to {to}"))),
     }
 }
 

@@ -86,13 +86,14 @@ pub(crate) fn require_expansion(bitmaps: &ArrayRef, bytes: usize) -> Result<(), 
 
 /// Deserializes a bitmap.
 pub fn read(bytes: &[u8]) -> Result<RoaringBitmap, EvalError> {
-    RoaringBitmap::deserialize_from(bytes).map_err(|e| EvalError(format!("invalid serialized bitmap: {e}")))
+    RoaringBitmap::deserialize_from(bytes)
+        .map_err(|e| EvalError::new(format!("invalid serialized bitmap: {e}")))
 }
 
 /// Serializes a bitmap.
 pub fn write(bitmap: &RoaringBitmap) -> Result<Vec<u8>, EvalError> {
     let mut bytes = Vec::with_capacity(bitmap.serialized_size());
-    bitmap.serialize_into(&mut bytes).map_err(|e| EvalError(e.to_string()))?;
+    bitmap.serialize_into(&mut bytes).map_err(|e| EvalError::new(e.to_string()))?;
     Ok(bytes)
 }
 

@@ -178,9 +178,9 @@ fn sha2(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         Some(())
     });
     match invalid_length {
-        Some(length) => {
-            Err(EvalError(format!("the hash length must be 224, 256, 384 or 512 bits, but was {length}")))
-        }
+        Some(length) => Err(EvalError::new(format!(
+            "the hash length must be 224, 256, 384 or 512 bits, but was {length}"
+        ))),
         None => result,
     }
 }
@@ -201,7 +201,7 @@ fn hex(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
             arrow::compute::cast(array, &ArrowType::Int64)?
         }
         ArrowType::Null => return Ok(arrow::array::new_null_array(&ArrowType::Utf8, args.rows)),
-        other => return Err(EvalError(format!("takes an integer or a string, not {other}"))),
+        other => return Err(EvalError::new(format!("takes an integer or a string, not {other}"))),
     };
     let numbers = numbers.as_primitive::<Int64Type>();
     string_column(args, |i, out| {
@@ -241,7 +241,7 @@ fn from_base64(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         Some(())
     });
     match invalid_input {
-        Some(text) => Err(EvalError(format!("'{}' is not Base64", String::from_utf8_lossy(text)))),
+        Some(text) => Err(EvalError::new(format!("'{}' is not Base64", String::from_utf8_lossy(text)))),
         None => result,
     }
 }
@@ -264,7 +264,7 @@ fn parse_charset(name: &str) -> Result<Charset, EvalError> {
         "UTF-16BE" => Charset::Utf16 { big_endian: true, has_bom: false },
         "UTF-16LE" => Charset::Utf16 { big_endian: false, has_bom: false },
         _ => Charset::Legacy(Codec::named(name).ok_or_else(|| {
-            EvalError(format!(
+            EvalError::new(format!(
                 "unknown character set '{name}'; expected a name such as UTF-8, UTF-16, ISO-8859-1, \
                  windows-1252, GBK, Big5, Shift_JIS or EUC-KR"
             ))

@@ -90,7 +90,7 @@ fn normalize_json(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let text = text.get(i).filter(|text| !text.trim().is_empty())?;
         match Json::parse(text) {
             Some(json) => json.write(out),
-            None => failed = Some(EvalError(format!("'{text}' is not JSON"))),
+            None => failed = Some(EvalError::new(format!("'{text}' is not JSON"))),
         }
         Some(())
     });
@@ -245,7 +245,7 @@ fn json_value(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         };
         match behaviour {
             Some("DEFAULT") => out.push_str(default?),
-            Some("ERROR") => failed = Some(EvalError(why)),
+            Some("ERROR") => failed = Some(EvalError::new(why)),
             _ => return None,
         }
         Some(())
@@ -275,7 +275,7 @@ fn json_exists(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         Ok(match (paths.find(text, path).0, on_error.get(i)) {
             (PathResult::Value(_), _) => Some(true),
             (PathResult::Empty, _) => Some(false),
-            (PathResult::Error(why), Some("ERROR")) => return Err(EvalError(why)),
+            (PathResult::Error(why), Some("ERROR")) => return Err(EvalError::new(why)),
             (PathResult::Error(_), Some("UNKNOWN")) => None,
             (PathResult::Error(_), behaviour) => Some(behaviour == Some("TRUE")),
         })
@@ -328,7 +328,7 @@ fn json_query(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         match behaviour {
             Some("EMPTY ARRAY") => out.push_str("[]"),
             Some("EMPTY OBJECT") => out.push_str("{}"),
-            Some("ERROR") => failed = Some(EvalError(why)),
+            Some("ERROR") => failed = Some(EvalError::new(why)),
             _ => return None,
         }
         Some(())
@@ -441,7 +441,7 @@ fn write_value(
         }
         TypeKind::Map(key, value) => {
             if EntryRange::of(array.as_map(), row).null_key.is_some() {
-                return Err(EvalError(null_key_message("JSON")));
+                return Err(EvalError::new(null_key_message("JSON")));
             }
             let entries = array.as_map().value(row);
             let keys = (0..entries.len()).map(|i| value_text(entries.column(0), key, i, zone));
@@ -485,7 +485,7 @@ fn write_value(
                 write_text(&text, out);
             }
         }
-        kind => return Err(EvalError(format!("{kind} cannot be converted into JSON"))),
+        kind => return Err(EvalError::new(format!("{kind} cannot be converted into JSON"))),
     }
     Ok(())
 }

@@ -68,11 +68,11 @@ pub(crate) fn gather(
         }
         valid.push(chosen.is_some());
         let end = i32::try_from(selected.len());
-        offsets.push(end.map_err(|_| EvalError("the arrays of a batch have too many elements".into()))?);
+        offsets.push(end.map_err(|_| EvalError::new("the arrays of a batch have too many elements"))?);
     }
 
     let ArrowType::List(item) = args.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is not an array", args.data_type.kind)));
+        return Err(EvalError::new(format!("{} is not an array", args.data_type.kind)));
     };
     let values = interleave(sources, &selected)?;
     let offsets = OffsetBuffer::new(offsets.into());
@@ -319,7 +319,7 @@ pub(crate) fn element(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let lists = ListArg::new(args, 0);
     pick_element(args, lists.values(), |row| match lists.get(row) {
         Some(range) if range.len() > 1 => {
-            Err(EvalError(format!("the array has {} elements, but at most one is allowed", range.len())))
+            Err(EvalError::new(format!("the array has {} elements, but at most one is allowed", range.len())))
         }
         Some(range) => Ok(range.into_iter().next()),
         None => Ok(None),
@@ -373,7 +373,7 @@ pub(crate) fn placeholder_arrays(args: &Args<'_>) -> Result<ArrayRef, EvalError>
     for row in 0..args.rows {
         let count = usize::try_from(times.get(row).unwrap_or(0)).unwrap_or(0);
         if count > MAX_ROW_REPETITIONS {
-            return Err(EvalError(format!(
+            return Err(EvalError::new(format!(
                 "a row occurs {count} times, which exceeds the maximum of {MAX_ROW_REPETITIONS}"
             )));
         }

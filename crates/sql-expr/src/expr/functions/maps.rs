@@ -63,7 +63,7 @@ impl<'a> MapEntriesBuilder<'a> {
         self.valid.push(is_valid);
         self.current.clear();
         let end = i32::try_from(self.keys.len());
-        self.offsets.push(end.map_err(|_| EvalError("the maps of a batch have too many entries".into()))?);
+        self.offsets.push(end.map_err(|_| EvalError::new("the maps of a batch have too many entries"))?);
         Ok(())
     }
 
@@ -74,7 +74,7 @@ impl<'a> MapEntriesBuilder<'a> {
         values: &[&dyn Array],
     ) -> Result<ArrayRef, EvalError> {
         let ArrowType::Map(field, _) = args.data_type.to_arrow() else {
-            return Err(EvalError(format!("{} is not a map", args.data_type.kind)));
+            return Err(EvalError::new(format!("{} is not a map", args.data_type.kind)));
         };
         let keys = interleave(keys, &self.keys)?;
         let values = interleave(values, &self.values)?;
@@ -146,7 +146,7 @@ pub(crate) fn from_arrays(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
             continue;
         };
         if k.len() != v.len() {
-            return Err(EvalError(format!("there are {} keys, but {} values", k.len(), v.len())));
+            return Err(EvalError::new(format!("there are {} keys, but {} values", k.len(), v.len())));
         }
         result.keys.extend(k.map(|key| (0, key)));
         result.values.extend(v.map(|value| (0, value)));
@@ -160,12 +160,12 @@ pub(crate) fn entries_as_array(args: &Args<'_>, column: Option<usize>) -> Result
     let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(args.values[0].array().as_map())?;
     let mut columns = vec![keys, values];
     let ArrowType::List(item) = args.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is not an array", args.data_type.kind)));
+        return Err(EvalError::new(format!("{} is not an array", args.data_type.kind)));
     };
     let values: ArrayRef = match (column, item.data_type()) {
         (Some(column), _) => columns.swap_remove(column),
         (None, ArrowType::Struct(fields)) => Arc::new(StructArray::try_new(fields.clone(), columns, None)?),
-        (None, other) => return Err(EvalError(format!("a map entry must be a row, not {other}"))),
+        (None, other) => return Err(EvalError::new(format!("a map entry must be a row, not {other}"))),
     };
     Ok(Arc::new(ListArray::try_new(item, offsets, values, nulls)?))
 }
@@ -191,7 +191,7 @@ pub(crate) fn item(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         return pick_element(args, lists.values(), |row| {
             let (Some(range), Some(at)) = (lists.get(row), at.get(row)) else { return Ok(None) };
             let Some(offset) = usize::try_from(at).ok().and_then(|at| at.checked_sub(1)) else {
-                return Err(EvalError(format!("array indices start at 1, but the index is {at}")));
+                return Err(EvalError::new(format!("array indices start at 1, but the index is {at}")));
             };
             Ok((offset < range.len()).then(|| range.start + offset))
         });
@@ -222,7 +222,7 @@ pub(crate) fn item(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `ROW(a, b, …)`.
 pub(crate) fn row(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let ArrowType::Struct(fields) = args.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is not a row", args.data_type.kind)));
+        return Err(EvalError::new(format!("{} is not a row", args.data_type.kind)));
     };
     let columns =
         args.values.iter().map(|v| v.clone().into_array(args.rows)).collect::<Result<Vec<_>, _>>()?;
@@ -232,11 +232,11 @@ pub(crate) fn row(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `row.name`, which is NULL if the row is NULL.
 pub(crate) fn field(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let TypeKind::Row(fields) = &args.types[0].kind else {
-        return Err(EvalError(format!("{} is not a row", args.types[0].kind)));
+        return Err(EvalError::new(format!("{} is not a row", args.types[0].kind)));
     };
     let name = string_constant(args.values[1].array());
     let Some(at) = fields.iter().position(|f| name == Some(&f.name)) else {
-        return Err(EvalError(format!("the row has no field {}", name.unwrap_or("NULL"))));
+        return Err(EvalError::new(format!("the row has no field {}", name.unwrap_or("NULL"))));
     };
     let rows = args.values[0].array().as_struct();
     let column = rows.column(at);

@@ -266,7 +266,7 @@ fn bin(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 fn not_a_number_error(args: &Args<'_>) -> EvalError {
-    EvalError(format!("{} is not a number", args.types[0].kind))
+    EvalError::new(format!("{} is not a number", args.types[0].kind))
 }
 
 fn decimal_column(
@@ -582,7 +582,7 @@ fn rand_integer(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let bound = args.prim::<Int32Type>(args.len() - 1);
     let eval_row = |random: &mut JavaRandom, row| match bound.get(row) {
         None => Ok(None),
-        Some(bound) if bound <= 0 => Err(EvalError(format!("the bound {bound} must be positive"))),
+        Some(bound) if bound <= 0 => Err(EvalError::new(format!("the bound {bound} must be positive"))),
         Some(bound) => Ok(Some(random.next_int(bound))),
     };
     Ok(Arc::new(Int32Array::from(random_per_row(args, seed, eval_row)?)))

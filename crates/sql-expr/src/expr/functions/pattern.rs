@@ -131,7 +131,7 @@ fn compile_cached(pattern: &str) -> Result<Option<CompiledPattern>, EvalError> {
             Err(error) => {
                 let text = error.to_string();
                 if text.contains("look-around") || text.contains("backreference") {
-                    return Err(EvalError(format!(
+                    return Err(EvalError::new(format!(
                         "the pattern '{pattern}' uses look-around or a backreference, which is not \
                          supported"
                     )));
@@ -202,7 +202,9 @@ pub(crate) fn translate_similar_pattern(pattern: &str, escape: Option<char>) -> 
         rest = &rest[c.len_utf8()..];
         if Some(c) == escape {
             let Some(next) = rest.chars().next() else {
-                return Err(EvalError(format!("the pattern '{pattern}' ends with its escape character")));
+                return Err(EvalError::new(format!(
+                    "the pattern '{pattern}' ends with its escape character"
+                )));
             };
             out.push_str(&regex::escape(next.encode_utf8(&mut [0; 4])));
             rest = &rest[next.len_utf8()..];

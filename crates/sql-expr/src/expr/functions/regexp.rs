@@ -267,7 +267,7 @@ fn escape_character(text: &str) -> Result<Option<char>, EvalError> {
     let mut chars = text.chars();
     match (chars.next(), chars.next()) {
         (first, None) => Ok(first),
-        _ => Err(EvalError(format!("the escape must be a single character, but is '{text}'"))),
+        _ => Err(EvalError::new(format!("the escape must be a single character, but is '{text}'"))),
     }
 }
 
@@ -289,7 +289,7 @@ fn similar_to(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         }
         let regex = last.as_ref().map_or("", |(_, regex)| regex);
         let Some(regex) = patterns.get(regex)? else {
-            return Err(EvalError(format!("the pattern '{pattern}' is malformed")));
+            return Err(EvalError::new(format!("the pattern '{pattern}' is malformed")));
         };
         result.append_value(regex.is_match(text));
     }
@@ -341,7 +341,7 @@ fn parse_like_pattern(pattern: &str, escape: Option<char>) -> Result<Vec<LikeTok
             c if Some(c) == escape => match chars.next() {
                 Some(next) if matches!(next, '_' | '%') || Some(next) == escape => LikeToken::Char(next),
                 _ => {
-                    return Err(EvalError(format!(
+                    return Err(EvalError::new(format!(
                         "in the pattern '{pattern}' the escape character must be followed by %, _ or \
                          itself"
                     )));
@@ -415,7 +415,7 @@ fn str_to_map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
             continue;
         };
         let (Some(by), Some(key_by)) = (pair_regex.get(by)?, key_regex.get(key_by)?) else {
-            return Err(EvalError(format!(
+            return Err(EvalError::new(format!(
                 "the delimiter '{by}' or '{key_by}' is not a valid regular expression"
             )));
         };

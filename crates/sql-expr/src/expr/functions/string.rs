@@ -339,7 +339,7 @@ fn change_case(
     if bytes.is_ascii() {
         // The case conversion preserves lengths, so the whole column is converted as one string.
         let mut converted =
-            std::str::from_utf8(bytes).map_err(|error| EvalError(error.to_string()))?.to_owned();
+            std::str::from_utf8(bytes).map_err(|error| EvalError::new(error.to_string()))?.to_owned();
         ascii(&mut converted);
         let offsets = arrow::buffer::OffsetBuffer::new(offsets.iter().map(|offset| offset - start).collect());
         let nulls = text.array.nulls().cloned();
@@ -509,9 +509,9 @@ fn pad(args: &Args<'_>, left: bool) -> Result<ArrayRef, EvalError> {
 
 fn check_length(too_long: Option<usize>, result: Result<ArrayRef, EvalError>) -> Result<ArrayRef, EvalError> {
     match too_long {
-        Some(length) => {
-            Err(EvalError(format!("the result length of {length} exceeds the maximum of {MAX_STRING_BYTES}")))
-        }
+        Some(length) => Err(EvalError::new(format!(
+            "the result length of {length} exceeds the maximum of {MAX_STRING_BYTES}"
+        ))),
         None => result,
     }
 }

@@ -77,7 +77,7 @@ fn updated_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
 
 fn update(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let ArrowType::Struct(fields) = args.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is not a structured type", args.data_type.kind)));
+        return Err(EvalError::new(format!("{} is not a structured type", args.data_type.kind)));
     };
     let objects = args.values[0].clone().into_array(args.rows)?;
     let mut columns = objects.as_struct().columns().to_vec();

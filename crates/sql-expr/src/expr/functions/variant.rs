@@ -56,7 +56,7 @@ fn parse(args: &Args<'_>, lenient: bool) -> Result<ArrayRef, EvalError> {
                 Ok(Some(text))
             }
             Err(_) if lenient => Ok(None),
-            Err(why) => Err(EvalError(why)),
+            Err(why) => Err(EvalError::new(why)),
         }
     };
     Ok(Arc::new((0..args.rows).map(eval_row).collect::<Result<StringArray, EvalError>>()?))

@@ -275,7 +275,7 @@ impl Expressions<'_> {
                     name.strip_prefix('$').and_then(|number| number.parse::<u16>().ok()?.checked_sub(1));
                 let index = if self.ctx.parameters.is_some() { index } else { None };
                 let index = index.ok_or_else(|| {
-                    invalid(SqlState::UndefinedParameter.tag(format!("there is no parameter {name}")))
+                    invalid(SqlState::UndefinedParameter.error(format!("there is no parameter {name}")))
                 })?;
                 let argument = self.ctx.parameters.as_ref().and_then(|parameters| parameters.argument(index));
                 argument.or_else(|| {
@@ -497,7 +497,7 @@ impl Expressions<'_> {
         if let Some(name) = name.strip_prefix("pg_catalog.") {
             return Err(invalid(
                 SqlState::GroupingError
-                    .tag(format!("the aggregate or window function {name} is not allowed here")),
+                    .error(format!("the aggregate or window function {name} is not allowed here")),
             ));
         }
         let list = match &function.args {
@@ -581,7 +581,7 @@ impl Expressions<'_> {
                 _ => {
                     return Err(invalid(
                         SqlState::UndefinedFunction
-                            .tag(format!("function make_interval({arg}) does not exist")),
+                            .error(format!("function make_interval({arg}) does not exist")),
                     ));
                 }
             }

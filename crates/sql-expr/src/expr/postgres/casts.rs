@@ -197,7 +197,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
             let name = TextType::of(&to.kind).map_or("text", TextType::name);
             Err(invalid(
                 SqlState::CannotCoerce
-                    .tag(format!("cannot cast type {} to {name}", PgType::of_expr(&expr).name())),
+                    .error(format!("cannot cast type {} to {name}", PgType::of_expr(&expr).name())),
             ))
         }
         _ if *kind_of(&expr) == UNCONSTRAINED_NUMERIC
@@ -221,7 +221,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
             let from = PgType::of_expr(&expr).name();
             let name = PgType::of(&to.kind).name();
             cast(expr, to, false).map_err(|_| {
-                invalid(SqlState::CannotCoerce.tag(format!("cannot cast type {from} to {name}")))
+                invalid(SqlState::CannotCoerce.error(format!("cannot cast type {from} to {name}")))
             })
         }
         ScalarExpr::Literal { value, data_type } => match convert(value, data_type, &to, ctx.time_zone) {
@@ -259,7 +259,7 @@ pub fn unify(
     ctx: &EvalContext,
 ) -> std::result::Result<Vec<ScalarExpr>, SqlError> {
     let mismatch = |a: PgType, b: PgType| {
-        invalid(SqlState::DatatypeMismatch.tag(format!(
+        invalid(SqlState::DatatypeMismatch.error(format!(
             "{construct} types {} and {} cannot be matched",
             a.name(),
             b.name()

@@ -261,7 +261,11 @@ impl Unit {
             "timezone" => Self::Timezone,
             "timezone_hour" => Self::TimezoneHour,
             "timezone_minute" => Self::TimezoneMinute,
-            _ => return fail(SqlState::InvalidParameterValue.tag(format!("unit \"{name}\" not recognized"))),
+            _ => {
+                return fail(
+                    SqlState::InvalidParameterValue.error(format!("unit \"{name}\" not recognized")),
+                );
+            }
         })
     }
 
@@ -335,7 +339,7 @@ pub(super) fn zone_named(name: &str) -> Result<Zone> {
         None => Zone::named_ignoring_case(name),
     };
     zone.ok_or_else(|| {
-        EvalError(SqlState::InvalidParameterValue.tag(format!("time zone \"{name}\" not recognized")))
+        EvalError(SqlState::InvalidParameterValue.error(format!("time zone \"{name}\" not recognized")))
     })
 }
 

@@ -154,7 +154,7 @@ impl Fields {
     }
 
     fn date(&self) -> Result<i64> {
-        self.date.ok_or_else(|| EvalError("invalid format specification for an interval value".to_owned()))
+        self.date.ok_or_else(|| EvalError::new("invalid format specification for an interval value"))
     }
 
     /// The value and width of a numeric pattern.
@@ -396,7 +396,7 @@ impl Parsed {
     /// Parses one field, and returns the remaining text. With `is_fixed_width`, the field has exactly the
     /// pattern's width.
     fn read<'a>(&mut self, pattern: &str, text: &'a str, is_fixed_width: bool) -> Result<&'a str> {
-        let invalid = || EvalError(format!("invalid value \"{text}\" for \"{pattern}\""));
+        let invalid = || EvalError::new(format!("invalid value \"{text}\" for \"{pattern}\""));
 
         let words = accepted_words(pattern);
         if !words.is_empty() {

@@ -19,18 +19,20 @@ fn invalid_syntax_error(text: &str, pg_type: PgType) -> EvalError {
     } else {
         SqlState::InvalidTextRepresentation
     };
-    EvalError(state.tag(format!("invalid input syntax for type {}: \"{text}\"", pg_type.name())))
+    EvalError(state.error(format!("invalid input syntax for type {}: \"{text}\"", pg_type.name())))
 }
 
 fn fail_out_of_range<T>(text: &str, pg_type: PgType) -> Result<T> {
     fail(
         SqlState::NumericValueOutOfRange
-            .tag(format!("value \"{text}\" is out of range for type {}", pg_type.name())),
+            .error(format!("value \"{text}\" is out of range for type {}", pg_type.name())),
     )
 }
 
 pub(super) fn field_out_of_range(text: &str) -> EvalError {
-    EvalError(SqlState::DatetimeFieldOverflow.tag(format!("date/time field value out of range: \"{text}\"")))
+    EvalError(
+        SqlState::DatetimeFieldOverflow.error(format!("date/time field value out of range: \"{text}\"")),
+    )
 }
 
 fn is_digits(text: &str) -> bool {
@@ -113,7 +115,7 @@ pub(super) fn numeric(text: &str, max_scale: u32) -> Result<Numeric> {
 
 pub(super) fn unhex(digits: &str) -> Result<Vec<u8>> {
     hex::decode(digits.replace(char::is_whitespace, ""))
-        .map_err(|_| EvalError("invalid hexadecimal data".to_owned()))
+        .map_err(|_| EvalError::new("invalid hexadecimal data"))
 }
 
 pub(super) fn bytea(text: &str) -> Result<Vec<u8>> {
@@ -139,8 +141,9 @@ pub(super) fn bytea(text: &str) -> Result<Vec<u8>> {
 
 /// Parses a one-dimensional array literal into its elements.
 pub(super) fn array(text: &str) -> Result<Vec<Option<String>>> {
-    let malformed =
-        || EvalError(SqlState::InvalidTextRepresentation.tag(format!("malformed array literal: \"{text}\"")));
+    let malformed = || {
+        EvalError(SqlState::InvalidTextRepresentation.error(format!("malformed array literal: \"{text}\"")))
+    };
     let body = text.trim().strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).ok_or_else(malformed)?;
     let mut elements = Vec::new();
     let mut chars = body.trim().chars().peekable();

@@ -90,7 +90,7 @@ fn evaluate<T: ArrowPrimitiveType<Native: TryFrom<i64>>>(
         match valid_rows.find(|row| checked(left.get(*row), right.get(*row)).is_none()) {
             // Nothing overflows if the right operand is zero.
             Some(row) if right.get(row) == 0 => {
-                return fail(SqlState::DivisionByZero.tag("division by zero"));
+                return fail(SqlState::DivisionByZero.error("division by zero"));
             }
             Some(_) => return Err(out_of_range(PgType::of(&args.data_type.kind))),
             None => {}

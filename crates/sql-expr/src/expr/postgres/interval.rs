@@ -165,7 +165,7 @@ impl Interval {
 
     fn divided(self, by: f64) -> Result<Self> {
         if by == 0.0 {
-            fail(SqlState::DivisionByZero.tag("division by zero"))
+            fail(SqlState::DivisionByZero.error("division by zero"))
         } else {
             self.scaled(|part| part / by)
         }

@@ -34,7 +34,7 @@ pub(super) const TABLE: &[Overload] = &[
 pub(super) fn invalid_json() -> EvalError {
     EvalError(
         SqlState::InvalidTextRepresentation
-            .tag("invalid input syntax for type json, or more than 128 levels"),
+            .error("invalid input syntax for type json, or more than 128 levels"),
     )
 }
 

@@ -16,6 +16,7 @@ use arrow::datatypes::{
     Int32Type, Int64Type, Time32MillisecondType, TimeUnit, TimestampMicrosecondType,
     TimestampMillisecondType, TimestampNanosecondType,
 };
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
@@ -56,8 +57,8 @@ macro_rules! strict {
     };
 }
 
-pub(super) fn fail<T>(message: impl Into<String>) -> Result<T> {
-    Err(EvalError(message.into()))
+pub(super) fn fail<T>(message: impl Into<CodedError>) -> Result<T> {
+    Err(EvalError::new(message))
 }
 
 pub(super) fn out_of_range(pg_type: PgType) -> EvalError {
@@ -70,13 +71,13 @@ pub(super) fn out_of_range(pg_type: PgType) -> EvalError {
         PgType::Timestamp | PgType::TimestampTz => "timestamp",
         other => other.name(),
     };
-    EvalError(state.tag(format!("{type_name} out of range")))
+    EvalError(state.error(format!("{type_name} out of range")))
 }
 
 /// Converts `None`, which means a denied memory request or a cancellation, into an error. The evaluation's
 /// work budget reports the actual cause.
 pub(super) fn or_budget_error<T>(value: Option<T>) -> Result<T> {
-    value.ok_or_else(|| EvalError(SqlState::ProgramLimitExceeded.tag("the result is too large")))
+    value.ok_or_else(|| EvalError(SqlState::ProgramLimitExceeded.error("the result is too large")))
 }
 
 /// A Rust type that a kernel can read from an argument column.
@@ -199,7 +200,7 @@ impl Numeric {
 }
 
 pub(super) fn numeric_overflow_error() -> EvalError {
-    EvalError(SqlState::NumericValueOutOfRange.tag("numeric field overflow"))
+    EvalError(SqlState::NumericValueOutOfRange.error("numeric field overflow"))
 }
 
 impl Input<'_> for Numeric {
@@ -276,10 +277,10 @@ impl Output for f64 {
         }
         let narrow = |wide: Self| match wide as f32 {
             real if real.is_infinite() && wide.is_finite() => {
-                fail(SqlState::NumericValueOutOfRange.tag("value out of range: overflow"))
+                fail(SqlState::NumericValueOutOfRange.error("value out of range: overflow"))
             }
             real if real == 0.0 && wide != 0.0 => {
-                fail(SqlState::NumericValueOutOfRange.tag("value out of range: underflow"))
+                fail(SqlState::NumericValueOutOfRange.error("value out of range: underflow"))
             }
             real => Ok(real),
         };

@@ -195,7 +195,7 @@ fn check_bigint_range(value: Option<i64>) -> Result<i64> {
 }
 
 fn check_divisor<T: Default + PartialEq>(value: T) -> Result<T> {
-    if value == T::default() { fail(SqlState::DivisionByZero.tag("division by zero")) } else { Ok(value) }
+    if value == T::default() { fail(SqlState::DivisionByZero.error("division by zero")) } else { Ok(value) }
 }
 
 fn decimal_arithmetic(a: &Args<'_>, operator: char) -> Result<ArrayRef> {
@@ -254,7 +254,7 @@ fn round(x: Numeric, places: i64, is_to_nearest: bool) -> Result<Numeric> {
 fn check_overflow(result: f64, operands: [f64; 2]) -> Result<f64> {
     let overflows = result.is_infinite() && operands.iter().all(|operand| operand.is_finite());
     if overflows {
-        fail(SqlState::NumericValueOutOfRange.tag("value out of range: overflow"))
+        fail(SqlState::NumericValueOutOfRange.error("value out of range: overflow"))
     } else {
         Ok(result)
     }
@@ -262,7 +262,7 @@ fn check_overflow(result: f64, operands: [f64; 2]) -> Result<f64> {
 
 fn check_underflow(result: f64, must_be_nonzero: bool) -> Result<f64> {
     if result == 0.0 && must_be_nonzero {
-        fail(SqlState::NumericValueOutOfRange.tag("value out of range: underflow"))
+        fail(SqlState::NumericValueOutOfRange.error("value out of range: underflow"))
     } else {
         Ok(result)
     }

@@ -40,6 +40,7 @@ mod table;
 mod text_types;
 mod types;
 
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 
 pub use self::bind::{ALL, ANY, Expressions, SERIES, WHOLE_ROW, arguments};
@@ -62,12 +63,12 @@ fn has_corrections(ctx: &EvalContext) -> bool {
     !ctx.functions.has_earlier_postgres_results
 }
 
-fn invalid(message: impl Into<String>) -> SqlError {
+fn invalid(message: impl Into<CodedError>) -> SqlError {
     SqlError::new(ErrorKind::Validation, message)
 }
 
 fn to_sql_error(error: FunctionError) -> SqlError {
-    invalid(error.to_string())
+    error.into()
 }
 
 /// Calls one of Flink's operators or functions.

@@ -102,7 +102,7 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
     if text_type == Some(TextType::Jsonb) && matches!(operator, "<" | "<=" | ">" | ">=") {
         let message =
             format!("the operator {operator} is not supported for jsonb: cast the result of ->> instead");
-        return Err(invalid(SqlState::FeatureNotSupported.tag(message)));
+        return Err(invalid(SqlState::FeatureNotSupported.error(message)));
     }
     let [left, right] =
         coerce_operands(comparable(left, text_type, ctx)?, comparable(right, text_type, ctx)?, ctx)?;
@@ -124,7 +124,7 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
     let comparison = flink_call(operator, vec![left, right]).map_err(|_| {
         invalid(
             SqlState::UndefinedFunction
-                .tag(format!("operator does not exist: {left_type} {operator} {right_type}")),
+                .error(format!("operator does not exist: {left_type} {operator} {right_type}")),
         )
     })?;
     Ok(if ctx.functions.has_signed_zero_keys { comparison } else { with_float_equality(comparison) })
@@ -318,7 +318,7 @@ pub(super) fn concatenate(left: ScalarExpr, right: ScalarExpr, ctx: &EvalContext
     let may_be_jsonb = |side: &ScalarExpr| is_jsonb(side) || is_constant_of(TextType::Jsonb, side);
     if (is_jsonb(&left) || is_jsonb(&right)) && may_be_jsonb(&left) && may_be_jsonb(&right) {
         let message = "the operator || is not supported for jsonb: to concatenate texts, cast it to text";
-        return Err(invalid(SqlState::FeatureNotSupported.tag(message)));
+        return Err(invalid(SqlState::FeatureNotSupported.error(message)));
     }
 
     let singleton_array = |value| flink_call("ARRAY", vec![value]);

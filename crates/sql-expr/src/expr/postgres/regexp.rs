@@ -175,7 +175,7 @@ fn compile_cached(pattern: &str, flags: &str) -> Result<Rc<Regex>> {
 fn invalid_pattern_error(reason: &str) -> EvalError {
     EvalError(
         SqlState::InvalidRegularExpression
-            .tag(format!("invalid regular expression: {}", reason.trim_start_matches("error: "))),
+            .error(format!("invalid regular expression: {}", reason.trim_start_matches("error: "))),
     )
 }
 

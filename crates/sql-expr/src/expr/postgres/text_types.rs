@@ -58,9 +58,10 @@ pub fn parse_uuid(text: &str) -> Option<u128> {
 pub fn normalized(text_type: TextType, text: &str) -> Result<String> {
     if text_type == TextType::Uuid {
         let invalid = || {
-            SqlState::InvalidTextRepresentation.tag(format!("invalid input syntax for type uuid: \"{text}\""))
+            SqlState::InvalidTextRepresentation
+                .error(format!("invalid input syntax for type uuid: \"{text}\""))
         };
-        let digits = format!("{:032x}", parse_uuid(text).ok_or_else(|| EvalError(invalid()))?);
+        let digits = format!("{:032x}", parse_uuid(text).ok_or_else(|| EvalError::new(invalid()))?);
         return Ok([0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &digits[group]).join("-"));
     }
 

@@ -299,11 +299,13 @@ pub(super) fn no_overload_error(what: &str, args: &[ScalarExpr]) -> SqlError {
     let names: Vec<_> = args.iter().map(|arg| PgType::of_expr(arg).name()).collect();
     invalid(match &names[..] {
         _ if what.starts_with(char::is_alphabetic) => {
-            SqlState::UndefinedFunction.tag(format!("function {what}({}) does not exist", names.join(", ")))
+            SqlState::UndefinedFunction.error(format!("function {what}({}) does not exist", names.join(", ")))
         }
         [left, right] => {
-            SqlState::UndefinedFunction.tag(format!("operator does not exist: {left} {what} {right}"))
+            SqlState::UndefinedFunction.error(format!("operator does not exist: {left} {what} {right}"))
         }
-        _ => SqlState::UndefinedFunction.tag(format!("operator does not exist: {what} {}", names.join(", "))),
+        _ => {
+            SqlState::UndefinedFunction.error(format!("operator does not exist: {what} {}", names.join(", ")))
+        }
     })
 }

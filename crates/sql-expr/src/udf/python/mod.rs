@@ -112,7 +112,7 @@ impl PythonRuntime {
                 let response = self
                     .workers
                     .describe(|| self.start(), b'L', target.as_bytes())
-                    .map_err(|error| error.0)?;
+                    .map_err(|error| error.0.message)?;
                 let text = String::from_utf8_lossy(&response).into_owned();
                 let description = parse_metadata(&text)?;
                 lock_ignoring_poison(&self.loaded_functions).insert(target.to_owned(), description.clone());
@@ -124,7 +124,7 @@ impl PythonRuntime {
         let empty_batch = RecordBatch::try_new(schema, vec![new_null_array(&result.to_arrow(), 0)]);
         let encoded_empty_batch = empty_batch
             .map_err(|error| error.to_string())
-            .and_then(|empty_batch| encode_batch(empty_batch).map_err(|e| e.0))?;
+            .and_then(|empty_batch| encode_batch(empty_batch).map_err(|e| e.0.message))?;
         Ok(UserFunction {
             name: name.to_owned(),
             identity: format!("python:{target}"),
@@ -166,15 +166,15 @@ impl PythonRuntime {
         })?;
         if !parameters.is_empty() {
             let sent = worker.request(RequestPurpose::Planning, b'P', &[parameters.join("\0").as_bytes()]);
-            sent.map_err(|failure| EvalError::from(failure).0)?;
+            sent.map_err(|failure| EvalError::from(failure).0.message)?;
         }
         if self.has_tuple_rows {
             let sent = worker.request(RequestPurpose::Planning, b'R', &[]);
-            sent.map_err(|failure| EvalError::from(failure).0)?;
+            sent.map_err(|failure| EvalError::from(failure).0.message)?;
         }
         if let Some(request) = self.working_directory.request()? {
             let sent = worker.request(RequestPurpose::Planning, b'A', &[request.as_bytes()]);
-            sent.map_err(|failure| EvalError::from(failure).0)?;
+            sent.map_err(|failure| EvalError::from(failure).0.message)?;
         }
         Ok(worker)
     }
@@ -199,7 +199,7 @@ fn parse_metadata(text: &str) -> Result<PythonUdfMetadata, String> {
 /// Encodes a batch as the buffers of an Arrow IPC stream.
 fn encode_batch(batch: RecordBatch) -> Result<Vec<Buffer>, EvalError> {
     let mut pieces = Vec::new();
-    ArrowCodec::default().encode(batch, &mut pieces).map_err(|error| EvalError(error.to_string()))?;
+    ArrowCodec::default().encode(batch, &mut pieces).map_err(|error| EvalError::new(error.to_string()))?;
     Ok(pieces)
 }
 
@@ -231,13 +231,13 @@ impl Evaluate for PythonFunction {
 
         let response = task::call(&self.python.workers, || self.python.start(), b'C', &content)?;
         let response = ArrowCodec::default().decode(Buffer::from_vec(response));
-        let response = response.map_err(|error| EvalError(error.to_string()))?;
+        let response = response.map_err(|error| EvalError::new(error.to_string()))?;
 
         match response.columns() {
             [column] if column.len() == rows && *column.data_type() == result.to_arrow() => {
                 Ok(Arc::clone(column))
             }
-            _ => Err(EvalError(format!("the UDF worker did not return {rows} values of type {result}"))),
+            _ => Err(EvalError::new(format!("the UDF worker did not return {rows} values of type {result}"))),
         }
     }
 }

@@ -110,7 +110,7 @@ impl RowBuffer {
 
         match written {
             Err(error) if error.is_recoverable() => {
-                notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
+                notice::warn_of_failed_spill(&error);
                 self.next_spill_at = Some(Instant::now() + RETRY_INTERVAL);
             }
             written => {

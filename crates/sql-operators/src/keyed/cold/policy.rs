@@ -149,7 +149,7 @@ impl ColdState {
             // After a recoverable spill failure, warn and retry later, because the process may still have
             // enough memory.
             Err(error) if error.is_recoverable() => {
-                notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
+                notice::warn_of_failed_spill(&error);
                 self.next_spill_at = Some(Instant::now() + SPILL_RETRY_DELAY);
                 self.next_spill_bytes = usize::MAX;
                 return Ok(());

@@ -14,6 +14,7 @@ use arrow::compute::interleave;
 use arrow::datatypes::{Int64Type, SchemaRef};
 use streamkeeper_dataflow::backend::queryable::writes::StagedRows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::batch_size::{self, array_bytes, row_bytes, widest_row};
 use streamkeeper_sql_expr::expr::shown;
@@ -46,7 +47,7 @@ impl Reservation {
         self.0 += bytes;
         if UNCOMMITTED_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes > limit {
             let message = size_limit_message("the uncommitted rows of all sessions", limit);
-            return Err(OperatorError::fatal(SqlState::ProgramLimitExceeded.tag(message)));
+            return Err(OperatorError::from(SqlState::ProgramLimitExceeded.error(message)));
         }
         Ok(())
     }
@@ -71,10 +72,10 @@ pub(super) fn data_bytes(rows: &RecordBatch) -> u64 {
 }
 
 /// The error for a row whose key the table already has.
-pub(super) fn duplicate_key_message(shape: &Shape, rows: &RecordBatch, row: usize) -> String {
+pub(super) fn duplicate_key_error(shape: &Shape, rows: &RecordBatch, row: usize) -> CodedError {
     let key = key_text(shape, &shape.key, rows, row);
     SqlState::UniqueViolation
-        .tag(format!("duplicate key value violates the primary key: {key} already exists"))
+        .error(format!("duplicate key value violates the primary key: {key} already exists"))
 }
 
 /// Some columns of a row, for an error message: `(a, b)=(1, 2)`.
@@ -180,11 +181,7 @@ impl TableChanges {
         for (row, id) in self.add_chunk(rows, StagedRows::New)?.into_iter().enumerate() {
             let entry = &mut self.entries[id as usize];
             if entry.count > 0 {
-                return Err(OperatorError::fatal(duplicate_key_message(
-                    &self.shape,
-                    &self.chunks[chunk],
-                    row,
-                )));
+                return Err(OperatorError::from(duplicate_key_error(&self.shape, &self.chunks[chunk], row)));
             }
             entry.row = (chunk, row);
             entry.count = 1;
@@ -322,7 +319,7 @@ impl Uncommitted {
         let mut changes = lock(&self.changes);
         if changes.revision != self.revision {
             let message = "a cursor cannot continue after its transaction has changed the table again";
-            return Err(OperatorError::fatal(SqlState::FeatureNotSupported.tag(message)));
+            return Err(OperatorError::from(SqlState::FeatureNotSupported.error(message)));
         }
         changes.index_appended()?;
         Ok(changes)

@@ -88,7 +88,7 @@ impl PreparedWrite {
 
 /// Asks the deciding table whether its write is committed.
 fn is_committed(write: &DecidingWrite) -> Result<bool, ShardError> {
-    let directory = directory().map_err(|error| ShardError::Passing(error.to_string()))?;
+    let directory = directory().map_err(|error| ShardError::Passing(error.into()))?;
     let location = directory.find(&write.table, true)?;
     let shard = location.shards.first().ok_or_else(|| ShardError::Gone("it has been replaced".into()))?;
     let mut session = shard.open_write(write.id, &write.schema)?;

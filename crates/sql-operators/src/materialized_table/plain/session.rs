@@ -14,12 +14,13 @@ use streamkeeper_dataflow::backend::queryable::writes::{
     DecidingWrite, StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::PreparedWrite;
-use super::changes::{duplicate_key_message, size_limit_message};
+use super::changes::{duplicate_key_error, size_limit_message};
 use super::queue::SessionId;
 use crate::keys::key_columns;
 use crate::materialized_table::rows::{Epoch, counts_and_epochs, with_count_column};
@@ -29,7 +30,7 @@ use crate::materialized_table::shard::{Committer, Shard, ShardState};
 const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The outcome of a write, and the epoch that must be visible before the client learns of it.
-type Outcome = (Result<(), String>, Epoch);
+type Outcome = (Result<(), CodedError>, Epoch);
 
 pub(in crate::materialized_table) struct ShardWriteSession {
     shard: Arc<Shard>,
@@ -43,7 +44,7 @@ pub(in crate::materialized_table) struct ShardWriteSession {
 }
 
 fn transient_error(error: OperatorError) -> ShardError {
-    ShardError::Passing(error.to_string())
+    ShardError::Passing(error.into())
 }
 
 fn is_visible(state: &ShardState, epoch: Epoch) -> bool {
@@ -219,7 +220,7 @@ impl ShardWriteSession {
         self.outcome = self.shard.with_state(|state| {
             state.writes.leave(self.session);
             let result =
-                state.writes.epoch_of(self.write).map(drop).ok_or_else(|| "it was not applied".to_owned());
+                state.writes.epoch_of(self.write).map(drop).ok_or_else(|| "it was not applied".into());
             Ok(Some((result, state.rows.tiers.state.epoch)))
         })?;
 
@@ -263,7 +264,7 @@ impl ShardWriteSession {
         staged: &[(StagedRows, RecordBatch)],
         truncates: bool,
         max_table_bytes: u64,
-    ) -> OperatorResult<Option<String>> {
+    ) -> OperatorResult<Option<CodedError>> {
         let shape = &self.shard.shape;
         let mut added_bytes = 0;
         let mut added_rows = 0;
@@ -279,7 +280,7 @@ impl ShardWriteSession {
                 let found = state.rows.find(&key_columns(rows, &shape.key)?, rows.num_rows())?;
                 let found = counts_and_epochs(&found).0;
                 if let Some(row) = (0..found.len()).find(|row| found.is_valid(*row)) {
-                    return Ok(Some(duplicate_key_message(shape, rows, row)));
+                    return Ok(Some(duplicate_key_error(shape, rows, row)));
                 }
             }
         }
@@ -294,7 +295,7 @@ impl ShardWriteSession {
         if !is_too_large {
             return Ok(None);
         }
-        Ok(Some(SqlState::ProgramLimitExceeded.tag(size_limit_message("the table", max_table_bytes))))
+        Ok(Some(SqlState::ProgramLimitExceeded.error(size_limit_message("the table", max_table_bytes))))
     }
 
     fn execute(&mut self, request: WriteRequest) -> OperatorResult<WriteResponse> {
@@ -339,7 +340,7 @@ impl WriteSession for ShardWriteSession {
         if let (WriteRequest::Stage(kind), Some(rows)) = (&request, rows) {
             // Invalid rows must be rejected here, because an error while they are applied fails the job.
             let rows = RecordBatch::try_new(self.schema.clone(), rows.columns().to_vec());
-            self.staged.push((*kind, rows.map_err(|error| ShardError::Unfit(error.to_string()))?));
+            self.staged.push((*kind, rows.map_err(|error| ShardError::Unfit(error.to_string().into()))?));
         }
         self.execute(request).map_err(transient_error)
     }

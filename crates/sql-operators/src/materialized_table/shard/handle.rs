@@ -31,7 +31,7 @@ const MAX_SNAPSHOTS: usize = 256;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 fn transient_error(error: OperatorError) -> ShardError {
-    ShardError::Passing(error.to_string())
+    ShardError::Passing(error.into())
 }
 
 fn lagging_reader_error() -> OperatorError {
@@ -54,7 +54,7 @@ impl queryable::Shard for ShardHandle {
             }
             _ => Err(ShardError::Unfit(
                 SqlState::SerializationFailure
-                    .tag("it has been replaced by another table: run the statement again"),
+                    .error("it has been replaced by another table: run the statement again"),
             )),
         }
     }
@@ -77,9 +77,12 @@ impl queryable::Shard for ShardHandle {
         if matches!(request.question, ShardQuery::All | ShardQuery::Follow)
             && shard.snapshot_count.load(Ordering::Relaxed) >= MAX_SNAPSHOTS
         {
-            return Err(ShardError::Passing(format!(
-                "the limit of {MAX_SNAPSHOTS} concurrent full scans by queries and jobs has been reached"
-            )));
+            return Err(ShardError::Passing(
+                format!(
+                    "the limit of {MAX_SNAPSHOTS} concurrent full scans by queries and jobs has been reached"
+                )
+                .into(),
+            ));
         }
 
         if matches!(request.question, ShardQuery::Keys(_)) {

@@ -222,7 +222,7 @@ impl Translator<'_> {
         };
         let name = name.unwrap_or_else(|| self.rules.unused_name(&format!("{}_{suffix}", self.table)));
         if self.rules.has_name(&name) {
-            let message = SqlState::DuplicateObject.tag(format!("constraint \"{name}\" already exists"));
+            let message = SqlState::DuplicateObject.error(format!("constraint \"{name}\" already exists"));
             return Err(SqlError::new(ErrorKind::Validation, message));
         }
 

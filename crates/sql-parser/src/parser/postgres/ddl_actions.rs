@@ -190,7 +190,7 @@ fn parse_element(cursor: &DdlCursor<'_>, table: &ObjectName, element: &str) -> R
     let create = canonical_statement(&create, &|_| None)?;
 
     // The location would refer to the generated statement.
-    match parse_statement(&create).map_err(|error| SqlError::new(error.kind, error.message))?.node {
+    match parse_statement(&create).map_err(SqlError::without_location)?.node {
         Statement::CreateTable(mut create) if create.watermark.is_none() => {
             create.columns.remove(0);
             Ok(create)

@@ -39,7 +39,7 @@ use sqlparser::keywords::Keyword;
 use sqlparser::parser::Parser;
 use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer};
 
-pub use self::ddl::{AlterRelation, Ddl, PostgresDdl, DropBehavior, DropObjects, RelationChange};
+pub use self::ddl::{AlterRelation, Ddl, DropBehavior, DropObjects, PostgresDdl, RelationChange};
 pub use self::ddl_actions::{ColumnChange, TableAction};
 pub use self::ddl_index::CreateIndex;
 pub use self::names::{column_name, folded};

@@ -324,7 +324,7 @@ impl Binder<'_> {
         let missing = || {
             SqlError::validation(
                 SqlState::UndefinedFunction
-                    .tag(format!("function {name}({}) does not exist", pg_type.name())),
+                    .error(format!("function {name}({}) does not exist", pg_type.name())),
                 span,
             )
         };

@@ -8,9 +8,9 @@ use arrow::datatypes::Float64Type;
 use sqlparser::ast::{DuplicateTreatment, Function, FunctionArguments, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::aggregate::postgres::{Fraction, PostgresAggregate};
 use streamkeeper_sql_expr::expr::postgres::{arguments, evaluate};
 use streamkeeper_sql_expr::expr::{ScalarExpr, literal_boolean};
-use streamkeeper_sql_expr::expr::aggregate::postgres::{Fraction, PostgresAggregate};
 use streamkeeper_sql_parser::error::SqlError;
 
 use super::Result;
@@ -39,7 +39,10 @@ impl Binder<'_> {
             ("mode", [_, _]) => PostgresAggregate::Mode { is_descending },
             ("percentile_disc", [_, _, fraction]) => {
                 let fraction = self.fraction(fraction).map_err(|error| error.at(span))?;
-                PostgresAggregate::PercentileDisc { fraction: Fraction::new(fraction.ok_or_else(invalid)?), is_descending }
+                PostgresAggregate::PercentileDisc {
+                    fraction: Fraction::new(fraction.ok_or_else(invalid)?),
+                    is_descending,
+                }
             }
             _ => PostgresAggregate::named(name).ok_or_else(invalid)?,
         };
@@ -65,7 +68,7 @@ impl Binder<'_> {
         match value.map(|value| value.value(0)) {
             Some(value) if !(0.0..=1.0).contains(&value) => Err(SqlError::validation(
                 SqlState::NumericValueOutOfRange
-                    .tag(format!("percentile value {value} is not between 0 and 1")),
+                    .error(format!("percentile value {value} is not between 0 and 1")),
                 Span::empty(),
             )),
             value => Ok(value),

@@ -6,11 +6,11 @@
 //!
 //! Likewise, `-0` equals `0`. Their group shows `0`, so that its key remains a column of the result.
 
+use streamkeeper_sql_expr::expr::aggregate::postgres::PostgresAggregate;
 use streamkeeper_sql_expr::expr::float_keys::{normalized, with_float_equality};
 use streamkeeper_sql_expr::expr::postgres::interval_length;
 use streamkeeper_sql_expr::expr::{FunctionError, ScalarExpr, call};
 use streamkeeper_sql_expr::spec::AggregateCall;
-use streamkeeper_sql_expr::expr::aggregate::postgres::PostgresAggregate;
 
 use crate::binder::Binder;
 use crate::binder::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan};

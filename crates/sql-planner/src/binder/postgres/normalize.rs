@@ -72,7 +72,7 @@ impl Normalizer<'_, '_> {
 
         match widen(&value).map(|counts| counts[0]) {
             Some(..0) => Err(SqlError::validation(
-                SqlState::InvalidRowCountInLimitClause.tag("LIMIT and OFFSET must not be negative"),
+                SqlState::InvalidRowCountInLimitClause.error("LIMIT and OFFSET must not be negative"),
                 expr.span(),
             )),
             count => Ok(count.map(number)),

@@ -83,7 +83,7 @@ impl ResultColumns<'_> {
                 let missing = || {
                     SqlError::validation(
                         SqlState::InvalidColumnReference
-                            .tag(format!("{clause} position {value} is not in select list")),
+                            .error(format!("{clause} position {value} is not in select list")),
                         value.span,
                     )
                 };

@@ -12,7 +12,6 @@ use sqlparser::ast::{
 use sqlparser::tokenizer::Span;
 use streamkeeper_sql_expr::expr::postgres::WHOLE_ROW;
 use streamkeeper_sql_expr::expr::{ScalarExpr, call};
-use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::walk;
 use streamkeeper_types::schema::TypeKind;
 
@@ -88,7 +87,7 @@ impl Binder<'_> {
 
         let fields: Vec<usize> = columns.filter(|at| !scope.unexpanded.contains(at)).collect();
         let row = call("ROW", fields.iter().map(|at| column(&plan.schema, *at)).collect());
-        let mut row = row.map_err(|error| SqlError::validation(error.to_string(), Span::empty()))?;
+        let mut row = row.map_err(|error| error.at(Span::empty()))?;
         if let ScalarExpr::Call { data_type, .. } = &mut row
             && let TypeKind::Row(row_fields) = &mut data_type.kind
         {

@@ -94,8 +94,8 @@ struct RowChange<'a> {
     assignments: Option<Vec<(&'a Ident, Expr)>>,
 }
 
-fn invalid(state: SqlState, message: impl AsRef<str>, span: Span) -> SqlError {
-    SqlError::validation(state.tag(message), span)
+fn invalid(state: SqlState, message: impl Into<String>, span: Span) -> SqlError {
+    SqlError::validation(state.error(message), span)
 }
 
 impl BoundWrite {
@@ -342,7 +342,7 @@ impl Binder<'_> {
             // identically.
             if let TypeKind::Char(_) = field.data_type.kind {
                 let trimmed = streamkeeper_sql_expr::expr::call("RTRIM", vec![row[at].clone()]);
-                row[at] = trimmed.map_err(|error| SqlError::validation(error.to_string(), span))?;
+                row[at] = trimmed.map_err(|error| error.at(span))?;
             }
         }
         Ok(row)

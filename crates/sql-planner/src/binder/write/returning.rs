@@ -91,7 +91,7 @@ impl Binder<'_> {
         if items.into_iter().flatten().any(|item| matches!(item, SelectItem::Wildcard(_))) {
             return Err(unsupported());
         }
-        self.with_returning(write, name, alias, items).map_err(|error| match error.state() {
+        self.with_returning(write, name, alias, items).map_err(|error| match error.state {
             Some(SqlState::UndefinedColumn | SqlState::UndefinedTable) => unsupported(),
             // The error for an unknown qualifier has no SQLSTATE.
             None if error.kind == ErrorKind::Validation => unsupported(),

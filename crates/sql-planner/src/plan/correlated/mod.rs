@@ -21,6 +21,7 @@ mod operators;
 mod references;
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_sql_expr::expr::{EvalContext, FunctionError, ScalarExpr};
 use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_sql_parser::error::SqlError;
@@ -195,7 +196,10 @@ fn unsupported(place: &str) -> SqlError {
 }
 
 fn invalid(error: FunctionError) -> SqlError {
-    SqlError::validation(format!("cannot decorrelate the subquery: {error}"), Span::empty())
+    SqlError::validation(
+        CodedError::from(SqlError::from(error)).context("cannot decorrelate the subquery"),
+        Span::empty(),
+    )
 }
 
 /// Splits conditions of the form `inner = outer` into their inner and their outer operands. Returns `None` if

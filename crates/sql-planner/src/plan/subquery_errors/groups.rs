@@ -1,8 +1,8 @@
 //! The rules for the nodes that merge the error columns of several rows or inputs.
 
-use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::expr::error_values::checked;
+use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::{ScalarExpr, literal_null};
 use streamkeeper_sql_expr::spec::{AggregateCall, SortKey};
 use streamkeeper_types::schema::DataType;

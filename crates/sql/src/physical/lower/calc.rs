@@ -135,7 +135,7 @@ impl Lowering<'_> {
             FilteredProjection::default()
         } else {
             FilteredProjection::compile(filter.as_ref(), projection.as_deref(), self.ctx)
-                .map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?
+                .map_err(SqlError::from)?
         };
 
         let calc = move |_| -> Box<dyn SqlOperator> {

@@ -29,7 +29,7 @@ const MAX_BATCH_ROWS: usize = 1024;
 impl Lowering<'_> {
     pub(super) fn clock_series(&mut self, plan: &Plan, series: &ClockSeries<'_>) -> Result<Stream, SqlError> {
         let start = first_element(&evaluate(series.start, self.ctx)?)
-            .map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?;
+            .map_err(|error| SqlError::new(ErrorKind::Validation, error))?;
         let source = ClockSeriesSource {
             schema: to_arrow_schema(&fields(&plan.schema)),
             start,
@@ -66,7 +66,7 @@ impl ClockSeriesSource {
     /// The element after `element`. The step is added to one element at a time, as in PostgreSQL, since
     /// months differ in length.
     fn next_element(&self, element: i64) -> OperatorResult<i64> {
-        let next = self.successor.eval(&self.to_batch(vec![element])?).map_err(OperatorError::fatal)?;
+        let next = self.successor.eval(&self.to_batch(vec![element])?).map_err(|error| error.0)?;
         let next = first_element(next.array())?;
         if next <= element {
             return Err(OperatorError::fatal("the step of generate_series does not advance the series"));

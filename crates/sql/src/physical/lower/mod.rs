@@ -425,7 +425,7 @@ impl<'a> Lowering<'a> {
                 ),
             ));
         }
-        compile(expr, self.ctx).map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))
+        compile(expr, self.ctx).map_err(SqlError::from)
     }
 
     /// Compiles a join condition together with the list of columns that it reads, so that the join gathers

@@ -175,8 +175,7 @@ impl Lowering<'_> {
         let Some(index) = match_marker else { return Ok(stream) };
         let Column { name, data_type, .. } = plan.schema[index].clone();
         let marker = ScalarExpr::Column { index, name, data_type: data_type.with_nullable(true) };
-        let has_match = call("IS NOT NULL", vec![marker])
-            .map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))?;
+        let has_match = call("IS NOT NULL", vec![marker]).map_err(SqlError::from)?;
         let filter = Some(self.compile(&has_match)?);
         let spec =
             CalcSpec { live: None, filter, projection: None, output: fields(&plan.schema), changelog: true };

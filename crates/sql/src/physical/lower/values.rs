@@ -102,7 +102,11 @@ impl Lowering<'_> {
         for i in 0..plan.schema.len() {
             let mut values: Vec<ArrayRef> = Vec::new();
             for row in rows {
-                match self.compile(&row[i])?.eval(&single_row).map_err(|e| validation_error(&e))? {
+                match self
+                    .compile(&row[i])?
+                    .eval(&single_row)
+                    .map_err(|e| SqlError::new(ErrorKind::Validation, e))?
+                {
                     ColumnarValue::Array(value) | ColumnarValue::Scalar(value) => values.push(value),
                 }
             }

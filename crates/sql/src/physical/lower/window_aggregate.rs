@@ -102,8 +102,7 @@ impl Lowering<'_> {
             return Ok(stream);
         }
 
-        let has_time = call("IS NOT NULL", vec![column(&input.schema, time)])
-            .map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?;
+        let has_time = call("IS NOT NULL", vec![column(&input.schema, time)]).map_err(SqlError::from)?;
         let spec = CalcSpec {
             live: None,
             filter: Some(self.compile(&has_time)?),

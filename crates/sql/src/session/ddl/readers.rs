@@ -81,8 +81,7 @@ impl Reader {
     fn cannot_follow(&self, cause: &str) -> SqlError {
         let message = format!(
             "`{}` cannot follow this change ({}): drop it first, and create it again afterwards",
-            self.path.object,
-            SqlState::untagged(cause)
+            self.path.object, cause
         );
         rejection(SqlState::DependentObjectsStillExist, message)
     }
@@ -280,7 +279,7 @@ impl Session {
                 self.check_no_pending_definition(&reader.path)?;
                 self.recompute(&reader.path, TableJobAction::Refresh).map_err(|error| {
                     // A pending ALTER further downstream calls for a retry, not for a drop.
-                    let is_temporary = error.state() == Some(SqlState::ObjectNotInPrerequisiteState);
+                    let is_temporary = error.state == Some(SqlState::ObjectNotInPrerequisiteState);
                     if is_temporary { error } else { reader.cannot_follow(&error.message) }
                 })?;
             }

@@ -6,6 +6,7 @@
 use arrow::array::{AsArray, BooleanArray, RecordBatch, UInt32Array};
 use arrow::compute::{concat_batches, filter_record_batch, is_not_null, not, take_record_batch};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::{ExprRef, clock};
 use streamkeeper_sql_operators::materialized_table::{KeySet, TableTransaction};
@@ -41,12 +42,12 @@ pub struct WriteOutcome {
 pub struct CopyError {
     /// The position of the first invalid row, if a single row is the cause.
     pub row: Option<usize>,
-    pub message: String,
+    pub cause: CodedError,
 }
 
 impl From<OperatorError> for CopyError {
     fn from(error: OperatorError) -> Self {
-        Self { row: None, message: error.to_string() }
+        Self { row: None, cause: error.into() }
     }
 }
 
@@ -230,7 +231,7 @@ impl Change {
             new = take_record_batch(&new, &transaction.last_row_of_each_key(&new)?)?;
         } else if seen.add(&new)?.false_count() > 0 {
             let message = "ON CONFLICT DO UPDATE command cannot affect row a second time";
-            return Err(OperatorError::fatal(SqlState::CardinalityViolation.tag(message)));
+            return Err(OperatorError::from(SqlState::CardinalityViolation.error(message)));
         }
 
         let key = &self.conflict_keys[0];
@@ -324,6 +325,6 @@ fn locate_error<T>(
         let counts: Vec<usize> = (1..=rows.num_rows()).collect();
         let row = counts.partition_point(|count| step(&rows.slice(0, *count)).is_ok());
         let error = step(&rows.slice(0, rows.num_rows().min(row + 1))).err().unwrap_or(error);
-        CopyError { row: Some(row), message: error.to_string() }
+        CopyError { row: Some(row), cause: error.into() }
     })
 }

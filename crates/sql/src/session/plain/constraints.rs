@@ -42,7 +42,7 @@ pub(super) enum Removal {
 type RemovedRows = (usize, RecordBatch, Removal);
 
 fn violation(state: SqlState, message: String) -> OperatorError {
-    OperatorError::fatal(state.tag(message))
+    OperatorError::from(state.error(message))
 }
 
 /// The values of `columns`, in the types of `target_columns`. A value outside their range becomes NULL.
@@ -181,7 +181,7 @@ impl Constraints {
         // These are checked last, because an action of this level may still delete the referencing rows.
         let mut restricted = Vec::new();
         for (table, rows, removal) in parents {
-            host.check_cancelled().map_err(OperatorError::fatal)?;
+            host.check_cancelled()?;
             for key in self.incoming.iter().filter(|key| key.parent == table) {
                 if removal != Removal::Delete || !key.on_delete.changes_rows() {
                     restricted.push((key, rows.clone(), removal));

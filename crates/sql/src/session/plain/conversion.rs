@@ -149,7 +149,7 @@ impl Conversion {
         if !matches!(insert, Statement::Insert(_)) || shape_of(&old)? != *rows.shape() {
             return Err(malformed());
         }
-        let planned = scratch.execute(&insert).map_err(|error| SqlError::new(error.kind, error.message))?;
+        let planned = scratch.execute(&insert).map_err(SqlError::without_location)?;
         let StatementResult::Job(mut job) = planned else { return Err(malformed()) };
         job.take_write().ok_or_else(malformed)?.run(host).map_err(to_validation_error)?;
 

@@ -48,7 +48,7 @@ impl Generator {
         if is_generated.values().set_indices().any(|row| values.is_null(row)) {
             let message =
                 format!("the sequence of column \"{}\" has reached the limit of its type", field.name());
-            return Err(OperatorError::fatal(SqlState::SequenceGeneratorLimitExceeded.tag(message)));
+            return Err(OperatorError::from(SqlState::SequenceGeneratorLimitExceeded.error(message)));
         }
         columns[self.column] = values;
         Ok(RecordBatch::try_new(schema, columns)?)

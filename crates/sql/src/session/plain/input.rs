@@ -53,7 +53,7 @@ impl Query {
         host: &dyn TableHost,
     ) -> OperatorResult<Vec<RecordBatch>> {
         let job = launch(self.graph, "write", &self.settings, None, Arc::default())
-            .map_err(OperatorError::fatal)?;
+            .map_err(|error| OperatorError::coded(error, false))?;
         let cancel = job.canceller();
         let sender = self.sender;
         let report_end = move |job: JobHandle| drop(sender.send(QueryEvent::End(job.wait())));
@@ -77,7 +77,7 @@ fn collect(
 ) -> OperatorResult<Vec<RecordBatch>> {
     let mut collected = Vec::new();
     while remaining > 0 {
-        host.check_cancelled().map_err(OperatorError::fatal)?;
+        host.check_cancelled()?;
         transaction.heartbeat()?;
         match batches.recv_timeout(POLL_INTERVAL) {
             Ok(QueryEvent::Rows(rows)) => {
@@ -88,9 +88,11 @@ fn collect(
             }
             Ok(QueryEvent::End(Ok(JobStatus::Finished))) => break,
             Ok(QueryEvent::End(Err(Error::Task { source, .. }))) => return Err(source),
-            Ok(QueryEvent::End(Err(error))) => return Err(OperatorError::fatal(error)),
+            Ok(QueryEvent::End(Err(error))) => return Err(OperatorError::coded(error, false)),
             Ok(QueryEvent::End(Ok(_))) | Err(RecvTimeoutError::Disconnected) => {
-                return Err(OperatorError::fatal(SqlState::QueryCanceled.tag("the statement was cancelled")));
+                return Err(OperatorError::from(
+                    SqlState::QueryCanceled.error("the statement was cancelled"),
+                ));
             }
             Err(RecvTimeoutError::Timeout) => {}
         }

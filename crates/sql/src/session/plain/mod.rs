@@ -47,6 +47,7 @@ use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::max_parallelism;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::AlterTable;
@@ -118,17 +119,17 @@ impl PlainTables {
 struct LocalHost(Arc<AtomicBool>);
 
 impl TableHost for LocalHost {
-    fn start_table(&self, _table: &TableName) -> std::result::Result<(), String> {
+    fn start_table(&self, _table: &TableName) -> std::result::Result<(), CodedError> {
         Err("this session has no cluster".into())
     }
 
-    fn flush(&self) -> std::result::Result<(), String> {
+    fn flush(&self) -> std::result::Result<(), CodedError> {
         Ok(())
     }
 
-    fn check_cancelled(&self) -> std::result::Result<(), String> {
+    fn check_cancelled(&self) -> std::result::Result<(), CodedError> {
         if self.0.load(Ordering::Relaxed) {
-            Err(SqlState::QueryCanceled.tag("the statement was cancelled"))
+            Err(SqlState::QueryCanceled.error("the statement was cancelled"))
         } else {
             Ok(())
         }
@@ -147,8 +148,8 @@ fn key_of(path: &ObjectPath, storage: Storage) -> TableKey {
     ([path.catalog.clone(), path.database.clone(), path.object.clone()], storage)
 }
 
-fn to_validation_error(message: impl ToString) -> SqlError {
-    SqlError::new(ErrorKind::Validation, message.to_string())
+fn to_validation_error(message: impl Into<CodedError>) -> SqlError {
+    SqlError::new(ErrorKind::Validation, message)
 }
 
 impl Session {
@@ -330,7 +331,7 @@ impl Session {
         if self.may_have_rows(key) {
             let message =
                 format!("cannot restore `{table}` once rows have been written to it: restore a new table");
-            return Err(to_validation_error(SqlState::FeatureNotSupported.tag(message)));
+            return Err(to_validation_error(SqlState::FeatureNotSupported.error(message)));
         }
         self.plain.requests.insert((table.database, table.name), RowsRequest::Restore(path.clone()));
         Ok(true)

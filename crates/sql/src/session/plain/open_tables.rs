@@ -56,7 +56,7 @@ impl OpenTables {
         if open.target.shape != target.shape {
             let message =
                 format!("table `{}` was altered during the transaction: run it again", target.name());
-            return Err(OperatorError::fatal(SqlState::SerializationFailure.tag(message)));
+            return Err(OperatorError::from(SqlState::SerializationFailure.error(message)));
         }
         Ok(&mut open.changes)
     }

@@ -102,7 +102,7 @@ impl Session {
         work: impl Fn(&mut Self) -> Result<T>,
     ) -> Result<T> {
         self.in_batch_mode(&work).or_else(|error| {
-            let is_unsupported_in_batch = error.state() == Some(SqlState::NotSupportedInBatchMode);
+            let is_unsupported_in_batch = error.state == Some(SqlState::NotSupportedInBatchMode);
             work(self)
                 .map_err(|streaming_error| if is_unsupported_in_batch { streaming_error } else { error })
         })
@@ -149,7 +149,7 @@ impl Session {
         let job = self.job_of(&planned, "write")?;
 
         let unsupported =
-            |message: &str| Err(to_validation_error(SqlState::FeatureNotSupported.tag(message)));
+            |message: &str| Err(to_validation_error(SqlState::FeatureNotSupported.error(message)));
         if planned.is_changelog() || !planned.physical.unbounded_tables.is_empty() && limit.is_none() {
             return unsupported(
                 "a table without a connector takes only the final rows of a bounded query: maintain this result \

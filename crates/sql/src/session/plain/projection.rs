@@ -13,7 +13,6 @@ use streamkeeper_sql_expr::expr::parameter::argument_index;
 use streamkeeper_sql_expr::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::to_validation_error;
 use crate::session::Result;
 
 /// Compiles an expression whose input has `width` columns.
@@ -26,12 +25,12 @@ pub(super) fn compile_over(expr: &ScalarExpr, width: usize, ctx: &EvalContext) -
         },
         None => node,
     });
-    compile(&expr, ctx).map_err(to_validation_error)
+    Ok(compile(&expr, ctx)?)
 }
 
 pub(super) fn evaluate(expr: &ExprRef, rows: &RecordBatch) -> OperatorResult<ArrayRef> {
     let value = expr.eval(rows).and_then(|value| value.into_array(rows.num_rows()));
-    value.map_err(|error| OperatorError::fatal(error.0))
+    value.map_err(|error| OperatorError::from(error.0))
 }
 
 /// The columns of two batches of the same length.

@@ -77,7 +77,7 @@ impl Session {
             return self.plain.rows.local.remove(source).map_err(to_validation_error);
         }
         if !altered.table.is_plain() {
-            return Err(to_validation_error(SqlState::FeatureNotSupported.tag(format!(
+            return Err(to_validation_error(SqlState::FeatureNotSupported.error(format!(
                 "`{}` would lose its rows with this definition: create another table, and INSERT them there",
                 path.object
             ))));

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use streamkeeper_dataflow::backend::queryable::writes::TableHost;
 use streamkeeper_dataflow::backend::queryable::{Directory, TableName};
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_sql_operators::materialized_table::{RenewingHost, TableTransaction};
 use streamkeeper_sql_planner::catalog::plain::Storage;
 use streamkeeper_sql_planner::catalog::{Catalog, DEFAULT_CATALOG, ObjectPath, permanent_path};
@@ -131,12 +132,8 @@ impl Session {
     ///
     /// # Errors
     /// When the lock of such a table is lost.
-    pub fn confirm_locks(&self) -> Result<(), String> {
-        self.plain
-            .locks
-            .iter()
-            .try_for_each(|lock| lock.holder().confirm_lock())
-            .map_err(|error| error.to_string())
+    pub fn confirm_locks(&self) -> Result<(), CodedError> {
+        self.plain.locks.iter().try_for_each(|lock| lock.holder().confirm_lock()).map_err(CodedError::from)
     }
 
     pub(super) fn renewing_locks<'a>(&self, host: &'a dyn TableHost) -> RenewingHost<'a> {
@@ -163,13 +160,13 @@ impl Session {
         table: &TableName,
         directory: Box<dyn Directory>,
         host: &dyn TableHost,
-    ) -> Result<(), String> {
+    ) -> Result<(), CodedError> {
         let key = key_of(&permanent_path(&table.database, &table.name), Storage::Cluster);
         let rows = self.plain.rows.local.tables().remove(&key);
         let rows = rows.ok_or_else(|| format!("the transaction has no rows for `{table}`"))?;
 
         let max_bytes = max_plain_table_bytes(&self.config);
         TableTransaction::load(table.clone(), &rows, directory, max_bytes, &self.renewing_locks(host))
-            .map_err(|error| error.to_string())
+            .map_err(CodedError::from)
     }
 }

@@ -56,7 +56,7 @@ impl Session {
         };
         let insert = insert_by_column_name(&create.name, query, &plan);
         let reject = |state: SqlState, message: String| {
-            Err(SqlError::catalog(state.tag(message)).at(create.name.span()))
+            Err(SqlError::catalog(state.error(message)).at(create.name.span()))
         };
         if exists && create.if_not_exists {
             return Ok(Some(StatementResult::Ok("OK".to_owned())));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use arrow::array::RecordBatch;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_operators::materialized_table::{TableTransaction, Uncommitted};
 
@@ -47,14 +48,14 @@ impl Transaction {
         write: PlannedWrite,
         host: &dyn TableHost,
         checks_keys: bool,
-    ) -> Result<WriteOutcome, String> {
+    ) -> Result<WriteOutcome, CodedError> {
         match write.change {
-            Some(change) => change
-                .stage(write.rows, &mut self.tables, host, checks_keys)
-                .map_err(|error| error.to_string()),
+            Some(change) => {
+                change.stage(write.rows, &mut self.tables, host, checks_keys).map_err(CodedError::from)
+            }
             None if self.is_open() => {
                 let message = "FLUSH in a transaction with uncommitted writes is not supported: COMMIT first";
-                Err(SqlState::FeatureNotSupported.tag(message))
+                Err(SqlState::FeatureNotSupported.error(message))
             }
             None => host.flush().map(|()| WriteOutcome::default()),
         }
@@ -73,14 +74,14 @@ impl Transaction {
     }
 
     /// Ends a COPY, and checks its foreign keys. A row may reference one of a later batch.
-    pub fn finish_copy(&mut self, write: &PlannedWrite, host: &dyn TableHost) -> Result<(), String> {
+    pub fn finish_copy(&mut self, write: &PlannedWrite, host: &dyn TableHost) -> Result<(), CodedError> {
         let Some(change) = &write.change else { return Ok(()) };
         let copied = std::mem::take(&mut self.copied);
-        change.constraints.check_parents(&copied, &mut self.tables, host).map_err(|error| error.to_string())
+        change.constraints.check_parents(&copied, &mut self.tables, host).map_err(CodedError::from)
     }
 
     /// Commits the writes, and leaves an empty transaction, whatever the outcome.
-    pub fn commit(&mut self, host: &dyn TableHost) -> Result<(), String> {
-        std::mem::take(self).tables.commit(host).map_err(|error| error.to_string())
+    pub fn commit(&mut self, host: &dyn TableHost) -> Result<(), CodedError> {
+        std::mem::take(self).tables.commit(host).map_err(CodedError::from)
     }
 }

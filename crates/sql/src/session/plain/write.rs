@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::postgres::shown_in_postgres;
 use streamkeeper_types::schema::Field;
@@ -77,22 +78,26 @@ impl PlannedWrite {
     /// # Errors
     /// When the statement fails. It has then changed nothing, unless the SQLSTATE is 40003
     /// (`statement_completion_unknown`).
-    pub fn run(self, host: &dyn TableHost) -> Result<u64, String> {
+    pub fn run(self, host: &dyn TableHost) -> Result<u64, CodedError> {
         if self.result_fields().is_some() {
             let message = "on a cluster, RETURNING is supported only on the PostgreSQL port";
-            return Err(SqlState::FeatureNotSupported.tag(message));
+            return Err(SqlState::FeatureNotSupported.error(message));
         }
         self.run_and_commit(host).map(|outcome| outcome.row_count)
     }
 
-    fn run_and_commit(self, host: &dyn TableHost) -> Result<WriteOutcome, String> {
+    fn run_and_commit(self, host: &dyn TableHost) -> Result<WriteOutcome, CodedError> {
         let mut transaction = Transaction::default();
         let outcome = transaction.execute(self, host, false)?;
         transaction.commit(host).map(|()| outcome)
     }
 
     /// Like [`Self::run`], and returns the summary or the rows for the user.
-    pub(super) fn run_for_result(self, host: &dyn TableHost, zone: Zone) -> Result<StatementResult, String> {
+    pub(super) fn run_for_result(
+        self,
+        host: &dyn TableHost,
+        zone: Zone,
+    ) -> Result<StatementResult, CodedError> {
         let verb = self.verb();
         let Some(fields) = self.result_fields().map(<[Field]>::to_vec) else {
             return Ok(StatementResult::Ok(write_summary(verb, self.run(host)?)));

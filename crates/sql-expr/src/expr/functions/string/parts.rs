@@ -56,7 +56,7 @@ pub(super) fn instr(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
             return Ok(None);
         };
         if which < 1 {
-            return Err(EvalError(format!("the occurrence number must be 1 or more, but was {which}")));
+            return Err(EvalError::new(format!("the occurrence number must be 1 or more, but was {which}")));
         }
         Ok(Some(nth_occurrence(text, part, start, which)))
     };

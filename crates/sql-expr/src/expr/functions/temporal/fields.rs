@@ -156,7 +156,7 @@ impl Field {
 fn field_at(args: &Args<'_>, at: usize) -> Result<Field, EvalError> {
     let unit = args.str(at).get(0).unwrap_or_default().to_ascii_uppercase();
     let unit = unit.strip_prefix("SQL_TSI_").unwrap_or(&unit);
-    Field::of(unit).ok_or_else(|| EvalError(format!("{unit} is not a time unit")))
+    Field::of(unit).ok_or_else(|| EvalError::new(format!("{unit} is not a time unit")))
 }
 
 /// Reads argument `at` as local milliseconds since the epoch, and its sub-millisecond nanoseconds.

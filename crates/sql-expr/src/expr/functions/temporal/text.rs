@@ -50,9 +50,9 @@ impl<'a> DatePatternCache<'a> {
 
     fn compile(&mut self, text: &'a str) -> Result<&Pattern, EvalError> {
         if self.cached.as_ref().is_none_or(|(cached, _)| *cached != text) {
-            let pattern = Pattern::new(text, self.style).map_err(EvalError)?;
+            let pattern = Pattern::new(text, self.style).map_err(EvalError::new)?;
             if let Some(letter) = pattern.needs_zone() {
-                return Err(EvalError(format!(
+                return Err(EvalError::new(format!(
                     "the pattern letter {letter} needs a time zone, which the value does not have"
                 )));
             }
@@ -60,7 +60,7 @@ impl<'a> DatePatternCache<'a> {
         }
         match &self.cached {
             Some((_, Some(pattern))) => Ok(pattern),
-            _ => Err(EvalError(format!("'{text}' is not a valid date-time pattern"))),
+            _ => Err(EvalError::new(format!("'{text}' is not a valid date-time pattern"))),
         }
     }
 
@@ -177,7 +177,7 @@ fn moment_of_instant(ms: i64, offset: i64) -> Moment {
 
 pub(super) fn date_format(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     if is_string(&a.types[0].kind) {
-        let input = Pattern::new(DEFAULT_PATTERN, Style::Simple).map_err(EvalError)?;
+        let input = Pattern::new(DEFAULT_PATTERN, Style::Simple).map_err(EvalError::new)?;
         let mut patterns = DatePatternCache::new(a, 1, Style::Simple, DEFAULT_PATTERN)?;
         let values = a.str(0);
         return collect_strings(a.rows, |row, out| {
@@ -348,7 +348,7 @@ fn parse_instants(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let texts = args.str(0);
     let checked = |row| match (instant(row), texts.get(row)) {
         (None, Some(text)) if args.len() == 1 => {
-            Err(EvalError(format!("'{text}' is not a timestamp of the expected format")))
+            Err(EvalError::new(format!("'{text}' is not a timestamp of the expected format")))
         }
         (instant, _) => Ok(instant),
     };
@@ -362,7 +362,7 @@ const SUPPORTED_RANGE_MS: std::ops::RangeInclusive<i64> = -62_167_219_200_000..=
 /// `TO_TIMESTAMP_LTZ(number, precision)`: NULL outside the years 0 to 9999.
 fn epochs_to_instants(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let TypeKind::TimestampLtz(precision) = args.data_type.kind else {
-        return Err(EvalError("the result type must be TIMESTAMP_LTZ".into()));
+        return Err(EvalError::new("the result type must be TIMESTAMP_LTZ"));
     };
     let stored_digits: u32 = match time_unit(precision) {
         arrow::datatypes::TimeUnit::Microsecond => 6,
@@ -401,7 +401,7 @@ fn epochs_to_instants(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 pub(super) fn convert_tz(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let pattern = Pattern::new(DEFAULT_PATTERN, Style::Simple).map_err(EvalError)?;
+    let pattern = Pattern::new(DEFAULT_PATTERN, Style::Simple).map_err(EvalError::new)?;
     let texts = args.str(0);
     let from = args.str(1);
     let to = args.str(2);

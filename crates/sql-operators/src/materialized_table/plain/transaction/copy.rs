@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::backend::queryable::writes::{TableHost, WriteId};
 use streamkeeper_dataflow::backend::queryable::{ExpectedSchema, ShardQuery, TableLocation, TableName};
+use streamkeeper_diagnostics::CodedError;
 
 use super::{Interruption, TableTransaction};
 use crate::materialized_table::plain::{LocalTable, SequencePositions};
@@ -18,16 +19,16 @@ pub struct RenewingHost<'a> {
 }
 
 impl TableHost for RenewingHost<'_> {
-    fn start_table(&self, table: &TableName) -> Result<(), String> {
+    fn start_table(&self, table: &TableName) -> Result<(), CodedError> {
         self.host.start_table(table)
     }
 
-    fn flush(&self) -> Result<(), String> {
+    fn flush(&self) -> Result<(), CodedError> {
         self.host.flush()
     }
 
-    fn check_cancelled(&self) -> Result<(), String> {
-        (self.renew)().map_err(|error| error.to_string())?;
+    fn check_cancelled(&self) -> Result<(), CodedError> {
+        (self.renew)()?;
         self.host.check_cancelled()
     }
 }

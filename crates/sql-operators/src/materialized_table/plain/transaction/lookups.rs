@@ -12,7 +12,7 @@ use streamkeeper_dataflow::OperatorResult;
 
 use super::TableTransaction;
 use crate::keys::key_columns;
-use crate::materialized_table::plain::changes::{duplicate_key_message, lock};
+use crate::materialized_table::plain::changes::{duplicate_key_error, lock};
 use crate::materialized_table::plain::key_set::{KeyCounts, KeySet};
 
 impl TableTransaction {
@@ -211,7 +211,7 @@ impl TableTransaction {
 
         let found = self.find(rows)?;
         match (0..found.num_rows()).find(|row| found.column(*key).is_valid(*row)) {
-            Some(row) => Err(self.write_error(&duplicate_key_message(&self.shape, rows, row))),
+            Some(row) => Err(self.write_error(duplicate_key_error(&self.shape, rows, row))),
             None => Ok(()),
         }
     }

@@ -37,7 +37,7 @@ impl TableTransaction {
         // The validation has read the table, so no other session may send the changes again.
         self.has_read = true;
         match response {
-            WriteResponse::Finished(Err(reason)) => Err(self.write_error(&reason)),
+            WriteResponse::Finished(Err(reason)) => Err(self.write_error(reason)),
             _ => Ok(()),
         }
     }
@@ -68,12 +68,11 @@ impl TableTransaction {
         locked.iter_mut().try_for_each(Self::confirm_lock)?;
         deciding.apply(host)?;
         prepared.into_iter().try_for_each(|table| table.commit(host)).map_err(|cause| {
-            let cause = cause.to_string();
             let message = format!(
                 "the transaction is committed, but not yet visible in all its tables: {}",
-                SqlState::untagged(&cause)
+                cause.message()
             );
-            OperatorError::fatal(SqlState::StatementCompletionUnknown.tag(message))
+            OperatorError::from(SqlState::StatementCompletionUnknown.error(message))
         })?;
 
         locked.into_iter().chain([deciding]).for_each(Self::close);
@@ -85,8 +84,8 @@ impl TableTransaction {
         let truncates = lock(&self.changes).truncates;
         let response = self.send_request(WriteRequest::Prepare { truncates, decided_by }, None);
         match response.and_then(|response| self.await_outcome(response, host)) {
-            Ok(outcome) => outcome.map_err(|reason| self.write_error(&reason)),
-            Err(Interruption::Transient(reason)) => Err(self.serialization_failure(&reason)),
+            Ok(outcome) => outcome.map_err(|reason| self.write_error(reason)),
+            Err(Interruption::Transient(reason)) => Err(self.serialization_failure(&reason.message)),
             Err(Interruption::Final(error)) => Err(error),
         }
     }
