@@ -6,7 +6,7 @@
 use sqlparser::ast::ObjectName;
 use sqlparser::tokenizer::{Location, Span};
 use streamkeeper_sql_parser::error::SqlError;
-use streamkeeper_sql_parser::parser::{DropKind, Spanned, Statement};
+use streamkeeper_sql_parser::parser::{Ddl, DropKind, Spanned, Statement};
 use streamkeeper_sql_planner::catalog::CatalogObject;
 
 use super::{PlannedJob, Result, Session, tables};
@@ -55,7 +55,9 @@ impl ScriptOrder {
         let overtaken_line = match self.effect(&statement.node, session) {
             Effect::Harmless => None,
             Effect::RemovesRowsInOrder => self.first_job_line,
-            Effect::Destructive if matches!(statement.node, Statement::Drop(_)) => {
+            Effect::Destructive
+                if matches!(statement.node, Statement::Drop(_) | Statement::PostgresDdl(_)) =>
+            {
                 self.first_line.or(self.first_materialized_line)
             }
             Effect::Destructive => self.first_line,
@@ -100,6 +102,9 @@ impl ScriptOrder {
                 !create.or_alter || self.holds_no_rows(&create.table.name, session)
             }
             Statement::AlterTable { name, .. } => self.holds_no_rows(name, session),
+            Statement::PostgresDdl(statement) => {
+                matches!(statement.ddl, Ddl::CreateSchema { .. } | Ddl::CreateIndex(_) | Ddl::Comment { .. })
+            }
             Statement::Drop(drop) if drop.cascade => false,
             Statement::Drop(drop) => match drop.kind {
                 DropKind::Table => drop.temporary || self.holds_no_rows(&drop.name, session),
