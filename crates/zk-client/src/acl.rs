@@ -73,6 +73,10 @@ pub static OPEN_ACL_UNSAFE: LazyLock<Acls> =
 pub static READ_ACL_UNSAFE: LazyLock<Acls> =
     LazyLock::new(|| Arc::new([Acl { perms: perms::READ, id: Id::new("world", "anyone") }]));
 
+/// The creator's identities may do everything: ZooKeeper's `CREATOR_ALL_ACL`.
+pub static CREATOR_ALL_ACL: LazyLock<Acls> =
+    LazyLock::new(|| Arc::new([Acl { perms: perms::ALL, id: Id::new("auth", "") }]));
+
 /// The encoding of [`OPEN_ACL_UNSAFE`]: nearly every create request carries this ACL, so it is recognised
 /// without decoding.
 const OPEN_ACL_BYTES: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone";

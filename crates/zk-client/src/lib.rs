@@ -6,7 +6,7 @@
 //! - [`jute`]: the binary encoding; [`proto`]: requests, responses and error codes
 //! - [`acl`]: access control lists; [`path`]: znode path validation
 //! - [`sasl`]: both sides of SASL DIGEST-MD5; `kerberos`: the settings of SASL GSSAPI
-//! - [`client`]: one session over one connection, with TLS and SASL
+//! - [`client`]: the client side of the protocol without I/O, TLS and SASL, and a blocking client
 //! - [`config`]: client settings, and the file formats that they share with `zoo.cfg`
 
 pub mod acl;

@@ -5,11 +5,14 @@
 /// specials ranges. Code points above U+FFFF are invalid too, because Java stores them as surrogates.
 #[inline]
 pub fn is_valid(path: &str) -> bool {
+    is_well_formed(path) && path.chars().all(is_valid_char)
+}
+
+/// Like [`is_valid`], but accepts all characters.
+#[inline]
+pub fn is_well_formed(path: &str) -> bool {
     let Some(rest) = path.strip_prefix('/') else { return false };
-    if rest.is_empty() {
-        return true;
-    }
-    rest.split('/').all(|name| !matches!(name, "" | "." | "..")) && rest.chars().all(is_valid_char)
+    rest.is_empty() || rest.split('/').all(|name| !matches!(name, "" | "." | ".."))
 }
 
 #[inline]

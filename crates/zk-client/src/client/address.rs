@@ -1,5 +1,6 @@
 //! Parses ZooKeeper connect strings: `host:port,host:port/chroot`.
 
+use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use super::Error;
@@ -55,11 +56,13 @@ impl FromStr for Servers {
 /// Adds [`DEFAULT_PORT`] to a host without a port. An IPv6 address with a port is written in brackets.
 fn with_default_port(host: &str) -> Option<String> {
     let (name, port) = match host.rsplit_once(':') {
-        Some((name, port)) if !name.contains(':') || name.ends_with(']') => (name, port.parse().ok()?),
+        Some((name, port)) if !name.contains(':') || name.ends_with(']') => {
+            (name, port.parse::<NonZeroU16>().ok()?.get())
+        }
         _ => (host, DEFAULT_PORT),
     };
     match name {
-        "" => None,
+        name if name.is_empty() || name.contains(char::is_whitespace) => None,
         name if name.contains(':') && !name.starts_with('[') => Some(format!("[{name}]:{port}")),
         name => Some(format!("{name}:{port}")),
     }
@@ -75,7 +78,7 @@ mod tests {
         assert_eq!(servers.hosts(), ["a:1", "b:2181", "[::1]:3", "[::1]:2181"]);
         assert_eq!(servers.chroot(), "/x/y");
         assert_eq!("a/".parse::<Servers>().unwrap().chroot(), "");
-        for wrong in ["", "/x", "a:", "a:x", "a:70000", ":1", "a//x", "a/x/"] {
+        for wrong in ["", "/x", "a:", "a:x", "a:70000", ":1", "a//x", "a/x/", "a:0", "a b:1"] {
             assert!(wrong.parse::<Servers>().is_err(), "{wrong:?}");
         }
     }

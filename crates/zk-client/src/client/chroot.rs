@@ -2,28 +2,49 @@
 
 use std::borrow::Cow;
 
+use super::ResponseBody;
 use crate::proto::{CreateRequest, Request, SetWatches};
 
-/// The chroot path that is prepended to client paths, or an empty string if there is none.
-#[derive(Debug, Clone)]
-pub(super) struct Chroot(String);
+/// The chroot path that is prepended to client paths.
+#[derive(Debug, Clone, Default)]
+pub struct Chroot {
+    /// The chroot path, or an empty string if there is none.
+    prefix: String,
+    has_global_config: bool,
+}
 
 impl Chroot {
-    pub(super) fn new(prefix: &str) -> Self {
-        Chroot(prefix.to_owned())
+    /// A chroot that applies to all paths.
+    pub fn new(prefix: &str) -> Self {
+        Chroot { prefix: prefix.to_owned(), has_global_config: false }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// A chroot under which `/zookeeper/config` is still the ensemble's configuration znode.
+    pub(super) fn with_global_config(prefix: &str) -> Self {
+        Chroot { prefix: prefix.to_owned(), has_global_config: true }
+    }
+
+    /// Encodes the body of a request, with the chroot prepended to its paths.
+    pub fn encode(&self, request: &Request) -> Vec<u8> {
+        let mut body = Vec::with_capacity(128);
+        match self.prefix.is_empty() {
+            true => request.write(&mut body),
+            false => self.prepend(request).write(&mut body),
+        }
+        body
+    }
+
+    /// Converts the server paths in a response to client paths.
+    pub fn strip_response(&self, response: &mut ResponseBody) {
+        response.for_each_path(&mut |path| self.strip(path));
     }
 
     /// Converts a client path to a server path.
     fn server_path<'a>(&self, path: &str) -> Cow<'a, str> {
-        // The configuration znode has the same path under every chroot.
         Cow::Owned(match path {
-            "/" => self.0.clone(),
-            "/zookeeper/config" => path.to_owned(),
-            _ => format!("{}{path}", self.0),
+            "/" => self.prefix.clone(),
+            "/zookeeper/config" if self.has_global_config => path.to_owned(),
+            _ => format!("{}{path}", self.prefix),
         })
     }
 
@@ -32,8 +53,11 @@ impl Chroot {
     }
 
     /// Converts a server path to a client path.
-    pub(super) fn strip(&self, path: &mut String) {
-        match path.strip_prefix(self.0.as_str()) {
+    pub fn strip(&self, path: &mut String) {
+        if self.prefix.is_empty() {
+            return;
+        }
+        match path.strip_prefix(self.prefix.as_str()) {
             Some("") => *path = "/".to_owned(),
             Some(rest) if rest.starts_with('/') => *path = rest.to_owned(),
             // Leave `/zookeeper/config` unchanged under a chroot such as `/zoo`.
@@ -42,7 +66,7 @@ impl Chroot {
     }
 
     /// Returns the request with the chroot prepended to its paths.
-    pub(super) fn prepend<'a>(&self, request: &Request<'a>) -> Request<'a> {
+    fn prepend<'a>(&self, request: &Request<'a>) -> Request<'a> {
         let mut request = request.clone();
         match &mut request {
             Request::Create(CreateRequest { path, .. })
@@ -96,7 +120,7 @@ mod tests {
     #[test]
     fn stripping_a_chroot_restores_the_client_path() {
         for prefix in ["/a", "/a/b", "/zoo", "/zookeeper/con"] {
-            let chroot = Chroot::new(prefix);
+            let chroot = Chroot::with_global_config(prefix);
             for client_path in ["/", "/a", "/ab/c", "/zookeeper/config"] {
                 let mut path = chroot.server_path(client_path).into_owned();
                 chroot.strip(&mut path);

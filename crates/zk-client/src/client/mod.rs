@@ -12,8 +12,10 @@ mod chroot;
 mod error;
 mod keep_alive;
 mod operations;
+mod pipeline;
 mod response;
 mod security;
+mod session;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -22,26 +24,18 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 pub use address::{DEFAULT_PORT, Servers};
+pub use chroot::Chroot;
 pub use error::{Error, OldestPendingRequest, Result};
 pub use operations::{AddWatchMode, Create, check_request, create_request};
+pub use pipeline::{Incoming, Pipeline, take_frame};
 pub use response::{Identity, MultiResult, Notification, Reply, ResponseBody};
 pub use security::{Exchange, Login, Security, Tls, explained, server_name, tls_config, without_tls};
+pub use session::{NegotiatedSession, Session, connect_request};
 pub use wire::Wire;
 
-use crate::jute::{JuteError, Reader, Write};
-use crate::proto::numbers::{op, xid};
-use crate::proto::{ConnectRequest, ConnectResponse, ReplyHeader, Request};
-use chroot::Chroot;
+use crate::jute::JuteError;
+use crate::proto::{ConnectRequest, Request};
 use keep_alive::KeepAlive;
-
-/// The id and password with which a session is resumed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Session {
-    /// The session id.
-    pub id: i64,
-    /// The session password.
-    pub passwd: Vec<u8>,
-}
 
 /// Connection options.
 #[derive(Debug, Clone)]
@@ -79,13 +73,6 @@ impl Default for Options {
     }
 }
 
-/// A request that has no response yet.
-#[derive(Debug, Clone, Copy)]
-struct Pending {
-    xid: i32,
-    op: i32,
-}
-
 /// A blocking ZooKeeper client with one connection and one session.
 #[derive(Debug)]
 pub struct Client {
@@ -97,8 +84,7 @@ pub struct Client {
     timeout: Duration,
     read_only: bool,
     last_zxid: i64,
-    next_xid: i32,
-    pending: VecDeque<Pending>,
+    pipeline: Pipeline<()>,
     notifications: VecDeque<Notification>,
     pings: Option<KeepAlive>,
 }
@@ -112,7 +98,7 @@ impl Client {
     /// Like [`Client::connect`], with explicit options.
     pub fn connect_with(servers: &str, options: Options) -> Result<Client> {
         let servers: Servers = servers.parse()?;
-        let chroot = Chroot::new(servers.chroot());
+        let chroot = Chroot::with_global_config(servers.chroot());
         let (wire, negotiated) = open(&servers, &options)?;
         let mut client = Client {
             chroot,
@@ -121,8 +107,7 @@ impl Client {
             timeout: negotiated.timeout,
             read_only: negotiated.read_only,
             last_zxid: options.last_zxid_seen,
-            next_xid: 1,
-            pending: VecDeque::new(),
+            pipeline: Pipeline::default(),
             notifications: VecDeque::new(),
             pings: None,
             servers,
@@ -147,7 +132,7 @@ impl Client {
         self.session = negotiated.session;
         self.timeout = negotiated.timeout;
         self.read_only = negotiated.read_only;
-        self.pending.clear();
+        self.pipeline.abandon();
         self.start_pings()
     }
 
@@ -196,7 +181,7 @@ impl Client {
 
     /// The number of pending requests.
     pub fn unanswered(&self) -> usize {
-        self.pending.len()
+        self.pipeline.unanswered()
     }
 
     /// Sends a request and waits for its response. A server error is returned in [`Reply::err`], not as
@@ -223,39 +208,21 @@ impl Client {
 
     /// Sends a request without waiting, and returns its xid.
     pub fn send(&mut self, request: &Request) -> Result<i32> {
-        let mut body = Vec::with_capacity(128);
-        match self.chroot.is_empty() {
-            true => request.write(&mut body),
-            false => self.chroot.prepend(request).write(&mut body),
-        }
+        let body = self.chroot.encode(request);
         self.send_raw(request.op(), &body)
     }
 
     /// Like [`Client::send`], with an arbitrary opcode and body.
     pub fn send_raw(&mut self, op: i32, body: &[u8]) -> Result<i32> {
-        let xid = match op {
-            op::PING => xid::PING,
-            op::AUTH => xid::AUTH,
-            op::SET_WATCHES | op::SET_WATCHES2 => xid::SET_WATCHES,
-            _ => {
-                let xid = self.next_xid;
-                self.next_xid = if xid == i32::MAX { 1 } else { xid + 1 };
-                xid
-            }
-        };
+        let xid = self.pipeline.next_xid(op);
         self.send_with_xid(xid, op, body)?;
         Ok(xid)
     }
 
     /// Like [`Client::send_raw`], with an arbitrary xid.
     pub fn send_with_xid(&mut self, xid: i32, op: i32, body: &[u8]) -> Result<()> {
-        let mut frame = Vec::with_capacity(body.len() + 8);
-        frame.int(xid);
-        frame.int(op);
-        frame.extend_from_slice(body);
-        self.wire.send_frame(&frame)?;
-        self.pending.push_back(Pending { xid, op });
-        Ok(())
+        let frame = self.pipeline.encode(xid, op, body, ());
+        self.wire.send_frame(&frame)
     }
 
     /// Waits for the response to the oldest pending request. Notifications that arrive before it are queued.
@@ -296,44 +263,21 @@ impl Client {
 
     /// Decodes a frame. Queues it if it is a notification, and returns it if it is a response.
     fn handle_frame(&mut self, frame: &[u8]) -> Result<Option<Reply>> {
-        let mut reader = Reader::new(frame);
-        let header = ReplyHeader::read(&mut reader)?;
-        if header.xid == xid::NOTIFICATION {
-            let mut notification = Notification::read(header.zxid, &mut reader)?;
-            self.chroot.strip(&mut notification.path);
-            self.notifications.push_back(notification);
-            return Ok(None);
+        match self.pipeline.decode(frame)? {
+            Incoming::Pong => Ok(None),
+            Incoming::Notification(mut notification) => {
+                self.chroot.strip(&mut notification.path);
+                self.notifications.push_back(notification);
+                Ok(None)
+            }
+            Incoming::Reply(mut reply, ()) => {
+                if reply.zxid > 0 {
+                    self.last_zxid = reply.zxid;
+                }
+                self.chroot.strip_response(&mut reply.answer);
+                Ok(Some(reply))
+            }
         }
-
-        if header.zxid > 0 {
-            self.last_zxid = header.zxid;
-        }
-
-        // The server responds to these opcodes immediately, ahead of writes in flight.
-        let may_overtake = |pending: &Pending| matches!(pending.op, op::AUTH | op::PING | op::SASL);
-        let found = self.pending.iter().position(|pending| pending.xid == header.xid);
-        let pending = match found {
-            Some(at) if at == 0 || may_overtake(&self.pending[at]) => self.pending.remove(at),
-            None if header.xid == xid::PING => return Ok(None),
-            _ => None,
-        };
-        let Some(pending) = pending else {
-            let wanted = OldestPendingRequest(self.pending.front().map(|pending| pending.xid));
-            return Err(Error::OutOfOrder { got: header.xid, wanted });
-        };
-
-        let mut answer = ResponseBody::read(pending.op, &mut reader)?;
-        if !self.chroot.is_empty() {
-            answer.for_each_path(&mut |path| self.chroot.strip(path));
-        }
-        Ok(Some(Reply {
-            xid: header.xid,
-            op: pending.op,
-            zxid: header.zxid,
-            err: header.err,
-            answer,
-            body: frame[frame.len().min(16)..].to_vec(),
-        }))
     }
 
     /// Closes the session, and waits for the server's confirmation.
@@ -348,13 +292,6 @@ impl Client {
         self.wire.shut_down();
         self.session.clone()
     }
-}
-
-/// The session parameters that the server granted.
-struct NegotiatedSession {
-    session: Session,
-    timeout: Duration,
-    read_only: bool,
 }
 
 fn open(servers: &Servers, options: &Options) -> Result<(Wire, NegotiatedSession)> {
@@ -393,7 +330,7 @@ fn suggests_tls_port(error: &Error) -> bool {
 /// Authenticates with SASL, if the options have credentials.
 fn authenticate(wire: &mut Wire, server: &str, options: &Options) -> Result<()> {
     let Some(login) = &options.security.sasl else { return Ok(()) };
-    let (mut exchange, first) = Exchange::begin_with_server(login, server)?;
+    let (mut exchange, first) = Exchange::begin(login, server)?;
     let mut next = Some(first);
     let timeout = options.connect_timeout;
     while let Some(frame) = next {
@@ -404,28 +341,7 @@ fn authenticate(wire: &mut Wire, server: &str, options: &Options) -> Result<()> 
 }
 
 fn negotiate_session(wire: &mut Wire, options: &Options) -> Result<NegotiatedSession> {
-    let (session_id, passwd) = match &options.session {
-        Some(session) => (session.id, session.passwd.as_slice()),
-        None => (0, &[0; 16][..]),
-    };
-    let frame = wire.greet(
-        &ConnectRequest {
-            protocol_version: 0,
-            last_zxid_seen: options.last_zxid_seen,
-            timeout_ms: i32::try_from(options.timeout.as_millis()).unwrap_or(i32::MAX),
-            session_id,
-            passwd,
-            read_only: options.read_only,
-        },
-        options.connect_timeout,
-    )?;
-    let response = ConnectResponse::read(&mut Reader::new(&frame))?;
-    match u64::try_from(response.timeout_ms) {
-        Ok(timeout_ms @ 1..) => Ok(NegotiatedSession {
-            session: Session { id: response.session_id, passwd: response.passwd.to_vec() },
-            timeout: Duration::from_millis(timeout_ms),
-            read_only: response.read_only.unwrap_or(false),
-        }),
-        _ => Err(Error::SessionExpired),
-    }
+    let request = connect_request(options.session.as_ref(), options.timeout, options.last_zxid_seen);
+    let request = ConnectRequest { read_only: options.read_only, ..request };
+    NegotiatedSession::read(&wire.greet(&request, options.connect_timeout)?)
 }

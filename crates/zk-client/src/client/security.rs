@@ -1,7 +1,6 @@
 //! Client-side connection security: TLS, and SASL authentication with DIGEST-MD5 or Kerberos.
 
 use std::io::{self, ErrorKind};
-use std::marker::PhantomData;
 use std::net::TcpStream;
 use std::sync::Arc;
 
@@ -158,11 +157,10 @@ pub fn explained(error: io::Error) -> io::Error {
 
 /// One SASL authentication exchange, which computes the next request from each response. No other request may
 /// be in flight.
-pub struct Exchange<'a> {
+pub struct Exchange {
     user: String,
     mechanism: Mechanism,
     responses_received: i32,
-    lifetime: PhantomData<&'a Login>,
 }
 
 enum Mechanism {
@@ -170,17 +168,13 @@ enum Mechanism {
     Gssapi(GssapiClient),
 }
 
-impl<'a> Exchange<'a> {
-    /// Starts a DIGEST-MD5 exchange, and returns it with the first frame to send.
-    pub fn begin(login: &'a Login) -> (Exchange<'a>, Vec<u8>) {
-        Self::digest_md5(login)
-    }
-
-    /// Like [`Self::begin`], for either mechanism and the server at `host:port`. Kerberos may block on the KDC.
+impl Exchange {
+    /// Starts an exchange with the server at `host:port`, and returns it with the first frame to send.
+    /// Kerberos may block on the KDC.
     ///
     /// # Errors
     /// [`Error::Login`], if there is no Kerberos ticket for the server.
-    pub fn begin_with_server(login: &Login, server: &str) -> Result<(Self, Vec<u8>)> {
+    pub fn begin(login: &Login, server: &str) -> Result<(Self, Vec<u8>)> {
         let Some(kerberos) = Kerberos::resolve(&login.password) else { return Ok(Self::digest_md5(login)) };
         let (client, token) = kerberos
             .start_client(host(server))
@@ -194,7 +188,7 @@ impl<'a> Exchange<'a> {
     }
 
     fn new(login: &Login, mechanism: Mechanism) -> Self {
-        Self { user: login.user.clone(), mechanism, responses_received: 0, lifetime: PhantomData }
+        Self { user: login.user.clone(), mechanism, responses_received: 0 }
     }
 
     /// Handles a response. Returns the next frame to send, or `None` once both sides are authenticated.

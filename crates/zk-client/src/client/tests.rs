@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use super::*;
 use crate::acl::OPEN_ACL_UNSAFE;
-use crate::proto::{Code, EventType};
+use crate::jute::{Reader, Write};
+use crate::proto::numbers::op;
+use crate::proto::{Code, ConnectResponse, EventType, ReplyHeader};
 
 /// Starts a server that accepts one session, and responds to each request with the frames from `answer`.
 fn scripted_server(

@@ -10,7 +10,7 @@ use rustls::ClientConnection;
 use streamkeeper_net::stream::Stream;
 
 use super::security::{Tls, explained};
-use super::{Error, Result};
+use super::{Error, Result, take_frame};
 use crate::jute::Write;
 use crate::proto::ConnectRequest;
 
@@ -127,16 +127,8 @@ impl Wire {
     pub fn read_frame(&mut self, timeout: Duration) -> Result<Option<Vec<u8>>> {
         let deadline = Instant::now() + timeout;
         loop {
-            if let Some(length) = self.incoming.first_chunk().map(|bytes| i32::from_be_bytes(*bytes)) {
-                let length = usize::try_from(length)
-                    .ok()
-                    .filter(|length| *length <= MAX_FRAME_BYTES)
-                    .ok_or(crate::jute::JuteError::Length { at: 0, length })?;
-                if self.incoming.len() >= 4 + length {
-                    let frame = self.incoming[4..4 + length].to_vec();
-                    self.incoming.drain(..4 + length);
-                    return Ok(Some(frame));
-                }
+            if let Some(frame) = take_frame(&mut self.incoming, MAX_FRAME_BYTES)? {
+                return Ok(Some(frame));
             }
             if !self.fill_buffer(deadline)? {
                 return Ok(None);
