@@ -15,7 +15,7 @@ SCRIPTS = {
     "keyed-state": "tests/mutation/keyed_state.py",
     "postgres-cdc": "tests/mutation/postgres_cdc.py",
     "transactions": "tests/mutation/transactions.py",
-    "zookeeper-relay": "tests/mutation/zookeeper_relay.py",
+    "zookeeper-sessions": "tests/mutation/zookeeper_sessions.py",
 }
 each_script = pytest.mark.parametrize("script", SCRIPTS.values(), ids=list(SCRIPTS))
 

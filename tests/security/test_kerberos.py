@@ -101,6 +101,41 @@ def test_apache_client_and_the_shell_log_in_to_the_keeper(binary, directory, kdc
     check(other.returncode != 0 and "did not accept the Kerberos ticket" in other.stdout + other.stderr, other)
 
 
+def test_session_authenticates_again_after_a_keeper_restart(directory, kdc, keytabs, start):
+    port, rest_port = free_port(), free_port()
+    jaas = jaas_section("Server", "zookeeper/localhost", keytabs.zookeeper)
+    arguments = keeper_arguments(f"{directory}/keeper", kdc, jaas, port, {"sessionRequireClientSASLAuth": "true"})
+    keeper = start("keeper", *arguments)
+    start("jobmanager", "jobmanager", *options({
+        "high-availability.zookeeper.quorum": f"localhost:{port}",
+        "high-availability.zookeeper.client.acl": "creator",
+        "high-availability.zookeeper.client.session-timeout": "30 s",
+        "high-availability.storageDir": f"{directory}/storage",
+        "rest.port": rest_port,
+        "jobmanager.rpc.port": free_port(),
+        "security.kerberos.login.keytab": keytabs.ann,
+        "security.kerberos.login.principal": "ann/laptop",
+        "security.kerberos.login.contexts": "Client",
+        "security.kerberos.krb5-conf.path": kdc.config,
+    }))
+
+    def leads():
+        try:
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:{rest_port}/readyz") as response:
+                return json.load(response)["leads"]
+        except OSError:
+            return False
+
+    until("the JobManager leads", leads, 120)
+    keeper.kill()
+    keeper.wait()
+    until("the JobManager is disconnected", lambda: not leads(), 120)
+    start("keeper", *arguments)
+    until("the JobManager leads again", leads, 120)
+    sessions = re.findall(r"connected to .*session\S*=\S*?(0x[0-9a-f]+)", Path(directory, "jobmanager.log").read_text())
+    assert len(sessions) > len(set(sessions)), sessions
+
+
 def test_wrong_keytab_stops_a_process_with_a_clear_error(directory, kdc, keytabs, start):
     outdated = kdc.keytab("bob")
     kdc.run("kadmin.local", "cpw", "-randkey", "bob")

@@ -1,7 +1,7 @@
 //! ZooKeeper client errors, including whether an operation may have taken effect, and whether a retry can
 //! succeed. All callers decide by [`Error::is_transient`] and [`Error::is_outcome_unknown`].
 
-use zookeeper_client as zk;
+use streamkeeper_zk_client::proto::Code;
 
 use crate::stale_server::StaleServer;
 
@@ -10,13 +10,12 @@ use crate::stale_server::StaleServer;
 pub enum Error {
     /// The connect string is invalid.
     #[error(
-        "{quorum:?} is not a valid ZooKeeper connect string: {reason}; expected host:port,host:port/chroot"
+        "{quorum:?} is not a valid ZooKeeper connect string: expected host:port,host:port/chroot, with ports \
+         between 1 and 65535, and a chroot that is a valid znode path"
     )]
     Quorum {
         /// The connect string.
         quorum: String,
-        /// Why it is invalid.
-        reason: String,
     },
     /// No server established a session before the timeout.
     #[error(
@@ -77,7 +76,7 @@ pub enum Error {
         operation: String,
         /// The connect string.
         quorum: String,
-        /// The last server that was tried, and its error.
+        /// The servers that were tried, each with its error.
         reason: String,
     },
     /// The server rejects the session because it has lost its data, so nothing was sent.
@@ -168,45 +167,46 @@ pub enum Error {
 }
 
 impl Error {
-    /// Converts the `zookeeper-client` crate's error for `operation` on `path`. All ZooKeeper error codes are
-    /// classified here.
-    ///
-    /// `SessionExpired` counts as a lost connection, because the client crate also raises it by itself, after
-    /// being disconnected for 7/5 of the session timeout.
-    pub(crate) fn from_client_error(operation: &str, path: &str, error: zk::Error) -> Self {
+    /// Converts the server's error `code` for `operation` on `path`. All ZooKeeper error codes are classified
+    /// here.
+    pub(crate) fn from_code(operation: &str, path: &str, code: i32) -> Self {
         let path = path.to_owned();
         let operation = format!("{operation} {path}");
-        match error {
-            zk::Error::NoNode => Self::NoNode { path },
-            zk::Error::NodeExists => Self::NodeExists { path },
-            zk::Error::BadVersion => Self::BadVersion { path },
-            zk::Error::NotEmpty => Self::NotEmpty { path },
-            zk::Error::NoAuth => Self::NoAuth { path },
-            zk::Error::AuthFailed => Self::AuthFailed,
-            zk::Error::Unimplemented => Self::Unimplemented { operation },
+        let known_code = Code::from_int(code);
+        let reason = known_code.map_or_else(|| format!("error code {code}"), |code| code.to_string());
+        match known_code {
+            Some(Code::NoNode) => Self::NoNode { path },
+            Some(Code::NodeExists) => Self::NodeExists { path },
+            Some(Code::BadVersion) => Self::BadVersion { path },
+            Some(Code::NotEmpty) => Self::NotEmpty { path },
+            Some(Code::NoAuth) => Self::NoAuth { path },
+            Some(Code::AuthFailed | Code::SessionClosedRequireSaslAuth) => Self::AuthFailed,
+            Some(Code::Unimplemented) => Self::Unimplemented { operation },
             // Code -119 comes from a server without a quorum, or from a keeper whose disk is full.
-            zk::Error::NotReadOnly => {
+            Some(Code::NotReadOnly) => {
                 let reason = "the server is read-only: its disk is full, or it has no quorum";
                 Self::Unavailable { operation, reason }
             }
-            zk::Error::Throttled => Self::Unavailable { operation, reason: "the server is overloaded" },
-            zk::Error::UnexpectedErrorCode(-14 | -13) => {
+            Some(Code::ThrottledOp) => Self::Unavailable { operation, reason: "the server is overloaded" },
+            Some(Code::NewConfigNoQuorum | Code::ReconfigInProgress) => {
                 Self::Unavailable { operation, reason: "the ensemble is being reconfigured" }
             }
-            zk::Error::NoChildrenForEphemerals
-            | zk::Error::InvalidAcl
-            | zk::Error::NoWatcher
-            | zk::Error::QuotaExceeded
-            | zk::Error::MarshallingError
-            | zk::Error::ReconfigDisabled
-            | zk::Error::BadArguments(_) => Self::Refused { operation, reason: error.to_string() },
-            // Codes of -100 and below are definite results, except -122, a timeout while waiting for other
-            // servers.
-            zk::Error::UnexpectedErrorCode(code) if code <= -100 && code != -122 => {
-                Self::Refused { operation, reason: error.to_string() }
+            Some(Code::MarshallingError | Code::BadArguments) => Self::Refused { operation, reason },
+            // An expiry counts only once the attempt to resume the session confirms it. A request that timed out
+            // while waiting for other servers may still be committed.
+            Some(Code::SessionExpired | Code::SessionMoved | Code::RequestTimeout) => {
+                Self::ConnectionLost { operation, reason }
             }
-            other => Self::ConnectionLost { operation, reason: other.to_string() },
+            // The other API errors are definite results, unlike system errors.
+            _ if code <= Code::ApiError as i32 => Self::Refused { operation, reason },
+            _ => Self::ConnectionLost { operation, reason },
         }
+    }
+
+    /// The error for a successful response that lacks the content that `operation` returns.
+    pub(crate) fn unexpected_response(operation: &str, path: &str) -> Self {
+        let reason = "the server's response does not match the request".to_owned();
+        Self::ConnectionLost { operation: format!("{operation} {path}"), reason }
     }
 
     /// Whether the operation may have happened although it failed.
@@ -258,41 +258,42 @@ mod tests {
     #[test]
     fn error_codes_are_classified_as_transient_or_permanent() {
         // Returns whether the outcome is unknown, and whether the error is transient.
-        let classify = |error: zk::Error| {
-            let error = Error::from_client_error("set", "/a", error);
+        let classify = |code: i32| {
+            let error = Error::from_code("set", "/a", code);
             let multi = Error::Multi { index: 1, source: Box::new(error.clone()) };
             assert_eq!(multi.is_transient(), error.is_transient(), "{multi}");
             assert!(!multi.is_outcome_unknown(), "a rejected multi has no effect");
             (error.is_outcome_unknown(), error.is_transient())
         };
-        for error in [zk::Error::NotReadOnly, zk::Error::Throttled, zk::Error::UnexpectedErrorCode(-14)] {
-            assert_eq!(classify(error.clone()), (false, true), "{error}");
+        for code in [Code::NotReadOnly, Code::ThrottledOp, Code::ReconfigInProgress] {
+            assert_eq!(classify(code as i32), (false, true), "{code}");
         }
-        for error in [
-            zk::Error::ConnectionLoss,
-            zk::Error::SessionExpired,
-            zk::Error::SessionMoved,
-            zk::Error::Timeout,
-            zk::Error::UnexpectedErrorCode(-1),
-            zk::Error::UnexpectedErrorCode(-7),
-            zk::Error::UnexpectedErrorCode(-122),
+        for code in [
+            Code::ConnectionLoss,
+            Code::SessionExpired,
+            Code::SessionMoved,
+            Code::SystemError,
+            Code::OperationTimeout,
+            Code::RequestTimeout,
         ] {
-            assert_eq!(classify(error.clone()), (true, true), "{error}");
+            assert_eq!(classify(code as i32), (true, true), "{code}");
         }
-        for error in [
-            zk::Error::NoNode,
-            zk::Error::NoAuth,
-            zk::Error::BadVersion,
-            zk::Error::NodeExists,
-            zk::Error::NotEmpty,
-            zk::Error::AuthFailed,
-            zk::Error::InvalidAcl,
-            zk::Error::QuotaExceeded,
-            zk::Error::MarshallingError,
-            zk::Error::Unimplemented,
-            zk::Error::UnexpectedErrorCode(-120),
+        for code in [
+            Code::NoNode,
+            Code::NoAuth,
+            Code::BadVersion,
+            Code::BadArguments,
+            Code::NodeExists,
+            Code::NotEmpty,
+            Code::AuthFailed,
+            Code::InvalidAcl,
+            Code::QuotaExceeded,
+            Code::MarshallingError,
+            Code::Unimplemented,
+            Code::EphemeralOnLocalSession,
         ] {
-            assert_eq!(classify(error.clone()), (false, false), "{error}");
+            assert_eq!(classify(code as i32), (false, false), "{code}");
         }
+        assert_eq!((classify(-99), classify(-199)), ((true, true), (false, false)), "unknown codes");
     }
 }

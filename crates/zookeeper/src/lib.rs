@@ -24,15 +24,18 @@
 //!
 //! - `options`: the connect string and timeouts
 //! - `status`: the session state machine
-//! - `session`: the handle, and the task that maintains its session
+//! - `session`: the handle; `session_task`: the task that maintains its session
+//! - `connection`: one connection to a server, with its handshake, pings and timeouts
+//! - `dispatcher`: routes responses and notifications to their callers and watches
 //! - `metrics`: client metrics
 //! - `operations`, `multi`: ZooKeeper operations, with a bounded request size
-//! - `watch`, `one_shot`: persistent watches, and their emulation on servers before 3.6
+//! - `watch`, `watchers`, `one_shot`: persistent watches, and their emulation on servers before 3.6
 //! - `runtime`: the I/O thread
-//! - `relay`: a local proxy to servers that require TLS or SASL
 //! - `stale_server`: detection of a server that has lost its data
 //! - `four_letter`: four-letter words; `replicas`: whether servers have the same data
 
+mod connection;
+mod dispatcher;
 mod error;
 mod four_letter;
 mod metrics;
@@ -40,13 +43,14 @@ mod multi;
 mod one_shot;
 mod operations;
 mod options;
-mod relay;
 mod replicas;
 mod runtime;
 mod session;
+mod session_task;
 mod stale_server;
 mod status;
 mod watch;
+mod watchers;
 
 pub use error::Error;
 pub use four_letter::{four_letter_word, four_letter_word_by};
@@ -58,5 +62,7 @@ pub use runtime::{SpawnedTask, block_on, spawn};
 pub use session::ZooKeeper;
 pub use stale_server::StaleServer;
 pub use status::{State, Status};
+pub use streamkeeper_zk_client::acl::Acl;
+pub use streamkeeper_zk_client::client::Create as CreateMode;
+pub use streamkeeper_zk_client::proto::{EventType, Stat};
 pub use watch::{Watch, WatchEvent, WatchMode};
-pub use zookeeper_client::{Acl, CreateMode, EventType, Stat};

@@ -1,9 +1,12 @@
 //! Multi transactions: several writes that take effect atomically.
 
-use zookeeper_client as zk;
-use zookeeper_client::{CreateMode, Stat};
+use streamkeeper_zk_client::client::{MultiResult, ResponseBody, check_request, create_request};
+use streamkeeper_zk_client::proto::numbers::op;
+use streamkeeper_zk_client::proto::{Request, Stat};
 
+use crate::CreateMode;
 use crate::error::Error;
+use crate::operations::{ANY_VERSION, validate_create_path, validate_path};
 use crate::options::Access;
 use crate::session::ZooKeeper;
 
@@ -108,14 +111,27 @@ impl Operation {
         }
     }
 
-    fn add_to(&self, writer: &mut zk::MultiWriter<'_>, access: Access) -> Result<(), zk::Error> {
+    fn validate(&self) -> Result<(), Error> {
         match self {
-            Self::Check { path, version } => writer.add_check_version(path, *version),
+            Self::Create { path, mode, .. } => validate_create_path("multi", path, *mode),
+            _ => validate_path("multi", self.path()),
+        }
+    }
+
+    fn to_request(&self, access: Access) -> Request<'_> {
+        match self {
+            Self::Check { path, version } => check_request(path, *version),
             Self::Create { path, data, mode } => {
-                writer.add_create(path, data, &mode.with_acls(access.acls()))
+                create_request(path, Some(data), access.acls(), *mode, false)
             }
-            Self::Set { path, data, version } => writer.add_set_data(path, data, *version),
-            Self::Delete { path, version } => writer.add_delete(path, *version),
+            Self::Set { path, data, version } => Request::SetData {
+                path: path.into(),
+                data: Some(data),
+                version: version.unwrap_or(ANY_VERSION),
+            },
+            Self::Delete { path, version } => {
+                Request::Delete { path: path.into(), version: version.unwrap_or(ANY_VERSION) }
+            }
         }
     }
 }
@@ -128,44 +144,42 @@ impl ZooKeeper {
     pub async fn multi(&self, multi: Multi) -> Result<Vec<Outcome>, Error> {
         let path = multi.operations.first().map_or("", Operation::path).to_owned();
         self.check_request_size("multi", &path, multi.request_bytes())?;
+        let operations = multi.operations;
+        for (index, operation) in operations.iter().enumerate() {
+            operation.validate().map_err(|error| Error::Multi { index, source: Box::new(error) })?;
+        }
+
         let access = self.access;
-        self.perform(
-            "multi",
-            &path,
-            move |client| async move { commit(client, multi.operations, access).await },
-        )
+        self.perform("multi", &path, move |dispatcher, path| async move {
+            if operations.is_empty() {
+                return Ok(Vec::new());
+            }
+            let request = Request::Multi(operations.iter().map(|part| part.to_request(access)).collect());
+            match dispatcher.send("multi", &path, &request).await? {
+                ResponseBody::Parts(results) if results.len() == operations.len() => {
+                    to_outcomes(&operations, results)
+                }
+                _ => Err(Error::unexpected_response("multi", &path)),
+            }
+        })
         .await
     }
 }
 
-async fn commit(
-    client: zk::Client,
-    operations: Vec<Operation>,
-    access: Access,
-) -> Result<Vec<Outcome>, Error> {
-    let operation_error = |index: usize, error: zk::Error| {
-        let path = operations.get(index).map_or("", Operation::path);
-        Error::Multi { index, source: Box::new(Error::from_client_error("multi", path, error)) }
-    };
-    let mut writer = client.new_multi_writer();
-    for (index, operation) in operations.iter().enumerate() {
-        operation.add_to(&mut writer, access).map_err(|error| operation_error(index, error))?;
-    }
-    match writer.commit().await {
-        Ok(results) => Ok(results.into_iter().map(to_outcome).collect()),
-        Err(zk::MultiWriteError::OperationFailed { index, source }) => Err(operation_error(index, source)),
-        Err(zk::MultiWriteError::RequestFailed { source }) => {
-            Err(Error::from_client_error("multi", operations.first().map_or("", Operation::path), source))
+/// Converts the results of a multi. If it failed, the operations before the failed one have the error code 0.
+fn to_outcomes(operations: &[Operation], results: Vec<MultiResult>) -> Result<Vec<Outcome>, Error> {
+    for (index, (operation, result)) in operations.iter().zip(&results).enumerate() {
+        if let ResponseBody::Error(code @ ..0) = result.answer {
+            let source = Box::new(Error::from_code("multi", operation.path(), code));
+            return Err(Error::Multi { index, source });
         }
     }
-}
-
-fn to_outcome(result: zk::MultiWriteResult) -> Outcome {
-    match result {
-        zk::MultiWriteResult::Create { path, .. } => Outcome::Created(path),
-        zk::MultiWriteResult::SetData { stat } => Outcome::Set(stat),
-        zk::MultiWriteResult::Delete => Outcome::Deleted,
-        // The enum is non-exhaustive, but a check is the only other operation that is sent.
-        _ => Outcome::Checked,
-    }
+    let to_outcome = |(operation, result): (&Operation, MultiResult)| match (result.op, result.answer) {
+        (op::CHECK, _) => Ok(Outcome::Checked),
+        (op::DELETE, _) => Ok(Outcome::Deleted),
+        (_, ResponseBody::Path(path) | ResponseBody::Created(path, _)) => Ok(Outcome::Created(path)),
+        (_, ResponseBody::Stat(stat)) => Ok(Outcome::Set(stat)),
+        _ => Err(Error::unexpected_response("multi", operation.path())),
+    };
+    operations.iter().zip(results).map(to_outcome).collect()
 }

@@ -3,18 +3,57 @@
 //! after the event therefore sees all earlier changes.
 
 use std::collections::HashMap;
-use std::sync::Weak;
+use std::time::Duration;
 
-use tokio::task::JoinSet;
-use zookeeper_client as zk;
-use zookeeper_client::EventType;
+use streamkeeper_zk_client::proto::EventType;
+use tokio::sync::mpsc;
 
+use crate::dispatcher::Dispatcher;
 use crate::error::Error;
-use crate::session::Inner;
-use crate::watch::{EventSender, WatchEnd, WatchEvent, WatchMode};
+use crate::operations::{exists, list_children, none_if_missing};
+use crate::runtime::{SpawnedTask, spawn};
+use crate::watch::{EventQueue, WatchEvent, WatchMode};
+use crate::watchers::WatcherKey;
 
 /// Maximum number of znodes below one recursive watch.
 const MAX_ZNODES: usize = 50_000;
+
+/// The delay before the watches are set again after a transient error.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// The task that emulates one watch on one connection. It ends when this is dropped.
+pub(crate) struct Emulation {
+    /// This queue is short, because a one-shot watch fires only once per request.
+    notifications: mpsc::UnboundedSender<(String, EventType)>,
+    _task: SpawnedTask,
+}
+
+impl Emulation {
+    pub(crate) fn start(
+        dispatcher: Dispatcher,
+        key: WatcherKey,
+        mode: WatchMode,
+        events: EventQueue,
+    ) -> Result<Self, Error> {
+        let (notifications, mut receiver) = mpsc::unbounded_channel();
+        let mut watches = OneShotWatches { dispatcher, root: key.path.clone(), mode, armed: HashMap::new() };
+        let task = spawn(async move {
+            while let Err(error) = watches.run(&mut receiver, &events).await {
+                if !error.is_transient() {
+                    return watches.dispatcher.fail_watcher(&key, &error);
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        })?;
+        Ok(Self { notifications, _task: task })
+    }
+
+    /// Passes on a notification for the watched znode or a descendant.
+    pub(crate) fn notify(&self, path: &str, event: EventType) {
+        // The task has ended only if the watch has failed.
+        let _ = self.notifications.send((path.to_owned(), event));
+    }
+}
 
 /// Which watches of a znode are set.
 #[derive(Default, Clone, Copy)]
@@ -23,69 +62,48 @@ struct ArmedWatches {
     children: bool,
 }
 
-struct OneShotWatches<'a> {
-    inner: &'a Weak<Inner>,
+struct OneShotWatches {
+    dispatcher: Dispatcher,
     root: String,
     mode: WatchMode,
     armed: HashMap<String, ArmedWatches>,
-    /// The armed watches. Each yields whether it is a child watch, its path, and its event.
-    pending: JoinSet<(bool, String, zk::WatchedEvent)>,
 }
 
-/// Watches `root` until the session or the connection fails.
-pub(crate) async fn follow(
-    inner: &Weak<Inner>,
-    root: &str,
-    mode: WatchMode,
-    events: &EventSender<'_>,
-) -> WatchEnd {
-    let mut watches =
-        OneShotWatches { inner, root: root.to_owned(), mode, armed: HashMap::new(), pending: JoinSet::new() };
-    match watches.run(events).await {
-        Ok(()) => WatchEnd::Abandoned,
-        Err(ended) => ended,
-    }
-}
+impl OneShotWatches {
+    /// Sets all watches, and follows them until a request fails.
+    async fn run(
+        &mut self,
+        notifications: &mut mpsc::UnboundedReceiver<(String, EventType)>,
+        events: &EventQueue,
+    ) -> Result<(), Error> {
+        self.armed.clear();
+        self.arm(self.root.clone()).await?;
+        events.push(WatchEvent::Watching);
 
-impl OneShotWatches<'_> {
-    async fn run(&mut self, events: &EventSender<'_>) -> Result<(), WatchEnd> {
-        self.arm(vec![self.root.clone()]).await?;
-        events.send_or_wait(WatchEvent::Watching).await?;
-        loop {
-            let fired = tokio::select! {
-                fired = self.pending.join_next() => fired,
-                () = events.closed() => return Ok(()),
-            };
-            let Some(Ok((is_child_watch, path, event))) = fired else { return Err(WatchEnd::Retry) };
-            if event.event_type == EventType::Session {
-                return Err(WatchEnd::Retry);
+        while let Some((path, event)) = notifications.recv().await {
+            // Ignore a notification for the watches of another emulation.
+            let Some(armed) = self.armed.get_mut(&path) else { continue };
+            match event {
+                EventType::NodeCreated | EventType::NodeDataChanged => armed.data = false,
+                EventType::NodeChildrenChanged => armed.children = false,
+                EventType::NodeDeleted => *armed = ArmedWatches::default(),
             }
+            let created = self.arm(path.clone()).await?;
 
-            if let Some(armed) = self.armed.get_mut(&path) {
-                if is_child_watch { armed.children = false } else { armed.data = false }
-            }
-            let created = self.arm(vec![path.clone()]).await?;
-
-            // A deletion fires both watches of a znode. Report it only once.
-            let is_duplicate = is_child_watch && event.event_type == EventType::NodeDeleted;
             // Suppress child-list events of a recursive watch, which reports each child's own event instead.
-            let is_reported =
-                self.mode == WatchMode::Node || event.event_type != EventType::NodeChildrenChanged;
-            if is_reported && !is_duplicate {
-                events
-                    .send_or_wait(WatchEvent::Changed { path: path.clone(), event: event.event_type })
-                    .await?;
+            if self.mode == WatchMode::Node || event != EventType::NodeChildrenChanged {
+                events.push(WatchEvent::Changed { path, event });
             }
-            for created_path in created.into_iter().filter(|created_path| *created_path != path) {
-                events
-                    .send_or_wait(WatchEvent::Changed { path: created_path, event: EventType::NodeCreated })
-                    .await?;
+            for path in created {
+                events.push(WatchEvent::Changed { path, event: EventType::NodeCreated });
             }
         }
+        Ok(())
     }
 
-    /// Sets the missing watches on these znodes and their descendants. Returns the newly discovered paths.
-    async fn arm(&mut self, mut paths: Vec<String>) -> Result<Vec<String>, WatchEnd> {
+    /// Sets the missing watches on a znode and its descendants. Returns the newly discovered paths.
+    async fn arm(&mut self, path: String) -> Result<Vec<String>, Error> {
+        let mut paths = vec![path];
         let mut created = Vec::new();
         while let Some(path) = paths.pop() {
             let was_armed = self.armed.contains_key(&path);
@@ -105,118 +123,27 @@ impl OneShotWatches<'_> {
                 created.push(path);
             }
             if self.armed.len() > MAX_ZNODES {
-                let error = Error::TooManyWatches { path: self.root.clone(), limit: MAX_ZNODES };
-                return Err(WatchEnd::Failed(error));
+                return Err(Error::TooManyWatches { path: self.root.clone(), limit: MAX_ZNODES });
             }
         }
         Ok(created)
     }
 
-    /// The current client. It is not stored, because holding a client keeps the session open.
-    fn client(&self) -> Result<zk::Client, WatchEnd> {
-        self.inner.upgrade().and_then(|inner| inner.peek_client()).ok_or(WatchEnd::Retry)
-    }
-
     /// Sets a data watch, and returns whether the znode exists. Only the root is watched while it is absent.
-    async fn arm_data(&mut self, path: &str) -> Result<bool, WatchEnd> {
-        let client = self.client()?;
-        let watched = client.check_and_watch_stat(path).await;
-        let (stat, watcher) = watched.map_err(|error| watch_end_for(path, error))?;
+    async fn arm_data(&mut self, path: &str) -> Result<bool, Error> {
+        let stat = exists(&self.dispatcher, path, true).await?;
         if stat.is_none() && path != self.root {
             self.armed.remove(path);
             return Ok(false);
         }
-        let owned_path = path.to_owned();
-        self.pending.spawn(async move { (false, owned_path, watcher.changed().await) });
         self.armed.entry(path.to_owned()).or_default().data = true;
         Ok(stat.is_some())
     }
 
-    async fn arm_children(&mut self, path: &str) -> Result<Vec<String>, WatchEnd> {
-        let client = self.client()?;
-        match client.list_and_watch_children(path).await {
-            Ok((children, watcher)) => {
-                let owned_path = path.to_owned();
-                self.pending.spawn(async move { (true, owned_path, watcher.changed().await) });
-                self.armed.entry(path.to_owned()).or_default().children = true;
-                Ok(children)
-            }
-            // Ignore a missing znode: its data watch reports the deletion.
-            Err(zk::Error::NoNode) => Ok(Vec::new()),
-            Err(error) => Err(watch_end_for(path, error)),
-        }
-    }
-}
-
-fn watch_end_for(path: &str, error: zk::Error) -> WatchEnd {
-    match Error::from_client_error("watch", path, error) {
-        error if error.is_transient() => WatchEnd::Retry,
-        error => WatchEnd::Failed(error),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use streamkeeper_keeper::server::{Keeper, ServerOptions};
-    use tokio::sync::mpsc;
-    use zookeeper_client::CreateMode;
-
-    use super::*;
-    use crate::options::Options;
-    use crate::runtime::{block_on, spawn};
-    use crate::session::ZooKeeper;
-
-    fn changed(path: &str, event: EventType) -> WatchEvent {
-        WatchEvent::Changed { path: path.to_owned(), event }
-    }
-
-    #[test]
-    fn one_shot_watches_emit_the_same_events_as_persistent_watches() {
-        let keeper = Keeper::start(ServerOptions::default()).unwrap();
-        let quorum = keeper.client_address().unwrap().to_string();
-        let zookeeper = block_on(ZooKeeper::connect(Options::new(quorum))).unwrap();
-        let follow = |mode| {
-            let (sender, receiver) = mpsc::channel(16);
-            let inner = Arc::downgrade(&zookeeper.inner);
-            let task = spawn(async move {
-                follow(&inner, "/a", mode, &EventSender(&sender)).await;
-            });
-            (receiver, task.unwrap())
-        };
-        let (mut node, _node) = follow(WatchMode::Node);
-        let (mut tree, _tree) = follow(WatchMode::Recursive);
-        block_on(async {
-            let watching = Some(Ok(WatchEvent::Watching));
-            assert_eq!((node.recv().await, tree.recv().await), (watching.clone(), watching));
-            for (path, at_node) in [
-                ("/a", Some(EventType::NodeCreated)),
-                ("/a/b", Some(EventType::NodeChildrenChanged)),
-                ("/a/b/c", None),
-            ] {
-                zookeeper.create(path, "", CreateMode::Persistent).await.unwrap();
-                assert_eq!(tree.recv().await, Some(Ok(changed(path, EventType::NodeCreated))));
-                if let Some(event) = at_node {
-                    assert_eq!(node.recv().await, Some(Ok(changed("/a", event))));
-                }
-            }
-            for path in ["/a/b/c", "/a"] {
-                // Run twice, to check that a fired watch is set again.
-                for _ in 0..2 {
-                    zookeeper.set(path, "x", None).await.unwrap();
-                    assert_eq!(tree.recv().await, Some(Ok(changed(path, EventType::NodeDataChanged))));
-                }
-            }
-            zookeeper.delete("/a/b/c", None).await.unwrap();
-            assert_eq!(tree.recv().await, Some(Ok(changed("/a/b/c", EventType::NodeDeleted))));
-            zookeeper.delete("/a/b", None).await.unwrap();
-            assert_eq!(tree.recv().await, Some(Ok(changed("/a/b", EventType::NodeDeleted))));
-            zookeeper.delete("/a", None).await.unwrap();
-            assert_eq!(tree.recv().await, Some(Ok(changed("/a", EventType::NodeDeleted))));
-            // The root is watched also while it does not exist.
-            zookeeper.create("/a", "", CreateMode::Persistent).await.unwrap();
-            assert_eq!(tree.recv().await, Some(Ok(changed("/a", EventType::NodeCreated))));
-        });
+    async fn arm_children(&mut self, path: &str) -> Result<Vec<String>, Error> {
+        // A missing znode gets no child watch. Its data watch reports the deletion.
+        let children = none_if_missing(list_children(&self.dispatcher, path, true).await)?;
+        self.armed.entry(path.to_owned()).or_default().children = children.is_some();
+        Ok(children.unwrap_or_default())
     }
 }

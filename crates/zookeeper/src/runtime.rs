@@ -10,16 +10,6 @@ use tokio::task::AbortHandle;
 
 use crate::error::Error;
 
-/// Runs the tasks of `zookeeper-client`, whose own `tokio` feature needs four more packages. It is installed
-/// only on the I/O runtime, so a client must connect there.
-struct TokioSpawner;
-
-impl spawns_core::Spawn for TokioSpawner {
-    fn spawn(&self, task: spawns_core::Task) {
-        tokio::spawn(Box::into_pin(task.future));
-    }
-}
-
 /// Returns the I/O runtime. Fails only if the system cannot start another thread.
 pub(crate) fn runtime() -> Result<&'static Runtime, Error> {
     static RUNTIME: OnceLock<Result<Runtime, String>> = OnceLock::new();
@@ -27,8 +17,6 @@ pub(crate) fn runtime() -> Result<&'static Runtime, Error> {
         Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("zookeeper-io")
-            // Leaking the guard leaves the spawner installed for the life of the thread.
-            .on_thread_start(|| std::mem::forget(spawns_core::enter(&TokioSpawner)))
             .enable_all()
             .build()
             .map_err(|error| error.to_string())

@@ -5,12 +5,9 @@
 //! they query its last zxid.
 
 use std::fmt;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use streamkeeper_zk_client::client::{Servers, Tls};
-use zookeeper_client::Stat;
 
 use crate::four_letter::four_letter_word_by;
 
@@ -40,56 +37,22 @@ impl fmt::Display for StaleServer {
     }
 }
 
-/// The highest zxid seen so far, and the stale server, if one was detected.
-#[derive(Debug, Default)]
-pub(crate) struct ZxidTracker {
-    highest_zxid: AtomicI64,
-    stale_server: Mutex<Option<StaleServer>>,
-}
-
-impl ZxidTracker {
-    /// Raises the highest seen zxid to the newest zxid in `stat`.
-    pub(crate) fn add(&self, stat: &Stat) {
-        self.highest_zxid.fetch_max(stat.mzxid.max(stat.pzxid).max(stat.czxid), Ordering::Relaxed);
+/// Queries each server for a last zxid older than `seen`, blocking. Returns `None` if one of them is up to
+/// date, or if none responds.
+pub(crate) fn find_stale_server(servers: &Servers, seen: i64, tls: Option<&Tls>) -> Option<StaleServer> {
+    if seen == 0 {
+        return None;
     }
-
-    /// The detected stale server. It is cleared when the client reconnects.
-    pub(crate) fn stale_server(&self) -> Option<StaleServer> {
-        self.stale_server.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Sets or clears the stale server. Returns whether one is newly detected.
-    pub(crate) fn set_stale_server(&self, detected: Option<StaleServer>) -> bool {
-        let mut current = self.stale_server.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_newly_stale = current.is_none() && detected.is_some();
-        *current = detected;
-        is_newly_stale
-    }
-
-    /// Restarts tracking for a new session. Returns the stale server, if one had been detected.
-    pub(crate) fn reset(&self) -> Option<StaleServer> {
-        self.highest_zxid.store(0, Ordering::Relaxed);
-        self.stale_server.lock().unwrap_or_else(PoisonError::into_inner).take()
-    }
-
-    /// Queries the last zxid of each server in `quorum`, blocking. Returns `None` if one of them is up to
-    /// date, or if none responds.
-    pub(crate) fn detect_stale_server(&self, quorum: &str, tls: Option<&Tls>) -> Option<StaleServer> {
-        let seen = self.highest_zxid.load(Ordering::Relaxed);
-        if seen == 0 {
-            return None;
+    let mut found = None;
+    for server in servers.hosts() {
+        let Ok(response) = four_letter_word_by(server, "srvr", ZXID_QUERY_TIMEOUT, tls) else { continue };
+        match parse_last_zxid(&response) {
+            Some(zxid) if zxid < seen => found = Some(StaleServer { server: server.clone(), zxid, seen }),
+            Some(_) => return None,
+            None => {}
         }
-        let mut found = None;
-        for server in quorum.parse::<Servers>().ok()?.hosts() {
-            let Ok(response) = four_letter_word_by(server, "srvr", ZXID_QUERY_TIMEOUT, tls) else { continue };
-            match parse_last_zxid(&response) {
-                Some(zxid) if zxid < seen => found = Some(StaleServer { server: server.clone(), zxid, seen }),
-                Some(_) => return None,
-                None => {}
-            }
-        }
-        found
     }
+    found
 }
 
 /// Parses the last zxid from a response to `srvr`.

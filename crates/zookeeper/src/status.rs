@@ -6,7 +6,10 @@
 use std::time::Duration;
 
 use streamkeeper_net::backoff::Backoff;
-use zookeeper_client::SessionState;
+
+/// The delay before a lost connection is replaced. It limits the rate of reconnects to a server that accepts
+/// the session, and then drops it.
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 /// The state of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,8 +51,8 @@ pub(crate) enum Event {
     Expired,
     /// A server rejected the credentials.
     CredentialsRejected,
-    /// The `zookeeper-client` crate reported a state change.
-    Client(SessionState),
+    /// The connection was lost.
+    Disconnected,
     /// The handle is being closed.
     Closing,
 }
@@ -57,8 +60,8 @@ pub(crate) enum Event {
 /// The next action of the session task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NextAction {
-    /// Wait for the client's next state change.
-    AwaitStateChange,
+    /// Serve requests on the new connection.
+    Serve,
     /// Try to resume the session after this delay.
     ResumeSession(Duration),
     /// Begin a new session.
@@ -98,20 +101,14 @@ impl SessionMachine {
                     self.status.session_id = session_id;
                     self.status.generation += 1;
                 }
-                self.on_connected()
+                self.failures = 0;
+                self.status.state = State::Connected;
+                self.status.connections += 1;
+                NextAction::Serve
             }
-            Event::Client(SessionState::SyncConnected | SessionState::ConnectedReadOnly) => {
-                self.on_connected()
-            }
-            Event::Client(SessionState::Disconnected) => {
+            Event::Disconnected => {
                 self.status.state = State::Suspended;
-                NextAction::AwaitStateChange
-            }
-            // Try to resume the session: `zookeeper-client` only assumes an expiry, which a server must
-            // confirm.
-            Event::Client(SessionState::Expired | SessionState::Closed) => {
-                self.status.state = State::Suspended;
-                NextAction::ResumeSession(Duration::ZERO)
+                NextAction::ResumeSession(RECONNECT_DELAY)
             }
             Event::Unreachable => {
                 self.failures = self.failures.saturating_add(1);
@@ -121,18 +118,11 @@ impl SessionMachine {
                 self.status.state = State::Lost;
                 if self.renews_expired_session { NextAction::CreateSession } else { NextAction::End }
             }
-            Event::Client(SessionState::AuthFailed) | Event::CredentialsRejected | Event::Closing => {
+            Event::CredentialsRejected | Event::Closing => {
                 self.status.state = State::Closed;
                 NextAction::End
             }
         }
-    }
-
-    fn on_connected(&mut self) -> NextAction {
-        self.failures = 0;
-        self.status.state = State::Connected;
-        self.status.connections += 1;
-        NextAction::AwaitStateChange
     }
 
     /// The backoff starts at a twentieth of the maximum, and doubles after each failure.
@@ -152,15 +142,13 @@ mod tests {
     #[test]
     fn session_is_lost_only_when_the_server_reports_expiry() {
         let mut machine = machine();
-        assert_eq!(machine.step(Event::Attached(7)), NextAction::AwaitStateChange);
-        assert_eq!(machine.step(Event::Client(SessionState::Disconnected)), NextAction::AwaitStateChange);
-        assert_eq!(machine.status().state, State::Suspended);
-        assert_eq!(
-            machine.step(Event::Client(SessionState::Expired)),
-            NextAction::ResumeSession(Duration::ZERO)
-        );
-        assert_eq!(machine.status().state, State::Suspended);
-        assert_eq!(machine.step(Event::Attached(7)), NextAction::AwaitStateChange);
+        assert_eq!(machine.step(Event::Attached(7)), NextAction::Serve);
+        assert_eq!(machine.step(Event::Disconnected), NextAction::ResumeSession(RECONNECT_DELAY));
+        for _ in 0..100 {
+            assert!(matches!(machine.step(Event::Unreachable), NextAction::ResumeSession(_)));
+            assert_eq!(machine.status().state, State::Suspended);
+        }
+        assert_eq!(machine.step(Event::Attached(7)), NextAction::Serve);
         let status = machine.status();
         assert_eq!((status.state, status.generation, status.connections), (State::Connected, 1, 2));
         assert_eq!(machine.step(Event::Expired), NextAction::CreateSession);

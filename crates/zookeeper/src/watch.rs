@@ -1,30 +1,30 @@
 //! Watches that signal when to read. A reader that reads everything after [`WatchEvent::Watching`], and
 //! rereads each path in a [`WatchEvent::Changed`], always sees the latest state.
 //!
-//! A persistent watch misses changes while there is no connection, and `zookeeper-client` 0.11 does not
-//! restore it. This module therefore sets the watch again after each reconnect, and the reader is asked to
-//! read everything again. The same happens if the reader falls behind: events that do not fit into the queue
-//! are dropped, and `Watching` follows.
+//! A persistent watch misses changes while there is no connection, even if it is restored with `setWatches2`.
+//! Each new connection therefore sets it anew, and the reader is asked to read everything again. The same
+//! happens if the reader falls behind: events that do not fit into the queue are dropped, and `Watching`
+//! follows.
+//!
+//! Invariant: an event is queued before any response that shows its change, unless the watch is emulated
+//! (`one_shot`).
 
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 
+use streamkeeper_zk_client::proto::EventType;
 use tokio::sync::mpsc;
-use tracing::debug;
-use zookeeper_client as zk;
 
+use crate::dispatcher::Dispatcher;
 use crate::error::Error;
 use crate::metrics::Counters;
-use crate::one_shot;
-use crate::runtime::runtime;
-use crate::session::{Inner, ZooKeeper, pause};
-use crate::status::State;
+use crate::session::ZooKeeper;
+use crate::watchers::WatcherKey;
 
 /// Capacity of the event queue. Further events collapse into one [`WatchEvent::Watching`].
 const QUEUE_CAPACITY: usize = 4096;
 
-/// How long to wait for a connection before checking whether the watch still has a receiver.
-const RECEIVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The last slots of the queue are reserved for that `Watching`, and for the error that ends the watch.
+const RESERVED_SLOTS: usize = 2;
 
 /// Whether a watch covers one znode or a subtree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,15 +47,22 @@ pub enum WatchEvent {
         /// The znode's path.
         path: String,
         /// The kind of change.
-        event: zk::EventType,
+        event: EventType,
     },
 }
 
 /// A stream of watch events. It ends when the ZooKeeper handle is closed or dropped, or after an error.
-#[derive(Debug)]
 pub struct Watch {
     receiver: mpsc::Receiver<Result<WatchEvent, Error>>,
     counters: Arc<Counters>,
+    dispatcher: Dispatcher,
+    key: WatcherKey,
+}
+
+impl std::fmt::Debug for Watch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Watch").field("path", &self.key.path).finish_non_exhaustive()
+    }
 }
 
 impl Watch {
@@ -82,6 +89,7 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
+        self.dispatcher.remove_watcher(&self.key);
         self.counters.record_watch_end();
     }
 }
@@ -90,154 +98,38 @@ impl ZooKeeper {
     /// Watches `path` until the stream is dropped. Falls back to one-shot watches on a server without
     /// persistent watches.
     pub fn watch(&self, path: &str, mode: WatchMode) -> Result<Watch, Error> {
+        self.check_path("watch", path)?;
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        let task = WatchTask { inner: Arc::downgrade(&self.inner), path: path.to_owned(), mode, sender };
-        runtime()?.spawn(task.run());
+        let dispatcher = self.inner.dispatcher.clone();
+        let key = dispatcher.add_watcher(path, mode, EventQueue(sender));
         let counters = self.inner.counters.clone();
         counters.record_watch_start();
-        Ok(Watch { receiver, counters })
+        Ok(Watch { receiver, counters, dispatcher, key })
     }
 }
 
-/// Why a watch loop ended.
-pub(crate) enum WatchEnd {
-    /// The receiver or the handle was dropped.
-    Abandoned,
-    /// The watch must be set again.
-    Retry,
-    /// The watch cannot be set.
-    Failed(Error),
-}
+/// The sending half of a watch's bounded event queue. It never waits, so a slow reader cannot stall the session.
+#[derive(Clone)]
+pub(crate) struct EventQueue(mpsc::Sender<Result<WatchEvent, Error>>);
 
-struct WatchTask {
-    inner: Weak<Inner>,
-    path: String,
-    mode: WatchMode,
-    sender: mpsc::Sender<Result<WatchEvent, Error>>,
-}
-
-impl WatchTask {
-    async fn run(self) {
-        let mut persistent = true;
-        loop {
-            let Some(client) = self.client().await else { return };
-            let ended = if persistent {
-                self.follow_persistent_watch(client).await
-            } else {
-                drop(client);
-                one_shot::follow(&self.inner, &self.path, self.mode, &EventSender(&self.sender)).await
-            };
-            match ended {
-                WatchEnd::Abandoned => return,
-                WatchEnd::Retry => pause(Duration::from_millis(20)).await,
-                WatchEnd::Failed(Error::Unimplemented { .. }) if persistent => {
-                    debug!(
-                        "{}: the server has no persistent watches; falling back to one-shot watches",
-                        self.path
-                    );
-                    persistent = false;
-                }
-                WatchEnd::Failed(error) => {
-                    let _ = self.sender.send(Err(error)).await;
-                    return;
-                }
-            }
+impl EventQueue {
+    /// Queues `event`, or `Watching` in its place if the queue is full.
+    pub(crate) fn push(&self, event: WatchEvent) {
+        match self.0.capacity() {
+            // The newest event is an unread `Watching`, which covers this change too.
+            ..RESERVED_SLOTS => {}
+            RESERVED_SLOTS => self.send(Ok(WatchEvent::Watching)),
+            _ => self.send(Ok(event)),
         }
     }
 
-    /// Waits for a connected client. Returns `None` if the watch has to end, as when its receiver is dropped.
-    async fn client(&self) -> Option<zk::Client> {
-        loop {
-            if self.sender.is_closed() {
-                return None;
-            }
-            let inner = self.inner.upgrade()?;
-            let connecting = inner.client(RECEIVER_CHECK_INTERVAL, "watch");
-            match connecting.await {
-                Ok(client) => return Some(client),
-                Err(error) if error.is_unconnected() => {}
-                Err(error) => {
-                    let closed = inner.status.borrow().state == State::Closed && error == Error::Closed;
-                    if !closed {
-                        let _ = self.sender.send(Err(error)).await;
-                    }
-                    return None;
-                }
-            }
-        }
+    /// Queues the error that ends the watch.
+    pub(crate) fn fail(self, error: Error) {
+        self.send(Err(error));
     }
 
-    /// Sets a persistent watch, and follows it until the connection is lost.
-    async fn follow_persistent_watch(&self, client: zk::Client) -> WatchEnd {
-        let mode = match self.mode {
-            WatchMode::Node => zk::AddWatchMode::Persistent,
-            WatchMode::Recursive => zk::AddWatchMode::PersistentRecursive,
-        };
-        let mut watcher = match client.watch(&self.path, mode).await {
-            Ok(watcher) => watcher,
-            Err(error) => {
-                return match Error::from_client_error("watch", &self.path, error) {
-                    error if error.is_transient() => WatchEnd::Retry,
-                    error => WatchEnd::Failed(error),
-                };
-            }
-        };
-
-        // Drop the client, because holding it would keep the session open.
-        drop(client);
-        let events = EventSender(&self.sender);
-        if events.send(WatchEvent::Watching, &mut watcher).await.is_err() {
-            return WatchEnd::Abandoned;
-        }
-
-        loop {
-            let event = tokio::select! {
-                event = watcher.changed() => event,
-                () = self.sender.closed() => return WatchEnd::Abandoned,
-            };
-            if event.event_type == zk::EventType::Session {
-                return WatchEnd::Retry;
-            }
-            let event = WatchEvent::Changed { path: event.path, event: event.event_type };
-            match events.send(event, &mut watcher).await {
-                Ok(()) => {}
-                Err(ended) => return ended,
-            }
-        }
-    }
-}
-
-/// The sending half of a watch's bounded event queue.
-pub(crate) struct EventSender<'a>(pub(crate) &'a mpsc::Sender<Result<WatchEvent, Error>>);
-
-impl EventSender<'_> {
-    /// Queues `event`. If the queue is full, drops events until it has capacity, and then sends `Watching`.
-    async fn send(&self, event: WatchEvent, watcher: &mut zk::PersistentWatcher) -> Result<(), WatchEnd> {
-        match self.0.try_send(Ok(event)) {
-            Ok(()) => return Ok(()),
-            Err(mpsc::error::TrySendError::Closed(_)) => return Err(WatchEnd::Abandoned),
-            Err(mpsc::error::TrySendError::Full(_)) => {}
-        }
-        loop {
-            tokio::select! {
-                permit = self.0.reserve() => {
-                    permit.map_err(|_| WatchEnd::Abandoned)?.send(Ok(WatchEvent::Watching));
-                    return Ok(());
-                }
-                event = watcher.changed() => if event.event_type == zk::EventType::Session {
-                    return Err(WatchEnd::Retry);
-                },
-            }
-        }
-    }
-
-    /// Queues `event`, waiting for capacity.
-    pub(crate) async fn send_or_wait(&self, event: WatchEvent) -> Result<(), WatchEnd> {
-        self.0.send(Ok(event)).await.map_err(|_| WatchEnd::Abandoned)
-    }
-
-    /// Waits until the receiver is dropped.
-    pub(crate) async fn closed(&self) {
-        self.0.closed().await;
+    fn send(&self, item: Result<WatchEvent, Error>) {
+        // A slot is free, so this fails only if the watch was dropped.
+        let _ = self.0.try_send(item);
     }
 }

@@ -16,4 +16,3 @@ mod power_loss;
 mod server;
 mod storage;
 mod storage_recovery;
-mod zookeeper_client;

@@ -1,22 +1,28 @@
 //! Sessions and watches against the embedded keeper.
 
+mod connections;
+mod cuts;
 mod operations;
+mod proxy;
 mod secured;
 mod sessions;
 mod watches;
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use streamkeeper_keeper::server::StorageOptions;
 use streamkeeper_keeper::server::{Keeper, ServerOptions};
 use streamkeeper_zookeeper::{Options, State, Status, ZooKeeper, block_on};
 
+use self::proxy::Proxy;
+
 /// Starts a server at `address`, with its data in `directory`.
 fn server(address: Option<SocketAddr>, directory: Option<&Path>) -> Keeper {
     let mut options = ServerOptions::default();
     options.client_addresses = address.map_or(options.client_addresses, |address| vec![address]);
+    options.commands.push("wchp".to_owned());
     options.core.tick_ms = 200;
     options.core.min_session_timeout_ms = 400;
     options.storage = directory.map(StorageOptions::new);
@@ -40,6 +46,22 @@ fn options(address: SocketAddr) -> Options {
 
 fn connect(keeper: &Keeper) -> ZooKeeper {
     block_on(ZooKeeper::connect(options(address(keeper)))).unwrap()
+}
+
+/// Connects through a new proxy.
+fn connect_through(keeper: &Keeper) -> (Proxy, ZooKeeper) {
+    let proxy = Proxy::new(address(keeper));
+    let zookeeper = block_on(ZooKeeper::connect(options(proxy.address))).unwrap();
+    (proxy, zookeeper)
+}
+
+/// Polls until `condition` holds.
+fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 /// Waits for a status without a timeout. The test's time limit catches a hang.

@@ -85,7 +85,7 @@ fn creator_acl_denies_other_clients() {
         ann.with_access(Access::Creator).create("/s", "x", CreateMode::Persistent).await.unwrap();
         assert_eq!(stranger.get("/s").await.unwrap_err(), Error::NoAuth { path: "/s".into() });
         assert_eq!(ann.get("/s").await.unwrap().0, b"x");
-        assert_eq!(ann.acl("/s").await.unwrap().0[0].scheme(), "digest");
+        assert_eq!(&*ann.acl("/s").await.unwrap().0[0].id.scheme, "digest");
     });
 }
 
@@ -101,6 +101,34 @@ fn paths_are_below_the_chroot() {
         tenant.create_all("/a/b").await.unwrap();
         tenant.create_all("/").await.unwrap();
         assert!(root.exists("/of/tenant/a/b").await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn no_path_escapes_the_chroot() {
+    let keeper = server(None, None);
+    let root = connect(&keeper);
+    block_on(async {
+        let tenant = ZooKeeper::connect(Options::new(format!("{}/t", address(&keeper)))).await.unwrap();
+        tenant.create_all("/zookeeper/config").await.unwrap();
+        tenant.set("/zookeeper/config", "own", None).await.unwrap();
+        assert_eq!(root.get("/t/zookeeper/config").await.unwrap().0, b"own");
+
+        for path in ["", "x", "/", "/../x", "/a//b"] {
+            let error = tenant.create(path, "", CreateMode::PersistentSequential).await.unwrap_err();
+            assert!(matches!(error, Error::Refused { .. }), "{path}: {error}");
+            let multi = Multi::new().check("/", 0).create(path, "", CreateMode::Persistent);
+            assert!(matches!(tenant.multi(multi).await, Err(Error::Multi { index: 1, .. })), "{path}");
+        }
+        assert!(matches!(tenant.get("x").await, Err(Error::Refused { .. })));
+        assert_eq!(root.children("/").await.unwrap().0.len(), 2);
+
+        // Created paths are relative to the chroot too.
+        let multi = Multi::new().create("/zookeeper/", "", CreateMode::PersistentSequential);
+        assert_eq!(
+            tenant.multi(multi).await.unwrap(),
+            [Outcome::Created("/zookeeper/0000000001".to_owned())]
+        );
     });
 }
 

@@ -99,7 +99,7 @@ fn tls_session_has_the_identity_of_its_certificate() {
         let own = client.with_access(Access::Creator);
         own.create("/own", vec![b'x'; 900_000], CreateMode::Persistent).await.unwrap();
         let acl = client.acl("/own").await.unwrap().0;
-        assert_eq!((acl[0].scheme(), acl[0].id()), ("x509", "CN=client"));
+        assert_eq!((&*acl[0].id.scheme, &*acl[0].id.id), ("x509", "CN=client"));
         assert_eq!(client.get("/own").await.unwrap().0.len(), 900_000);
         client.create("/here", "", CreateMode::Ephemeral).await.unwrap();
         client.expire_session().await.unwrap();
@@ -124,8 +124,6 @@ fn tls_session_has_the_identity_of_its_certificate() {
 
     server.stop().unwrap();
     wait_for(&client, |status| status.state == State::Suspended);
-    // Wait longer than a watch's `RECEIVER_CHECK_INTERVAL`.
-    std::thread::sleep(Duration::from_millis(2_500));
 
     let server = keeper(directory.path(), &secure);
     let reconnected = wait_for(&client, is_connected);
@@ -219,14 +217,22 @@ fn sasl_credentials_authenticate_to_a_server_that_requires_them() {
     let own = ann.with_access(Access::Creator);
     block_on(own.create("/own", "", CreateMode::Persistent)).unwrap();
     let acl = block_on(ann.acl("/own")).unwrap().0;
-    let mut schemes: Vec<_> = acl.iter().map(|acl| acl.scheme()).collect();
+    let mut schemes: Vec<_> = acl.iter().map(|acl| &*acl.id.scheme).collect();
     schemes.sort_unstable();
     assert_eq!(schemes, ["digest", "sasl"]);
 
     let shown = format!("{:?}", ann.options());
     assert!(shown.contains("ann") && !shown.contains("secret"), "{shown}");
 
-    let refused = block_on(ZooKeeper::connect(options(quorum, login("wrong")))).err().unwrap();
-    assert_eq!(refused, Error::AuthFailed);
+    // A new connection authenticates again.
+    block_on(ann.expire_session()).unwrap();
+    wait_for(&ann, |status| is_connected(status) && status.generation == 2);
+    block_on(own.create("/again", "", CreateMode::Persistent)).unwrap();
+    assert_eq!(block_on(ann.acl("/again")).unwrap().0, acl);
+
+    for security in [login("wrong"), Security::default()] {
+        let refused = block_on(ZooKeeper::connect(options(quorum.clone(), security))).err().unwrap();
+        assert_eq!(refused, Error::AuthFailed);
+    }
     server.stop().unwrap();
 }

@@ -43,8 +43,6 @@ fn server_outage_longer_than_the_timeout_does_not_expire_the_session() {
     let before = zookeeper.status();
 
     keeper.stop().unwrap();
-    // The `zookeeper-client` crate declares the session expired after 7/5 of 4 s. That is not observable, so
-    // sleep.
     std::thread::sleep(Duration::from_secs(7));
     assert_eq!(zookeeper.status().state, State::Suspended);
 
@@ -106,6 +104,22 @@ fn request_without_a_server_fails_as_not_sent() {
     // The handle connects once a server starts at that address.
     let _keeper = server(Some(at), None);
     wait_for(&zookeeper, is_connected);
+}
+
+#[test]
+fn server_restored_from_a_backup_is_accepted_after_a_long_outage() {
+    let at = free_address();
+    let keeper = server(Some(at), None);
+    let short = Options { session_timeout: Duration::from_secs(3), ..options(at) };
+    let zookeeper = block_on(ZooKeeper::connect(short)).unwrap();
+    for _ in 0..20 {
+        block_on(zookeeper.create("/a", "", CreateMode::PersistentSequential)).unwrap();
+    }
+    keeper.stop().unwrap();
+    let empty = server(Some(at), None);
+    wait_for(&zookeeper, |status| is_connected(status) && status.generation == 2);
+    assert_eq!(zookeeper.behind(), None);
+    empty.stop().unwrap();
 }
 
 #[test]

@@ -1,8 +1,13 @@
 //! Tests that a reader that rereads on every watch event sees the latest state.
 
-use streamkeeper_zookeeper::{CreateMode, EventType, Watch, WatchEvent, WatchMode, ZooKeeper, block_on};
+use std::time::Duration;
 
-use crate::{address, connect, is_connected, server, wait_for};
+use streamkeeper_zookeeper::{
+    CreateMode, Error, EventType, Options, Watch, WatchEvent, WatchMode, ZooKeeper, block_on,
+    four_letter_word,
+};
+
+use crate::{address, connect, connect_through, eventually, is_connected, options, server, wait_for};
 
 fn next_event(watch: &mut Watch) -> WatchEvent {
     block_on(watch.next()).unwrap().unwrap()
@@ -48,7 +53,6 @@ fn recursive_watch_reports_changes_in_the_subtree() {
     assert_eq!(next_event(&mut watch), changed("/t/a/b", EventType::NodeDeleted));
 }
 
-/// `zookeeper-client` loses its watches on a reconnect. A change after `Watching` must still be delivered.
 #[test]
 fn watch_is_restored_after_a_server_restart() {
     let directory = tempfile::tempdir().unwrap();
@@ -112,6 +116,105 @@ fn queue_overflow_triggers_a_full_reread() {
                 assert!(events <= 4096, "nothing was dropped, the queue has no bound")
             }
         }
+    }
+}
+
+#[test]
+fn event_is_queued_before_the_response_that_shows_its_change() {
+    let keeper = server(None, None);
+    let (proxy, zookeeper) = connect_through(&keeper);
+    create(&zookeeper, "/n");
+    let mut watch = zookeeper.watch("/n", WatchMode::Node).unwrap();
+    for _ in 0..20 {
+        // The first response on each connection follows `Watching`.
+        while block_on(zookeeper.exists("/n")).is_err() {}
+        assert_eq!(watch.try_next(), Some(Ok(WatchEvent::Watching)));
+        block_on(zookeeper.set("/n", "x", None)).unwrap();
+        assert_eq!(watch.try_next(), Some(Ok(changed("/n", EventType::NodeDataChanged))));
+        proxy.cut();
+    }
+}
+
+#[test]
+fn watches_of_one_path_share_the_servers_watch_until_the_last_is_dropped() {
+    let keeper = server(None, None);
+    let zookeeper = connect(&keeper);
+    let is_watched = || {
+        let watches = four_letter_word(&address(&keeper).to_string(), "wchp", Duration::from_secs(30));
+        watches.unwrap().contains("/shared")
+    };
+    create(&zookeeper, "/shared");
+    let mut tree = zookeeper.watch("/shared", WatchMode::Recursive).unwrap();
+    let mut node = zookeeper.watch("/shared", WatchMode::Node).unwrap();
+    assert_eq!((next_event(&mut node), next_event(&mut tree)), (WatchEvent::Watching, WatchEvent::Watching));
+
+    for path in ["/shared/a", "/shared/a/b"] {
+        create(&zookeeper, path);
+        assert_eq!(tree.try_next(), Some(Ok(changed(path, EventType::NodeCreated))));
+    }
+    let children_changed = Some(Ok(changed("/shared", EventType::NodeChildrenChanged)));
+    assert_eq!((node.try_next(), node.try_next()), (children_changed.clone(), None));
+
+    drop(tree);
+    create(&zookeeper, "/shared/c");
+    assert_eq!(node.try_next(), children_changed);
+    assert!(is_watched());
+    drop(node);
+    eventually("the server's watch is removed", || !is_watched());
+}
+
+#[test]
+fn one_shot_watches_emit_the_same_events_as_persistent_watches() {
+    let keeper = server(None, None);
+    let (proxy, zookeeper) = connect_through(&keeper);
+    proxy.state().lacks_add_watch = true;
+    let mut node = zookeeper.watch("/a", WatchMode::Node).unwrap();
+    let mut tree = zookeeper.watch("/a", WatchMode::Recursive).unwrap();
+    assert_eq!((next_event(&mut node), next_event(&mut tree)), (WatchEvent::Watching, WatchEvent::Watching));
+
+    for (path, at_node) in [
+        ("/a", Some(EventType::NodeCreated)),
+        ("/a/b", Some(EventType::NodeChildrenChanged)),
+        ("/a/b/c", None),
+    ] {
+        create(&zookeeper, path);
+        assert_eq!(next_event(&mut tree), changed(path, EventType::NodeCreated));
+        if let Some(event) = at_node {
+            assert_eq!(next_event(&mut node), changed("/a", event));
+        }
+    }
+
+    // A new connection sets all watches again.
+    proxy.cut();
+    assert_eq!((next_event(&mut node), next_event(&mut tree)), (WatchEvent::Watching, WatchEvent::Watching));
+
+    // Each path comes twice, to check that a fired watch is set again.
+    for path in ["/a/b/c", "/a/b/c", "/a", "/a"] {
+        block_on(zookeeper.set(path, "x", None)).unwrap();
+        assert_eq!(next_event(&mut tree), changed(path, EventType::NodeDataChanged));
+    }
+    for path in ["/a/b/c", "/a/b", "/a"] {
+        block_on(zookeeper.delete(path, None)).unwrap();
+        assert_eq!(next_event(&mut tree), changed(path, EventType::NodeDeleted));
+    }
+    // The root is watched also while it does not exist.
+    create(&zookeeper, "/a");
+    assert_eq!(next_event(&mut tree), changed("/a", EventType::NodeCreated));
+}
+
+#[test]
+fn watches_fail_when_the_session_expires_without_renewal() {
+    let keeper = server(None, None);
+    let zookeeper =
+        block_on(ZooKeeper::connect(Options { renew: false, ..options(address(&keeper)) })).unwrap();
+    let mut earlier = zookeeper.watch("/n", WatchMode::Node).unwrap();
+    assert_eq!(next_event(&mut earlier), WatchEvent::Watching);
+    block_on(zookeeper.expire_session()).unwrap();
+    let later = zookeeper.watch("/n", WatchMode::Node).unwrap();
+    for mut watch in [earlier, later] {
+        let mut events = std::iter::from_fn(|| block_on(watch.next()));
+        assert_eq!(events.find_map(Result::err), Some(Error::SessionExpired));
+        assert_eq!(events.next(), None);
     }
 }
 
