@@ -115,7 +115,7 @@ def large_files(manifest):
     return {state["object"] for state in manifest["states"] if state["object"].endswith(".run")}
 
 
-def test_files_are_shared_across_failures_rescales_savepoints_and_formats(binary, directory, cleanup, store):
+def test_files_are_shared_across_failures_rescales_savepoints_and_restarts(binary, directory, cleanup, store):
     cluster = JoinCluster(binary, directory, store)
     cleanup.callback(cluster.stop_all)
     cluster.start_all()
@@ -141,10 +141,10 @@ def test_files_are_shared_across_failures_rescales_savepoints_and_formats(binary
     cluster.command("savepoint", "dispose", savepoint)
     assert not any(name.startswith("savepoints/") for name in store.names())
 
-    for shares_files, version in [("false", 1), ("true", 4)]:
-        cluster.keys.append(f"execution.checkpointing.shared-files={shares_files}")
-        cluster.running["jm0"].terminate()
-        cluster.running["jm0"].wait(90)
-        cluster.restart("tm0")
-        cluster.start("jm0")
-        assert cluster.advance(job)["v"] == version
+    # A configuration with a removed key still starts.
+    cluster.keys.append("execution.checkpointing.shared-files=false")
+    cluster.running["jm0"].terminate()
+    cluster.running["jm0"].wait(90)
+    cluster.restart("tm0")
+    cluster.start("jm0")
+    assert large_files(cluster.advance(job))

@@ -30,8 +30,6 @@ use crate::rpc::Heartbeat;
 
 const GC_INTERVAL_KEY: &str = "streamkeeper.checkpoint-gc.interval";
 
-const SHARED_FILES_KEY: &str = "execution.checkpointing.shared-files";
-
 const SHUTDOWN_WITH_APPLICATION_KEY: &str = "execution.shutdown-on-application-finish";
 
 /// The key that selects whether the cluster uses a shared ZooKeeper. Unlike in Flink, ZooKeeper is used
@@ -119,12 +117,6 @@ pub const PROCESSES: &[Setting] = &[
         "60 s",
         "how long the set of TaskManagers must be stable before running jobs move to new ones; also the \
          interval of [load balancing](../operations/placement.md#load-balancing)",
-    ),
-    setting(
-        SHARED_FILES_KEY,
-        Kind::Boolean,
-        "true",
-        "`false` on any JobManager: all jobs write full checkpoints, which allow a [rollback](../operations/upgrading.md#rolling-back) to 0.2.0",
     ),
     setting(
         GC_INTERVAL_KEY,
@@ -246,11 +238,6 @@ impl ClusterConfig {
     /// How often the leader removes checkpoints that no job needs; 0: never.
     pub fn gc_interval(&self) -> Duration {
         self.0.duration(GC_INTERVAL_KEY)
-    }
-
-    /// Whether this JobManager lets checkpoints list shared files.
-    pub fn permits_shared_files(&self) -> bool {
-        self.is_true(SHARED_FILES_KEY)
     }
 
     /// How long the set of TaskManagers must be stable before running jobs are spread over new ones.

@@ -14,7 +14,6 @@ use streamkeeper_coordination::election::{ElectionEvent, LeaderDocument};
 use streamkeeper_coordination::jobs::JobsView;
 use streamkeeper_coordination::membership::{JobManagers, TaskManagers};
 
-use super::checkpoint_format::SharedFilesGate;
 use super::connections::Connections;
 use super::dispatcher;
 use super::event::{Event, LeaderEpoch};
@@ -70,7 +69,6 @@ pub(super) struct MainThread {
     leader_document: Option<LeaderDocument>,
     job_managers: Option<Arc<JobManagers>>,
     task_managers: Option<Arc<TaskManagers>>,
-    shared_files: SharedFilesGate,
     jobs: Option<Arc<JobsView>>,
     drains: Option<Arc<Drains>>,
     /// Standbys that watch this leader.
@@ -109,7 +107,6 @@ impl MainThread {
             leader_document: None,
             job_managers: None,
             task_managers: None,
-            shared_files: SharedFilesGate::default(),
             jobs: None,
             drains: None,
             standbys: Vec::new(),
@@ -165,12 +162,10 @@ impl MainThread {
             Event::Leader(leader) => self.on_leader_observed(leader),
             Event::JobManagers(job_managers) => {
                 self.job_managers = Some(job_managers);
-                self.update_checkpoint_format();
                 self.start_leading_if_ready();
             }
             Event::TaskManagers(task_managers) => {
                 self.task_managers = Some(task_managers.clone());
-                self.update_checkpoint_format();
                 self.depose_leader_if_needed();
                 self.start_leading_if_ready();
                 return dispatcher::Event::TaskManagers(task_managers);
@@ -233,12 +228,6 @@ impl MainThread {
             Event::Dispatcher(..) | Event::Stop => {}
         }
         if is_query { dispatcher::Event::Queried } else { dispatcher::Event::Tick }
-    }
-
-    fn update_checkpoint_format(&self) {
-        if let (Some(job_managers), Some(task_managers)) = (&self.job_managers, &self.task_managers) {
-            self.shared_files.update(job_managers, task_managers);
-        }
     }
 
     /// Deposes a leader whose port refuses connections, but only once. If that process leads again, it is
@@ -350,7 +339,6 @@ impl MainThread {
             connections: Arc::new(Connections::new(epoch)),
             slots: Arc::new(Mutex::new(SlotManager::new(self.options.placement.clone()))),
             services: self.options.services.clone(),
-            shared_files: self.shared_files.clone(),
             planner: self.planner.clone(),
             checkpoint_directory: self.options.checkpoint_directory.clone(),
             events: self.events.clone(),

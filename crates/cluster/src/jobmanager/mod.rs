@@ -34,7 +34,6 @@
 
 pub(crate) mod backfill;
 mod catalog;
-mod checkpoint_format;
 mod connections;
 mod default_interval;
 mod dispatcher;
@@ -214,19 +213,6 @@ impl JobManager {
         placement: PlacementOptions,
         planner: Arc<dyn Planner>,
     ) -> Result<Self> {
-        Self::start_with_format(options, placement, true, planner)
-    }
-
-    /// Like [`Self::start_with`]. Without `permits_shared_files`, the cluster's checkpoints keep the format of 0.2.0.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
-    pub fn start_with_format(
-        options: JobManagerOptions,
-        placement: PlacementOptions,
-        permits_shared_files: bool,
-        planner: Arc<dyn Planner>,
-    ) -> Result<Self> {
         let planner = IsolatedPlanner::planner(planner);
         let id = format!("{}-{}", options.name, incarnation());
         let journal = Journal::start(&id, options.journal.as_ref())?;
@@ -253,7 +239,7 @@ impl JobManager {
             rpc_address: rpc_address.clone(),
             rest_address: options.rest_address.clone(),
         };
-        let details = checkpoint_format::job_manager_details(permits_shared_files);
+        let details = serde_json::json!({ crate::PLAN_VERSION: streamkeeper_dataflow::snapshot::plan::LATEST_VERSION });
         let zookeeper_watches = watches::follow(&cluster, candidate, details, events.clone())?;
         let catalog = CatalogCache::start(&cluster, planner.clone(), journal.clone())?;
         let start_message = format!(

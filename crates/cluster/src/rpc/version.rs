@@ -17,10 +17,6 @@ pub const PROTOCOL: u32 = 12;
 /// The oldest protocol version that this build supports.
 pub(crate) const MIN_PROTOCOL: u32 = 12;
 
-/// The key in the details of a process's znode that says whether it permits checkpoints with shared files. Release
-/// 0.2.0 lacks it.
-pub(crate) const SHARED_FILES: &str = "shared_files";
-
 /// Whether a TaskManager with these details in its znode runs the previous release.
 pub(crate) fn is_previous_release(details: &Value) -> bool {
     let Some(protocol) = details["protocol"].as_u64() else { return false };

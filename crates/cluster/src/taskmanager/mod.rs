@@ -165,7 +165,6 @@ impl TaskManager {
             details: serde_json::json!({
                 "version": env!("CARGO_PKG_VERSION"),
                 "protocol": crate::PROTOCOL,
-                crate::rpc::version::SHARED_FILES: true,
                 crate::PLAN_VERSION: streamkeeper_dataflow::snapshot::plan::LATEST_VERSION,
                 "warnings": options.warnings,
                 ZONE_KEY: host.zone,

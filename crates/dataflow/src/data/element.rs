@@ -49,27 +49,10 @@ pub struct Barrier {
     pub config: Arc<ConfigSnapshot>,
     /// The savepoint directory, or `None` to write to the job's checkpoint directory.
     pub savepoint: Option<String>,
-    /// The base of an incremental checkpoint: the latest completed checkpoint, whose files it may reference.
-    /// 0 means that there is no base yet, but this checkpoint may become one. `None` requires a
-    /// self-contained snapshot. The highest bit is not part of the id: it permits shared files.
+    /// The base of an incremental checkpoint: the latest completed checkpoint, whose
+    /// [shared files](crate::base::shared_file) it may list. With a base of 0, stored files are checked before
+    /// they are reused. `None` requires full snapshots, which list no files.
     pub builds_on: Option<CheckpointId>,
-}
-
-/// The bit of [`Barrier::builds_on`] that permits [shared files](crate::base::shared_file). `Barrier` is a released
-/// exhaustive struct, so it cannot get a field for that. Release 0.2.0 never sets the bit, and takes such a base for
-/// an unknown checkpoint.
-const SHARED_FILES_BIT: CheckpointId = 1 << 63;
-
-impl Barrier {
-    /// Lets the snapshots list shared files. With a `base` of 0, stored files are checked before they are reused.
-    pub(crate) fn permit_shared_files(&mut self, base: CheckpointId) {
-        self.builds_on = Some(base | SHARED_FILES_BIT);
-    }
-
-    /// The base of a checkpoint that may list shared files. `None` requires full snapshots in the format of 0.2.0.
-    pub(crate) fn shared_files_base(&self) -> Option<CheckpointId> {
-        self.builds_on?.checked_sub(SHARED_FILES_BIT)
-    }
 }
 
 /// One message on a channel.

@@ -170,8 +170,7 @@ impl ExecutorLoop {
             return;
         }
 
-        // A master that permits shared files also expands fingerprints.
-        if let (Some(_), Ok(states)) = (pending.base, &mut result) {
+        if let Ok(states) = &mut result {
             fingerprints::deduplicate(states);
         }
         let tasks = pending.tasks.iter().copied().collect();

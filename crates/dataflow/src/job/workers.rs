@@ -78,11 +78,6 @@ pub trait Workers: Send {
         Ok(state)
     }
 
-    /// Whether every process that may restore the job can read checkpoints with shared files.
-    fn supports_shared_files(&self) -> bool {
-        true
-    }
-
     /// Whether the job runs without a cluster, so that nothing restarts its master after a failure.
     fn is_in_process(&self) -> bool {
         false

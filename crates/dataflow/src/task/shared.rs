@@ -478,7 +478,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.chain.before_stop(&mut self.out)?;
         }
 
-        let base = barrier.shared_files_base();
+        let base = barrier.builds_on;
         if let Some(latest) = base {
             self.head.operator.builds_on(latest);
             self.chain.builds_on(latest);

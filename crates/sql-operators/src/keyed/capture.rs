@@ -1,7 +1,7 @@
 //! Captures keyed state for a checkpoint: as its [runs](super::cold), or as a full snapshot.
 //!
-//! A full snapshot has all rows as frames, which release 0.2.0 can restore. It is written while a cluster has
-//! such a process, if incremental checkpoints are disabled, and by a bounded job without earlier checkpoints.
+//! A full snapshot has all rows as frames. It is written if incremental checkpoints are disabled, and by a
+//! bounded job without earlier checkpoints.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;

@@ -45,7 +45,6 @@ pub(crate) struct Control {
     pub(crate) aborted: BTreeSet<CheckpointId>,
     /// Why the master restarted the job although no task had failed.
     pub(crate) restart_reason: Option<String>,
-    has_earlier_release: bool,
 }
 
 #[derive(Clone, Default)]
@@ -101,10 +100,6 @@ impl Workers for MasterView {
             _ => {}
         }
         control.orders[worker.parse::<usize>().expect("an index")].push_back((order, self.graph.clone()));
-    }
-
-    fn supports_shared_files(&self) -> bool {
-        !self.control.get().has_earlier_release
     }
 
     fn restarts(&mut self, reason: &streamkeeper_dataflow::Error) {
@@ -166,7 +161,6 @@ impl Cluster {
             storage: Arc::new(CheckpointStorage::in_memory(LINEAGE).expect("a storage")),
             clock,
         };
-        cluster.control.get().has_earlier_release = scenario.table == Some(IdleTable::RollingUpgrade);
         (0..scenario.workers).for_each(|index| cluster.start_process(index));
         cluster.start_master(StartMode::Fresh);
         cluster

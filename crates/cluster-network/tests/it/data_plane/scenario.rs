@@ -35,8 +35,6 @@ pub(crate) enum IdleTable {
     Unchanged,
     /// The positions of the splits advance once without rows, at [`POSITION_ADVANCE_MS`].
     PositionAdvances,
-    /// A process of the cluster runs release 0.2.0.
-    RollingUpgrade,
 }
 
 pub(crate) const POSITION_ADVANCE_MS: i64 = 400_000;
@@ -305,7 +303,7 @@ impl Scenario {
 
     /// Generates the job of a materialized table, whose input pauses for 20 minutes after its last row.
     pub(crate) fn table_from_seed(seed: u64) -> Self {
-        let tables = [IdleTable::Unchanged, IdleTable::PositionAdvances, IdleTable::RollingUpgrade];
+        let tables = [IdleTable::Unchanged, IdleTable::PositionAdvances];
         let mut scenario = Self {
             table: Some(tables[seed as usize % tables.len()]),
             earliest_end_ms: 1_200_000,

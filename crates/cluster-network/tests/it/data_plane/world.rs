@@ -164,11 +164,9 @@ impl World {
         self.ledger.check_sources_complete(&self.scenario, *last)?;
 
         let max_delay_ms = 300_000 + SETTLING_TIME_MS;
-        let end_ms = self.scenario.earliest_end_ms;
         let (earliest_ms, latest_ms) = match table {
             IdleTable::Unchanged => (0, 0),
             IdleTable::PositionAdvances => (POSITION_ADVANCE_MS, POSITION_ADVANCE_MS + max_delay_ms),
-            IdleTable::RollingUpgrade => (end_ms - max_delay_ms, end_ms),
         };
         let expected = earliest_ms..=latest_ms.max(self.last_fault_ms + SETTLING_TIME_MS);
         if !expected.contains(&self.last_checkpoint_ms) {

@@ -27,7 +27,6 @@ use std::sync::{Arc, Mutex};
 use streamkeeper_cluster_common::journal::{Journal, JournalEntry};
 use streamkeeper_dataflow::base::job_id::JobId;
 
-use super::checkpoint_format::SharedFilesGate;
 use super::connections::Connections;
 use super::dispatcher;
 use super::event::Event;
@@ -47,7 +46,6 @@ pub(crate) struct LeaderContext {
     pub(crate) planner: Arc<dyn Planner>,
     /// The cluster's `execution.checkpointing.dir`.
     pub(crate) checkpoint_directory: PathBuf,
-    pub(crate) shared_files: SharedFilesGate,
     pub(crate) events: Sender<Event>,
     pub(crate) journal: Journal,
 }

@@ -259,10 +259,6 @@ impl Workers for JobWorkers {
         Ok(state)
     }
 
-    fn supports_shared_files(&self) -> bool {
-        self.context.shared_files.is_open()
-    }
-
     fn job_id(&self) -> Option<String> {
         Some(self.job.to_string())
     }

@@ -72,7 +72,7 @@ struct State {
 /// The snapshots of a process for one barrier.
 pub(crate) struct ProcessSnapshot {
     pub(crate) checkpoint: CheckpointId,
-    /// The barrier's [`shared_files_base`](crate::data::element::Barrier::shared_files_base).
+    /// The barrier's [`builds_on`](crate::data::element::Barrier::builds_on).
     pub(crate) base: Option<CheckpointId>,
     pub(crate) operators: Vec<(String, SnapshotFn)>,
 }

@@ -105,8 +105,8 @@ pub(super) fn manifest_of(checkpoint: CheckpointId, states: Vec<StateEntry>) -> 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Completed,
-    /// Completed in the format of release 0.2.0.
-    HeldBack,
+    /// Completed with full snapshots, as with incremental checkpoints disabled.
+    Full,
     Aborted,
     StoreDown,
     /// The master dies between the manifest and the pointer.
@@ -180,7 +180,7 @@ impl Simulation {
         self.last_checkpoint += 1;
         let checkpoint = self.last_checkpoint;
         let mut base = Some(self.latest());
-        if outcome == Outcome::HeldBack {
+        if outcome == Outcome::Full {
             self.workers.iter().for_each(Worker::download);
             self.objects.clear();
             base = None;
@@ -259,7 +259,7 @@ impl Simulation {
                 self.zombies.iter().for_each(|zombie| zombie.shared.uploader().upload(&late.file));
             }
             15..18 => {
-                let outcomes = [Outcome::Aborted, Outcome::StoreDown, Outcome::MasterLost, Outcome::HeldBack];
+                let outcomes = [Outcome::Aborted, Outcome::StoreDown, Outcome::MasterLost, Outcome::Full];
                 let outcome = self.random.pick(&outcomes);
                 self.checkpoint(outcome);
             }

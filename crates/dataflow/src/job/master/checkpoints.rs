@@ -101,8 +101,8 @@ impl Master {
 
     pub(super) fn on_write_backlog(&mut self, worker: &WorkerId, exists: bool) -> Option<StopReason> {
         // A full snapshot copies all keys, so writing some of them earlier gains nothing.
-        let lists_files = self.config.incremental && self.workers.supports_shared_files();
-        self.coordinator.preparation.on_report(worker, exists && lists_files, self.clock.steady_ms());
+        let has_backlog = exists && self.config.incremental;
+        self.coordinator.preparation.on_report(worker, has_backlog, self.clock.steady_ms());
         self.step_coordinator(Event::Tick)
     }
 
@@ -112,12 +112,7 @@ impl Master {
         }
         let is_savepoint = barrier.savepoint.is_some();
         let base = if self.needs_full_checkpoint || is_savepoint { 0 } else { self.latest.unwrap_or(0) };
-        if self.workers.supports_shared_files() {
-            barrier.permit_shared_files(base);
-        } else if !is_savepoint && !barrier.kind.ends_job() {
-            // Workers of release 0.2.0 keep writing deltas. All others write full snapshots.
-            barrier.builds_on = Some(base);
-        }
+        barrier.builds_on = Some(base);
     }
 
     fn trigger(&mut self, mut barrier: Barrier, now: Timestamp) {

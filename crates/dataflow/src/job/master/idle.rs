@@ -2,7 +2,6 @@
 //!
 //! Invariant: an idle report is valid until its worker withdraws it, or a region restarts. A later checkpoint
 //! does not invalidate it, because with back-to-back checkpoints each report arrives after the next trigger.
-//! A worker of a release before 0.2.0 never reports, so its jobs take every checkpoint.
 //!
 //! An idle job writes nothing. The master only checks at intervals that its latest checkpoint still exists.
 
@@ -43,8 +42,7 @@ impl Master {
         }
         self.idle_check_at = Some(now + IDLE_CHECK_INTERVAL_MS);
 
-        // Release 0.2.0, the last without shared files, does not report a position that advances without rows.
-        if !self.workers.supports_shared_files() || !self.has_checkpoint_files() {
+        if !self.has_checkpoint_files() {
             self.idle_workers.clear();
             self.set_idle(false);
         }
