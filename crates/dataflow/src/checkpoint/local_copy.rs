@@ -59,8 +59,12 @@ impl LocalCopies {
 
     /// Records the files that this process contributed to a checkpoint, including inherited and reserved
     /// ones.
-    pub(super) fn on_checkpoint_written(&self, checkpoint: CheckpointId, states: &[StateEntry]) {
-        let files = states.iter().filter_map(|state| file_name(&state.object)).collect();
+    pub(super) fn on_checkpoint_written<'a>(
+        &self,
+        checkpoint: CheckpointId,
+        objects: impl Iterator<Item = &'a String>,
+    ) {
+        let files = objects.filter_map(|object| file_name(object)).collect();
         lock(&self.files_by_checkpoint).insert(checkpoint, files);
     }
 

@@ -323,7 +323,7 @@ impl CheckpointStorage {
         }
         states.extend(files);
         if let Some(local) = &self.local {
-            local.on_checkpoint_written(checkpoint, &states);
+            local.on_checkpoint_written(checkpoint, states.iter().map(|entry| &entry.object));
         }
         fault::point("state-written");
         Ok(states)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::live_config::ConfigSnapshot;
+use super::transaction_marker::TransactionMarker;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
 
@@ -71,6 +72,8 @@ pub enum Control {
     Watermark(Timestamp),
     /// A checkpoint barrier.
     Barrier(Barrier),
+    /// A transaction marker, from which a task learns where its input is a consistent cut.
+    Marker(TransactionMarker),
     /// The channel is idle, and is excluded from the combined watermark until `Active`.
     Idle,
     /// The channel is active, and counts towards the combined watermark again.

@@ -60,7 +60,7 @@ use crate::checkpoint::storage::CheckpointStorage;
 use crate::graph::{JobGraph, Vertex};
 use crate::monitoring::metrics::TaskMetrics;
 use crate::monitoring::stall::BlockedTasks;
-use crate::snapshot::entry::StateEntry;
+use crate::snapshot::acknowledgement::WrittenState;
 use crate::spill::memory::StateMemory;
 use crate::task::mailbox::Mail;
 use crate::task::{TaskEvent, TaskSetup};
@@ -124,7 +124,7 @@ pub struct ExecutionPlan {
 enum Event {
     Order(Order),
     Task(TaskEvent),
-    Written(CheckpointId, Result<Vec<StateEntry>, String>),
+    Written(CheckpointId, Result<WrittenState, String>),
     Inventory(Box<dyn FnOnce(Inventory) + Send>),
     LeaderLost,
     Replan(ExecutionPlan),
@@ -330,9 +330,7 @@ impl ExecutorLoop {
             Event::Replan(plan) => self.replan(plan),
             Event::Pause(pause) => self.pause(pause),
             Event::Notice(notice) => self.report(Report::Notice(notice)),
-            Event::WriteBacklog(exists) => {
-                self.report(Report::Progress(order::WRITE_BACKLOG, exists.then_some(0)))
-            }
+            Event::WriteBacklog(exists) => self.report(Report::WriteBacklog(exists)),
             Event::FilesMerged => self.on_files_merged(),
             Event::ReportStalls(reports) => self.stall_reports = Some(reports),
             Event::ReportIdle(listener) => self.activity.listener = Some(listener),
@@ -389,10 +387,8 @@ impl ExecutorLoop {
                 self.snapshots.close_completed(savepoint);
             }
             Order::Aborted(checkpoint) => self.abort(checkpoint),
-            Order::Resume(vertices) if vertices.contains(&order::FENCED_OPERATORS) => self.advance_fences(),
-            Order::Resume(vertices) if vertices.contains(&order::WRITE_BACKLOG.vertex) => {
-                self.memory.backlog().prepare_checkpoint();
-            }
+            Order::AdvanceFences => self.advance_fences(),
+            Order::PrepareCheckpoint => self.memory.backlog().prepare_checkpoint(),
             Order::Resume(vertices) => {
                 let tasks = self.tasks.values_mut().filter(|task| vertices.contains(&task.id.vertex));
                 tasks.for_each(HostedTask::resume);
@@ -529,6 +525,7 @@ impl ExecutorLoop {
                 base,
                 savepoint,
                 state,
+                status,
                 rescale_pause,
                 has_backlog,
                 is_declined,
@@ -549,14 +546,10 @@ impl ExecutorLoop {
                 }
                 self.highest_checkpoint = self.highest_checkpoint.max(checkpoint);
                 if is_declined {
-                    return self.report(Report::Snapshot {
-                        checkpoint,
-                        tasks: Vec::new(),
-                        states: Vec::new(),
-                    });
+                    return self.report(Report::Declined(checkpoint));
                 }
 
-                self.snapshots.add(checkpoint, task, state, base, savepoint);
+                self.snapshots.add(checkpoint, task, state, status, base, savepoint);
                 let lacks_snapshot = |hosted: &HostedTask| {
                     !matches!(hosted.state, TaskState::Exited(_))
                         && !self.snapshots.has_snapshot(checkpoint, hosted.id)

@@ -17,7 +17,7 @@ use crate::base::notice::Notice;
 use crate::base::time::Timestamp;
 use crate::data::element::Barrier;
 use crate::data::live_config::ConfigSnapshot;
-use crate::snapshot::entry::StateEntry;
+use crate::snapshot::acknowledgement::{SnapshotStatus, WrittenState};
 use crate::task::BarrierTimings;
 
 /// A worker and its data exchange address.
@@ -50,15 +50,6 @@ pub struct Deployment {
     pub limits: Vec<(Subtask, Timestamp)>,
 }
 
-/// The pseudo vertex with which [`Order::Resume`] advances all [fences](crate::graph::fence). `Order` is a
-/// released exhaustive enum, so it cannot get a variant for that.
-pub(crate) const FENCED_OPERATORS: VertexId = u32::MAX as VertexId;
-
-/// The pseudo task that stands for a worker's [write backlog](crate::spill::backlog). Its
-/// [`Report::Progress`] has a value while there is a backlog, and [`Order::Resume`] with its vertex prepares
-/// a checkpoint. Release 0.2.0 ignores both.
-pub(crate) const WRITE_BACKLOG: TaskId = TaskId { vertex: FENCED_OPERATORS - 1, subtask: 0, attempt: 0 };
-
 /// A command from the job master to a worker.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Order {
@@ -81,6 +72,10 @@ pub enum Order {
     Aborted(CheckpointId),
     /// Resume the tasks of these vertices that are paused after a rescale barrier.
     Resume(BTreeSet<VertexId>),
+    /// Move each [fence](crate::graph::fence) one step, although no checkpoint has completed.
+    AdvanceFences,
+    /// A checkpoint is due, so operators must write their [backlogs](crate::spill::backlog).
+    PrepareCheckpoint,
     /// The job has finished: all tasks exit.
     Exit,
 }
@@ -105,12 +100,15 @@ pub enum Report {
     Snapshot {
         /// The checkpoint's id.
         checkpoint: CheckpointId,
-        /// The acknowledged tasks. An empty list declines the checkpoint. A master of an earlier release lets
-        /// such a checkpoint time out instead.
+        /// The acknowledged tasks.
         tasks: Vec<TaskId>,
         /// The locations of the tasks' state.
-        states: Vec<StateEntry>,
+        state: WrittenState,
+        /// The tasks' further findings at the barrier.
+        status: SnapshotStatus,
     },
+    /// A task has declined this checkpoint.
+    Declined(CheckpointId),
     /// The state of this worker's tasks could not be written.
     SnapshotFailed {
         /// The checkpoint's id.
@@ -124,6 +122,8 @@ pub enum Report {
     Quiet(TaskId, String),
     /// Local tasks are making progress restoring large state. Repeated while that lasts.
     Restoring,
+    /// Whether the worker has a [write backlog](crate::spill::backlog). Repeated while it has one.
+    WriteBacklog(bool),
 }
 
 /// A worker's tasks and checkpoint progress for one job, reported to a master that adopts the job.

@@ -11,7 +11,7 @@ use super::{Event, ExecutorLoop};
 use crate::base::ids::{CheckpointId, TaskId};
 use crate::checkpoint::savepoint;
 use crate::checkpoint::shared_files::ProcessSnapshot;
-use crate::snapshot::entry::StateEntry;
+use crate::snapshot::acknowledgement::{SnapshotStatus, WrittenState};
 use crate::snapshot::fingerprints;
 use crate::snapshot::state::SnapshotFn;
 use crate::task::TaskEvent;
@@ -20,6 +20,7 @@ use crate::task::TaskEvent;
 struct PendingSnapshot {
     tasks: BTreeSet<TaskId>,
     snapshots: Vec<(String, SnapshotFn)>,
+    status: SnapshotStatus,
     /// The thread that is writing the state.
     writer: Option<JoinHandle<()>>,
     /// The write has started, and may have finished.
@@ -45,6 +46,7 @@ impl Snapshots {
         checkpoint: CheckpointId,
         task: TaskId,
         state: Vec<(String, SnapshotFn)>,
+        status: SnapshotStatus,
         base: Option<CheckpointId>,
         savepoint: Option<String>,
     ) {
@@ -52,6 +54,7 @@ impl Snapshots {
             let pending = self.pending.entry(checkpoint).or_default();
             pending.tasks.insert(task);
             pending.snapshots.extend(state);
+            pending.status.merge(status);
             pending.base = base;
             pending.savepoint = savepoint;
         }
@@ -134,7 +137,8 @@ impl ExecutorLoop {
             let written = match savepoint {
                 None => files.write_checkpoint(&storage, snapshot, &extend_timeout),
                 Some(path) => savepoint::storage(&path)
-                    .and_then(|target| files.write_savepoint(&storage, &target, snapshot)),
+                    .and_then(|target| files.write_savepoint(&storage, &target, snapshot))
+                    .map(WrittenState::from),
             };
             let _ = events.send(Event::Written(checkpoint, written.map_err(|e| e.to_string())));
         };
@@ -148,11 +152,7 @@ impl ExecutorLoop {
         }
     }
 
-    pub(super) fn on_written(
-        &mut self,
-        checkpoint: CheckpointId,
-        mut result: Result<Vec<StateEntry>, String>,
-    ) {
+    pub(super) fn on_written(&mut self, checkpoint: CheckpointId, result: Result<WrittenState, String>) {
         let Some(pending) = self.snapshots.pending.get_mut(&checkpoint) else { return };
         if let Some(writer) = pending.writer.take() {
             // Join the writer, which has sent its result and is about to exit.
@@ -170,12 +170,13 @@ impl ExecutorLoop {
             return;
         }
 
-        if let Ok(states) = &mut result {
-            fingerprints::deduplicate(states);
-        }
         let tasks = pending.tasks.iter().copied().collect();
+        let status = std::mem::take(&mut pending.status);
         self.report(match result {
-            Ok(states) => Report::Snapshot { checkpoint, tasks, states },
+            Ok(mut state) => {
+                fingerprints::deduplicate(&mut state.entries);
+                Report::Snapshot { checkpoint, tasks, state, status }
+            }
             Err(reason) => Report::SnapshotFailed { checkpoint, reason },
         });
     }

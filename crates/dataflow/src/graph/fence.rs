@@ -15,12 +15,12 @@
 //!
 //! Invariant: every process derives the same fence from the same manifests and orders.
 
+use std::collections::BTreeSet;
+
 use crate::base::ids::VertexId;
 use crate::graph::JobGraph;
 use crate::processing::pacing::Position;
-use crate::processing::pacing::stored::{
-    Content, IN_FLIGHT_UID, Label, Marker, marked_fence, restoring_operator,
-};
+use crate::processing::pacing::stored::{Content, IN_FLIGHT_UID, Label, restoring_operator};
 use crate::snapshot::entry::StateEntry;
 use crate::snapshot::manifest::Manifest;
 
@@ -61,8 +61,8 @@ pub(crate) fn position_after_checkpoint(
     Some(displaced.into_iter().max()?.min(fence))
 }
 
-/// Whether the `states` of all tasks show that no replayed row is queued at or after any fence.
-pub(crate) fn can_advance(graph: &JobGraph, states: &[StateEntry]) -> bool {
+/// Whether the `states` of all tasks show that no replayed row is queued at or after any of the `fences`.
+pub(crate) fn can_advance(graph: &JobGraph, states: &[StateEntry], fences: &BTreeSet<Position>) -> bool {
     let has_replayed_rows = |entry: &&StateEntry| {
         entry.uid == IN_FLIGHT_UID
             && Label::decode(&entry.fingerprint).is_some_and(|label| label.content == Content::ReplayedRows)
@@ -73,8 +73,7 @@ pub(crate) fn can_advance(graph: &JobGraph, states: &[StateEntry]) -> bool {
     let regions = graph.regions();
     let is_passed =
         |fence: Position| queues.iter().all(|queue| *queue < fence || regions[queue.0] != regions[fence.0]);
-    let mut markers = states.iter().filter(|entry| Marker::Fenced.matches(entry));
-    markers.all(|marker| marked_fence(marker).is_some_and(is_passed))
+    fences.iter().copied().all(is_passed)
 }
 
 fn operators_with_displaced_rows(

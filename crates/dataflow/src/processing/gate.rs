@@ -481,10 +481,8 @@ impl<B: Rows> Gate<B> {
                 }
                 self.advance_watermark()
             }
+            Control::Marker(marker) => self.on_marker(channel_index, marker),
             Control::Barrier(barrier) => {
-                if let Some(marker) = TransactionMarker::from_barrier(&barrier) {
-                    return self.on_marker(channel_index, marker);
-                }
                 if barrier.checkpoint <= self.closed_checkpoint {
                     return GateEvent::Nothing;
                 }

@@ -207,7 +207,9 @@ impl<B: Batch> SidePort for TypedSidePort<B> {
     }
 
     fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
-        if self.is_for_dead_letters && !matches!(control, Control::Barrier(_) | Control::End) {
+        if self.is_for_dead_letters
+            && !matches!(control, Control::Barrier(_) | Control::Marker(_) | Control::End)
+        {
             return Ok(());
         }
         self.edges.broadcast(control)

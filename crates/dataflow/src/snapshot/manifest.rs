@@ -96,6 +96,19 @@ impl Manifest {
         }
     }
 
+    /// Protects these objects from deletion, although a restore does not read them.
+    pub(crate) fn reserve(&mut self, objects: BTreeSet<String>) {
+        if !objects.is_empty() {
+            self.names.insert(RESERVED_FILES_KEY.to_owned(), Vec::from_iter(objects).join("\n"));
+        }
+    }
+
+    /// The objects that the checkpoint lists or reserves. A reserved object need not exist.
+    pub fn protected_objects(&self) -> BTreeSet<&str> {
+        let reserved = self.names.get(RESERVED_FILES_KEY).into_iter().flat_map(|objects| objects.lines());
+        self.states.iter().map(|entry| entry.object.as_str()).chain(reserved).collect()
+    }
+
     /// Serializes the manifest as JSON.
     ///
     /// # Errors
@@ -153,7 +166,10 @@ impl Manifest {
     }
 }
 
-/// The key of the plan in [`Manifest::names`]. Earlier releases ignore it, and retain it when they copy a manifest.
+/// The key in [`Manifest::names`] that lists the reserved objects, one per line.
+const RESERVED_FILES_KEY: &str = "$reserved-files";
+
+/// The key of the plan in [`Manifest::names`].
 pub(crate) const PLAN_KEY: &str = "$plan";
 
 /// The key in [`Manifest::names`] that is present once a job has had a dead-letter table. The retraction of a

@@ -3,10 +3,11 @@
 //! - [`state`]: writing and restoring an operator's state; [`increment`]: the deltas of custom operators
 //! - [`frames`]: the encoding of state; [`parts`]: splitting large state
 //! - [`manifest`]: the metadata, with an [`entry`] per state, and the [`plan`] of a SQL job
-//! - [`fingerprints`]: storing each fingerprint once; [`reservations`]: uploads that no entry lists yet
+//! - [`fingerprints`]: storing each fingerprint once; [`acknowledgement`]: a worker's part of a manifest
 //! - [`undo_log`]: the records that revert external effects to a checkpoint
 //! - [`event_time`]: lowering the stored watermarks at a restore
 
+pub mod acknowledgement;
 pub mod entry;
 pub mod event_time;
 pub(crate) mod fingerprints;
@@ -16,7 +17,6 @@ pub mod increment;
 pub mod manifest;
 pub(crate) mod parts;
 pub mod plan;
-pub(crate) mod reservations;
 pub mod sink_results;
 pub mod state;
 pub mod undo_log;

@@ -47,6 +47,7 @@ use crate::processing::chain::ChainLink;
 use crate::processing::output::MakeSidePort;
 use crate::processing::pacing::queue::QueuedRows;
 use crate::processing::pacing::replay::InputDecoder;
+use crate::snapshot::acknowledgement::SnapshotStatus;
 use crate::snapshot::event_time::EventTimeReset;
 use crate::snapshot::state::{RestoredState, SnapshotFn, StateSegment};
 use crate::snapshot::undo_log::UndoLogStore;
@@ -82,6 +83,7 @@ pub(crate) enum TaskEvent {
         /// The directory of a savepoint.
         savepoint: Option<String>,
         state: Vec<(String, SnapshotFn)>,
+        status: SnapshotStatus,
         /// Set if the task pauses for a rescale: the uids of the operators that can retain their keyed state.
         rescale_pause: Option<BTreeSet<String>>,
         /// Whether the task is a source that has input left to catch up on.

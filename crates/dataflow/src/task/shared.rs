@@ -36,6 +36,7 @@ use crate::processing::pacing::SLICE_TARGET;
 use crate::processing::pacing::queue::QueuedRows;
 use crate::processing::pacing::replay::InputDecoder;
 use crate::processing::wait_tracker::WaitTracker;
+use crate::snapshot::acknowledgement::SnapshotStatus;
 use crate::snapshot::state::for_final_checkpoint;
 use crate::task::{BarrierTimings, PacingSetup, Step, TaskEvent, TaskEvents, TaskSetup};
 
@@ -441,7 +442,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             }
             TransactionMarker::Skipped(_) | TransactionMarker::Torn(_) => {}
         }
-        self.out.broadcast(&marker.into_control(self.config.clone()))
+        self.out.broadcast(&Control::Marker(marker))
     }
 
     /// Flushes and snapshots the operators, forwards the barrier, and then applies the barrier's
@@ -486,10 +487,12 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.head.enter(CallPurpose::Checkpoint);
         self.head.operator.snapshot_parts(&self.head.uid, barrier.checkpoint, &mut state)?;
         self.chain.snapshot(barrier.checkpoint, &mut state)?;
-        let is_declined = self.settle_bad_rows(barrier.kind, &mut state)?;
+        let mut status = SnapshotStatus::default();
+        let is_declined = self.settle_bad_rows(barrier.kind, &mut status)?;
         debug_assert!(may_overtake || self.last_operator_with_queued_input().is_none());
         if may_overtake {
             self.snapshot_queues(&mut state);
+            status.fences.extend(self.pacing.fence);
         }
         if barrier.kind == BarrierKind::Final {
             state = state.into_iter().map(|(uid, write)| (uid, for_final_checkpoint(write))).collect();
@@ -521,6 +524,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             base,
             savepoint,
             state,
+            status,
             rescale_pause,
             has_backlog,
             is_declined,

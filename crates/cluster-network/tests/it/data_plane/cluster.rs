@@ -20,7 +20,7 @@ use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
 use streamkeeper_dataflow::restart::RestartStrategy;
 
 use super::probe::INJECTED;
-use super::scenario::{IdleTable, Scenario};
+use super::scenario::Scenario;
 
 const LINEAGE: &str = "0123456789abcdef0123456789abcdef";
 

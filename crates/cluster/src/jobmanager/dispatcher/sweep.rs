@@ -26,7 +26,14 @@ impl Dispatcher {
                 matches!(action, MasterAction::TriggerCheckpoint(..) | MasterAction::CompleteCheckpoint(_))
             }
             Event::Message(_, FromTaskManager::Report(_, report)) => {
-                matches!(report, Report::Passed(..) | Report::Snapshot { .. } | Report::Progress(..))
+                matches!(
+                    report,
+                    Report::Passed(..)
+                        | Report::Snapshot { .. }
+                        | Report::Declined(_)
+                        | Report::Progress(..)
+                        | Report::WriteBacklog(_)
+                )
             }
             Event::Message(_, message) => matches!(
                 message,

@@ -93,18 +93,22 @@ impl ExecutionGraph {
                     now.unix_ms,
                 );
             }
-            Report::Snapshot { checkpoint, tasks, .. } if tasks.is_empty() => {
+            Report::Declined(checkpoint) => {
                 Arc::make_mut(&mut self.checkpoints).record_abort(*checkpoint, DECLINED, now.unix_ms);
             }
-            Report::Snapshot { checkpoint, tasks, states: reported } => {
-                self.on_snapshot(*checkpoint, tasks, reported, now);
+            Report::Snapshot { checkpoint, tasks, state, .. } => {
+                self.on_snapshot(*checkpoint, tasks, &state.entries, now);
             }
             Report::SnapshotFailed { checkpoint, reason } => {
                 let reason = format!("TaskManager {worker}: {reason}");
                 Arc::make_mut(&mut self.checkpoints).record_abort(*checkpoint, &reason, now.unix_ms);
             }
             Report::Notice(notice) => self.on_notice(notice, now),
-            Report::RequestSplit(_) | Report::Progress(..) | Report::Quiet(..) | Report::Restoring => {}
+            Report::RequestSplit(_)
+            | Report::Progress(..)
+            | Report::Quiet(..)
+            | Report::Restoring
+            | Report::WriteBacklog(_) => {}
         }
     }
 

@@ -85,6 +85,8 @@ impl JobWorkers {
             | Order::Assign(..)
             | Order::LimitWatermark(..)
             | Order::Resume(_)
+            | Order::AdvanceFences
+            | Order::PrepareCheckpoint
             | Order::Exit => None,
         }
     }

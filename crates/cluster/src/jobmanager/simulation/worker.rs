@@ -310,7 +310,11 @@ impl TaskManager {
             Order::Resume(_) => executor.slots.values_mut().for_each(|slot| slot.paused_at = None),
             // `Order::Kept` announces a completed savepoint. It needs no handling here: the simulation takes
             // no savepoints, so an `Order::Aborted` always follows it.
-            Order::LimitWatermark(..) | Order::Kept(_) | Order::Exit => {}
+            Order::LimitWatermark(..)
+            | Order::Kept(_)
+            | Order::AdvanceFences
+            | Order::PrepareCheckpoint
+            | Order::Exit => {}
         }
     }
 
@@ -412,7 +416,9 @@ impl TaskManager {
             .collect();
         let states = passed.into_values().flatten().collect();
         self.report(match write_model_state(&self.storage, checkpoint, &self.me.id, states) {
-            Ok(states) => Report::Snapshot { checkpoint, tasks, states },
+            Ok(entries) => {
+                Report::Snapshot { checkpoint, tasks, state: entries.into(), status: Default::default() }
+            }
             Err(error) => Report::SnapshotFailed { checkpoint, reason: error.to_string() },
         });
     }

@@ -41,8 +41,8 @@ use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::base::shared_file::{SharedFile, Uploader};
 use crate::base::sync::lock;
+use crate::snapshot::acknowledgement::WrittenState;
 use crate::snapshot::entry::StateEntry;
-use crate::snapshot::reservations::reservation;
 use crate::snapshot::state::SnapshotFn;
 
 /// Maximum number of files that a checkpoint transfers at a time. Each upload buffers several parts.
@@ -120,7 +120,7 @@ impl SharedFiles {
         }
     }
 
-    /// Writes this process's part of a checkpoint. Returns its entries, followed by its reservations.
+    /// Writes this process's part of a checkpoint.
     ///
     /// The first checkpoint after a savepoint or a format change transfers all state, and no retry would be faster.
     /// It calls `extend_timeout` after each file.
@@ -129,11 +129,11 @@ impl SharedFiles {
         storage: &CheckpointStorage,
         snapshot: ProcessSnapshot,
         extend_timeout: &(dyn Fn() + Sync),
-    ) -> Result<Vec<StateEntry>, Error> {
+    ) -> Result<WrittenState, Error> {
         let ProcessSnapshot { checkpoint, base, operators } = snapshot;
         let Some(base) = base else {
             self.unregister_all(storage);
-            return storage.write_state(checkpoint, &self.writer, operators);
+            return storage.write_state(checkpoint, &self.writer, operators).map(WrittenState::from);
         };
 
         let mut state = lock(&self.state);
@@ -142,7 +142,7 @@ impl SharedFiles {
         let transfers_all = !state.has_baseline || base == 0;
         drop(state);
 
-        let mut entries =
+        let entries =
             storage.write_state_with(checkpoint, &self.writer, with_files(operators), |object| {
                 let files = object.distinct_files();
                 let (large, small): (Vec<_>, Vec<_>) =
@@ -167,23 +167,28 @@ impl SharedFiles {
                 Ok(file_entries(object, &extents))
             })?;
 
-        self.seal(storage, checkpoint, &mut entries);
-        Ok(entries)
+        Ok(self.seal(storage, checkpoint, entries))
     }
 
-    fn seal(&self, storage: &CheckpointStorage, checkpoint: CheckpointId, entries: &mut Vec<StateEntry>) {
+    fn seal(
+        &self,
+        storage: &CheckpointStorage,
+        checkpoint: CheckpointId,
+        entries: Vec<StateEntry>,
+    ) -> WrittenState {
         let listed = entries.iter().map(|entry| entry.object.as_str()).collect();
         let mut state = lock(&self.state);
         let dropped = state.registry.remove_dropped();
-        let reserved = state.registry.seal(checkpoint, &listed);
+        let reserved_objects = state.registry.seal(checkpoint, &listed);
         state.has_baseline = true;
         drop(state);
 
-        entries.extend(reserved.into_iter().map(reservation));
         if let Some(local) = &storage.local {
-            local.on_checkpoint_written(checkpoint, entries);
+            let listed_objects = entries.iter().map(|entry| &entry.object);
+            local.on_checkpoint_written(checkpoint, listed_objects.chain(&reserved_objects));
         }
         storage.delete_unlisted(&dropped);
+        WrittenState { entries, reserved_objects }
     }
 
     /// Marks the files whose objects are missing or truncated.

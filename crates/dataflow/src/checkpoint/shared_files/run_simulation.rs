@@ -246,7 +246,7 @@ impl Simulation {
         let Some((snapshots, model)) = self.captured.take() else { return };
         self.last_checkpoint += 1;
         let checkpoint = self.last_checkpoint;
-        let mut states = Vec::new();
+        let mut states = WrittenState::default();
         for (worker, snapshot) in self.workers.iter().zip(snapshots) {
             let write: SnapshotFn = Box::new(|writer| {
                 writer.list("offsets", "v1", vec![0; 8]);
@@ -261,7 +261,7 @@ impl Simulation {
             let is_down = !completes && self.random.chance(50);
             self.store.set_down(is_down);
             match worker.shared.write_checkpoint(&worker.storage, snapshot, &|| ()) {
-                Ok(entries) => states.extend(entries),
+                Ok(written) => states.merge(written),
                 Err(error) => assert!(is_down, "{error}"),
             }
             self.store.set_down(false);

@@ -90,14 +90,14 @@ impl Worker {
         ProcessSnapshot { checkpoint, base, operators: vec![("op".into(), write)] }
     }
 
-    fn write(&self, checkpoint: CheckpointId, base: Option<CheckpointId>) -> Result<Vec<StateEntry>, Error> {
+    fn write(&self, checkpoint: CheckpointId, base: Option<CheckpointId>) -> Result<WrittenState, Error> {
         self.shared.write_checkpoint(&self.storage, self.snapshot(checkpoint, base), &|| ())
     }
 }
 
-pub(super) fn manifest_of(checkpoint: CheckpointId, states: Vec<StateEntry>) -> Manifest {
-    let mut manifest = Manifest { checkpoint, states, ..manifest() };
-    manifest.record_reservations();
+pub(super) fn manifest_of(checkpoint: CheckpointId, state: WrittenState) -> Manifest {
+    let mut manifest = Manifest { checkpoint, states: state.entries, ..manifest() };
+    manifest.reserve(state.reserved_objects);
     manifest.v = manifest.min_format_version();
     manifest
 }
@@ -186,20 +186,22 @@ impl Simulation {
             base = None;
         }
 
-        let mut states = Vec::new();
+        let mut states = WrittenState::default();
         for worker in &self.workers {
             self.store.set_down(outcome == Outcome::StoreDown && self.random.chance(50));
             let written = worker.write(checkpoint, base);
             self.store.set_down(false);
             assert!(written.is_ok() || outcome == Outcome::StoreDown, "{written:?}");
 
-            let entries = written.unwrap_or_default();
-            for (listed, entry) in worker.files.iter().zip(entries.iter().filter(|entry| entry.is_file())) {
+            let written = written.unwrap_or_default();
+            for (listed, entry) in
+                worker.files.iter().zip(written.entries.iter().filter(|entry| entry.is_file()))
+            {
                 let path = self.master.full_path(&entry.object);
                 let first_path = self.objects.entry(listed.file.id()).or_insert_with(|| path.clone());
                 assert!(entry.length < LARGE || *first_path == path, "{first_path} is uploaded again");
             }
-            states.extend(entries);
+            states.merge(written);
         }
 
         if matches!(outcome, Outcome::Aborted | Outcome::StoreDown) {
@@ -367,7 +369,7 @@ fn savepoint_outlives_its_job_and_the_restored_job_outlives_the_savepoint() {
         let path = directory.path().join("savepoint");
         let target = CheckpointStorage::savepoint(&path).unwrap();
         let states = old.shared.write_savepoint(&old.storage, &target, old.snapshot(2, Some(0))).unwrap();
-        target.write_manifest(&manifest_of(2, states)).unwrap();
+        target.write_manifest(&manifest_of(2, states.into())).unwrap();
         old.storage.delete_after_end(&[1], &[], true);
 
         let mut new = Worker::new(storage("new"), 0..KEY_GROUPS);
@@ -430,7 +432,9 @@ fn unfinished_upload_survives_a_sweep_only_while_it_is_reserved() {
     let staged = directory.path().join("l/chk-1/.state-w0.1.run.2.staged");
     std::fs::write(&staged, "").unwrap();
 
-    for (checkpoint, states) in [(2, vec![reservation("chk-1/state-w0.1.run".into())]), (3, Vec::new())] {
+    let reserving =
+        WrittenState { entries: Vec::new(), reserved_objects: ["chk-1/state-w0.1.run".into()].into() };
+    for (checkpoint, states) in [(2, reserving), (3, WrittenState::default())] {
         worker.storage.write_manifest(&manifest_of(checkpoint, states)).unwrap();
         worker.storage.sweep(&[checkpoint - 1], &[checkpoint], 0..checkpoint, true);
         assert_eq!(staged.exists(), checkpoint == 2);

@@ -19,11 +19,11 @@ use crate::checkpoint::plan::manifest_entry;
 use crate::checkpoint::references::ReferenceCheck;
 use crate::checkpoint::savepoint;
 use crate::data::element::{Barrier, BarrierKind};
-use crate::executor::order::{FENCED_OPERATORS, Order, WRITE_BACKLOG};
+use crate::executor::order::Order;
 use crate::graph::{JobGraph, fence};
 use crate::job::master_snapshot::MasterSnapshot;
-use crate::processing::pacing::stored::{Marker, has_in_flight, remove_markers};
-use crate::snapshot::entry::StateEntry;
+use crate::processing::pacing::stored::{has_in_flight, remove_empty_queues};
+use crate::snapshot::acknowledgement::{SnapshotStatus, WrittenState};
 use crate::snapshot::fingerprints;
 use crate::snapshot::increment::needs_full_checkpoint;
 use crate::snapshot::manifest::{Manifest, SKIPPED_ROWS_KEY, VERSION};
@@ -94,7 +94,7 @@ impl Master {
 
         if self.coordinator.preparation.take_announcement() {
             tracing::debug!("preparing a checkpoint: operators write their changed keys");
-            self.broadcast(&Order::Resume([WRITE_BACKLOG.vertex].into()));
+            self.broadcast(&Order::PrepareCheckpoint);
         }
         stop
     }
@@ -145,7 +145,8 @@ impl Master {
             barrier: barrier.clone(),
             started: now,
             snapshots,
-            states: Vec::new(),
+            state: WrittenState::default(),
+            status: SnapshotStatus::default(),
             finished: self.finished_vertices(),
         });
         self.broadcast(&Order::Trigger(barrier));
@@ -163,28 +164,27 @@ impl Master {
             .collect()
     }
 
-    /// Handles a worker's acknowledgement. An empty `tasks` declines the checkpoint.
+    /// Handles a worker's acknowledgement.
     pub(super) fn on_snapshot(
         &mut self,
         checkpoint: CheckpointId,
         tasks: &[TaskId],
-        mut states: Vec<StateEntry>,
+        mut state: WrittenState,
+        status: SnapshotStatus,
     ) -> Option<StopReason> {
-        if tasks.is_empty() {
-            return self.decline(checkpoint);
-        }
         if !tasks.iter().all(|task| self.is_current(*task)) {
             return None;
         }
 
         let pending = self.pending.as_mut().filter(|pending| pending.barrier.checkpoint == checkpoint)?;
-        fingerprints::expand(&mut states);
-        pending.states.extend(states);
-        if Marker::Declined.is_in(&pending.states)
+        fingerprints::expand(&mut state.entries);
+        pending.state.merge(state);
+        pending.status.merge(status);
+        if pending.status.is_declined_at_fence
             && self.coordinator.awaits_only(&tasks.iter().map(|task| (task.vertex, task.subtask)).collect())
         {
-            if fence::can_advance(&self.graph, &pending.states) {
-                self.broadcast(&Order::Resume([FENCED_OPERATORS].into()));
+            if fence::can_advance(&self.graph, &pending.state.entries, &pending.status.fences) {
+                self.broadcast(&Order::AdvanceFences);
             }
             return self.decline(checkpoint);
         }
@@ -198,7 +198,7 @@ impl Master {
         None
     }
 
-    fn decline(&mut self, checkpoint: CheckpointId) -> Option<StopReason> {
+    pub(super) fn decline(&mut self, checkpoint: CheckpointId) -> Option<StopReason> {
         let now = self.clock.steady_ms();
         let effects = self.coordinator.decline(checkpoint, now);
         self.apply_effects(effects, now)
@@ -208,9 +208,9 @@ impl Master {
         let completion = self.completion();
         let Some(pending) = self.pending.as_mut() else { return };
         let checkpoint = pending.barrier.checkpoint;
-        let has_skipped_rows = Marker::SkippedRows.is_in(&pending.states);
-        let has_fenced_tasks = remove_markers(&mut pending.states);
-        if !has_fenced_tasks {
+        let WrittenState { entries: mut states, reserved_objects } = std::mem::take(&mut pending.state);
+        remove_empty_queues(&mut states);
+        if pending.status.fences.is_empty() {
             self.coordinator.end_replay();
         }
         let mut manifest = Manifest {
@@ -227,10 +227,10 @@ impl Master {
             names: task_names_by_uid(&self.graph),
             meanings: self.graph.meanings.clone(),
             finished: std::mem::take(&mut pending.finished),
-            states: std::mem::take(&mut pending.states),
+            states,
         };
-        manifest.record_reservations();
-        if has_skipped_rows {
+        manifest.reserve(reserved_objects);
+        if pending.status.has_skipped_rows {
             manifest.names.insert(SKIPPED_ROWS_KEY.to_owned(), String::new());
         }
         pending.master_snapshot.has_in_flight = has_in_flight(&manifest);

@@ -53,11 +53,11 @@ use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
 use crate::checkpoint::undo_log::HistoryRecorder;
 use crate::data::element::Barrier;
 use crate::data::live_config::ConfigSnapshot;
-use crate::executor::order::{Order, Report, WRITE_BACKLOG, Worker};
+use crate::executor::order::{Order, Report, Worker};
 use crate::graph::JobGraph;
 use crate::monitoring::metrics::JobMetrics;
 use crate::monitoring::stall::{BlockedTasks, StallDetector};
-use crate::snapshot::entry::StateEntry;
+use crate::snapshot::acknowledgement::{SnapshotStatus, WrittenState};
 use crate::snapshot::state::SnapshotFn;
 
 /// An input of the job master's event loop.
@@ -118,7 +118,8 @@ struct PendingCheckpoint {
     /// A copy of the master's own state, for its successors.
     master_snapshot: MasterSnapshot,
     /// The state that the tasks have written.
-    states: Vec<StateEntry>,
+    state: WrittenState,
+    status: SnapshotStatus,
     finished: Vec<String>,
 }
 
@@ -439,7 +440,7 @@ impl Master {
                 self.assign_split(task);
                 None
             }
-            Report::Progress(WRITE_BACKLOG, backlog) => self.on_write_backlog(worker, backlog.is_some()),
+            Report::WriteBacklog(exists) => self.on_write_backlog(worker, exists),
             Report::Progress(task, watermark) if self.is_current(task) => {
                 self.quiet_readers.record_watermark((task.vertex, task.subtask), watermark);
                 let limits = self.alignment.report((task.vertex, task.subtask), watermark);
@@ -457,7 +458,10 @@ impl Master {
                 let ordered = || OperatorError::recoverable("the task was cancelled by a previous leader");
                 if current { self.on_failure(task, failure.unwrap_or_else(ordered)) } else { None }
             }
-            Report::Snapshot { checkpoint, tasks, states } => self.on_snapshot(checkpoint, &tasks, states),
+            Report::Snapshot { checkpoint, tasks, state, status } => {
+                self.on_snapshot(checkpoint, &tasks, state, status)
+            }
+            Report::Declined(checkpoint) => self.decline(checkpoint),
             Report::SnapshotFailed { reason, .. } if self.storage.is_exhausted() => {
                 Some(StopReason::Failed(Error::Resources(SqlState::OutOfMemory.error(reason))))
             }

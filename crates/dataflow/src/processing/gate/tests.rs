@@ -341,7 +341,7 @@ fn coalescing_moves_no_row_past_a_watermark_or_barrier_of_its_channel() {
 }
 
 fn boundary<B>(tick: u64) -> Element<B> {
-    Element::Control(TransactionMarker::Boundary(tick).into_control(Default::default()))
+    Element::Control(Control::Marker(TransactionMarker::Boundary(tick)))
 }
 
 #[test]

@@ -1,59 +1,19 @@
 //! The format of input queues in a checkpoint.
 //!
 //! Each queue is one item of list state under the pseudo uid [`IN_FLIGHT_UID`]. The state's name is the
-//! operator's uid, and its fingerprint is a [`Label`]. A release without input queues does not know that uid,
-//! so it rejects the checkpoint instead of losing the rows.
+//! operator's uid, and its fingerprint is a [`Label`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Position;
 use super::plan::PacingPlan;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::time::Timestamp;
 use crate::snapshot::entry::StateEntry;
 use crate::snapshot::manifest::Manifest;
-use crate::snapshot::state::SnapshotFn;
 
 /// The uid under which input queues are stored.
 pub(crate) const IN_FLIGHT_UID: &str = "$in-flight";
-
-/// An empty state by which a task informs the master. It does not become part of the manifest.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Marker {
-    /// The task is [fenced](crate::graph::fence), and needs further checkpoints.
-    Fenced,
-    /// A fenced task declines the checkpoint, which may still move the fence.
-    Declined,
-    /// Rows may have become dead letters, so the state may lack them.
-    SkippedRows,
-}
-
-impl Marker {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Fenced => "fenced",
-            Self::Declined => "declined",
-            Self::SkippedRows => "skipped-rows",
-        }
-    }
-
-    pub(crate) fn snapshot(self, fingerprint: String) -> (String, SnapshotFn) {
-        let write: SnapshotFn = Box::new(move |writer| {
-            writer.list(self.name(), &fingerprint, Vec::new());
-            Ok(())
-        });
-        (IN_FLIGHT_UID.to_owned(), write)
-    }
-
-    pub(crate) fn matches(self, entry: &StateEntry) -> bool {
-        entry.uid == IN_FLIGHT_UID && entry.name == self.name()
-    }
-
-    pub(crate) fn is_in(self, states: &[StateEntry]) -> bool {
-        states.iter().any(|entry| self.matches(entry))
-    }
-}
 
 /// The kind of content in a stored queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,24 +88,11 @@ impl StoredQueue {
     }
 }
 
-/// The snapshot that marks a task as fenced.
-pub(crate) fn fenced_marker(fence: Position) -> (String, SnapshotFn) {
-    Marker::Fenced.snapshot(serde_json::json!(fence).to_string())
-}
-
-/// The position in a [`fenced_marker`]. Workers of release 0.2.0 report none.
-pub(crate) fn marked_fence(marker: &StateEntry) -> Option<Position> {
-    serde_json::from_str(&marker.fingerprint).ok()
-}
-
-/// Removes the marker entries that a restore does not need. If all queues were empty, the result is an
-/// ordinary aligned checkpoint. Returns whether a task was fenced.
-pub(crate) fn remove_markers(states: &mut Vec<StateEntry>) -> bool {
-    let is_fenced = Marker::Fenced.is_in(states);
+/// Removes the queues of the operators that the barrier has not overtaken. If all queues were empty, the result
+/// is an ordinary aligned checkpoint.
+pub(crate) fn remove_empty_queues(states: &mut Vec<StateEntry>) {
     let operators: Vec<String> = states.iter().filter_map(overtaken_operator).cloned().collect();
-
     states.retain(|entry| entry.uid != IN_FLIGHT_UID || operators.contains(&entry.name));
-    is_fenced
 }
 
 /// The uid of the operator whose queue `entry` stores, if the barrier has overtaken rows or timers in it.

@@ -6,8 +6,7 @@ use crate::base::error::{OperatorError, OperatorResult};
 use crate::data::batch::Batch;
 use crate::data::element::BarrierKind;
 use crate::processing::pacing::queue::QueuedRows;
-use crate::processing::pacing::stored::Marker;
-use crate::snapshot::state::SnapshotFn;
+use crate::snapshot::acknowledgement::SnapshotStatus;
 
 impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     pub(super) fn check_bad_rows(&mut self) -> OperatorResult<()> {
@@ -19,7 +18,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     pub(super) fn settle_bad_rows(
         &mut self,
         kind: BarrierKind,
-        state: &mut Vec<(String, SnapshotFn)>,
+        status: &mut SnapshotStatus,
     ) -> OperatorResult<bool> {
         let settled = match kind {
             BarrierKind::Final | BarrierKind::Stop { drain: true } => self.errors.on_end(),
@@ -30,13 +29,11 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         settled.map_err(|error| self.with_replay_remedy(error))?;
         self.emit_dead_letters()?;
 
-        if self.errors.may_have_skipped_rows && self.id.subtask == 0 {
-            state.push(Marker::SkippedRows.snapshot(String::new()));
-        }
+        status.has_skipped_rows = self.errors.may_have_skipped_rows;
         let is_declined = self.errors.has_pending() || self.declines_checkpoint();
         if is_declined && self.is_fenced() {
             // The correction can arrive only after the fence has moved, for which the master needs all snapshots.
-            state.push(Marker::Declined.snapshot(String::new()));
+            status.is_declined_at_fence = true;
             return Ok(false);
         }
         Ok(is_declined)

@@ -16,7 +16,6 @@ use crate::data::element::{Barrier, BarrierKind};
 use crate::processing::chain::ChainOutput;
 use crate::processing::pacing::Position;
 use crate::processing::pacing::queue::{InputQueue, QueuedRows, TaskStatus};
-use crate::processing::pacing::stored::fenced_marker;
 use crate::snapshot::state::SnapshotFn;
 
 /// For this long after the aligned timeout, a task only reads ahead and does not process its queues. Reading
@@ -266,7 +265,6 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let status = TaskStatus { is_idle: self.is_idle, is_fenced: self.is_fenced() };
         into.extend(self.head.snapshot_queue(status));
         into.extend(self.chain.0.iter().filter_map(|link| link.snapshot_queue(status)));
-        into.extend(self.pacing.fence.map(fenced_marker));
     }
 
     /// The chain index of the operator whose queue can be processed now.

@@ -12,6 +12,7 @@ use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
 use crate::data::element::{Barrier, BarrierKind, Control};
 use crate::data::live_config::ConfigSnapshot;
+use crate::data::transaction_marker::TransactionMarker;
 
 #[derive(Serialize, Deserialize)]
 enum WireControl<'a> {
@@ -27,6 +28,7 @@ enum WireControl<'a> {
     Idle,
     Active,
     End,
+    Marker(TransactionMarker),
 }
 
 /// Encodes or decodes the control elements of one channel.
@@ -60,6 +62,7 @@ impl ControlCodec {
                     builds_on: *builds_on,
                 }
             }
+            Control::Marker(marker) => WireControl::Marker(*marker),
             Control::Idle => WireControl::Idle,
             Control::Active => WireControl::Active,
             Control::End => WireControl::End,
@@ -83,6 +86,7 @@ impl ControlCodec {
                 let config = self.config.clone();
                 Control::Barrier(Barrier { checkpoint, kind, config, savepoint, builds_on })
             }
+            WireControl::Marker(marker) => Control::Marker(marker),
             WireControl::Idle => Control::Idle,
             WireControl::Active => Control::Active,
             WireControl::End => Control::End,
@@ -119,6 +123,8 @@ mod tests {
             Control::Idle,
             Control::Active,
             barrier(3, &Arc::new((*config).clone())),
+            Control::Marker(TransactionMarker::Boundary(u64::MAX)),
+            Control::Marker(TransactionMarker::Torn(4)),
             barrier(4, &none),
             Control::End,
         ];
@@ -136,16 +142,17 @@ mod tests {
     }
 
     #[test]
-    fn controls_have_the_encoding_of_the_previous_release() {
+    fn controls_keep_their_encoding_within_a_protocol_version() {
         let controls = [
             Control::Watermark(3),
             barrier(9, &Arc::default()),
             Control::Idle,
             Control::Active,
             Control::End,
+            Control::Marker(TransactionMarker::Skipped(7)),
         ];
         let frames = controls.map(|control| ControlCodec::default().encode(&control).expect("encoded"));
-        assert_eq!(frames, [vec![0, 6], vec![1, 9, 1, 0, 0, 1, 8], vec![2], vec![3], vec![4]]);
+        assert_eq!(frames, [vec![0, 6], vec![1, 9, 1, 0, 0, 1, 8], vec![2], vec![3], vec![4], vec![5, 1, 7]]);
     }
 
     #[test]
@@ -159,6 +166,6 @@ mod tests {
             assert!(ControlCodec::default().decode(&frame[..length]).is_err(), "truncated to {length} bytes");
         }
         assert!(ControlCodec::default().decode(&[&frame[..], &[0]].concat()).is_err());
-        assert!(ControlCodec::default().decode(&[5]).is_err());
+        assert!(ControlCodec::default().decode(&[6]).is_err());
     }
 }
