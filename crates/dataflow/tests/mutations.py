@@ -37,7 +37,6 @@ MUTATIONS = [
     ("a live run is taken over", "checkpoint/lease.rs", "Err(TryLockError::WouldBlock) => return Ok(None),", "Err(TryLockError::WouldBlock) => {}"),
     ("checkpoint numbers are reused", "job/master/mod.rs", "begin.highest_checkpoint().max(stored) + 1", "begin.highest_checkpoint().max(stored.min(0)) + 1"),
     ("a checkpoint builds on lost files again", "job/master/checkpoints.rs", "        self.needs_full_checkpoint = true;\n", ""),
-    ("superseded state stays", "snapshot/increment.rs", "> 2 * live_bytes(", "> 200 * live_bytes("),
     ("a job runs before it has restored", "job/master/deploy.rs", "self.restoring.insert((v, s));", ""),
     ("an unlisted upload is not reserved", "checkpoint/shared_files/registry.rs", "reserved.insert(object.clone());", ""),
     ("files of killed processes are not swept", "checkpoint/cleaner.rs", "self.first_known..latest,", "latest..latest,"),

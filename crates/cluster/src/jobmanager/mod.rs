@@ -239,7 +239,8 @@ impl JobManager {
             rpc_address: rpc_address.clone(),
             rest_address: options.rest_address.clone(),
         };
-        let details = serde_json::json!({ crate::PLAN_VERSION: streamkeeper_dataflow::snapshot::plan::LATEST_VERSION });
+        let details =
+            serde_json::json!({ crate::PLAN_VERSION: streamkeeper_dataflow::snapshot::plan::LATEST_VERSION });
         let zookeeper_watches = watches::follow(&cluster, candidate, details, events.clone())?;
         let catalog = CatalogCache::start(&cluster, planner.clone(), journal.clone())?;
         let start_message = format!(

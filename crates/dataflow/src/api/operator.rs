@@ -371,10 +371,9 @@ pub trait Operator<I, O> {
         Ok(())
     }
 
-    /// Allows the next [`Operator::snapshot`] to be incremental, relative to this completed checkpoint (see
-    /// [`IncrementTracker`](crate::snapshot::increment::IncrementTracker)). 0 means that there is no base
-    /// yet, but the next snapshot may become one. A savepoint has the base 0. Not called while incremental
-    /// checkpoints are disabled, or the cluster has processes of release 0.2.0.
+    /// Allows the next [`Operator::snapshot`] to list [shared files](crate::base::shared_file), relative to this
+    /// completed checkpoint. 0 means that there is no base, as for a savepoint. Not called while incremental
+    /// checkpoints are disabled.
     fn builds_on(&mut self, checkpoint: CheckpointId) {
         let _ = checkpoint;
     }

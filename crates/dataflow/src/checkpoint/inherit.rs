@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::backfill::{grafted_operators, superseded_operators};
+use super::backfill::superseded_operators;
 use super::storage::{CheckpointStorage, RestoredCheckpoint};
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
@@ -190,8 +190,7 @@ impl CheckpointStorage {
     ) -> Result<RestoredCheckpoint, Error> {
         let manifest = self.manifest(checkpoint)?;
         let state_mapping = state_mapping(graph, &manifest);
-        let grafted = grafted_operators(&manifest);
-        if state_mapping.is_empty() && grafted.is_empty() {
+        if state_mapping.is_empty() {
             return self.read_parts(checkpoint, wanted, lazy_storage);
         }
 
@@ -206,10 +205,6 @@ impl CheckpointStorage {
         remap_uids(&mut manifest, &state_mapping);
         let mut segments = Arc::unwrap_or_clone(segments);
         for segment in &mut segments {
-            if grafted.contains(&segment.uid) && segment.files.is_empty() {
-                // No delta may build on this state, whose own deltas have the checkpoint ids of another job.
-                segment.read_from = None;
-            }
             for (old, new) in renamed.get(&segment.uid).into_iter().flatten() {
                 segment.fingerprint = segment.fingerprint.replace(old, new);
             }
@@ -365,8 +360,7 @@ mod tests {
             length: 0,
             crc32: 0,
             rows: None,
-            layer: 0,
-            keys: Vec::new(),
+            content: crate::snapshot::entry::EntryContent::Frames,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Checks that the files a checkpoint refers to exist and are long enough, and measures them.
+//! Checks that the files a checkpoint refers to exist and are long enough.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +13,20 @@ const MAX_HEAD_REQUESTS: usize = 4;
 /// The result of checking the files that state entries refer to.
 #[derive(Debug)]
 pub(crate) enum ReferenceCheck {
-    /// All files are intact. Their total size includes parts that the entries do not refer to.
-    Intact { bytes: u64 },
+    /// All files are intact.
+    Intact,
     /// A file is missing or truncated.
     Broken(Error),
 }
 
 impl ReferenceCheck {
-    /// The total size of the files.
+    /// Converts a broken reference into an error.
     ///
     /// # Errors
     /// When a file is missing or truncated.
-    pub(crate) fn into_total_bytes(self) -> Result<u64, Error> {
+    pub(crate) fn into_result(self) -> Result<(), Error> {
         match self {
-            Self::Intact { bytes } => Ok(bytes),
+            Self::Intact => Ok(()),
             Self::Broken(error) => Err(error),
         }
     }
@@ -41,7 +41,7 @@ impl CheckpointStorage {
     pub fn check_readable(&self, checkpoint: CheckpointId) -> Result<(), Error> {
         let manifest = self.manifest(checkpoint)?;
         if self.is_remote {
-            return self.check_references(&manifest.states)?.into_total_bytes().map(drop);
+            return self.check_references(&manifest.states)?.into_result();
         }
         self.verify_where(&manifest, |_| true)
     }
@@ -70,13 +70,9 @@ impl CheckpointStorage {
             None => self.object_size(object),
         })?;
 
-        let mut bytes = 0;
         for ((object, end), size) in ends.into_iter().zip(sizes) {
             let reason = match size {
-                Some(size) if size >= end => {
-                    bytes += size;
-                    continue;
-                }
+                Some(size) if size >= end => continue,
                 Some(size) => {
                     format!("the file is truncated: it has {size} bytes, but the manifest expects {end}")
                 }
@@ -84,6 +80,6 @@ impl CheckpointStorage {
             };
             return Ok(ReferenceCheck::Broken(self.read_error(object, reason)));
         }
-        Ok(ReferenceCheck::Intact { bytes })
+        Ok(ReferenceCheck::Intact)
     }
 }

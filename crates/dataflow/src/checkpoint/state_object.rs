@@ -14,7 +14,7 @@ use crate::base::shared_file::{ListedFile, SharedFile};
 use crate::checkpoint::chunked_upload::ChunkedUpload;
 use crate::checkpoint::local_copy::CopyWriter;
 use crate::checkpoint::storage::CheckpointStorage;
-use crate::snapshot::entry::{FILE_LAYER, StateEntry};
+use crate::snapshot::entry::{EntryContent, StateEntry};
 use crate::snapshot::frames::encode_frames;
 use crate::snapshot::parts::split;
 use crate::snapshot::state::StateSegment;
@@ -82,8 +82,7 @@ impl<'a> StateObject<'a> {
                 name: part.name,
                 kind: part.kind,
                 fingerprint: part.fingerprint,
-                layer: 0,
-                keys: Vec::new(),
+                content: EntryContent::Frames,
             });
         }
         Ok(())
@@ -148,11 +147,6 @@ impl<'a> StateObject<'a> {
         Ok((object, 0))
     }
 
-    /// The number of parts written so far.
-    pub(super) fn len(&self) -> usize {
-        self.states.len()
-    }
-
     /// Finishes the upload, and returns the entries of the written parts.
     pub(super) fn finish(self) -> Result<Vec<StateEntry>, String> {
         if self.storage.is_durable() {
@@ -174,7 +168,6 @@ fn file_entry(state: &StateSegment, listed: &ListedFile) -> StateEntry {
         length: listed.file.size(),
         crc32: 0,
         rows: Some(listed.rows),
-        layer: FILE_LAYER,
-        keys: listed.attributes.iter().map(|attribute| *attribute as usize).collect(),
+        content: EntryContent::File { attributes: listed.attributes.clone() },
     }
 }

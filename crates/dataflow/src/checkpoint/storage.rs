@@ -298,29 +298,15 @@ impl CheckpointStorage {
 
         self.check_fence().map_err(fail)?;
         let mut object = StateObject::new(self, self.state_object_name(checkpoint, writer));
-        // For each operator: the end index of its parts, and its incremental history.
-        let mut operators = Vec::with_capacity(snapshots.len());
         for (uid, snapshot) in snapshots {
             let mut add_segment = |state| object.add(state).map_err(OperatorError::recoverable);
             let mut writer = StateWriter::streaming(uid, &mut add_segment, !self.durable);
             snapshot(&mut writer).map_err(|e| fail(e.to_string()))?;
-            let history = writer.take_checked_history().map_err(|e| fail(e.to_string()))?;
             writer.into_segments().into_iter().try_for_each(|state| object.add(state)).map_err(fail)?;
-            operators.push((object.len(), history));
         }
 
         let files = store_files(&mut object).map_err(fail)?;
-        let mut rest = object.finish().map_err(fail)?;
-        let mut states = Vec::new();
-        let mut start = 0;
-        for (end, history) in operators {
-            let own: Vec<StateEntry> = rest.drain(..end - start).collect();
-            start = end;
-            states.extend(match history {
-                Some(history) => history.complete(own),
-                None => own,
-            });
-        }
+        let mut states = object.finish().map_err(fail)?;
         states.extend(files);
         if let Some(local) = &self.local {
             local.on_checkpoint_written(checkpoint, states.iter().map(|entry| &entry.object));

@@ -505,7 +505,7 @@ pub fn check_state_files(
     checkpoint: CheckpointId,
 ) -> Result<(), Error> {
     let manifest = storage.read_for_graph(graph, checkpoint, |_| false)?.manifest;
-    storage.check_references(master::states_of(&manifest, &graph.vertices))?.into_total_bytes().map(drop)
+    storage.check_references(master::states_of(&manifest, &graph.vertices))?.into_result()
 }
 
 fn check_compatible(

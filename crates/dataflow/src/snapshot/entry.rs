@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::legacy::ChainLink;
 use crate::base::ids::CheckpointId;
 
 /// How a state is redistributed among subtasks on restore.
@@ -56,19 +57,24 @@ pub struct StateEntry {
     pub crc32: u32,
     /// The number of rows in the entry: keys with their values, timers, or list items. Missing in older
     /// checkpoints.
-    #[serde(default)]
     pub rows: Option<u64>,
-    /// The checkpoint that wrote this entry if it is a [delta](super::increment), or 0 for full state.
-    #[serde(default)]
-    pub layer: CheckpointId,
-    /// The key columns, for state that supports deltas.
-    #[serde(default)]
-    pub keys: Vec<usize>,
+    /// The format of the entry's bytes.
+    pub content: EntryContent,
 }
 
-/// The [`StateEntry::layer`] that marks a shared file. `StateEntry` is a released exhaustive struct, so it cannot
-/// get a field for that.
-pub(crate) const FILE_LAYER: CheckpointId = CheckpointId::MAX;
+/// The format of a [`StateEntry`]'s bytes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EntryContent {
+    /// The [frames](super::frames) of a full snapshot.
+    Frames,
+    /// A [shared file](crate::base::shared_file).
+    File {
+        /// The numbers that the file's store has listed it with.
+        attributes: Vec<u64>,
+    },
+    /// The frames of a base or a delta in a [legacy](super::legacy) incremental checkpoint.
+    LegacyFrames(ChainLink),
+}
 
 impl StateEntry {
     /// The name of the state as users know it. A `#` in the stored name starts the name of a part, such as a pane.
@@ -76,9 +82,9 @@ impl StateEntry {
         self.name.split_once('#').map_or(&self.name, |(name, _)| name)
     }
 
-    /// Whether the entry is a shared file instead of frames. `keys` then holds the file's attributes.
+    /// Whether the entry is a shared file instead of frames.
     pub fn is_file(&self) -> bool {
-        self.layer == FILE_LAYER
+        matches!(self.content, EntryContent::File { .. })
     }
 
     /// Whether the job master restores the entry. The tasks read all others on their workers.

@@ -63,7 +63,7 @@ mod tests {
             layer: 0,
             stored: None,
             files: Vec::new(),
-            read_from: None,
+            file_entry: None,
         };
         let bytes = Bytes::from(encode_frames(&segment).expect("short frames"));
         let frames = decode_frames(&bytes).expect("the frames are intact");

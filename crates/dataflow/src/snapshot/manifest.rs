@@ -21,20 +21,14 @@ use crate::data::live_config::ConfigSnapshot;
 
 /// The manifest version of a full checkpoint.
 pub const VERSION: u32 = 1;
-/// The manifest version of an [incremental](super::increment) checkpoint.
-const INCREMENTAL_VERSION: u32 = 2;
-/// The manifest version of an incremental checkpoint whose deltas may hold only some entries of a key.
-const ENTRY_DELTAS_VERSION: u32 = 3;
 /// The manifest version of a checkpoint with [shared files](crate::base::shared_file) and deduplicated fingerprints.
+/// The versions 2 and 3 have [deltas](super::legacy), and are only read.
 const SHARED_FILES_VERSION: u32 = 4;
-/// The first plan version with which SQL jobs write deltas in the [`ENTRY_DELTAS_VERSION`] format.
-const ENTRY_DELTAS_PLAN_VERSION: u32 = 3;
 
 /// A checkpoint's metadata and the list of its state entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The format version: [`VERSION`], or a later one if there are deltas or shared files, which older
-    /// builds would misread.
+    /// The format version: [`VERSION`], or a later one if there are deltas or shared files.
     pub v: u32,
     /// Identifies the run that the checkpoint belongs to, across restores.
     pub lineage: String,
@@ -65,6 +59,7 @@ pub struct Manifest {
     /// Uids of vertices all of whose subtasks had finished.
     pub finished: Vec<String>,
     /// The state entries of all subtasks.
+    #[serde(with = "super::stored_entry")]
     pub states: Vec<StateEntry>,
 }
 
@@ -82,18 +77,9 @@ pub struct StateOrigin {
 const FLINK_METADATA_MAGIC: [u8; 4] = 0x4960_672d_u32.to_be_bytes();
 
 impl Manifest {
-    /// The lowest format version that can represent this manifest.
+    /// The format version in which a new checkpoint with these entries is written.
     pub(crate) fn min_format_version(&self) -> u32 {
-        if self.states.iter().any(StateEntry::is_file) {
-            return SHARED_FILES_VERSION;
-        }
-        if self.states.iter().all(|state| state.layer == 0) {
-            return VERSION;
-        }
-        match StoredPlan::from_manifest(self) {
-            Some(plan) if plan.record.version >= ENTRY_DELTAS_PLAN_VERSION => ENTRY_DELTAS_VERSION,
-            _ => INCREMENTAL_VERSION,
-        }
+        if self.states.iter().any(StateEntry::is_file) { SHARED_FILES_VERSION } else { VERSION }
     }
 
     /// Protects these objects from deletion, although a restore does not read them.

@@ -56,7 +56,7 @@ mod tests {
             layer: 0,
             stored: None,
             files: Vec::new(),
-            read_from: None,
+            file_entry: None,
         }
     }
 

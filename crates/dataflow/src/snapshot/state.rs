@@ -9,17 +9,14 @@ mod files;
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use streamkeeper_files::path::is_absolute;
 
 use super::entry::StateEntry;
 pub use super::entry::StateKind;
 use super::event_time::{EventTimeReset, resumed_watermark};
-use super::increment::{CheckpointParts, IncrementHistory};
 use super::undo_log::UndoLogStore;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
@@ -80,14 +77,14 @@ pub struct StateSegment {
     pub frames: Vec<Frame>,
     /// The row count per key group, for inspecting checkpoints. Not set in restored state.
     pub rows: BTreeMap<u16, u64>,
-    /// The checkpoint that wrote this segment if it is a [delta](crate::snapshot::increment), otherwise 0.
+    /// The checkpoint that wrote this segment if it is a [delta](super::legacy), otherwise 0.
     pub layer: CheckpointId,
     /// Further frames of keyed state, which are loaded on demand.
     pub(crate) stored: Option<LazyFrames>,
     /// The shared files of keyed state, in the order listed.
     pub(crate) files: Vec<ListedFile>,
-    /// The checkpoint parts from which the segment was restored.
-    pub read_from: Option<CheckpointParts>,
+    /// The manifest entry of the segment's one file, if the segment was restored from a shared file.
+    pub(crate) file_entry: Option<StateEntry>,
 }
 
 /// Wraps a snapshot for the final checkpoint of a bounded job. An in-memory final checkpoint only serves to
@@ -112,7 +109,6 @@ pub struct StateWriter<'a> {
     is_in_memory: bool,
     without_keyed: bool,
     takes_files: bool,
-    history: Option<IncrementHistory>,
     declared: Vec<(String, StateKind)>,
 }
 
@@ -154,34 +150,6 @@ impl<'a> StateWriter<'a> {
     /// Whether the snapshot includes keyed state.
     pub fn takes_keyed(&self) -> bool {
         !self.without_keyed
-    }
-
-    /// Sets the history that an incremental snapshot builds on. The checkpoint fails unless all of the
-    /// snapshot's state is keyed.
-    pub fn builds_on(&mut self, history: IncrementHistory) {
-        self.history = Some(history);
-    }
-
-    /// Takes the history that [`Self::builds_on`] has set.
-    pub fn take_history(&mut self) -> Option<IncrementHistory> {
-        self.history.take()
-    }
-
-    /// Like [`Self::take_history`], but also validates the snapshot. Call it after the snapshot is written.
-    ///
-    /// # Errors
-    /// When an incremental snapshot has list or union state. A restore would read that state from the base
-    /// checkpoint, and ignore its later versions.
-    pub fn take_checked_history(&mut self) -> OperatorResult<Option<IncrementHistory>> {
-        let Some(history) = self.history.take() else { return Ok(None) };
-        match self.segments.iter().find(|segment| segment.kind != StateKind::Keyed) {
-            None => Ok(Some(history)),
-            Some(segment) => Err(OperatorError::fatal(format!(
-                "cannot write an incremental snapshot of operator {}: its state `{}` is not keyed. Set \
-                 execution.checkpointing.incremental to false, and report this bug",
-                self.uid, segment.name
-            ))),
-        }
     }
 
     /// Adds a frame of keyed state with one row, such as a key and its value. A key group can have any number
@@ -235,7 +203,7 @@ impl<'a> StateWriter<'a> {
                 layer: 0,
                 stored: None,
                 files: Vec::new(),
-                read_from: None,
+                file_entry: None,
             });
             self.segments.len() - 1
         });
@@ -257,9 +225,8 @@ impl<'a> StateWriter<'a> {
 #[derive(Debug, Default, Clone)]
 pub struct RestoredState {
     states: BTreeMap<(String, StateKind), RestoredShare>,
-    /// The deltas of an incremental checkpoint, by the checkpoint that wrote them.
-    layers: BTreeMap<CheckpointId, RestoredState>,
-    read_from: Option<CheckpointParts>,
+    /// The [legacy deltas](super::legacy), by the checkpoint that wrote them.
+    pub(super) layers: BTreeMap<CheckpointId, RestoredState>,
     /// Whether the task was deployed without a checkpoint.
     pub(crate) is_fresh_start: bool,
     /// Whether the job is unbounded, and takes periodic checkpoints.
@@ -335,30 +302,6 @@ impl RestoredShare {
     }
 }
 
-/// Appends the segment's checkpoint parts that contain owned key groups. Returns `None` if such a part also
-/// contains other key groups, belongs to another operator or job, or comes from a different checkpoint.
-fn append_owned_parts(
-    mut owned_parts: Vec<(CheckpointId, StateEntry)>,
-    segment: &StateSegment,
-    is_owned: &impl Fn(u16) -> bool,
-) -> Option<Vec<(CheckpointId, StateEntry)>> {
-    let CheckpointParts { checkpoint, entries } = segment.read_from.as_ref()?;
-    for entry in entries {
-        let (first, last) = entry.key_groups;
-        if !(first..=last).any(is_owned) {
-            continue;
-        }
-
-        let is_from_this_operator = entry.uid == segment.uid && !is_absolute(Path::new(&entry.object));
-        let is_same_checkpoint = owned_parts.first().is_none_or(|(first, _)| first == checkpoint);
-        if entry.is_file() || !is_from_this_operator || !is_same_checkpoint || !(first..=last).all(is_owned) {
-            return None;
-        }
-        owned_parts.push((*checkpoint, entry.clone()));
-    }
-    Some(owned_parts)
-}
-
 impl RestoredState {
     /// Creates an empty state. `is_fresh_start` is true if the task was deployed without a checkpoint.
     pub(crate) fn empty(is_fresh_start: bool) -> Self {
@@ -378,12 +321,7 @@ impl RestoredState {
     ) -> OperatorResult<Self> {
         let mut restored = Self::default();
         let mut list_item_counts: BTreeMap<&str, usize> = BTreeMap::new();
-        let mut own_parts = Some(Vec::new());
         for segment in segments {
-            if segment.kind == StateKind::Keyed {
-                own_parts = own_parts.and_then(|before| append_owned_parts(before, segment, &is_owned));
-            }
-
             let layer = match segment.layer {
                 0 => &mut restored,
                 checkpoint => restored.layers.entry(checkpoint).or_default(),
@@ -421,17 +359,7 @@ impl RestoredState {
                 }
             }
         }
-
-        let checkpoint = own_parts.iter().flatten().map(|(checkpoint, _)| *checkpoint).next();
-        let entries = own_parts.into_iter().flatten().map(|(_, entry)| entry).collect();
-        restored.read_from = checkpoint.map(|checkpoint| CheckpointParts { checkpoint, entries });
         Ok(restored)
-    }
-
-    /// The checkpoint parts that hold exactly this keyed state, if any. The next checkpoint may use them as
-    /// its base.
-    pub fn read_from(&self) -> Option<&CheckpointParts> {
-        if self.event_time_reset.is_some() { None } else { self.read_from.as_ref() }
     }
 
     pub(crate) fn with_event_time_reset(self, event_time_reset: Option<EventTimeReset>) -> Self {
@@ -460,13 +388,12 @@ impl RestoredState {
                 .iter()
                 .map(|(checkpoint, layer)| (*checkpoint, layer.of(key_groups)))
                 .collect(),
-            read_from: None,
         }
     }
 
     /// The key-group range and size in bytes of each unit in which the keyed state is read.
     pub fn pieces(&self) -> Vec<(RangeInclusive<u16>, u64)> {
-        let states = std::iter::once(self).chain(self.layers()).flat_map(|layer| &layer.states);
+        let states = std::iter::once(self).chain(self.legacy_deltas()).flat_map(|layer| &layer.states);
         states
             .filter(|((_, kind), _)| *kind == StateKind::Keyed)
             .flat_map(|(_, share)| share.pieces())
@@ -476,12 +403,6 @@ impl RestoredState {
     /// Whether there is no checkpoint, or the checkpoint has no state for this operator.
     pub fn is_empty(&self) -> bool {
         self.states.is_empty() && self.layers.is_empty()
-    }
-
-    /// The deltas of an incremental checkpoint, in the order to apply them. A delta replaces all earlier
-    /// state of its keys. Only a store that writes deltas receives any.
-    pub fn layers(&self) -> impl Iterator<Item = &RestoredState> {
-        self.layers.values()
     }
 
     /// The stored fingerprint of a state, for an operator that accepts several equivalent fingerprints.

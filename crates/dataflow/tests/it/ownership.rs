@@ -5,16 +5,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use bytes::Bytes;
 use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::base::shared_file::{ListedFile, SharedFile};
 use streamkeeper_dataflow::checkpoint::location::locate;
 use streamkeeper_dataflow::config::{Config, JobSettings};
 use streamkeeper_dataflow::graph::{Input, JobGraph};
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch, open};
 use streamkeeper_dataflow::restart::RestartStrategy;
-use streamkeeper_dataflow::snapshot::increment::IncrementTracker;
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_dataflow::{Error, OperatorError, OperatorResult};
@@ -161,39 +162,35 @@ fn fenced_owner_fails_without_changing_the_checkpoints() {
     check(&committed);
 }
 
-/// An operator with `bytes` of constant keyed state. With `is_incremental`, it writes one-byte deltas.
-#[derive(Default)]
-struct ConstantStateOperator {
-    bytes: usize,
-    is_incremental: bool,
-    increments: IncrementTracker,
-    base: Option<CheckpointId>,
+/// An operator whose keyed state is a large shared file, and a small one for each snapshot.
+struct FileStateOperator {
+    files: Vec<SharedFile>,
 }
 
-impl Operator<Pairs, Pairs> for ConstantStateOperator {
-    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        context.restored.keyed("ballast", "bytes")?.try_for_each(|frame| frame.map(drop))
+fn file_of(bytes: usize) -> SharedFile {
+    SharedFile::new(Arc::new(Bytes::from(vec![0; bytes])))
+}
+
+impl Operator<Pairs, Pairs> for FileStateOperator {
+    fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
+        Ok(())
     }
 
     fn on_batch(&mut self, _: usize, batch: Pairs, out: &mut dyn Output<Pairs>) -> OperatorResult<()> {
         out.emit(batch)
     }
 
-    fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.base = if self.is_incremental { Some(checkpoint) } else { None };
-    }
-
-    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let mut bytes = self.bytes;
-        let mut history = None;
-        if let Some(base) = self.base.take() {
-            let base = self.increments.begin(checkpoint, base).since.map(|_| base);
-            bytes = if base.is_some() { 1 } else { bytes };
-            history = Some(self.increments.history(checkpoint, base, Vec::new()));
-        }
+    fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        self.files.push(file_of(1_000));
+        let files = self.files.clone();
         Ok(Some(Box::new(move |writer| {
-            writer.keyed("ballast", "bytes", 0, vec![0; bytes]);
-            history.into_iter().for_each(|history| writer.builds_on(history));
+            for file in files {
+                writer.file(
+                    "ballast",
+                    "bytes",
+                    ListedFile { file, key_groups: 0..1, rows: 1, attributes: Vec::new() },
+                );
+            }
             Ok(())
         })))
     }
@@ -218,16 +215,23 @@ fn chain_of<O: Operator<Pairs, Pairs> + 'static>(operators: Vec<fn() -> O>) -> J
     graph
 }
 
-fn incremental_operator() -> ConstantStateOperator {
-    ConstantStateOperator { bytes: MIB, is_incremental: true, ..ConstantStateOperator::default() }
+fn incremental_operator() -> FileStateOperator {
+    FileStateOperator { files: vec![file_of(MIB)] }
 }
 
 #[test]
 fn lost_checkpoint_files_cause_a_full_checkpoint() {
-    let damages: [fn(&Path) -> std::io::Result<()>; 4] = [
+    let damages: [fn(&Path) -> std::io::Result<()>; 5] = [
         |lineage| std::fs::remove_dir_all(lineage.join("chk-1")),
         |lineage| std::fs::remove_file(lineage.join("chk-2/state-0")),
         |lineage| std::fs::write(lineage.join("chk-1/state-0"), "truncated"),
+        |lineage| {
+            let is_large_file = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "run");
+            std::fs::write(
+                list_files(lineage).into_iter().find(is_large_file).expect("a large file"),
+                "truncated",
+            )
+        },
         |lineage| std::fs::remove_dir_all(lineage),
     ];
     for damage in damages {
@@ -270,24 +274,6 @@ fn job_survives_the_loss_of_its_checkpoint_disk_and_finishes_once_it_is_replaced
     let _ = checkpoint(&job);
     assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
     check(&committed);
-}
-
-#[test]
-fn deltas_do_not_pin_the_superseded_state_of_other_operators() {
-    let directory = tempfile::tempdir().expect("temp dir");
-    let graph = chain_of(vec![incremental_operator, || ConstantStateOperator {
-        bytes: MIB,
-        ..ConstantStateOperator::default()
-    }]);
-    let job = run(graph, &settings(directory.path(), 1), None).expect("the job starts");
-    for _ in 0..10 {
-        checkpoint(&job).expect("the checkpoint completes");
-        wait_for_deletion(job.checkpoints().expect("checkpoints are durable"));
-        let size = |file: &PathBuf| file.metadata().expect("the file exists").len();
-        let stored: u64 = list_files(directory.path()).iter().map(size).sum();
-        assert!(stored <= 3 * 2 * MIB as u64, "{stored} bytes for 2 MiB of state");
-    }
-    cancel(job);
 }
 
 struct Unrestorable;

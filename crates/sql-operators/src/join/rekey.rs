@@ -142,7 +142,8 @@ impl StoredKeys {
             self.for_each_stored_batch(rows, |input, _, rows| add_owned_rows(input, rows))
         })?;
 
-        let layers: Vec<&RestoredState> = std::iter::once(&all_state).chain(all_state.layers()).collect();
+        let layers: Vec<&RestoredState> =
+            std::iter::once(&all_state).chain(all_state.legacy_deltas()).collect();
         // Read the newest delta first, and skip its keys in older ones: a delta replaces or deletes whole
         // keys.
         let mut superseded = KeySet::default();

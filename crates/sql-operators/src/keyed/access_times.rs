@@ -168,7 +168,7 @@ impl AccessTimes {
         restored: &RestoredState,
     ) -> OperatorResult<Self> {
         let mut merged = Self::read(tiers, restored)?;
-        for delta in restored.layers() {
+        for delta in restored.legacy_deltas() {
             for (times, later) in merged.times.iter_mut().zip(Self::read(tiers, delta)?.times) {
                 times.extend(later);
             }

@@ -378,7 +378,7 @@ impl AppendedRows {
 
     /// The fingerprint under which a state was stored, in any form.
     pub fn written_as<'a>(restored: &'a RestoredState, name: &str) -> Option<&'a str> {
-        let mut layers = std::iter::once(restored).chain(restored.layers());
+        let mut layers = std::iter::once(restored).chain(restored.legacy_deltas());
         let in_runs = stored_names(name).iter().find_map(|name| restored.written_as(name, StateKind::Keyed));
         in_runs.or_else(|| layers.find_map(|layer| layer.written_as(name, StateKind::Keyed)))
     }
@@ -395,13 +395,13 @@ impl AppendedRows {
         mut add: impl FnMut(RecordBatch, Timestamp) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         // A full snapshot contains no released rows. Runs and the deltas of release 0.2.0 do.
-        let has_released_rows = restored.has_files() || restored.layers().next().is_some();
+        let has_released_rows = restored.has_files() || restored.legacy_deltas().next().is_some();
         let watermarks = if has_released_rows { watermarks(restored)? } else { BTreeMap::new() };
         let mut add_frame = |key_group: u16, frame: &[u8]| {
             add(RecordBatch::decode(frame)?, watermarks.get(&key_group).copied().unwrap_or(MIN_WATERMARK))
         };
 
-        for layer in std::iter::once(restored).chain(restored.layers()) {
+        for layer in std::iter::once(restored).chain(restored.legacy_deltas()) {
             for frame in layer.keyed(name, fingerprint)? {
                 let (key_group, bytes) = frame?;
                 add_frame(key_group, &bytes)?;

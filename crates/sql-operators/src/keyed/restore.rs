@@ -63,7 +63,7 @@ impl<S: KeyedLogic> TieredState<S> {
         self.for_each_slice(restored, |tiers, slice| {
             tiers.import_rows(&states, slice, &edited, &AccessTimes::read(tiers, slice)?)
         })?;
-        for delta in restored.layers() {
+        for delta in restored.legacy_deltas() {
             self.for_each_slice(delta, |tiers, slice| tiers.apply_delta(&states, slice, &edited))?;
         }
 

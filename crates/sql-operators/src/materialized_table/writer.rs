@@ -136,7 +136,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         let mut state = ShardState::open(&self.shape, context)?;
         if self.committer.is_some() {
             // Each delta lists all writes, so only the latest delta is read.
-            let latest = context.restored.layers().last().unwrap_or(&context.restored);
+            let latest = context.restored.legacy_deltas().last().unwrap_or(&context.restored);
             for frame in latest.keyed(WRITES_STATE, WRITES_FINGERPRINT)? {
                 state.writes = WriteQueue::restored(&frame?.1, Instant::now());
             }

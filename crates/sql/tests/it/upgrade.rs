@@ -11,6 +11,7 @@ use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
+use streamkeeper_dataflow::snapshot::entry::EntryContent;
 use streamkeeper_dataflow::snapshot::manifest::{Manifest, StateEntry, VERSION};
 use streamkeeper_dataflow::snapshot::state::StateKind;
 use streamkeeper_sql::config;
@@ -49,8 +50,7 @@ fn checkpoint(graph: &JobGraph) -> Manifest {
         length: 0,
         crc32: 0,
         rows: None,
-        layer: 0,
-        keys: Vec::new(),
+        content: EntryContent::Frames,
     };
     Manifest {
         v: VERSION,

@@ -166,7 +166,7 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
         lines.push(vec![uid.clone(), name.clone(), state.kind.clone(), groups, rows, bytes]);
     }
     text.push_str(&table(&columns, &lines));
-    if manifest.states.iter().any(|entry| entry.layer > 0) {
+    if manifest.states.iter().any(|entry| entry.is_file() || entry.legacy_layer() > 0) {
         text.push_str(
             "The row counts are estimates: incremental state also holds superseded and deleted rows\n",
         );

@@ -58,9 +58,9 @@ pub(super) fn print_rows(
         manifest.states.iter().filter(belongs_to_operator).partition(|entry| entry.is_file());
     // Each layer is one delta of an incremental checkpoint. A key's rows in a later delta replace its
     // earlier rows.
-    let layers: BTreeSet<u64> = entries.iter().map(|entry| entry.layer).collect();
+    let layers: BTreeSet<u64> = entries.iter().map(|entry| entry.legacy_layer()).collect();
     let has_edits = entries.iter().any(|entry| EditedKeys::are_listed_in(&entry.name));
-    let is_append_only = !has_edits && entries.iter().all(|entry| entry.keys.is_empty());
+    let is_append_only = !has_edits && entries.iter().all(|entry| entry.legacy_key_columns().is_empty());
     let has_log = files.iter().any(|entry| AppendedRows::is_log(&entry.name));
     if has_log || ((name == WINDOW_STATE || is_append_only) && layers.len() > 1) {
         eprintln!(
@@ -93,19 +93,21 @@ pub(super) fn print_rows(
     let mut superseded = SupersededKeys::default();
     for layer in layers.iter().rev() {
         let mut layer_keys = Vec::new();
-        for entry in entries.iter().filter(|entry| entry.layer == *layer) {
+        for entry in entries.iter().filter(|entry| entry.legacy_layer() == *layer) {
             let is_selected = entry.name == *name;
             // Other states are read only for the keys that they supersede. Watermark and access-time states
             // have no keys.
-            if !is_selected && (*layer == 0 || entry.keys.is_empty()) {
+            if !is_selected && (*layer == 0 || entry.legacy_key_columns().is_empty()) {
                 continue;
             }
             for part in storage.parts(manifest, |candidate| std::ptr::eq(candidate, *entry)) {
                 for (_, bytes) in part.map_err(Failure::usage)?.frames {
                     let mut rows = RecordBatch::decode(&bytes).map_err(|e| fail(&e))?;
-                    rows = edited.exclude(&entry.keys, rows).map_err(|e| fail(&e))?;
-                    if !entry.keys.is_empty() && layers.len() > 1 {
-                        let keys = superseded.encode_keys(&rows, &entry.keys).map_err(|e| fail(&e))?;
+                    rows = edited.exclude(entry.legacy_key_columns(), rows).map_err(|e| fail(&e))?;
+                    if !entry.legacy_key_columns().is_empty() && layers.len() > 1 {
+                        let keys = superseded
+                            .encode_keys(&rows, entry.legacy_key_columns())
+                            .map_err(|e| fail(&e))?;
                         let is_current: BooleanArray =
                             keys.iter().map(|key| Some(!superseded.keys.contains(key))).collect();
                         rows = filter_record_batch(&rows, &is_current).map_err(|e| fail(&e))?;

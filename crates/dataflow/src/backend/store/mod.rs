@@ -20,7 +20,6 @@ use crate::base::time::{MIN_WATERMARK, Timestamp};
 use crate::data::batch::Batch;
 use crate::data::key_group::{KeptKeyGroups, KeySelector, key_group};
 use crate::snapshot::entry::StateKind;
-use crate::snapshot::increment::IncrementHistory;
 use crate::snapshot::parts::PART_BYTES;
 use crate::snapshot::state::{RestoredState, SnapshotFn, StateWriter};
 use crate::spill::{RowBytes, Snapshot, key_group_of};
@@ -56,12 +55,6 @@ pub trait KeyedStore {
     /// # Errors
     /// When a value cannot be read.
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>>;
-
-    /// The incremental history of the [captured](KeyedStore::capture) state. `None` if this snapshot and the
-    /// next are full ones.
-    fn history(&mut self) -> Option<IncrementHistory> {
-        None
-    }
 
     /// The watermark that the store has processed, or `None` if it does not use event time.
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -293,10 +286,8 @@ impl KeyedShare {
         let watermark = store.watermark().copied();
         store.share().watermarks_ahead.retain(|_, ahead| Some(*ahead) > watermark);
         let share = store.share().clone();
-        let history = store.history();
         Ok(Some(Box::new(move |writer| {
             states.into_iter().try_for_each(|write| write(writer, share.max_parallelism))?;
-            history.into_iter().for_each(|history| writer.builds_on(history));
             if let Some(watermark) = watermark {
                 for group in share.key_groups.clone() {
                     let bytes = share.watermark_of_group(group, watermark).to_le_bytes().to_vec();
@@ -315,7 +306,7 @@ impl KeyedShare {
 pub fn watermarks(restored: &RestoredState) -> OperatorResult<BTreeMap<u16, Timestamp>> {
     // For each key group, the latest delta wins.
     let mut by_group = BTreeMap::new();
-    for layer in std::iter::once(restored).chain(restored.layers()) {
+    for layer in std::iter::once(restored).chain(restored.legacy_deltas()) {
         let written = layer.written_as(WATERMARK_STATE, StateKind::Keyed);
         let type_name = WATERMARK_TYPES.into_iter().find(|type_name| Some(*type_name) == written);
         for frame in layer.keyed(WATERMARK_STATE, type_name.unwrap_or(WATERMARK_TYPES[0]))? {

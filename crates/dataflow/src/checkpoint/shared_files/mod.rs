@@ -105,8 +105,7 @@ impl SharedFiles {
         state.has_baseline = false;
         state.registry.advance_past(checkpoint);
         for segment in restored.segments.iter() {
-            let entries = segment.read_from.iter().flat_map(|parts| &parts.entries);
-            for (listed, entry) in segment.files.iter().zip(entries) {
+            if let ([listed], Some(entry)) = (segment.files(), &segment.file_entry) {
                 state.uploads.is_enabled = storage.durable;
                 let extent =
                     Extent { object: entry.object.clone(), offset: entry.offset, crc32: entry.crc32 };

@@ -295,10 +295,7 @@ impl Simulation {
             self.assert_restores(0);
         }
         for (manifest, _) in &self.retained {
-            self.master
-                .check_references(&manifest.states)
-                .and_then(ReferenceCheck::into_total_bytes)
-                .unwrap();
+            self.master.check_references(&manifest.states).and_then(ReferenceCheck::into_result).unwrap();
         }
     }
 

@@ -278,10 +278,7 @@ impl Simulation {
         }
 
         for (manifest, _) in &self.retained {
-            self.master
-                .check_references(&manifest.states)
-                .and_then(ReferenceCheck::into_total_bytes)
-                .unwrap();
+            self.master.check_references(&manifest.states).and_then(ReferenceCheck::into_result).unwrap();
         }
     }
 

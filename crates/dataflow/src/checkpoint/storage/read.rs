@@ -16,9 +16,8 @@ use crate::base::error::{Error, OperatorError};
 use crate::base::ids::CheckpointId;
 use crate::base::shared_file::{ListedFile, SharedFile};
 use crate::checkpoint::stored_file::{MIN_LARGE_FILE_BYTES, StoredFile};
-use crate::snapshot::entry::{StateEntry, StateKind};
+use crate::snapshot::entry::{EntryContent, StateEntry, StateKind};
 use crate::snapshot::frames::decode_frames;
-use crate::snapshot::increment::CheckpointParts;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::{LazyFrames, ReadParts, StateSegment};
 
@@ -91,9 +90,8 @@ impl CheckpointStorage {
         }
 
         let objects: Vec<_> = objects.into_iter().collect();
-        let contents = self.request_all(&objects, |(object, entries)| {
-            self.read_object(checkpoint, object, entries, lazy_storage)
-        })?;
+        let contents =
+            self.request_all(&objects, |(object, entries)| self.read_object(object, entries, lazy_storage))?;
         let mut segments = Vec::new();
         let mut files = BTreeMap::new();
         for ((object, _), contents) in objects.into_iter().zip(contents) {
@@ -102,17 +100,16 @@ impl CheckpointStorage {
         }
 
         // Files keep the manifest's order, in which later ones supersede earlier ones.
-        for entry in entries.into_iter().filter(|entry| entry.is_file()) {
+        for entry in entries {
+            let EntryContent::File { attributes } = &entry.content else { continue };
             let file = files[entry.object.as_str()][&(entry.offset, entry.length)].clone();
-            let read_from = Some(CheckpointParts { checkpoint, entries: vec![entry.clone()] });
-            segments.push(StateSegment { read_from, ..file_segment(entry, file) });
+            segments.push(file_segment(entry, attributes, file));
         }
         Ok(RestoredCheckpoint { manifest, segments: Arc::new(segments) })
     }
 
     fn read_object(
         &self,
-        checkpoint: CheckpointId,
         object: &str,
         entries: &[&StateEntry],
         lazy_storage: Option<&Arc<Self>>,
@@ -127,7 +124,6 @@ impl CheckpointStorage {
         let (lazy_files, lazy_frames): (Vec<_>, Vec<_>) = lazy.into_iter().partition(|entry| entry.is_file());
 
         let mut contents = ObjectContents::default();
-        let source_of = |entries| Some(CheckpointParts { checkpoint, entries });
         if lazy_files.len() < entries.len() {
             let parts =
                 self.get_parts(object, &eager)?.ok_or_else(|| self.read_error(object, MISSING_FILE))?;
@@ -136,9 +132,7 @@ impl CheckpointStorage {
                 if let Some(listed) = segment.files.pop() {
                     contents.files.insert((entry.offset, entry.length), listed.file);
                 } else {
-                    contents
-                        .segments
-                        .push(StateSegment { read_from: source_of(vec![entry.clone()]), ..segment });
+                    contents.segments.push(segment);
                 }
             }
         }
@@ -153,10 +147,9 @@ impl CheckpointStorage {
             let part = |entry: &StateEntry| (entry.key_groups.0..=entry.key_groups.1, entry.length);
             let parts = entries.iter().map(part).collect();
             let segment = empty_segment(&entries[0]);
-            let read_from = source_of(entries.clone());
             let stored =
                 Some(LazyFrames { parts, read: lazy_storage.clone().lazy_reader(entries), on_frame: None });
-            contents.segments.push(StateSegment { stored, read_from, ..segment });
+            contents.segments.push(StateSegment { stored, ..segment });
         }
         Ok(contents)
     }
@@ -199,7 +192,7 @@ impl CheckpointStorage {
             others.append(&mut selected);
         }
         self.request_all(&selected, |entry| self.read_part(entry).map(drop))?;
-        self.check_references(others)?.into_total_bytes().map(drop)
+        self.check_references(others)?.into_result()
     }
 
     /// Reads only the byte ranges of `entries` from an object. Returns `None` if the object does not exist.
@@ -262,11 +255,11 @@ impl CheckpointStorage {
     /// Verifies and decodes the bytes of an entry.
     fn decode_part(&self, entry: &StateEntry, bytes: Bytes) -> Result<StateSegment, Error> {
         let bytes = self.verify_checksum(entry, bytes)?;
-        if entry.is_file() {
+        if let EntryContent::File { attributes } = &entry.content {
             let content = Arc::new(bytes);
             let file = SharedFile::restored(content.clone(), self.full_path(&entry.object));
             file.set_local(content);
-            return Ok(file_segment(entry, file));
+            return Ok(file_segment(entry, attributes, file));
         }
         let frames = decode_frames(&bytes).map_err(|reason| self.state_error(entry, reason))?;
         Ok(StateSegment { frames, ..empty_segment(entry) })
@@ -285,21 +278,21 @@ fn empty_segment(entry: &StateEntry) -> StateSegment {
         fingerprint: entry.fingerprint.clone(),
         frames: Vec::new(),
         rows: BTreeMap::new(),
-        layer: if entry.is_file() { 0 } else { entry.layer },
+        layer: entry.legacy_layer(),
         stored: None,
         files: Vec::new(),
-        read_from: None,
+        file_entry: None,
     }
 }
 
-fn file_segment(entry: &StateEntry, file: SharedFile) -> StateSegment {
+fn file_segment(entry: &StateEntry, attributes: &[u64], file: SharedFile) -> StateSegment {
     let listed = ListedFile {
         file,
         key_groups: entry.key_groups.0..entry.key_groups.1.saturating_add(1),
         rows: entry.rows.unwrap_or(0),
-        attributes: entry.keys.iter().map(|attribute| *attribute as u64).collect(),
+        attributes: attributes.to_vec(),
     };
-    StateSegment { files: vec![listed], ..empty_segment(entry) }
+    StateSegment { files: vec![listed], file_entry: Some(entry.clone()), ..empty_segment(entry) }
 }
 
 /// Groups adjacent parts of the same state into reads of up to [`LAZY_READ_CHUNK_BYTES`].
@@ -309,7 +302,7 @@ fn group_reads(entries: &[&StateEntry]) -> Vec<Vec<StateEntry>> {
         let fits = |read: &Vec<StateEntry>| {
             let bytes: u64 = read.iter().map(|entry| entry.length).sum();
             let state_id = |entry: &StateEntry| {
-                (entry.uid.clone(), entry.name.clone(), entry.fingerprint.clone(), entry.layer)
+                (entry.uid.clone(), entry.name.clone(), entry.fingerprint.clone(), entry.legacy_layer())
             };
             state_id(&read[0]) == state_id(entry) && bytes + entry.length <= LAZY_READ_CHUNK_BYTES
         };

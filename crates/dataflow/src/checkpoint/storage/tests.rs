@@ -4,7 +4,6 @@ use crate::base::error::OperatorResult;
 use crate::data::batch::Records;
 use crate::data::key_group::{KeySelector, hash_i64};
 use crate::snapshot::entry::StateKind;
-use crate::snapshot::increment::IncrementTracker;
 use crate::snapshot::manifest::tests::manifest;
 use crate::snapshot::parts::PART_BYTES;
 use crate::snapshot::state::{RestoredState, for_final_checkpoint};
@@ -194,46 +193,22 @@ fn state_is_found_with_special_characters_in_writer_and_directory_names() {
     assert!(read("chk-1/imported-1").expect_err("the file is missing").to_string().contains("missing"));
 }
 
-#[test]
-fn incremental_snapshot_with_operator_state_fails() {
-    let directory = tempfile::tempdir().expect("temp dir");
-    let storage = CheckpointStorage::directory(directory.path(), "l").expect("a directory");
-    for checkpoint in [1, 2] {
-        let history = IncrementTracker::default().history(checkpoint, None, Vec::new());
-        let write: SnapshotFn = Box::new(move |writer| {
-            writer.builds_on(history);
-            if checkpoint == 1 {
-                writer.list("ids", "f", vec![1]);
-            } else {
-                writer.union("ids", "f", vec![1]);
-            }
-            Ok(())
-        });
-        let error = storage.write_state(checkpoint, "w", vec![("op".into(), write)]).expect_err("rejected");
-        assert!(error.to_string().contains("its state `ids` is not keyed"), "{error}");
+/// Copies a recorded checkpoint into the lineage `l`. The first one is a base, and the two others add a delta
+/// each. Their writer no longer exists.
+fn copy_recorded_checkpoint(directory: &FilePath, checkpoint: CheckpointId) {
+    let name = format!("chk-{checkpoint}");
+    let source = FilePath::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/deltas").join(&name);
+    let target = directory.join("l").join(&name);
+    std::fs::create_dir_all(&target).expect("the directory is created");
+    for file in ["_metadata", "state-w"] {
+        std::fs::copy(source.join(file), target.join(file)).expect("the file is copied");
     }
 }
 
 #[test]
-fn files_of_earlier_checkpoints_are_retained_while_referenced() {
+fn legacy_deltas_are_restored_and_their_files_are_retained_while_referenced() {
     let directory = tempfile::tempdir().expect("temp dir");
     let storage = CheckpointStorage::directory(directory.path(), "l").expect("a directory");
-    let mut increments = IncrementTracker::default();
-    let mut take_checkpoint = |checkpoint: CheckpointId, builds_on: CheckpointId, bytes: usize| {
-        let scope = increments.begin(checkpoint, builds_on);
-        let history = increments.history(checkpoint, scope.since.map(|_| builds_on), vec![("rows", vec![0])]);
-        let write: SnapshotFn = Box::new(move |writer| {
-            writer.keyed("rows", "f", 3, vec![checkpoint as u8; bytes]);
-            writer.builds_on(history);
-            Ok(())
-        });
-        let states =
-            storage.write_state(checkpoint, "w", vec![("op".into(), write)]).expect("the state is written");
-        let mut manifest = Manifest { checkpoint, states, ..manifest() };
-        manifest.v = manifest.min_format_version();
-        storage.write_manifest(&manifest).expect("the manifest is written");
-        manifest
-    };
     let files = || {
         let mut files: Vec<String> = Vec::new();
         for checkpoint in
@@ -247,12 +222,11 @@ fn files_of_earlier_checkpoints_are_retained_while_referenced() {
         files.sort_unstable();
         files
     };
-    let full = take_checkpoint(1, 0, 3 << 20);
-    let incremental = take_checkpoint(2, 1, 10);
-    assert_eq!((full.v, incremental.v, incremental.states.len()), (1, 2, 2));
+    copy_recorded_checkpoint(directory.path(), 1);
+    copy_recorded_checkpoint(directory.path(), 2);
     storage.delete_but_for(&[1], [2].into_iter(), true);
     assert_eq!(files(), ["chk-1/state-w", "chk-2/_metadata", "chk-2/state-w"]);
-    take_checkpoint(3, 2, 10);
+    copy_recorded_checkpoint(directory.path(), 3);
     storage.delete_but_for(&[2], [3].into_iter(), true);
     let restored = storage.read(3).expect("the data is readable");
     let restored =
@@ -262,18 +236,25 @@ fn files_of_earlier_checkpoints_are_retained_while_referenced() {
         frames.map(|frame| frame.expect("the frame is intact").1[0]).collect()
     };
     assert_eq!(first(&restored), [1]);
-    assert_eq!(restored.layers().map(first).collect::<Vec<_>>(), [[2], [3]]);
+    assert_eq!(restored.legacy_deltas().map(first).collect::<Vec<_>>(), [[2], [3]]);
     // Nothing is deleted while a retained manifest is unreadable, because it may refer to any file.
     let metadata = directory.path().join("l/chk-3/_metadata");
     let text = std::fs::read(&metadata).expect("the data is readable");
+    assert_eq!(storage.manifest(3).expect("a manifest").encode().expect("plain data").as_bytes(), text);
     std::fs::write(&metadata, "damaged").expect("the write succeeds");
     storage.delete_but_for(&[2], [3].into_iter(), true);
     assert_eq!(files().len(), 4);
     std::fs::write(&metadata, text).expect("the write succeeds");
-    take_checkpoint(4, 0, 3 << 20);
+    let write: SnapshotFn = Box::new(|writer| {
+        writer.keyed("rows", "f", 3, vec![4]);
+        Ok(())
+    });
+    let states = storage.write_state(4, "w", vec![("op".into(), write)]).expect("the state is written");
+    let full = Manifest { checkpoint: 4, states, ..manifest() };
+    storage.write_manifest(&full).expect("the manifest is written");
     storage.delete_but_for(&[3], [4].into_iter(), true);
     assert_eq!(files(), ["chk-4/_metadata", "chk-4/state-w"], "unreferenced files are deleted");
-    take_checkpoint(5, 4, 10);
+    storage.write_manifest(&Manifest { checkpoint: 5, ..full }).expect("the manifest is written");
     storage.delete_one(5).expect("the checkpoint is deleted");
     assert_eq!(files(), ["chk-4/_metadata", "chk-4/state-w"], "the shared file remains");
     storage.delete_one(4).expect("the checkpoint is deleted");

@@ -25,7 +25,6 @@ use crate::job::master_snapshot::MasterSnapshot;
 use crate::processing::pacing::stored::{has_in_flight, remove_empty_queues};
 use crate::snapshot::acknowledgement::{SnapshotStatus, WrittenState};
 use crate::snapshot::fingerprints;
-use crate::snapshot::increment::needs_full_checkpoint;
 use crate::snapshot::manifest::{Manifest, SKIPPED_ROWS_KEY, VERSION};
 use crate::snapshot::state::SnapshotFn;
 
@@ -33,7 +32,7 @@ use crate::snapshot::state::SnapshotFn;
 pub(in crate::job) enum WriteOutcome {
     /// The checkpoint is complete, and the job can restart from `retained`. `bytes` is the size written for
     /// it.
-    Checkpoint { bytes: u64, retained: Vec<CheckpointId>, needs_full_checkpoint: bool },
+    Checkpoint { bytes: u64, retained: Vec<CheckpointId> },
     /// The checkpoint pointer lists `retained`, but recording that in checkpoint storage failed. The job can
     /// restart from the newest checkpoint, but must not commit its output yet.
     Unconfirmed { retained: Vec<CheckpointId>, reason: String },
@@ -252,15 +251,14 @@ impl Master {
             let write_all = || {
                 let savepoint_storage = savepoint.as_deref().map(savepoint::storage).transpose()?;
                 let target = savepoint_storage.as_ref().unwrap_or(&*storage);
-                let mut stored_bytes = match target.check_references(&manifest.states)? {
+                match target.check_references(&manifest.states)? {
                     ReferenceCheck::Broken(error) if savepoint.is_none() => {
                         return Ok(WriteOutcome::FilesLost(error));
                     }
-                    references => references.into_total_bytes()?,
-                };
+                    references => references.into_result()?,
+                }
 
                 let master_entries = target.write_state(checkpoint, MASTER_WRITER_NAME, snapshots)?;
-                stored_bytes += master_entries.iter().map(|entry| entry.length).sum::<u64>();
                 manifest.states.extend(master_entries);
                 manifest.v = manifest.min_format_version();
 
@@ -276,7 +274,7 @@ impl Master {
                     }
                 };
 
-                completion.complete(&manifest, bytes, needs_full_checkpoint(&manifest, stored_bytes))
+                completion.complete(&manifest, bytes)
             };
 
             let written = write_all();
@@ -360,9 +358,7 @@ impl Master {
         result: &Result<WriteOutcome, Error>,
     ) {
         let (retained, needs_full) = match result {
-            Ok(WriteOutcome::Checkpoint { retained, needs_full_checkpoint: needs_full, .. }) => {
-                (retained, *needs_full)
-            }
+            Ok(WriteOutcome::Checkpoint { retained, .. }) => (retained, false),
             // The tasks are never notified of an unconfirmed checkpoint, so the next one must be full.
             Ok(WriteOutcome::Unconfirmed { retained, .. }) => (retained, true),
             Ok(WriteOutcome::Savepoint { .. } | WriteOutcome::FilesLost(_)) | Err(_) => return,

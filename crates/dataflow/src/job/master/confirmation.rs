@@ -42,12 +42,7 @@ pub(super) struct Completion {
 impl Completion {
     /// Adds the checkpoint of `manifest` to the published [`Pointer`]. Schedules the deletion of the
     /// checkpoints that exceed the retention limit, except those in `pinned_checkpoints`.
-    pub(super) fn complete(
-        &self,
-        manifest: &Manifest,
-        bytes: u64,
-        needs_full: bool,
-    ) -> Result<WriteOutcome, Error> {
+    pub(super) fn complete(&self, manifest: &Manifest, bytes: u64) -> Result<WriteOutcome, Error> {
         let checkpoint = manifest.checkpoint;
         let mut all = self.retained.clone();
         all.push(checkpoint);
@@ -68,7 +63,7 @@ impl Completion {
 
         let expired = expired.iter().copied().filter(|old| !self.pinned_checkpoints.contains(old)).collect();
         self.cleaner.expire(expired, retained.iter().chain(&self.pinned_checkpoints).copied().collect());
-        Ok(WriteOutcome::Checkpoint { bytes, retained: latest.retained, needs_full_checkpoint: needs_full })
+        Ok(WriteOutcome::Checkpoint { bytes, retained: latest.retained })
     }
 
     /// Confirms a job's last checkpoint. No later checkpoint can make up for a failure, so this retries until

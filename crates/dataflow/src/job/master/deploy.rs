@@ -30,7 +30,6 @@ use crate::job::master_snapshot::MasterSnapshot;
 use crate::processing::pacing::stored::{IN_FLIGHT_UID, has_in_flight};
 use crate::snapshot::entry::StateEntry;
 use crate::snapshot::event_time::{EventTimeReset, future_watermark_warning, resumed_watermark};
-use crate::snapshot::increment::needs_full_checkpoint;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::{StateSegment, items};
 use crate::task::{SPLITS, decode_split};
@@ -125,8 +124,7 @@ impl Master {
         if let Some(RestoredCheckpoint { manifest, .. }) = &latest {
             // Check the state files first, or a missing file would put the tasks into a restart loop.
             let states = states_of(manifest, vertices.iter().map(|v| &self.graph.vertices[*v]));
-            let stored_bytes = self.storage.check_references(states)?.into_total_bytes()?;
-            self.needs_full_checkpoint |= needs_full_checkpoint(manifest, stored_bytes);
+            self.storage.check_references(states)?.into_result()?;
             self.confirm_before_restore(manifest.checkpoint)?;
 
             if vertices.iter().any(|v| fence::position_after_restore(&self.graph, manifest, *v).is_some()) {

@@ -53,7 +53,7 @@ impl Master {
         let checked = self.check_latest_checkpoint(|storage, latest| {
             let references =
                 storage.manifest(latest).and_then(|manifest| storage.check_references(&manifest.states));
-            references.and_then(ReferenceCheck::into_total_bytes).map(drop).map_err(|error| error.to_string())
+            references.and_then(ReferenceCheck::into_result).map_err(|error| error.to_string())
         });
         if let Err(reason) = &checked {
             tracing::warn!("replacing the latest checkpoint of an idle job: {reason}");

@@ -139,8 +139,8 @@ pub(super) struct Master {
     history: Option<Arc<Mutex<HistoryRecorder>>>,
     restored_config: RestoredConfig,
     rescue: Rescue,
-    /// Whether the next checkpoint must be a full one, because the files of `latest` are lost or hold too
-    /// much superseded state.
+    /// Whether the next checkpoint must be a full one, because the files of `latest` may be lost, or
+    /// the tasks were not notified of it.
     needs_full_checkpoint: bool,
     /// The number of checkpoints that referred to lost files since the last one was written.
     lost_file_failures: u32,

@@ -42,7 +42,9 @@ struct InputFiles {
 impl InputFiles {
     /// Returns `None` if the state also has frames, or a file lacks its summary.
     fn restored(restored: &RestoredState, state: &BufferedState) -> OperatorResult<Option<Self>> {
-        if restored.written_as(state.name, StateKind::Keyed).is_some() || restored.layers().next().is_some() {
+        if restored.written_as(state.name, StateKind::Keyed).is_some()
+            || restored.legacy_deltas().next().is_some()
+        {
             return Ok(None);
         }
 

@@ -107,7 +107,8 @@ impl LiveChunks {
         };
         for state in states {
             let name = format!("{}{CHUNKS_SUFFIX}", state.name);
-            for (layer_index, layer) in std::iter::once(restored).chain(restored.layers()).enumerate() {
+            for (layer_index, layer) in std::iter::once(restored).chain(restored.legacy_deltas()).enumerate()
+            {
                 let Some(fingerprint) = layer.written_as(&name, StateKind::Keyed) else { continue };
                 for frame in layer.keyed(&name, fingerprint)? {
                     interrupt::check()?;

@@ -61,7 +61,7 @@ impl EditedKeys {
     /// When the checkpoint cannot be read, or is corrupt.
     pub fn find(restored: &RestoredState) -> OperatorResult<Self> {
         let mut edited = Self::default();
-        let layers = std::iter::once(restored).chain(restored.layers());
+        let layers = std::iter::once(restored).chain(restored.legacy_deltas());
         for (layer, name) in layers.flat_map(|layer| KEY_STATES.map(|name| (layer, name))) {
             let Some(fingerprint) = layer.written_as(name, StateKind::Keyed) else { continue };
             edited.states = parse_fingerprint(fingerprint)
@@ -143,7 +143,7 @@ impl EditedKeys {
         restored: &RestoredState,
         chunks: &mut LiveChunks,
     ) -> OperatorResult<RestoredState> {
-        let layers = || std::iter::once(restored).chain(restored.layers());
+        let layers = || std::iter::once(restored).chain(restored.legacy_deltas());
         let mut versions = BTreeMap::new();
         for (layer_index, layer) in layers().enumerate() {
             let mut replaced = self.replaced_versions(layer)?;

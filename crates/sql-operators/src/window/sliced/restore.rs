@@ -41,7 +41,7 @@ impl RestoredWatermarks {
         if watermarks.is_empty() {
             watermarks.push(MIN_WATERMARK);
         }
-        Ok(Self { watermarks, by_key_group, has_deltas: restored.layers().next().is_some() })
+        Ok(Self { watermarks, by_key_group, has_deltas: restored.legacy_deltas().next().is_some() })
     }
 
     /// The position of a key group's watermark in `watermarks`.
@@ -80,7 +80,7 @@ impl SlicedAggregate {
         let edited = EditedKeys::find(restored)?;
         let identity: Vec<usize> = (0..config.state_columns().start).collect();
 
-        for (at, layer) in std::iter::once(restored).chain(restored.layers()).enumerate() {
+        for (at, layer) in std::iter::once(restored).chain(restored.legacy_deltas()).enumerate() {
             // Remove the groups that the delta contains, because its rows for a group replace all earlier
             // state of that group.
             if at > 0 {
