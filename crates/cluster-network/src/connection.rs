@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Counters;
 use super::frame::{HEADER_BYTES, Header, Kind, ProtocolViolation, decode_grant, decode_open};
-use super::heartbeat::{self, Activity, HEARTBEAT_HANDLE};
+use super::heartbeat::{self, Activity};
 use super::link::Link;
 use super::outbox::OutFrame;
 
@@ -90,10 +90,7 @@ pub(super) async fn read(
                 link.on_grant(handle, decode_grant(&input.read_payload(length).await?)?)?;
                 continue;
             }
-            Kind::Close if handle == HEARTBEAT_HANDLE => {
-                link.activity.on_heartbeat();
-                continue;
-            }
+            Kind::Heartbeat => continue,
             Kind::Close => {
                 link.on_close(handle);
                 continue;
@@ -261,14 +258,13 @@ impl WriteBatch {
     }
 }
 
-/// Sends heartbeats until the peer has been silent for `timeout`. `None` disables heartbeats.
+/// Sends heartbeats until the peer has been silent for `timeout`. With `None`, the peer never times out.
 async fn run_heartbeats(link: &Link, timeout: Option<Duration>) -> Result<(), ConnectionError> {
-    let Some(timeout) = timeout else { return std::future::pending().await };
-    link.send_heartbeat(true);
+    let timeout = timeout.unwrap_or(Duration::MAX);
     let mut silence = Duration::ZERO;
     while silence < timeout {
         tokio::time::sleep(heartbeat::INTERVAL).await;
-        link.send_heartbeat(false);
+        link.send_heartbeat();
         silence = link.activity.tick(silence);
     }
     Err(ConnectionError::Silent(timeout))

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::transport::network::{ChannelId, FrameReceiver, FrameSender, Network};
-use streamkeeper_net::liveness::set_ack_timeout;
 use streamkeeper_tls::Settings as TlsSettings;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -54,7 +53,7 @@ const UNREACHABLE_TTL: Duration = Duration::from_secs(3600);
 /// Maximum number of peers that are reported as unreachable.
 const MAX_UNREACHABLE_PEERS: usize = 1024;
 
-/// The sender address in a probe's handshake. Every release responds to such a handshake.
+/// The sender address in a probe's handshake.
 const PROBE_SENDER: &str = "";
 
 /// A process's data exchange settings.
@@ -171,7 +170,7 @@ impl NetworkEnvironment {
         self.shared.table_reader_handler.get_or_init(|| Box::new(table_reader_handler));
     }
 
-    /// Enables heartbeats on new connections. `on_unreachable` is called with the addresses of all
+    /// Applies `heartbeat_timeout` to new connections. `on_unreachable` is called with the addresses of all
     /// unreachable peers whenever they change. Only the first call of this method has an effect.
     pub fn monitor(
         &self,
@@ -310,16 +309,9 @@ impl ExchangeState {
         self.monitor.get().map(|monitor| monitor.heartbeat_timeout)
     }
 
-    fn configure_socket(&self, socket: &TcpStream) -> io::Result<()> {
-        // A peer of an earlier release sends no heartbeats. Detect its loss by a TCP timeout instead, when it
-        // fails to acknowledge the heartbeats of this process.
-        set_ack_timeout(socket, self.heartbeat_timeout());
-        socket.set_nodelay(true)
-    }
-
     /// Performs the handshake of the connecting side.
     async fn initiate_handshake(&self, stream: TcpStream, sender: &str, peer: &str) -> io::Result<Stream> {
-        self.configure_socket(&stream)?;
+        stream.set_nodelay(true)?;
         let mut stream = match &self.tls {
             None => Stream::plain(stream),
             Some(tls) => {
@@ -337,7 +329,7 @@ impl ExchangeState {
 
     /// Performs the handshake of the accepting side.
     async fn accept_handshake(self: &Arc<Self>, mut stream: TcpStream) -> io::Result<()> {
-        self.configure_socket(&stream)?;
+        stream.set_nodelay(true)?;
         let mut first_byte = [0];
         let has_data = stream.peek(&mut first_byte).await? > 0;
         if let Some(side) = tls_mismatch::other_settings(first_byte[0], self.tls.is_some())

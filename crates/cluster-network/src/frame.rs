@@ -33,6 +33,8 @@ pub(super) enum Kind {
     Close = 5,
     /// From the sender: ends the channel.
     Finish = 6,
+    /// A [heartbeat](super::heartbeat). It belongs to no channel, and its handle is 0.
+    Heartbeat = 7,
 }
 
 /// The header that precedes a payload.
@@ -68,6 +70,7 @@ impl Header {
             (4, [0, 0, 0]) => (Kind::Grant, GRANT_BYTES..=GRANT_BYTES),
             (5, [0, 0, 0]) => (Kind::Close, 0..=0),
             (6, [0, 0, 0]) => (Kind::Finish, 0..=0),
+            (7, [0, 0, 0]) => (Kind::Heartbeat, 0..=0),
             _ => return Err(ProtocolViolation(format!("invalid frame header {bytes:02x?}"))),
         };
 
@@ -124,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_decode_to_a_header_within_limits_or_fail(bytes: [u8; HEADER_BYTES], kind in 0u8..8) {
+        fn arbitrary_bytes_decode_to_a_header_within_limits_or_fail(bytes: [u8; HEADER_BYTES], kind in 0u8..9) {
             let mut bytes = bytes;
             bytes[0] = kind;
             let pad = bytes[1] & 1;
@@ -145,7 +148,7 @@ mod tests {
 
     #[test]
     fn each_frame_kind_round_trips_and_enforces_its_limit() {
-        use Kind::{Close, Control, Data, Finish, Grant, Open};
+        use Kind::{Close, Control, Data, Finish, Grant, Heartbeat, Open};
         let limits = [
             (Data, MAX_DATA_BYTES),
             (Control, MAX_CONTROL_FRAME_BYTES),
@@ -153,6 +156,7 @@ mod tests {
             (Grant, GRANT_BYTES),
             (Close, 0),
             (Finish, 0),
+            (Heartbeat, 0),
         ];
         for (kind, limit) in limits {
             let header = Header { kind, length: limit as u32, handle: 1 << 40 };

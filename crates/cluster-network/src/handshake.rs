@@ -9,7 +9,7 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const MAGIC: [u8; 4] = *b"SKEX";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 
 /// Maximum length of an address.
 pub(super) const MAX_ADDRESS_BYTES: usize = 255;

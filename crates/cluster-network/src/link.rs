@@ -222,8 +222,8 @@ impl Link {
         }
     }
 
-    pub(super) fn send_heartbeat(&self, is_first: bool) {
-        lock(&self.state).outbox.queue_heartbeat(is_first);
+    pub(super) fn send_heartbeat(&self) {
+        lock(&self.state).outbox.queue_heartbeat();
         self.writer_wakeup.notify_one();
     }
 

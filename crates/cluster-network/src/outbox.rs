@@ -14,7 +14,6 @@ use streamkeeper_dataflow::transport::network::{ChannelId, FrameKind};
 
 use super::credit::{SendWindow, cost};
 use super::frame::{Header, Kind, ProtocolViolation, encode_open};
-use super::heartbeat::HEARTBEAT_HANDLE;
 
 /// Maximum number of the peer's receivers whose local senders are not registered yet.
 const MAX_UNBOUND_RECEIVERS: usize = 1 << 16;
@@ -85,11 +84,12 @@ enum ChannelBinding {
     Waiting(ChannelId),
 }
 
-/// A queued flow control frame. Each variant starts with the channel handle; `Open` ends with the window.
+/// A queued flow control frame. The first field is the channel handle; `Open` ends with the window.
 enum FlowControlFrame {
     Open(u64, ChannelId, u64),
     Grant(u64),
     Close(u64),
+    Heartbeat,
 }
 
 /// The outgoing frames of one connection. `W` is woken when a channel has capacity again.
@@ -121,11 +121,10 @@ impl<W: Clone> Outbox<W> {
         }
     }
 
-    /// Queues a heartbeat, unless a queued flow control frame makes it redundant. The first heartbeat is
-    /// always queued, because it announces that this process sends heartbeats.
-    pub(super) fn queue_heartbeat(&mut self, is_first: bool) {
-        if is_first || self.flow_control_frames.is_empty() {
-            self.flow_control_frames.push_back(FlowControlFrame::Close(HEARTBEAT_HANDLE));
+    /// Queues a heartbeat, unless a queued flow control frame makes it redundant.
+    pub(super) fn queue_heartbeat(&mut self) {
+        if self.flow_control_frames.is_empty() {
+            self.flow_control_frames.push_back(FlowControlFrame::Heartbeat);
         }
     }
 
@@ -293,6 +292,7 @@ impl<W: Clone> Outbox<W> {
                     None => continue,
                 },
                 FlowControlFrame::Close(handle) => (Kind::Close, handle, Vec::new()),
+                FlowControlFrame::Heartbeat => (Kind::Heartbeat, 0, Vec::new()),
             };
             let header = Header { kind, length: payload.len() as u32, handle };
             return Some(OutFrame { header, parts: vec![Buffer::from_vec(payload)] });

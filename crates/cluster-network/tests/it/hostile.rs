@@ -14,7 +14,7 @@ const PEER: &str = "0.0.0.0:1";
 const CAPACITY: usize = 10_000;
 
 fn hello(from: &str, to: &str) -> Vec<u8> {
-    let mut bytes = b"SKEX\x01\x00".to_vec();
+    let mut bytes = b"SKEX\x02\x00".to_vec();
     for address in [from, to] {
         bytes.extend((address.len() as u16).to_le_bytes());
         bytes.extend(address.as_bytes());
@@ -112,9 +112,10 @@ fn misaddressed_or_malformed_handshake_is_rejected() {
         hello(other, a.address()),
         hello(a.address(), a.address()),
         b"GET / HTTP/1.1\r\n\r\n".to_vec(),
-        b"SKEX\x02\x00".to_vec(),
-        b"SKEX\x01\x00\xff\xff".to_vec(),
-        [b"SKEX\x01\x00\x02\x00", &b"\xff\xfe\x00\x00"[..]].concat(),
+        b"SKEX\x01\x00".to_vec(),
+        b"SKEX\x03\x00".to_vec(),
+        b"SKEX\x02\x00\xff\xff".to_vec(),
+        [b"SKEX\x02\x00\x02\x00", &b"\xff\xfe\x00\x00"[..]].concat(),
     ];
     for hello in hellos {
         let mut stream = TcpStream::connect(a.address()).expect("connected");
@@ -148,7 +149,7 @@ fn peer_that_stops_sending_heartbeats_is_reported_before_its_channels_fail() {
     let peer = format!("localhost:{}", listener.local_addr().expect("bound").port());
     let mut receiver = receiver(&a, &peer, channel(1, 0), CAPACITY);
     let (mut stream, _) = listener.accept().expect("connected");
-    stream.write_all(&[hello(&peer, a.address()), frame(5, u64::MAX, b"")].concat()).expect("written");
+    stream.write_all(&[hello(&peer, a.address()), frame(7, 0, b"")].concat()).expect("written");
 
     let error = receiver.try_receive().expect_err("lost");
     assert!(error.is_recoverable() && error.to_string().contains("heartbeat.timeout"), "{error}");
@@ -158,7 +159,7 @@ fn peer_that_stops_sending_heartbeats_is_reported_before_its_channels_fail() {
 fn arbitrary_frames() -> impl Strategy<Value = Vec<u8>> {
     let payload = || prop::collection::vec(any::<u8>(), 0..80);
     let any_frame =
-        (0u8..8, 0u64..4, payload()).prop_map(|(kind, handle, bytes)| frame(kind, handle, &bytes));
+        (0u8..9, 0u64..4, payload()).prop_map(|(kind, handle, bytes)| frame(kind, handle, &bytes));
     let open =
         (0u64..4, prop::collection::vec(any::<u8>(), 44..=44)).prop_map(|(h, bytes)| frame(3, h, &bytes));
     let grant = (0u64..4, any::<u64>()).prop_map(|(handle, bytes)| frame(4, handle, &bytes.to_le_bytes()));
