@@ -466,9 +466,7 @@ fn start_job_manager(
 
     let planner = planner(config, true);
     let console = planner.console();
-    let job_manager =
-        JobManager::start_with(options, cluster.placement(), planner)
-            .map_err(Error::failed)?;
+    let job_manager = JobManager::start_with(options, cluster.placement(), planner).map_err(Error::failed)?;
     let alerts = Alerts::start(job_manager.handle(), alert_options).map_err(Error::failed)?;
 
     let (sessions, idleness) = cluster.gateway_limits();

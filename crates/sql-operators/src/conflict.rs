@@ -33,7 +33,7 @@ use super::calc::changelog_schema;
 use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds};
 use super::join::keyed_rows::{KeyedRows, LoadedRows};
 use super::join::placeholder_key_table;
-use super::keyed::containers::{Container, Containers, delegate_storage};
+use super::keyed::containers::{Container, ContainerStorage, Containers};
 use super::keyed::{KeyedLogic, KeyedOperator, LastAccess, state_names};
 use super::keys::GroupTable;
 
@@ -121,8 +121,16 @@ impl ConflictState {
     }
 }
 
-impl KeyedLogic for ConflictState {
-    delegate_storage!(table, stored, [bytes, rows, captured]);
+impl ContainerStorage for ConflictState {
+    type Containers = KeyedRows;
+
+    fn storage(&self) -> (&GroupTable, &Self::Containers) {
+        (&self.table, &self.stored)
+    }
+
+    fn storage_mut(&mut self) -> (&mut GroupTable, &mut Self::Containers) {
+        (&mut self.table, &mut self.stored)
+    }
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.unchecked_keys.clear();
@@ -152,6 +160,13 @@ impl KeyedLogic for ConflictState {
         self.stored.remove_keys(&mut self.table, ids);
     }
 
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.unchecked_keys = self.unchecked_keys.iter().filter_map(|key| keys.get(*key)).collect();
+        self.stored.renumber(keys)
+    }
+}
+
+impl KeyedLogic for ConflictState {
     /// A key with an unchecked conflict is pending until the next watermark, which reports the conflict.
     fn has_pending_rows(&self, id: u32) -> bool {
         self.unchecked_keys.contains(&id) && self.stored.slots_of_key(id).nth(1).is_some()
@@ -189,11 +204,6 @@ impl KeyedLogic for ConflictState {
 
     fn take_unmatched_retractions(&mut self) -> u64 {
         std::mem::take(&mut self.stored.unmatched_retractions)
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.unchecked_keys = self.unchecked_keys.iter().filter_map(|key| keys.get(*key)).collect();
-        self.stored.renumber(keys)
     }
 
     fn on_batch(

@@ -22,7 +22,7 @@ use super::calc::changelog_schema;
 use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds};
 use super::join::keyed_rows::KeyedRows;
 use super::join::placeholder_key_table;
-use super::keyed::containers::{Container, Containers, delegate_storage};
+use super::keyed::containers::{ContainerStorage, Containers};
 use super::keyed::{Journals, KeyedLogic, KeyedOperator, LastAccess};
 use super::keys::GroupTable;
 
@@ -66,9 +66,19 @@ impl ExactRetractions {
     }
 }
 
-impl KeyedLogic for RetractableRows {
-    delegate_storage!(table, stored);
+impl ContainerStorage for RetractableRows {
+    type Containers = KeyedRows;
 
+    fn storage(&self) -> (&GroupTable, &Self::Containers) {
+        (&self.table, &self.stored)
+    }
+
+    fn storage_mut(&mut self) -> (&mut GroupTable, &mut Self::Containers) {
+        (&mut self.table, &mut self.stored)
+    }
+}
+
+impl KeyedLogic for RetractableRows {
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         self.may_have_skipped_rows = bad_rows.is_tolerant();
     }

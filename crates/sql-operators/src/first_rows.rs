@@ -21,8 +21,8 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::join::row_store::RowStore;
 use super::join::{fingerprint, key_types, millis, placeholder_key_table};
-use super::keyed::containers::{key_table, list_by_key};
-use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keyed::containers::list_by_key;
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, KeyedStorage, LastAccess};
 use super::keys::{GroupTable, key_columns};
 
 const PENDING_STATE: &str = "first-rows";
@@ -178,8 +178,14 @@ impl FirstRowsState {
     }
 }
 
-impl KeyedLogic for FirstRowsState {
-    key_table!(table);
+impl KeyedStorage for FirstRowsState {
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let fingerprint = fingerprint(&self.columns, &self.key_indices);
@@ -265,17 +271,6 @@ impl KeyedLogic for FirstRowsState {
         self.rows.compact()
     }
 
-    fn has_pending_rows(&self, id: u32) -> bool {
-        matches!(self.statuses[id as usize], FirstRowStatus::Pending { .. })
-    }
-
-    fn due(&self, id: u32) -> Timestamp {
-        match self.statuses[id as usize] {
-            FirstRowStatus::Pending { time, .. } => time,
-            FirstRowStatus::None | FirstRowStatus::Emitted(_) => Timestamp::MAX,
-        }
-    }
-
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.statuses);
         let due = std::mem::take(&mut self.pending_by_time).into_iter();
@@ -285,6 +280,19 @@ impl KeyedLogic for FirstRowsState {
             _ => None,
         });
         self.rows.retain_slots(pending_slots).map(drop)
+    }
+}
+
+impl KeyedLogic for FirstRowsState {
+    fn has_pending_rows(&self, id: u32) -> bool {
+        matches!(self.statuses[id as usize], FirstRowStatus::Pending { .. })
+    }
+
+    fn due(&self, id: u32) -> Timestamp {
+        match self.statuses[id as usize] {
+            FirstRowStatus::Pending { time, .. } => time,
+            FirstRowStatus::None | FirstRowStatus::Emitted(_) => Timestamp::MAX,
+        }
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {

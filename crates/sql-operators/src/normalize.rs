@@ -30,7 +30,7 @@ use super::calc::changelog_schema;
 use super::change_buffer::{ChangeBuffer, RowLocation};
 use super::join::placeholder_key_table;
 use super::join::row_store::NO_ROW;
-use super::keyed::containers::{Container, Containers, UniqueRows, delegate_storage};
+use super::keyed::containers::{ContainerStorage, Containers, UniqueRows};
 use super::keyed::{KeyedLogic, KeyedOperator, LastAccess, state_names};
 use super::keys::GroupTable;
 use crate::row_kinds::missing_row_kind;
@@ -194,9 +194,19 @@ fn without_unchanged(changes: &RecordBatch) -> OperatorResult<RecordBatch> {
     Ok(filter_record_batch(changes, &is_retained.into())?)
 }
 
-impl KeyedLogic for NormalizeState {
-    delegate_storage!(table, stored);
+impl ContainerStorage for NormalizeState {
+    type Containers = UniqueRows;
 
+    fn storage(&self) -> (&GroupTable, &Self::Containers) {
+        (&self.table, &self.stored)
+    }
+
+    fn storage_mut(&mut self) -> (&mut GroupTable, &mut Self::Containers) {
+        (&mut self.table, &mut self.stored)
+    }
+}
+
+impl KeyedLogic for NormalizeState {
     fn is_passive(&self) -> bool {
         true
     }

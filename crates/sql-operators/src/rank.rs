@@ -29,8 +29,7 @@ use self::stored::StoredRows;
 use super::calc::changelog_schema;
 use super::change_buffer::is_retraction;
 use super::join::{key_types, placeholder_key_table};
-use super::keyed::containers::key_table;
-use super::keyed::{Journals, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keyed::{Journals, KeyedLogic, KeyedOperator, KeyedStateDescriptor, KeyedStorage, LastAccess};
 use super::keys::{GroupTable, key_columns};
 use super::write_times::WriteTimes;
 use crate::row_kinds::missing_row_kind;
@@ -170,8 +169,14 @@ impl RankState {
     }
 }
 
-impl KeyedLogic for RankState {
-    key_table!(keys);
+impl KeyedStorage for RankState {
+    fn table(&self) -> &GroupTable {
+        &self.keys
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.keys
+    }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![self.stored.descriptor(&self.spec)])
@@ -203,22 +208,6 @@ impl KeyedLogic for RankState {
         self.stored.export(&listed.slots, listed.sequence_numbers)
     }
 
-    fn captured_reader(
-        &mut self,
-        _state: usize,
-        ids: &dyn Fn(&GroupTable) -> Vec<u32>,
-        max_parallelism: u16,
-    ) -> Option<ChunkReader<RecordBatch>> {
-        let listed = self.partitions.list_rows(&ids(&self.keys), &mut Vec::new());
-        let extra_columns = self.stored.extra_columns(&listed.slots, listed.sequence_numbers);
-        let descriptor = self.stored.descriptor(&self.spec);
-        Some(self.stored.packed.snapshot(&listed.slots, extra_columns, &descriptor, max_parallelism))
-    }
-
-    fn journals(&mut self, _ids: &[u32]) -> Option<&mut dyn Journals> {
-        if self.spec.input_changelog { Some(self) } else { None }
-    }
-
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
         let loaded = self.stored.load(rows, self.spec.input.len())?;
         let keys = self.intern_keys(&loaded.rows)?;
@@ -236,6 +225,29 @@ impl KeyedLogic for RankState {
     fn compact(&mut self) -> OperatorResult<()> {
         self.stored.packed.compact();
         Ok(())
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.partitions.renumber(keys, &mut self.stored);
+        Ok(())
+    }
+}
+
+impl KeyedLogic for RankState {
+    fn captured_reader(
+        &mut self,
+        _state: usize,
+        ids: &dyn Fn(&GroupTable) -> Vec<u32>,
+        max_parallelism: u16,
+    ) -> Option<ChunkReader<RecordBatch>> {
+        let listed = self.partitions.list_rows(&ids(&self.keys), &mut Vec::new());
+        let extra_columns = self.stored.extra_columns(&listed.slots, listed.sequence_numbers);
+        let descriptor = self.stored.descriptor(&self.spec);
+        Some(self.stored.packed.snapshot(&listed.slots, extra_columns, &descriptor, max_parallelism))
+    }
+
+    fn journals(&mut self, _ids: &[u32]) -> Option<&mut dyn Journals> {
+        if self.spec.input_changelog { Some(self) } else { None }
     }
 
     fn is_compacting(&self) -> bool {
@@ -291,11 +303,6 @@ impl KeyedLogic for RankState {
 
     fn take_unmatched_retractions(&mut self) -> u64 {
         std::mem::take(&mut self.stored.unmatched_retractions)
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.partitions.renumber(keys, &mut self.stored);
-        Ok(())
     }
 
     fn on_batch(

@@ -29,8 +29,7 @@ use streamkeeper_types::schema::{Field, TypeKind};
 use super::account::{Footprint, SqlOperator};
 use super::calc::changelog_schema;
 use super::join::{key_types, placeholder_key_table};
-use super::keyed::containers::key_table;
-use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, KeyedStorage, LastAccess};
 use super::keys::GroupTable;
 
 const ROWS_STATE: &str = "temporal-filter-rows";
@@ -229,8 +228,14 @@ impl UnpassedRows {
     }
 }
 
-impl KeyedLogic for UnpassedRows {
-    key_table!(table);
+impl KeyedStorage for UnpassedRows {
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![KeyedStateDescriptor::for_rows(ROWS_STATE, &self.columns, &self.key)])
@@ -275,15 +280,17 @@ impl KeyedLogic for UnpassedRows {
         self.table.remove_all(ids);
     }
 
-    fn due(&self, id: u32) -> Timestamp {
-        self.entries[id as usize].0
-    }
-
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.entries);
         let stored = (0..).zip(&self.entries).filter(|(_, (_, count))| *count > 0);
         self.due_order = stored.map(|(id, (value, _))| (*value, id)).collect();
         Ok(())
+    }
+}
+
+impl KeyedLogic for UnpassedRows {
+    fn due(&self, id: u32) -> Timestamp {
+        self.entries[id as usize].0
     }
 
     fn on_batch(

@@ -34,10 +34,9 @@ use super::bad_rows::row_ids;
 use super::calc::changelog_schema;
 use super::group_rows::{GroupChange, GroupRows, GroupSlots};
 use super::join::{key_types, placeholder_key_table};
-use super::keyed::containers::key_table;
 use super::keyed::{
-    DeferredColumns, JournalSize, Journals, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess,
-    Patches, RestoredChunks, StoredEntries, WideSource,
+    DeferredColumns, JournalSize, Journals, KeyedLogic, KeyedOperator, KeyedStateDescriptor, KeyedStorage,
+    LastAccess, Patches, RestoredChunks, StoredEntries, WideSource,
 };
 use super::keys::{GroupTable, key_columns};
 
@@ -434,8 +433,14 @@ impl Journals for GroupAggregateState {
     }
 }
 
-impl KeyedLogic for GroupAggregateState {
-    key_table!(table);
+impl KeyedStorage for GroupAggregateState {
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let keys = (0..self.spec.keys.len()).collect();
@@ -452,10 +457,6 @@ impl KeyedLogic for GroupAggregateState {
         Ok(())
     }
 
-    fn set_bad_rows(&mut self, bad_rows: BadRows) {
-        self.errors = bad_rows.is_tolerant().then_some(bad_rows);
-    }
-
     fn key_columns(&self, _input: usize) -> &[usize] {
         &self.spec.keys
     }
@@ -470,6 +471,36 @@ impl KeyedLogic for GroupAggregateState {
         let mut columns = self.key_and_count_columns(ids)?;
         columns.extend(self.aggregates.state(ids)?);
         Ok(columns)
+    }
+
+    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        let keys = self.spec.keys.len();
+        let mut ids = Vec::new();
+        self.table.intern(&rows.columns()[..keys], rows.num_rows(), &mut ids)?;
+        self.rows.grow(self.table.capacity(), 0);
+        for (id, count) in ids.iter().zip(rows.column(keys).as_primitive::<Int64Type>().values()) {
+            self.rows.set(*id, *count);
+        }
+        self.aggregates.merge(self.table.capacity(), &ids, &rows.columns()[keys + 1..])
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        for id in ids {
+            self.rows.set(*id, 0);
+            self.aggregates.reset(*id);
+        }
+        self.table.remove_all(ids);
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.rows.renumber(keys);
+        self.aggregates.renumber(keys)
+    }
+}
+
+impl KeyedLogic for GroupAggregateState {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.errors = bad_rows.is_tolerant().then_some(bad_rows);
     }
 
     fn deferred_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Option<DeferredColumns>> {
@@ -500,25 +531,6 @@ impl KeyedLogic for GroupAggregateState {
         self.aggregates.wide_sources(&self.key_and_count_columns(ids)?, &self.layout()?)
     }
 
-    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let keys = self.spec.keys.len();
-        let mut ids = Vec::new();
-        self.table.intern(&rows.columns()[..keys], rows.num_rows(), &mut ids)?;
-        self.rows.grow(self.table.capacity(), 0);
-        for (id, count) in ids.iter().zip(rows.column(keys).as_primitive::<Int64Type>().values()) {
-            self.rows.set(*id, *count);
-        }
-        self.aggregates.merge(self.table.capacity(), &ids, &rows.columns()[keys + 1..])
-    }
-
-    fn forget(&mut self, ids: &[u32]) {
-        for id in ids {
-            self.rows.set(*id, 0);
-            self.aggregates.reset(*id);
-        }
-        self.table.remove_all(ids);
-    }
-
     fn is_passive(&self) -> bool {
         !self.emits_only_at_end
     }
@@ -542,11 +554,6 @@ impl KeyedLogic for GroupAggregateState {
 
     fn take_unmatched_retractions(&mut self) -> u64 {
         std::mem::take(&mut self.unmatched_retractions)
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.rows.renumber(keys);
-        self.aggregates.renumber(keys)
     }
 
     fn on_batch(

@@ -28,7 +28,7 @@ use super::output::{
 use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::{fingerprint, millis};
-use crate::keyed::containers::{Container, Containers, delegate_storage};
+use crate::keyed::containers::{Container, ContainerStorage, Containers};
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
@@ -49,7 +49,7 @@ pub struct IntervalJoinState {
     watermark: Timestamp,
 }
 
-struct Side {
+pub(crate) struct Side {
     name: &'static str,
     columns: Vec<Field>,
     key_columns: Vec<usize>,
@@ -394,9 +394,19 @@ impl Container for Side {
     }
 }
 
-impl KeyedLogic for IntervalJoinState {
-    delegate_storage!(keys, sides);
+impl ContainerStorage for IntervalJoinState {
+    type Containers = [Side; 2];
 
+    fn storage(&self) -> (&GroupTable, &Self::Containers) {
+        (&self.keys, &self.sides)
+    }
+
+    fn storage_mut(&mut self) -> (&mut GroupTable, &mut Self::Containers) {
+        (&mut self.keys, &mut self.sides)
+    }
+}
+
+impl KeyedLogic for IntervalJoinState {
     fn set_bad_rows(&mut self, bad_rows: BadRows) {
         self.output_builder.bad_rows = bad_rows;
     }

@@ -27,7 +27,8 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 use super::output::rows_with_null;
 use super::state::fingerprint;
 use crate::calc::to_operator_error;
-use crate::keyed::{AppendedRows, DELETED_KEYS_STATE, EditedKeys, StoredRuns, state_names};
+use crate::keyed::legacy::{DELETED_KEYS_STATE, EditedKeys};
+use crate::keyed::{AppendedRows, StoredRuns, state_names};
 use crate::keys::{GroupTable, NO_GROUP, hash_columns, key_columns};
 use crate::write_times::{WRITE_TIME_COLUMN, untimed_fingerprint};
 

@@ -38,8 +38,9 @@ use super::row_store::{CapturedChunk, RowStore, split_extra};
 use super::state::{fingerprint, millis};
 use super::versions::{VersionValidity, Versions};
 use crate::calc::changelog_schema;
-use crate::keyed::containers::key_table;
-use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS};
+use crate::keyed::{
+    KeyedLogic, KeyedOperator, KeyedStateDescriptor, KeyedStorage, LastAccess, MAX_SPILLED_PENDING_ROWS,
+};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::row_kinds::missing_row_kind;
 
@@ -328,11 +329,13 @@ impl TemporalJoinState {
     }
 }
 
-impl KeyedLogic for TemporalJoinState {
-    key_table!(keys);
+impl KeyedStorage for TemporalJoinState {
+    fn table(&self) -> &GroupTable {
+        &self.keys
+    }
 
-    fn set_bad_rows(&mut self, bad_rows: BadRows) {
-        self.output_builder.bad_rows = bad_rows;
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.keys
     }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
@@ -417,15 +420,6 @@ impl KeyedLogic for TemporalJoinState {
         Ok(())
     }
 
-    fn settle(&mut self) -> OperatorResult<()> {
-        let unsettled = std::mem::take(&mut self.unsettled_left_rows);
-        self.buffer_restored_left(&unsettled)
-    }
-
-    fn is_settled(&self) -> bool {
-        self.unsettled_left_rows.is_empty()
-    }
-
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             let pending = std::mem::take(&mut self.pending[*id as usize]);
@@ -441,6 +435,26 @@ impl KeyedLogic for TemporalJoinState {
         self.versions.rows.compact()
     }
 
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.versions.renumber(keys)?;
+        self.renumber_left(keys)
+    }
+}
+
+impl KeyedLogic for TemporalJoinState {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.output_builder.bad_rows = bad_rows;
+    }
+
+    fn settle(&mut self) -> OperatorResult<()> {
+        let unsettled = std::mem::take(&mut self.unsettled_left_rows);
+        self.buffer_restored_left(&unsettled)
+    }
+
+    fn is_settled(&self) -> bool {
+        self.unsettled_left_rows.is_empty()
+    }
+
     fn has_pending_rows(&self, id: u32) -> bool {
         !self.pending[id as usize].is_empty()
     }
@@ -452,11 +466,6 @@ impl KeyedLogic for TemporalJoinState {
 
     fn due(&self, id: u32) -> Timestamp {
         self.timers[id as usize].unwrap_or(Timestamp::MAX)
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.versions.renumber(keys)?;
-        self.renumber_left(keys)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {

@@ -1,12 +1,9 @@
-//! The access times of keys with a [TTL](super::ttl), as full snapshots and 0.2.0's deltas store them.
+//! The access times of keys with a [TTL](super::ttl), as full snapshots and legacy deltas store them.
 //!
 //! Each TTL has its own keyed state, so the operator's rows are stored in the same way with and without a
-//! TTL, and an older release without access times ignores that state. An entry is the key's hash ([`place`])
-//! and its access time, 8 bytes each, big endian. Keys with the same hash all get the latest of their times,
-//! so none expires early. The access time is stored instead of the expiry time, so that a changed TTL also
-//! applies to restored keys.
-//!
-//! Invariant: the access time of a key is in the same delta of an incremental checkpoint as its rows or edits.
+//! TTL. An entry is the key's hash ([`place`]) and its access time, 8 bytes each, big endian. Keys with the same
+//! hash all get the latest of their times, so none expires early. The access time is stored instead of the expiry
+//! time, so that a changed TTL also applies to restored keys.
 
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::backend::store::CapturedState;
@@ -161,19 +158,11 @@ impl AccessTimes {
         Ok(read)
     }
 
-    /// Reads the access times of a checkpoint's base and of all its deltas. A later delta overrides earlier
-    /// times.
-    pub(super) fn read_with_deltas(
-        tiers: &TieredState<impl KeyedLogic>,
-        restored: &RestoredState,
-    ) -> OperatorResult<Self> {
-        let mut merged = Self::read(tiers, restored)?;
-        for delta in restored.legacy_deltas() {
-            for (times, later) in merged.times.iter_mut().zip(Self::read(tiers, delta)?.times) {
-                times.extend(later);
-            }
+    /// Replaces the times of the keys that `later` has.
+    pub(super) fn replace_with(&mut self, later: Self) {
+        for (times, later) in self.times.iter_mut().zip(later.times) {
+            times.extend(later);
         }
-        Ok(merged)
     }
 
     /// Sets the access times of keys whose rows were restored into `state`. `ids` are the ids of the `keys`.

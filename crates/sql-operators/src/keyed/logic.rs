@@ -84,8 +84,9 @@ impl KeyedStateDescriptor {
     }
 }
 
-/// The state and logic of a keyed operator, indexed by the ids of a [`GroupTable`].
-pub trait KeyedLogic {
+/// The in-memory state of a keyed operator, indexed by the ids of a [`GroupTable`]. An operator whose rows are in
+/// containers implements [`ContainerStorage`](super::containers::ContainerStorage) instead.
+pub trait KeyedStorage {
     /// Describes the states, in the order in which they are restored. If each state has its own TTL, state
     /// `i` must be written by input `i`.
     ///
@@ -99,15 +100,10 @@ pub trait KeyedLogic {
     /// When a type cannot be a key.
     fn clear(&mut self) -> OperatorResult<()>;
 
-    /// Allows the operator to record the errors of rows in `errors` instead of failing.
-    fn set_bad_rows(&mut self, bad_rows: BadRows) {
-        let _ = bad_rows;
-    }
-
     /// The table that maps the keys in memory to their ids.
     fn table(&self) -> &GroupTable;
 
-    /// Mutable access to [`KeyedLogic::table`].
+    /// Mutable access to [`KeyedStorage::table`].
     fn table_mut(&mut self) -> &mut GroupTable;
 
     /// The indices of an input's key columns.
@@ -116,11 +112,6 @@ pub trait KeyedLogic {
     /// The number of rows in memory.
     fn rows_kept(&self) -> usize {
         self.table().len()
-    }
-
-    /// The number of rows in memory that are not indexed by key, so that exporting any key scans them all.
-    fn unindexed_rows(&self) -> usize {
-        0
     }
 
     /// Estimates the state's memory in bytes after `extra_keys` new keys are added.
@@ -140,6 +131,43 @@ pub trait KeyedLogic {
         None
     }
 
+    /// Imports rows into a state, after the existing rows of their keys.
+    ///
+    /// # Errors
+    /// When the rows are corrupt.
+    fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()>;
+
+    /// Removes these keys and all their state.
+    fn forget(&mut self, ids: &[u32]);
+
+    /// Frees the memory that the rows of removed keys still occupy. A call may do only a part of the work: it is
+    /// repeated while it frees much memory.
+    ///
+    /// # Errors
+    /// When a row cannot be moved.
+    fn compact(&mut self) -> OperatorResult<()> {
+        Ok(())
+    }
+
+    /// Moves the state of the remaining keys to their new ids, and drops that of the others.
+    ///
+    /// # Errors
+    /// When a row cannot be moved.
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()>;
+}
+
+/// The logic of a keyed operator, on top of its state.
+pub trait KeyedLogic: KeyedStorage {
+    /// Allows the operator to record the errors of rows in `errors` instead of failing.
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        let _ = bad_rows;
+    }
+
+    /// The number of rows in memory that are not indexed by key, so that exporting any key scans them all.
+    fn unindexed_rows(&self) -> usize {
+        0
+    }
+
     /// Captures the rows of the keys that `ids` returns, as a reader that another thread runs. Returns `None`
     /// if the operator does not support this. The reader should yield the rows in the order of their key
     /// groups.
@@ -153,7 +181,7 @@ pub trait KeyedLogic {
         None
     }
 
-    /// Like [`KeyedLogic::rows`], but leaves most of the work to another thread, if the operator can. Called
+    /// Like [`KeyedStorage::rows`], but leaves most of the work to another thread, if the operator can. Called
     /// only after the end of the input, since a later change would have to copy the state first.
     ///
     /// # Errors
@@ -169,13 +197,7 @@ pub trait KeyedLogic {
         None
     }
 
-    /// Imports rows into a state, after the existing rows of their keys.
-    ///
-    /// # Errors
-    /// When the rows are corrupt.
-    fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()>;
-
-    /// Puts the [added](KeyedLogic::add) rows in order. It is called once their keys have all their rows.
+    /// Puts the [added](KeyedStorage::add) rows in order. It is called once their keys have all their rows.
     ///
     /// # Errors
     /// When the rows are corrupt.
@@ -188,19 +210,7 @@ pub trait KeyedLogic {
         true
     }
 
-    /// Removes these keys and all their state.
-    fn forget(&mut self, ids: &[u32]);
-
-    /// Frees the memory that the rows of removed keys still occupy. A call may do only a part of the work: it is
-    /// repeated while it frees much memory.
-    ///
-    /// # Errors
-    /// When a row cannot be moved.
-    fn compact(&mut self) -> OperatorResult<()> {
-        Ok(())
-    }
-
-    /// Whether [`KeyedLogic::compact`] must be repeated, even if it has freed no memory yet.
+    /// Whether [`KeyedStorage::compact`] must be repeated, even if it has freed no memory yet.
     fn is_compacting(&self) -> bool {
         false
     }
@@ -213,8 +223,8 @@ pub trait KeyedLogic {
     }
 
     /// Asks the operator to store a write time with each entry (a row or a value) of a state that has a TTL.
-    /// Returns whether the operator supports that. It is called before [`KeyedLogic::clear`] and
-    /// [`KeyedLogic::states`].
+    /// Returns whether the operator supports that. It is called before [`KeyedStorage::clear`] and
+    /// [`KeyedStorage::states`].
     fn track_write_times(&mut self, state: usize, clock: &Arc<dyn Clock>) -> bool {
         let _ = (state, clock);
         false
@@ -271,7 +281,7 @@ pub trait KeyedLogic {
     }
 
     /// The keys whose entries [`KeyedLogic::split`] has spilled, in any order and possibly repeated. These
-    /// keys stay in the table, and [`KeyedLogic::rows`] exports only their in-memory entries.
+    /// keys stay in the table, and [`KeyedStorage::rows`] exports only their in-memory entries.
     fn wide_keys(&self) -> Vec<u32> {
         Vec::new()
     }
@@ -308,12 +318,6 @@ pub trait KeyedLogic {
         let _ = id;
         Timestamp::MAX
     }
-
-    /// Moves the state of the remaining keys to their new ids, and drops that of the others.
-    ///
-    /// # Errors
-    /// When a row cannot be moved.
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()>;
 
     /// Processes an input batch, whose keys' state is in memory. The operator must report these keys to
     /// `access`.

@@ -1,10 +1,10 @@
 //! The framework for operators with keyed state.
 //!
-//! An operator implements [`KeyedLogic`], which defines how it processes a batch, and how its state is
-//! exported and imported as rows. [`KeyedOperator`] provides the rest for every such operator: checkpointing
-//! and restore, redistribution by key group, state TTL, and spilling when memory is full.
+//! An operator implements [`KeyedLogic`], which defines how it processes a batch, and [`KeyedStorage`], which
+//! exports and imports its state as rows. [`KeyedOperator`] provides the rest for every such operator:
+//! checkpointing and restore, redistribution by key group, state TTL, and spilling when memory is full.
 //!
-//! - [`logic`]: the trait that an operator implements; [`operator`]: the operator that runs it
+//! - [`logic`]: the traits that an operator implements; [`operator`]: the operator that runs them
 //! - [`containers`]: the shared containers that store, export and import an operator's rows
 //! - [`tiered`]: the memory and disk tiers; [`cold`]: the disk tier; [`runs`]: its stored format
 //! - [`wide_source`]: the spilled entries of keys that stay in memory
@@ -12,9 +12,9 @@
 //! - [`journal`], [`row_journals`]: the changes within large keys; [`write_through`]: appends to other keys
 //! - [`capture`]: checkpoints; [`appended`]: checkpoints of operators that only buffer rows
 //! - [`backlog`]: writing the changed keys in steps before a barrier
-//! - [`lazy_restore`]: lazy restore of full snapshots; [`edits`]: reads the deltas within large keys of 0.2.0
+//! - [`lazy_restore`]: lazy restore of full snapshots; [`legacy`]: reads checkpoints that consist of deltas
 //! - [`restore`]: restoring within the memory budget; [`added_columns`]: restoring rows that lack new columns
-//! - [`slices`]: the steps of a restore; [`tombstones`]: deleted keys; [`state_names`]: well-known states
+//! - [`slices`]: the steps of a restore; [`state_names`]: well-known states
 //! - [`ttl`]: state TTL; [`access_times`]: the access times that checkpoints store for the TTL
 //! - [`panes`]: short-lived state that is dropped as a whole; [`pieces`]: divides large batches
 
@@ -27,12 +27,12 @@ mod capture;
 mod changes;
 mod cold;
 pub(crate) mod containers;
-mod edits;
 mod footprint;
 mod heat;
 mod journal;
 mod last_access;
 mod lazy_restore;
+pub mod legacy;
 mod logic;
 mod operator;
 mod panes;
@@ -44,7 +44,6 @@ mod runs;
 mod slices;
 pub(crate) mod state_names;
 mod tiered;
-mod tombstones;
 mod ttl;
 mod wide_source;
 mod write_through;
@@ -52,13 +51,12 @@ mod write_through;
 pub use self::appended::AppendedRows;
 pub(crate) use self::appended::{BufferedState, Placement};
 pub(crate) use self::cold::warn_about_spilling;
-pub use self::edits::{EDITS_STATE, EditedKeys};
 pub(crate) use self::journal::PatchKind;
 pub use self::journal::{JournalSize, Journals, Patches, StoredEntries};
 pub use self::last_access::LastAccess;
 pub(crate) use self::logic::DeferredColumns;
 use self::logic::rows_of;
-pub use self::logic::{KeyedLogic, KeyedStateDescriptor};
+pub use self::logic::{KeyedLogic, KeyedStateDescriptor, KeyedStorage};
 pub use self::operator::KeyedOperator;
 pub(crate) use self::panes::{PaneId, Panes};
 pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
@@ -72,9 +70,6 @@ pub(crate) use self::write_through::AppendedRow;
 
 /// Number of rows that are processed in one chunk.
 const CHUNK_ROWS: usize = 1 << 16;
-
-/// Name of the state that lists the deleted keys in a delta of release 0.2.0.
-pub(super) const DELETED_KEYS_STATE: &str = "gone-keys";
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Restores keyed state within the memory budget.
 //!
 //! Runs are adopted as they are, and their keys are loaded on demand. They are imported row by row only if the
-//! layout or the TTL has changed, as full snapshots and the deltas of release 0.2.0 always are. Pinned keys
+//! layout or the TTL has changed, as full snapshots and [legacy deltas](super::legacy) always are. Pinned keys
 //! are loaded at once, unless the operator is [passive](KeyedLogic::is_passive), so that they are merely
 //! wide.
 //!
@@ -18,11 +18,10 @@ use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::snapshot::state::RestoredState;
 
 use super::access_times::AccessTimes;
-use super::edits::EditedKeys;
+use super::legacy::EditedKeys;
 use super::runs::StoredRuns;
 use super::slices::key_group_slices;
-use super::tombstones::tombstone_fingerprint;
-use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, TieredState};
+use super::{KeyedLogic, KeyedStateDescriptor, TieredState};
 use crate::join::StoredKeys;
 use crate::keys::key_columns;
 
@@ -56,24 +55,19 @@ impl<S: KeyedLogic> TieredState<S> {
         Ok(())
     }
 
-    /// Adds the frames of a checkpoint and its deltas.
+    /// Adds the frames of a checkpoint.
     pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let states = self.state.states()?;
         let edited = EditedKeys::find(restored)?;
-        self.for_each_slice(restored, |tiers, slice| {
-            tiers.import_rows(&states, slice, &edited, &AccessTimes::read(tiers, slice)?)
-        })?;
-        for delta in restored.legacy_deltas() {
-            self.for_each_slice(delta, |tiers, slice| tiers.apply_delta(&states, slice, &edited))?;
+        if restored.legacy_deltas().next().is_some() || !edited.is_empty() {
+            return self.restore_legacy(&states, restored, &edited);
         }
-
-        edited.for_each_slice(restored, self.memory_limit(), |slice, rows| {
-            let access_times = AccessTimes::read_with_deltas(self, slice)?;
-            self.import_rows(&states, rows, &EditedKeys::default(), &access_times)
+        self.for_each_slice(restored, |tiers, slice| {
+            tiers.import_rows(&states, slice, &AccessTimes::read(tiers, slice)?, |_, rows| Ok(rows))
         })
     }
 
-    fn for_each_slice(
+    pub(super) fn for_each_slice(
         &mut self,
         restored: &RestoredState,
         mut each: impl FnMut(&mut Self, &RestoredState) -> OperatorResult<()>,
@@ -88,37 +82,17 @@ impl<S: KeyedLogic> TieredState<S> {
         slices.iter().try_for_each(|slice| each(self, &restored.of(slice)))
     }
 
-    /// Replaces the state of each key that a delta contains, and drops the keys that it lists as deleted.
-    fn apply_delta(
-        &mut self,
-        states: &[KeyedStateDescriptor],
-        delta: &RestoredState,
-        edited: &EditedKeys,
-    ) -> OperatorResult<()> {
-        for keys in delta.rows::<RecordBatch>(DELETED_KEYS_STATE, &tombstone_fingerprint(states))? {
-            let keys = keys?;
-            self.remove_keys(keys.columns(), keys.num_rows())?;
-        }
-        for descriptor in states {
-            for rows in descriptor.read(delta)? {
-                let rows = rows?;
-                self.remove_keys(&key_columns(&rows, &descriptor.keys)?, rows.num_rows())?;
-            }
-        }
-        self.import_rows(states, delta, edited, &AccessTimes::read(self, delta)?)
-    }
-
-    /// Adds the rows of a checkpoint's base, or those of one delta, except for the `edited` keys.
-    fn import_rows(
+    /// Adds the stored rows that `select` returns. It receives the key columns of each batch, and the batch.
+    pub(super) fn import_rows(
         &mut self,
         states: &[KeyedStateDescriptor],
         restored: &RestoredState,
-        edited: &EditedKeys,
         access_times: &AccessTimes,
+        select: impl Fn(&[usize], RecordBatch) -> OperatorResult<RecordBatch>,
     ) -> OperatorResult<()> {
         for (state_index, descriptor) in states.iter().enumerate() {
             for rows in descriptor.read(restored)? {
-                let rows = edited.exclude(&descriptor.keys, rows?)?;
+                let rows = select(&descriptor.keys, rows?)?;
                 if rows.num_rows() > 0 {
                     self.add_restored(state_index, rows, access_times)?;
                 }

@@ -13,7 +13,7 @@ use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use super::KeyedLogic;
+use super::{KeyedLogic, KeyedStorage};
 use crate::group_aggregate::GroupAggregate;
 use crate::harness::{Harness, batch};
 

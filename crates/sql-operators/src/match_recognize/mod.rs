@@ -44,9 +44,9 @@ use self::stored::corrupt_state;
 use self::values::MatchExpr;
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::join::{fingerprint, key_types, millis, placeholder_key_table};
-use super::keyed::containers::key_table;
 use super::keyed::{
-    KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS, PendingRows,
+    KeyedLogic, KeyedOperator, KeyedStateDescriptor, KeyedStorage, LastAccess, MAX_SPILLED_PENDING_ROWS,
+    PendingRows,
 };
 use super::keys::{GroupTable, key_columns};
 
@@ -270,11 +270,13 @@ impl MatchRecognizeState {
     }
 }
 
-impl KeyedLogic for MatchRecognizeState {
-    key_table!(keys);
+impl KeyedStorage for MatchRecognizeState {
+    fn table(&self) -> &GroupTable {
+        &self.keys
+    }
 
-    fn set_bad_rows(&mut self, bad_rows: BadRows) {
-        self.bad_rows = bad_rows;
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.keys
     }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
@@ -352,6 +354,38 @@ impl KeyedLogic for MatchRecognizeState {
         Ok(())
     }
 
+    fn forget(&mut self, ids: &[u32]) {
+        self.pending.remove_keys(ids, |event| self.rows.remove(event.slot));
+        for id in ids {
+            let partition = &mut self.partitions[*id as usize];
+            let Partition { events, counted_attempts, .. } =
+                std::mem::replace(partition, Partition::new(&self.nfa));
+            events.rows.iter().for_each(|event| self.rows.remove(event.slot));
+            self.attempt_count -= counted_attempts;
+        }
+        self.keys.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.rows.compact()
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.partitions);
+        self.attempt_count = self.partitions.iter().map(|partition| partition.counted_attempts).sum();
+        self.pending.renumber(keys);
+        let deadlines = std::mem::take(&mut self.deadlines).into_iter();
+        self.deadlines = deadlines.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
+        let retained = self.partitions.iter_mut().flat_map(|partition| &mut partition.events.rows);
+        self.rows.retain_slots(retained.chain(self.pending.rows_mut()).map(|event| &mut event.slot)).map(drop)
+    }
+}
+
+impl KeyedLogic for MatchRecognizeState {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.bad_rows = bad_rows;
+    }
+
     fn settle(&mut self) -> OperatorResult<()> {
         let (mut rows, mut attempts) = std::mem::take(&mut self.unsettled);
         rows.sort_by_key(|(number, ..)| *number);
@@ -389,38 +423,12 @@ impl KeyedLogic for MatchRecognizeState {
         self.unsettled.0.is_empty() && self.unsettled.1.is_empty()
     }
 
-    fn forget(&mut self, ids: &[u32]) {
-        self.pending.remove_keys(ids, |event| self.rows.remove(event.slot));
-        for id in ids {
-            let partition = &mut self.partitions[*id as usize];
-            let Partition { events, counted_attempts, .. } =
-                std::mem::replace(partition, Partition::new(&self.nfa));
-            events.rows.iter().for_each(|event| self.rows.remove(event.slot));
-            self.attempt_count -= counted_attempts;
-        }
-        self.keys.remove_all(ids);
-    }
-
-    fn compact(&mut self) -> OperatorResult<()> {
-        self.rows.compact()
-    }
-
     fn is_bound(&self, id: u32) -> bool {
         self.pending.row_count(id) > MAX_SPILLED_PENDING_ROWS
     }
 
     fn due(&self, id: u32) -> Timestamp {
         self.deadline(id).unwrap_or(Timestamp::MAX).min(self.pending.first_time_of(id))
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        keys.apply(&mut self.partitions);
-        self.attempt_count = self.partitions.iter().map(|partition| partition.counted_attempts).sum();
-        self.pending.renumber(keys);
-        let deadlines = std::mem::take(&mut self.deadlines).into_iter();
-        self.deadlines = deadlines.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
-        let retained = self.partitions.iter_mut().flat_map(|partition| &mut partition.events.rows);
-        self.rows.retain_slots(retained.chain(self.pending.rows_mut()).map(|event| &mut event.slot)).map(drop)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {

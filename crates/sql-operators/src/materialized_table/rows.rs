@@ -20,7 +20,7 @@ use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 use super::summary::Summary;
 use crate::join::placeholder_key_table;
 use crate::join::row_store::{CapturedChunk, NO_ROW};
-use crate::keyed::containers::{Container, Containers, UniqueRows, delegate_storage};
+use crate::keyed::containers::{Container, ContainerStorage, Containers, UniqueRows};
 use crate::keyed::{KeyedLogic, KeyedOperator, LastAccess};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
@@ -230,8 +230,16 @@ impl TableRows {
     }
 }
 
-impl KeyedLogic for TableRows {
-    delegate_storage!(table, stored, [clear, bytes, rows, captured, forget, renumber]);
+impl ContainerStorage for TableRows {
+    type Containers = UniqueRows;
+
+    fn storage(&self) -> (&GroupTable, &Self::Containers) {
+        (&self.table, &self.stored)
+    }
+
+    fn storage_mut(&mut self) -> (&mut GroupTable, &mut Self::Containers) {
+        (&mut self.table, &mut self.stored)
+    }
 
     fn add(&mut self, _state: usize, mut rows: RecordBatch) -> OperatorResult<()> {
         if self.epoch == 0 {
@@ -239,7 +247,9 @@ impl KeyedLogic for TableRows {
         }
         self.stored.import_rows(&mut self.table, 0, rows)
     }
+}
 
+impl KeyedLogic for TableRows {
     fn on_batch(
         &mut self,
         _input: usize,

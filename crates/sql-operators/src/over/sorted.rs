@@ -36,7 +36,7 @@ use crate::calc::changelog_schema;
 use crate::join::keyed_rows::{KeyedRows, LoadedRows};
 use crate::join::placeholder_key_table;
 use crate::join::row_store::{CapturedChunk, checkpoint_sequence_numbers};
-use crate::keyed::containers::{Container, Containers, delegate_storage};
+use crate::keyed::containers::{ContainerStorage, Containers};
 use crate::keyed::{KeyedLogic, KeyedOperator, LastAccess};
 use crate::keys::{EncodedSortKey, GroupTable, key_columns};
 use crate::row_kinds::missing_row_kind;
@@ -492,8 +492,16 @@ fn sorted_distinct(mut keys: Vec<u32>) -> Vec<u32> {
     keys
 }
 
-impl KeyedLogic for SortedOverState {
-    delegate_storage!(keys, store, []);
+impl ContainerStorage for SortedOverState {
+    type Containers = KeyedRows;
+
+    fn storage(&self) -> (&GroupTable, &Self::Containers) {
+        (&self.keys, &self.store)
+    }
+
+    fn storage_mut(&mut self) -> (&mut GroupTable, &mut Self::Containers) {
+        (&mut self.keys, &mut self.store)
+    }
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.sorted = SortedRows::new(self.changelog);
@@ -549,6 +557,15 @@ impl KeyedLogic for SortedOverState {
         self.keys.remove_all(ids);
     }
 
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.aggregates.grow(self.sorted.partitions().len());
+        self.aggregates.renumber(keys)?;
+        self.sorted.renumber(keys);
+        self.store.rows.retain_slots(self.sorted.slots_mut()).map(drop)
+    }
+}
+
+impl KeyedLogic for SortedOverState {
     fn is_passive(&self) -> bool {
         true
     }
@@ -595,13 +612,6 @@ impl KeyedLogic for SortedOverState {
 
     fn take_unmatched_retractions(&mut self) -> u64 {
         std::mem::take(&mut self.store.unmatched_retractions)
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.aggregates.grow(self.sorted.partitions().len());
-        self.aggregates.renumber(keys)?;
-        self.sorted.renumber(keys);
-        self.store.rows.retain_slots(self.sorted.slots_mut()).map(drop)
     }
 
     fn on_batch(

@@ -29,9 +29,9 @@ use super::OverSpec;
 use crate::aggregate::{Aggregates, Layout, growth};
 use crate::join::row_store::{CapturedChunk, RowStore, split_extra};
 use crate::join::{key_types, millis, placeholder_key_table};
-use crate::keyed::containers::key_table;
 use crate::keyed::{
-    KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS, PendingRows,
+    KeyedLogic, KeyedOperator, KeyedStateDescriptor, KeyedStorage, LastAccess, MAX_SPILLED_PENDING_ROWS,
+    PendingRows,
 };
 use crate::keys::{GroupTable, key_columns};
 
@@ -448,8 +448,14 @@ impl TimedOverState {
     }
 }
 
-impl KeyedLogic for TimedOverState {
-    key_table!(keys);
+impl KeyedStorage for TimedOverState {
+    fn table(&self) -> &GroupTable {
+        &self.keys
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.keys
+    }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let OverSpec { input, partition, aggregates, .. } = &self.spec;
@@ -540,6 +546,36 @@ impl KeyedLogic for TimedOverState {
         Ok(())
     }
 
+    fn forget(&mut self, ids: &[u32]) {
+        self.aggregates.grow(self.keys.capacity());
+        self.pending.remove_keys(ids, |slot| self.rows.remove(slot));
+        for id in ids {
+            if let Some(frame) = self.frames.get_mut(*id as usize).map(std::mem::take) {
+                self.cleanup_timers.remove(&(frame.expires_at, *id));
+                frame.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
+            }
+            self.aggregates.reset(*id);
+        }
+        self.keys.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.rows.compact()
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.aggregates.grow(self.pending.key_capacity());
+        self.aggregates.renumber(keys)?;
+        self.pending.renumber(keys);
+        keys.apply(&mut self.frames);
+        let expiring = std::mem::take(&mut self.cleanup_timers).into_iter();
+        self.cleanup_timers = expiring.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
+        let frame = self.frames.iter_mut().flat_map(|frame| &mut frame.rows).map(|(_, slot)| slot);
+        self.rows.retain_slots(frame.chain(self.pending.rows_mut())).map(drop)
+    }
+}
+
+impl KeyedLogic for TimedOverState {
     fn settle(&mut self) -> OperatorResult<()> {
         let mut loaded_rows = std::mem::take(&mut self.loaded_rows);
         loaded_rows.sort_unstable();
@@ -560,23 +596,6 @@ impl KeyedLogic for TimedOverState {
         self.loaded_rows.is_empty()
     }
 
-    fn forget(&mut self, ids: &[u32]) {
-        self.aggregates.grow(self.keys.capacity());
-        self.pending.remove_keys(ids, |slot| self.rows.remove(slot));
-        for id in ids {
-            if let Some(frame) = self.frames.get_mut(*id as usize).map(std::mem::take) {
-                self.cleanup_timers.remove(&(frame.expires_at, *id));
-                frame.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
-            }
-            self.aggregates.reset(*id);
-        }
-        self.keys.remove_all(ids);
-    }
-
-    fn compact(&mut self) -> OperatorResult<()> {
-        self.rows.compact()
-    }
-
     fn has_pending_rows(&self, id: u32) -> bool {
         self.pending.row_count(id) > 0
     }
@@ -589,17 +608,6 @@ impl KeyedLogic for TimedOverState {
     fn due(&self, id: u32) -> Timestamp {
         let expires = self.frames.get(id as usize).map_or(MIN_WATERMARK, |frame| frame.expires_at);
         self.pending.first_time_of(id).min(if expires > MIN_WATERMARK { expires } else { Timestamp::MAX })
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.aggregates.grow(self.pending.key_capacity());
-        self.aggregates.renumber(keys)?;
-        self.pending.renumber(keys);
-        keys.apply(&mut self.frames);
-        let expiring = std::mem::take(&mut self.cleanup_timers).into_iter();
-        self.cleanup_timers = expiring.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
-        let frame = self.frames.iter_mut().flat_map(|frame| &mut frame.rows).map(|(_, slot)| slot);
-        self.rows.retain_slots(frame.chain(self.pending.rows_mut())).map(drop)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {

@@ -32,7 +32,9 @@ use crate::group_aggregate::GroupAggregateState;
 use crate::join::millis;
 use crate::join::row_store::{NO_ROW, RowStore};
 use crate::keyed::containers::list_by_key;
-use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, RestoredChunks, WideSource};
+use crate::keyed::{
+    KeyedLogic, KeyedOperator, KeyedStateDescriptor, KeyedStorage, LastAccess, RestoredChunks, WideSource,
+};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
 /// Index of the aggregation's state. The second state lists the groups with a pending change.
@@ -373,7 +375,7 @@ fn due_groups(timers: &BTreeSet<(Timestamp, u32)>, time: Timestamp) -> Vec<u32> 
     timers.range(..=(time, u32::MAX)).take(OUTPUT_ROWS).map(|(_, id)| *id).collect()
 }
 
-impl KeyedLogic for FiringState {
+impl KeyedStorage for FiringState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let columns = self.pending_columns();
         let keys = (0..self.keys.len()).collect::<Vec<_>>();
@@ -459,6 +461,18 @@ impl KeyedLogic for FiringState {
         self.emitted_rows.compact()
     }
 
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.groups);
+        let pending = self.groups.iter_mut().flatten().filter_map(|group| group.pending.as_mut());
+        self.emitted_rows.retain_slots(pending.map(|change| &mut change.emitted_slot))?;
+        for timers in [&mut self.event_timers, &mut self.delay_timers] {
+            *timers = timers.iter().filter_map(|(time, id)| Some((*time, keys.get(*id)?))).collect();
+        }
+        self.aggregation.renumber(keys)
+    }
+}
+
+impl KeyedLogic for FiringState {
     fn is_bound(&self, id: u32) -> bool {
         self.pending(id).is_some_and(|change| change.timer.is_some())
     }
@@ -483,16 +497,6 @@ impl KeyedLogic for FiringState {
 
     fn due(&self, id: u32) -> Timestamp {
         self.group(id).map_or(Timestamp::MAX, |group| group.event_timer)
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        keys.apply(&mut self.groups);
-        let pending = self.groups.iter_mut().flatten().filter_map(|group| group.pending.as_mut());
-        self.emitted_rows.retain_slots(pending.map(|change| &mut change.emitted_slot))?;
-        for timers in [&mut self.event_timers, &mut self.delay_timers] {
-            *timers = timers.iter().filter_map(|(time, id)| Some((*time, keys.get(*id)?))).collect();
-        }
-        self.aggregation.renumber(keys)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {

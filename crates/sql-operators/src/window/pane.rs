@@ -16,10 +16,9 @@ use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 use super::assign::LocalClock;
 use crate::aggregate::{Aggregates, Layout, SliceState, SlidingAggregates};
 use crate::join::placeholder_key_table;
-use crate::keyed::containers::key_table;
 use crate::keyed::{
-    JournalSize, Journals, KeyedLogic, KeyedStateDescriptor, LastAccess, PaneId, Patches, RestoredChunks,
-    StoredEntries, WideSource,
+    JournalSize, Journals, KeyedLogic, KeyedStateDescriptor, KeyedStorage, LastAccess, PaneId, Patches,
+    RestoredChunks, StoredEntries, WideSource,
 };
 use crate::keys::{GroupTable, key_columns};
 
@@ -191,7 +190,7 @@ pub(super) const ROWS_INPUT: usize = 0;
 pub(super) const GROUPS_INPUT: usize = 1;
 
 impl Pane {
-    /// Creates a pane, which must be initialized by [`KeyedLogic::clear`] before use.
+    /// Creates a pane, which must be initialized by [`KeyedStorage::clear`] before use.
     pub(super) fn new(config: &Arc<PaneConfig>, name: PaneId) -> Self {
         Self {
             config: config.clone(),
@@ -267,8 +266,14 @@ impl Journals for Pane {
     }
 }
 
-impl KeyedLogic for Pane {
-    key_table!(table);
+impl KeyedStorage for Pane {
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let layout = &self.config.layout;
@@ -301,6 +306,23 @@ impl KeyedLogic for Pane {
         Ok(columns)
     }
 
+    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        self.merge(&rows).map(drop)
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        for id in ids {
+            self.aggregates.reset(*id);
+        }
+        self.table.remove_all(ids);
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.aggregates.renumber(keys)
+    }
+}
+
+impl KeyedLogic for Pane {
     fn journals(&mut self, _ids: &[u32]) -> Option<&mut dyn Journals> {
         if self.aggregates.has_journals { Some(self) } else { None }
     }
@@ -327,21 +349,6 @@ impl KeyedLogic for Pane {
 
     fn wide_sources(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
         self.aggregates.wide_sources(&self.prefix_columns(ids)?, &self.config.layout)
-    }
-
-    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        self.merge(&rows).map(drop)
-    }
-
-    fn forget(&mut self, ids: &[u32]) {
-        for id in ids {
-            self.aggregates.reset(*id);
-        }
-        self.table.remove_all(ids);
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.aggregates.renumber(keys)
     }
 
     fn on_batch(

@@ -21,8 +21,8 @@ use super::assign::LocalClock;
 use super::pane::{OUTPUT_ROWS, PaneConfig};
 use crate::aggregate::Aggregates;
 use crate::join::placeholder_key_table;
-use crate::keyed::containers::{key_table, list_by_key};
-use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
+use crate::keyed::containers::list_by_key;
+use crate::keyed::{KeyedLogic, KeyedStateDescriptor, KeyedStorage, LastAccess};
 use crate::keys::{GroupTable, key_columns};
 
 const STATE: &str = "session-aggs";
@@ -266,8 +266,14 @@ impl SessionAggregateState {
     }
 }
 
-impl KeyedLogic for SessionAggregateState {
-    key_table!(table);
+impl KeyedStorage for SessionAggregateState {
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let PaneConfig { layout, state_keys, .. } = &self.config;
@@ -333,12 +339,14 @@ impl KeyedLogic for SessionAggregateState {
         self.table.remove_all(ids);
     }
 
-    fn due(&self, id: u32) -> Timestamp {
-        self.open_sessions.first_end(id).map_or(Timestamp::MAX, |end| self.clock.fires_at(end))
-    }
-
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         self.aggregates.renumber(&self.open_sessions.renumber(keys))
+    }
+}
+
+impl KeyedLogic for SessionAggregateState {
+    fn due(&self, id: u32) -> Timestamp {
+        self.open_sessions.first_end(id).map_or(Timestamp::MAX, |end| self.clock.fires_at(end))
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {

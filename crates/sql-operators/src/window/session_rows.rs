@@ -20,8 +20,7 @@ use super::window_columns::WindowColumns;
 use crate::external_sort::rows_per_batch;
 use crate::join::row_store::RowStore;
 use crate::join::{key_types, placeholder_key_table};
-use crate::keyed::containers::key_table;
-use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
+use crate::keyed::{KeyedLogic, KeyedStateDescriptor, KeyedStorage, LastAccess};
 use crate::keys::{GroupTable, key_columns};
 
 const STATE: &str = "session-rows";
@@ -127,8 +126,14 @@ impl SessionRows {
     }
 }
 
-impl KeyedLogic for SessionRows {
-    key_table!(table);
+impl KeyedStorage for SessionRows {
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let mut fields = self.input.fields().to_vec();
@@ -199,13 +204,15 @@ impl KeyedLogic for SessionRows {
         self.rows.compact()
     }
 
-    fn due(&self, id: u32) -> Timestamp {
-        self.open_sessions.first_end(id).map_or(Timestamp::MAX, |end| self.columns.clock.fires_at(end))
-    }
-
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         self.open_sessions.renumber(keys).apply(&mut self.members);
         self.rows.retain_slots(self.members.iter_mut().flatten()).map(drop)
+    }
+}
+
+impl KeyedLogic for SessionRows {
+    fn due(&self, id: u32) -> Timestamp {
+        self.open_sessions.first_end(id).map_or(Timestamp::MAX, |end| self.columns.clock.fires_at(end))
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {

@@ -50,7 +50,7 @@ use super::assign::{LocalClock, Slices};
 use super::pane::{GROUPS_INPUT, OUTPUT_ROWS, Pane, PaneConfig, ROWS_INPUT, holds_partial_aggregates};
 use super::sliding::{MIN_SLIDING_SLICES, SlidingWindow, is_cacheable};
 use crate::account::{Footprint, SqlOperator};
-use crate::keyed::{KeyedLogic, PaneId, Panes, TieredState};
+use crate::keyed::{KeyedStorage, PaneId, Panes, TieredState};
 
 /// The pane kind of a slice. Its id is `[SLICE_PANE, start, 0]`.
 const SLICE_PANE: i64 = 0;

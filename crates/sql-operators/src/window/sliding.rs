@@ -17,7 +17,7 @@ use streamkeeper_sql_expr::batch_size::array_bytes;
 use super::assign::LocalClock;
 use super::pane::{OUTPUT_ROWS, Pane, PaneConfig};
 use crate::aggregate::{SliceState, SlidingAggregates};
-use crate::keyed::{KeyedLogic, TieredState};
+use crate::keyed::{KeyedLogic, KeyedStorage, TieredState};
 use crate::keys::GroupTable;
 
 /// A window with fewer slices is merged from scratch each time, which needs less memory.

@@ -33,7 +33,7 @@ use self::log::{LogWriter, changes_for_sink};
 pub use self::spec::{UndoScope, WriteAheadSpec};
 use self::state::{ALWAYS_DUE, PendingRepairs};
 use super::account::{Footprint, SqlOperator};
-use super::keyed::{KeyedLogic, KeyedOperator};
+use super::keyed::{KeyedOperator, KeyedStorage};
 use super::quiet_timer::QuietTimer;
 
 /// The number of keys that are repaired between two reads of the input, so that a barrier never waits long.

@@ -20,8 +20,7 @@ use super::spec::WriteAheadSpec;
 use crate::calc::changelog_schema;
 use crate::join::row_store::{NO_ROW, RowStore};
 use crate::join::{key_types, placeholder_key_table};
-use crate::keyed::containers::key_table;
-use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
+use crate::keyed::{KeyedLogic, KeyedStateDescriptor, KeyedStorage, LastAccess};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
 const STATE_NAME: &str = "write-ahead-changes";
@@ -172,8 +171,14 @@ impl PendingRepairs {
     }
 }
 
-impl KeyedLogic for PendingRepairs {
-    key_table!(table);
+impl KeyedStorage for PendingRepairs {
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![self.descriptor()])
@@ -239,10 +244,6 @@ impl KeyedLogic for PendingRepairs {
         self.rows.compact()
     }
 
-    fn due(&self, _id: u32) -> Timestamp {
-        ALWAYS_DUE
-    }
-
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         for key in 0..self.newest_slots.len() as u32 {
             while keys.get(key).is_none() && self.newest_slots[key as usize] != NO_ROW {
@@ -252,6 +253,12 @@ impl KeyedLogic for PendingRepairs {
         keys.apply(&mut self.newest_slots);
         self.ready_keys = self.ready_keys.iter().filter_map(|key| keys.get(*key)).collect();
         Ok(())
+    }
+}
+
+impl KeyedLogic for PendingRepairs {
+    fn due(&self, _id: u32) -> Timestamp {
+        ALWAYS_DUE
     }
 
     /// Removes the repairs of the keys that the batch changes.

@@ -17,7 +17,7 @@ use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_sql_expr::spec::JoinSide;
 use streamkeeper_sql_operators::account::{AccountedOperator, Footprint};
 use streamkeeper_sql_operators::join::hash::BUILD_STATE;
-use streamkeeper_sql_operators::keyed::EditedKeys;
+use streamkeeper_sql_operators::keyed::legacy::EditedKeys;
 use streamkeeper_sql_operators::keys::HashKeys;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_planner::plan::features::Feature;

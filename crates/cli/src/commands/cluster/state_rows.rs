@@ -18,7 +18,8 @@ use streamkeeper_dataflow::snapshot::state::{Frame, RestoredState, StateKind, St
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::encode::{RowEncoder, TextForm, columns_of};
-use streamkeeper_sql_operators::keyed::{AppendedRows, EditedKeys, StoredRuns};
+use streamkeeper_sql_operators::keyed::legacy::EditedKeys;
+use streamkeeper_sql_operators::keyed::{AppendedRows, StoredRuns};
 
 use crate::Failure;
 use crate::output::print_verbatim;

@@ -44,8 +44,7 @@ use super::row_store::{NO_ROW, RowStore};
 use super::{key_types, placeholder_key_table};
 use crate::calc::changelog_schema;
 use crate::change_buffer::{is_retraction, split_kinds};
-use crate::keyed::containers::key_table;
-use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, KeyedStorage, LastAccess};
 use crate::keys::{GroupTable, key_columns};
 
 /// The inputs of a [`MultiJoin`], which are all changelogs.
@@ -225,8 +224,14 @@ impl MultiJoinState {
     }
 }
 
-impl KeyedLogic for MultiJoinState {
-    key_table!(keys);
+impl KeyedStorage for MultiJoinState {
+    fn table(&self) -> &GroupTable {
+        &self.keys
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.keys
+    }
 
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![stored::descriptor(&self.spec)])
@@ -280,18 +285,20 @@ impl KeyedLogic for MultiJoinState {
         self.matches.iter_mut().try_for_each(|matches| matches.store.compact())
     }
 
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.row_slots);
+        self.rows.retain_slots(self.row_slots.iter_mut())?;
+        self.matches.iter_mut().try_for_each(|matches| matches.renumber(keys))
+    }
+}
+
+impl KeyedLogic for MultiJoinState {
     fn is_passive(&self) -> bool {
         true
     }
 
     fn take_unmatched_retractions(&mut self) -> u64 {
         std::mem::take(&mut self.unmatched_retractions)
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        keys.apply(&mut self.row_slots);
-        self.rows.retain_slots(self.row_slots.iter_mut())?;
-        self.matches.iter_mut().try_for_each(|matches| matches.renumber(keys))
     }
 
     fn on_batch(

@@ -90,7 +90,7 @@ impl MultiJoinState {
     }
 
     /// Exports the state of these keys as stored rows, for
-    /// [`KeyedLogic::rows`](crate::keyed::KeyedLogic::rows).
+    /// [`KeyedStorage::rows`](crate::keyed::KeyedStorage::rows).
     pub(super) fn export(&self, keys: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         let first_owner = owners.len();
         let slots = self.stored_slots(keys, owners);
@@ -136,7 +136,7 @@ impl MultiJoinState {
         Ok(())
     }
 
-    /// Adds stored rows to the state, for [`KeyedLogic::add`](crate::keyed::KeyedLogic::add).
+    /// Adds stored rows to the state, for [`KeyedStorage::add`](crate::keyed::KeyedStorage::add).
     pub(super) fn import(&mut self, stored: &RecordBatch) -> OperatorResult<()> {
         let keys = self.intern_keys(0, stored)?;
         let input_count = 1 + self.matches.len();

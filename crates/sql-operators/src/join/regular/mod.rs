@@ -52,7 +52,7 @@ use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOut
 use super::wide::WideRows;
 use crate::calc::changelog_schema;
 use crate::change_buffer::{is_retraction, split_kinds};
-use crate::keyed::containers::{Container, Containers, delegate_storage};
+use crate::keyed::containers::{Container, ContainerStorage, Containers};
 use crate::keyed::{Journals, KeyedLogic, KeyedOperator, LastAccess, RestoredChunks, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::row_kinds::missing_row_kind;
@@ -461,17 +461,21 @@ fn own_and_other(sides: &mut [KeyedRows; 2], input: usize) -> [&mut KeyedRows; 2
     if input == 0 { [left, right] } else { [right, left] }
 }
 
-impl KeyedLogic for RegularJoinState {
-    delegate_storage!(keys, sides, []);
+impl ContainerStorage for RegularJoinState {
+    type Containers = [KeyedRows; 2];
+
+    fn storage(&self) -> (&GroupTable, &Self::Containers) {
+        (&self.keys, &self.sides)
+    }
+
+    fn storage_mut(&mut self) -> (&mut GroupTable, &mut Self::Containers) {
+        (&mut self.keys, &mut self.sides)
+    }
 
     fn clear(&mut self) -> OperatorResult<()> {
         (self.wide, self.counts) = Default::default();
         self.drop_indexes();
         self.sides.reset(&mut self.keys)
-    }
-
-    fn set_bad_rows(&mut self, bad_rows: BadRows) {
-        self.rules.set_bad_rows(bad_rows);
     }
 
     fn bytes(&self, extra_keys: usize) -> usize {
@@ -500,6 +504,33 @@ impl KeyedLogic for RegularJoinState {
         Some(self.sides[0].rows.capture_numbered(rows))
     }
 
+    fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        self.drop_indexes();
+        let keys = self.intern_keys(state, &rows)?;
+        self.reset_counts(&keys);
+        self.sides[state].import(&keys, rows)
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        for id in ids {
+            (0..2).for_each(|side| self.clear_key(side, *id));
+        }
+        self.keys.remove_all(ids);
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.drop_indexes();
+        keys.apply(&mut self.counts);
+        self.wide.iter_mut().for_each(|wide| wide.spilled.renumber(keys));
+        self.sides.iter_mut().try_for_each(|side| side.renumber(keys))
+    }
+}
+
+impl KeyedLogic for RegularJoinState {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.rules.set_bad_rows(bad_rows);
+    }
+
     fn journals(&mut self, ids: &[u32]) -> Option<&mut dyn Journals> {
         for key in ids {
             if let Some(counts) = self.counts.get_mut(*key as usize)
@@ -515,7 +546,10 @@ impl KeyedLogic for RegularJoinState {
         let budget = WideKeyBudget { bytes: budget.bytes / 2, ..*budget };
         let candidates = [0, 1]
             .map(|side| self.wide[side].spill_candidates(&self.sides[side], self.keys.capacity(), &budget));
-        if !is_good_part(candidates[0].1 + candidates[1].1, self.rows_kept()) {
+        if !is_good_part(
+            candidates[0].1 + candidates[1].1,
+            self.sides[0].rows.len() + self.sides[1].rows.len(),
+        ) {
             return Ok(false);
         }
 
@@ -542,20 +576,6 @@ impl KeyedLogic for RegularJoinState {
 
     fn wide_sources(&self, state: usize, _ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
         Ok(Vec::from_iter(self.wide[state].checkpoint_source(&self.sides[state])?))
-    }
-
-    fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        self.drop_indexes();
-        let keys = self.intern_keys(state, &rows)?;
-        self.reset_counts(&keys);
-        self.sides[state].import(&keys, rows)
-    }
-
-    fn forget(&mut self, ids: &[u32]) {
-        for id in ids {
-            (0..2).for_each(|side| self.clear_key(side, *id));
-        }
-        self.keys.remove_all(ids);
     }
 
     fn expire(&mut self, state: usize, ids: &[u32]) {
@@ -600,13 +620,6 @@ impl KeyedLogic for RegularJoinState {
 
     fn take_unmatched_retractions(&mut self) -> u64 {
         self.sides.iter_mut().map(|side| std::mem::take(&mut side.unmatched_retractions)).sum()
-    }
-
-    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.drop_indexes();
-        keys.apply(&mut self.counts);
-        self.wide.iter_mut().for_each(|wide| wide.spilled.renumber(keys));
-        self.sides.iter_mut().try_for_each(|side| side.renumber(keys))
     }
 
     fn on_batch(

@@ -1,15 +1,14 @@
 //! Containers store the rows of keyed operators, and convert them to and from their stored form.
 //!
-//! An operator has a [`GroupTable`] and one [`Container`] per state, and [delegates](delegate) the storage
-//! methods of [`KeyedLogic`](super::KeyedLogic) to them:
+//! An operator has a [`GroupTable`] and one [`Container`] per state, and names them in [`ContainerStorage`]:
 //!
 //! - [`UniqueRows`]: one row per key
 //! - [`KeyedRows`](crate::join::keyed_rows::KeyedRows): a list of rows per key, indexed for retractions
 //!
 //! An operator that orders rows itself lists their slots, and its row store [exports](listed_rows) them.
 
-mod delegate;
 mod listed_rows;
+mod storage;
 mod unique_rows;
 
 use arrow::array::{ArrayRef, RecordBatch};
@@ -17,8 +16,8 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_types::schema::Field;
 
-pub(crate) use self::delegate::{delegate_storage, key_table};
 pub(crate) use self::listed_rows::list_by_key;
+pub(crate) use self::storage::ContainerStorage;
 pub(crate) use self::unique_rows::UniqueRows;
 use super::KeyedStateDescriptor;
 use crate::join::key_types;

@@ -19,7 +19,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::cumulate::{RELATIVE_RUNNING, RELATIVE_SLICE};
 use super::{SLICE_PANE, SlicedAggregate, WINDOW_PANE, split_by_pane};
-use crate::keyed::{EditedKeys, PaneId, Panes, StoredRuns};
+use crate::keyed::legacy::EditedKeys;
+use crate::keyed::{PaneId, Panes, StoredRuns};
 use crate::keys::{HashKeys, key_columns};
 use crate::window::pane::{Pane, STATE};
 

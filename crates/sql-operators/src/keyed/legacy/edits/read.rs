@@ -24,7 +24,7 @@ use super::chunks::{CHUNKS_SUFFIX, LiveChunks, WIDE_KEYS_STATE};
 use super::script::{EditScript, Step};
 use super::sequences::{self, Sequence};
 use super::{BATCH_BYTES, EDITS_STATE, EditedState, corrupt_state_error, parse_fingerprint};
-use crate::keyed::DELETED_KEYS_STATE;
+use crate::keyed::legacy::DELETED_KEYS_STATE;
 use crate::keyed::slices::key_group_slices;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
@@ -78,6 +78,11 @@ impl EditedKeys {
             }
         }
         Ok(edited)
+    }
+
+    /// Whether no key has an edit or spilled chunks.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.table.is_none()
     }
 
     /// Drops the rows of edited keys. The columns `keys` identify the key of a row.

@@ -30,7 +30,7 @@ pub use self::read::EditedKeys;
 /// The name of the state that holds the edits of all other states. A row has the columns that identify the
 /// key, the name of the edited state, the [`script`], and a list of inserted values for each column of each
 /// [sequence](sequences).
-pub const EDITS_STATE: &str = "key-edits";
+const EDITS_STATE: &str = "key-edits";
 
 /// Rows are read from the checkpoint storage in portions of about this size.
 const BATCH_BYTES: usize = 4 << 20;
