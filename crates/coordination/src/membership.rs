@@ -169,14 +169,6 @@ impl Cluster {
             .await
     }
 
-    /// Watches the live JobManagers.
-    ///
-    /// # Errors
-    /// [`Error::ZooKeeper`], [`Error::WatchEnded`].
-    pub async fn watch_job_managers(&self) -> Result<WatchedSubtree<JobManagers>> {
-        follow(self.zookeeper(), self.layout().latches(), WatchMode::Recursive, JobManagers::default()).await
-    }
-
     /// The `details` that each live JobManager and TaskManager has published, or null for one without any.
     ///
     /// # Errors
@@ -238,29 +230,6 @@ async fn register(
             Err(ZkError::NoNode { .. }) => cluster.create_missing_znodes().await?,
             Err(error) => return Err(error.into()),
         }
-    }
-}
-
-/// The `details` of the live JobManagers, by latch node.
-#[derive(Debug, Clone, Default)]
-pub struct JobManagers(BTreeMap<String, Value>);
-
-impl JobManagers {
-    /// The details that each JobManager has published, or null for one without any.
-    pub fn details(&self) -> impl Iterator<Item = &Value> {
-        self.0.values()
-    }
-}
-
-impl SubtreeView for JobManagers {
-    fn observe(&mut self, path: &str, found: Option<(&[u8], &Stat)>) {
-        if path.is_empty() || path.contains('/') {
-            return;
-        }
-        match found.and_then(|(text, _)| decode::<Value>(text).ok()) {
-            Some(latch) => self.0.insert(path.to_owned(), latch["details"].clone()),
-            None => self.0.remove(path),
-        };
     }
 }
 

@@ -7,7 +7,7 @@ use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::election::{ElectionEvent, LeaderDocument};
 use streamkeeper_coordination::jobs::JobsView;
-use streamkeeper_coordination::membership::{JobManagers, TaskManagers};
+use streamkeeper_coordination::membership::TaskManagers;
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_zookeeper::block_on;
@@ -30,8 +30,6 @@ pub(crate) enum Event {
     Election(ElectionEvent),
     /// The current leader.
     Leader(LeaderDocument),
-    /// The JobManagers in ZooKeeper.
-    JobManagers(Arc<JobManagers>),
     /// The TaskManagers in ZooKeeper.
     TaskManagers(Arc<TaskManagers>),
     /// The jobs in ZooKeeper.

@@ -12,7 +12,7 @@ use streamkeeper_cluster_scheduler::placement::options::PlacementOptions;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::election::{ElectionEvent, LeaderDocument};
 use streamkeeper_coordination::jobs::JobsView;
-use streamkeeper_coordination::membership::{JobManagers, TaskManagers};
+use streamkeeper_coordination::membership::TaskManagers;
 
 use super::connections::Connections;
 use super::dispatcher;
@@ -67,7 +67,6 @@ pub(super) struct MainThread {
     suspended: bool,
     /// The current or most recent leader.
     leader_document: Option<LeaderDocument>,
-    job_managers: Option<Arc<JobManagers>>,
     task_managers: Option<Arc<TaskManagers>>,
     jobs: Option<Arc<JobsView>>,
     drains: Option<Arc<Drains>>,
@@ -105,7 +104,6 @@ impl MainThread {
             leader: None,
             suspended: false,
             leader_document: None,
-            job_managers: None,
             task_managers: None,
             jobs: None,
             drains: None,
@@ -160,10 +158,6 @@ impl MainThread {
         match event {
             Event::Election(event) => return self.on_election(event),
             Event::Leader(leader) => self.on_leader_observed(leader),
-            Event::JobManagers(job_managers) => {
-                self.job_managers = Some(job_managers);
-                self.start_leading_if_ready();
-            }
             Event::TaskManagers(task_managers) => {
                 self.task_managers = Some(task_managers.clone());
                 self.depose_leader_if_needed();
@@ -325,12 +319,12 @@ impl MainThread {
         self.start_leading_if_ready();
     }
 
-    /// Becomes the leader, once leadership is granted and the processes, jobs and drains are loaded.
+    /// Becomes the leader, once leadership is granted and the TaskManagers, jobs and drains are loaded.
     fn start_leading_if_ready(&mut self) {
         let (Some(task_managers), Some(jobs)) = (self.task_managers.clone(), self.jobs.clone()) else {
             return;
         };
-        let (Some(drains), Some(_)) = (self.drains.clone(), &self.job_managers) else { return };
+        let Some(drains) = self.drains.clone() else { return };
         let Some(store) = self.pending_leadership.take() else { return };
 
         self.standby.stop_monitoring();

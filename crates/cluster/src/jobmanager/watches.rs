@@ -64,13 +64,6 @@ pub(super) fn follow(
             |leader| leader.as_ref().clone().map(Event::Leader),
         ))?,
         spawn(forward_snapshots(
-            "watch the JobManagers",
-            cluster.clone(),
-            events.clone(),
-            |c| async move { c.watch_job_managers().await },
-            |members| Some(Event::JobManagers(members)),
-        ))?,
-        spawn(forward_snapshots(
             "watch the TaskManagers",
             cluster.clone(),
             events.clone(),

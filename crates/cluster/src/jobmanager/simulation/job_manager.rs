@@ -229,13 +229,8 @@ impl JobManager {
         self.suspended = false;
 
         let drains = Event::Drains(Arc::new(drains));
-        for event in [
-            Event::JobManagers(Arc::default()),
-            drains,
-            Event::TaskManagers(members),
-            Event::Jobs(jobs),
-            Event::Leader(leader.clone()),
-        ] {
+        for event in [drains, Event::TaskManagers(members), Event::Jobs(jobs), Event::Leader(leader.clone())]
+        {
             self.thread.simulated().handle_event_or_tick(Some(event));
         }
 
