@@ -2,8 +2,8 @@
 //!
 //! A heartbeat needs no credit, and the reader never waits for a task, so backpressure does not delay it.
 //!
-//! Invariant: silence is counted in ticks of [`INTERVAL`], not by the clock, so a pause of this process does not
-//! count against the peer.
+//! Invariant: silence is counted in ticks of [`INTERVAL`], not by the clock, so a pause of this process does
+//! not count against the peer.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -371,9 +371,9 @@ pub trait Operator<I, O> {
         Ok(())
     }
 
-    /// Allows the next [`Operator::snapshot`] to list [shared files](crate::base::shared_file), relative to this
-    /// completed checkpoint. 0 means that there is no base, as for a savepoint. Not called while incremental
-    /// checkpoints are disabled.
+    /// Allows the next [`Operator::snapshot`] to list [shared files](crate::base::shared_file), relative to
+    /// this completed checkpoint. 0 means that there is no base, as for a savepoint. Not called while
+    /// incremental checkpoints are disabled.
     fn builds_on(&mut self, checkpoint: CheckpointId) {
         let _ = checkpoint;
     }

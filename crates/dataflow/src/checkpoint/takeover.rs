@@ -155,7 +155,8 @@ impl CheckpointStorage {
         }
     }
 
-    /// Probes an owner in S3. A new checkpoint counts as a response too, because it shows that the owner is alive.
+    /// Probes an owner in S3. A new checkpoint counts as a response too, because it shows that the owner is
+    /// alive.
     fn owner_responds(&self, seen: &PointerFile) -> Result<bool, String> {
         let probe = self.path(&lease::probe_name(&seen.writer));
         self.runtime.block_on(self.store.put(&probe, PutPayload::new())).map_err(|error| explain(&error))?;

@@ -51,8 +51,8 @@ pub struct Barrier {
     /// The savepoint directory, or `None` to write to the job's checkpoint directory.
     pub savepoint: Option<String>,
     /// The base of an incremental checkpoint: the latest completed checkpoint, whose
-    /// [shared files](crate::base::shared_file) it may list. With a base of 0, stored files are checked before
-    /// they are reused. `None` requires full snapshots, which list no files.
+    /// [shared files](crate::base::shared_file) it may list. With a base of 0, stored files are checked
+    /// before they are reused. `None` requires full snapshots, which list no files.
     pub builds_on: Option<CheckpointId>,
 }
 

@@ -32,7 +32,8 @@ impl From<Vec<StateEntry>> for WrittenState {
 /// What one or more tasks report about their snapshots, apart from the state.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SnapshotStatus {
-    /// The vertex and chain index of each [fence](crate::graph::fence). Fenced tasks need further checkpoints.
+    /// The vertex and chain index of each [fence](crate::graph::fence). Fenced tasks need further
+    /// checkpoints.
     pub(crate) fences: BTreeSet<(VertexId, usize)>,
     /// Whether a fenced task declines the checkpoint, which may still move the fence.
     pub(crate) is_declined_at_fence: bool,

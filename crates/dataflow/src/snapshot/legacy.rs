@@ -1,4 +1,5 @@
-//! Reads the incremental checkpoints of release 0.2.0, which consist of deltas. Only a restore uses this module.
+//! Reads the incremental checkpoints of release 0.2.0, which consist of deltas. Only a restore uses this
+//! module.
 //!
 //! A subtask's keyed state was written in full once, and then as deltas (layers). Each delta holds the
 //! complete state of the keys that changed since the previous one, and tombstones for deleted keys. A restore

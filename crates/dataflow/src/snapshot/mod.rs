@@ -1,6 +1,7 @@
 //! The contents of a checkpoint, without I/O. [`checkpoint`](crate::checkpoint) schedules and stores them.
 //!
-//! - [`state`]: writing and restoring an operator's state; [`legacy`]: reading checkpoints that consist of deltas
+//! - [`state`]: writing and restoring an operator's state; [`legacy`]: reading checkpoints that consist of
+//!   deltas
 //! - [`frames`]: the encoding of state; [`parts`]: splitting large state
 //! - [`manifest`]: the metadata, with an [`entry`] per state, and the [`plan`] of a SQL job
 //! - [`stored_entry`]: the JSON form of an entry

@@ -1,9 +1,9 @@
 //! The access times of keys with a [TTL](super::ttl), as full snapshots and legacy deltas store them.
 //!
 //! Each TTL has its own keyed state, so the operator's rows are stored in the same way with and without a
-//! TTL. An entry is the key's hash ([`place`]) and its access time, 8 bytes each, big endian. Keys with the same
-//! hash all get the latest of their times, so none expires early. The access time is stored instead of the expiry
-//! time, so that a changed TTL also applies to restored keys.
+//! TTL. An entry is the key's hash ([`place`]) and its access time, 8 bytes each, big endian. Keys with the
+//! same hash all get the latest of their times, so none expires early. The access time is stored instead of
+//! the expiry time, so that a changed TTL also applies to restored keys.
 
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::backend::store::CapturedState;

@@ -84,8 +84,8 @@ impl KeyedStateDescriptor {
     }
 }
 
-/// The in-memory state of a keyed operator, indexed by the ids of a [`GroupTable`]. An operator whose rows are in
-/// containers implements [`ContainerStorage`](super::containers::ContainerStorage) instead.
+/// The in-memory state of a keyed operator, indexed by the ids of a [`GroupTable`]. An operator whose rows
+/// are in containers implements [`ContainerStorage`](super::containers::ContainerStorage) instead.
 pub trait KeyedStorage {
     /// Describes the states, in the order in which they are restored. If each state has its own TTL, state
     /// `i` must be written by input `i`.
@@ -140,8 +140,8 @@ pub trait KeyedStorage {
     /// Removes these keys and all their state.
     fn forget(&mut self, ids: &[u32]);
 
-    /// Frees the memory that the rows of removed keys still occupy. A call may do only a part of the work: it is
-    /// repeated while it frees much memory.
+    /// Frees the memory that the rows of removed keys still occupy. A call may do only a part of the work: it
+    /// is repeated while it frees much memory.
     ///
     /// # Errors
     /// When a row cannot be moved.
@@ -181,8 +181,8 @@ pub trait KeyedLogic: KeyedStorage {
         None
     }
 
-    /// Like [`KeyedStorage::rows`], but leaves most of the work to another thread, if the operator can. Called
-    /// only after the end of the input, since a later change would have to copy the state first.
+    /// Like [`KeyedStorage::rows`], but leaves most of the work to another thread, if the operator can.
+    /// Called only after the end of the input, since a later change would have to copy the state first.
     ///
     /// # Errors
     /// When a value cannot be read.

@@ -1,8 +1,8 @@
 //! Restores keyed state within the memory budget.
 //!
 //! Runs are adopted as they are, and their keys are loaded on demand. They are imported row by row only if the
-//! layout or the TTL has changed, as full snapshots and [legacy deltas](super::legacy) always are. Pinned keys
-//! are loaded at once, unless the operator is [passive](KeyedLogic::is_passive), so that they are merely
+//! layout or the TTL has changed, as full snapshots and [legacy deltas](super::legacy) always are. Pinned
+//! keys are loaded at once, unless the operator is [passive](KeyedLogic::is_passive), so that they are merely
 //! wide.
 //!
 //! A full snapshot stores each state of an operator separately, so the rows of one key arrive far apart, and

@@ -88,8 +88,8 @@ impl StoredQueue {
     }
 }
 
-/// Removes the queues of the operators that the barrier has not overtaken. If all queues were empty, the result
-/// is an ordinary aligned checkpoint.
+/// Removes the queues of the operators that the barrier has not overtaken. If all queues were empty, the
+/// result is an ordinary aligned checkpoint.
 pub(crate) fn remove_empty_queues(states: &mut Vec<StateEntry>) {
     let operators: Vec<String> = states.iter().filter_map(overtaken_operator).cloned().collect();
     states.retain(|entry| entry.uid != IN_FLIGHT_UID || operators.contains(&entry.name));

@@ -11,8 +11,8 @@ use crate::keys::GroupTable;
 
 /// The state of an operator that consists of a key table and containers.
 ///
-/// The provided methods are those of [`KeyedStorage`]. An operator with further data per key overrides the ones
-/// that this data affects.
+/// The provided methods are those of [`KeyedStorage`]. An operator with further data per key overrides the
+/// ones that this data affects.
 pub(crate) trait ContainerStorage {
     type Containers: Containers;
 
