@@ -65,8 +65,8 @@ class Table:
         return sum(psutil.Process(self.job.pid).cpu_times()[:2])
 
 
-@pytest.mark.parametrize(("setting", "equality_deletes"), [("", "0"), (f"SET '{CONVERT}' = 'false';", "1"), ("SET 'table.plan.version' = '3';", "1")])
-def test_only_older_jobs_commit_equality_deletes_by_default(binary, directory, setting, equality_deletes):
+@pytest.mark.parametrize(("setting", "equality_deletes"), [("", "0"), (f"SET '{CONVERT}' = 'false';", "1")])
+def test_equality_deletes_are_committed_only_on_request(binary, directory, setting, equality_deletes):
     table = Table(binary, directory)
     table.sql.succeeds(setting + "INSERT INTO t VALUES (1, 0, ''); INSERT INTO t VALUES (1, 1, '');")
 

@@ -92,37 +92,28 @@ def test_failures(binary, python):
     check_queries(binary, python, [], FAILURES)
 
 
-def test_row_has_the_names_attribute_of_earlier_releases(binary, python, tmp_path):
-    (tmp_path / "fields.py").write_text("def names(row) -> str:\n    return '+'.join(row.names)\n")
-    script = f"""SET 'python.files' = '{tmp_path}/fields.py'; CREATE TEMPORARY FUNCTION f AS 'fields.names' LANGUAGE PYTHON;
-        SELECT f(CAST(ROW(1, 2) AS ROW<a INT, b INT>))"""
-    check_queries(binary, python, [(script, ["a+b"])], [])
-
-
-# True for the row (a=1, b=None, count='x'): at any plan version, up to version 2, and from version 3.
+# True for the row (a=1, b=None, count='x').
 ROW_EXPRESSIONS = [
-    "None in r", "2 not in r", "r[1:] + (0,) == (None, 'x', 0)", "r[1:] + [0] == [None, 'x', 0]", "(0,) + r[:1] == (0, 1)", "r[:1] == (1,)",
-    "[1] == r[:1]", "r[:1] + r[2:] == (1, 'x')", "r[:1] + r[2:] == [1, 'x']", "{(1,): True}[r[:1]]", "r == (1, None, 'x')", "r['a'] == r.a == r[0]",
+    "None in r", "2 not in r", "'x' not in r", "'a' in r", "r[1:] + [0] == [None, 'x', 0]", "r['a'] == r.a == r[0]", "len(r) == 3",
+    "str(r)[:7] == 'Row(a=1'", "r.count == 'x'", "r != Row(1, None, 'x')", "r != (1, None, 'x')", "tuple(r) == (1, None, 'x')",
+    "r == Row(count='x', b=None, a=1)",
 ]
-TUPLE_EXPRESSIONS = ["'x' in r", "'a' not in r", "str(r) == str(tuple(r))", "str(r[:1]) == '(1,)'", "r.count(1) == 1", "r == Row(1, None, 'x')"]
-PYFLINK_EXPRESSIONS = ["'x' not in r", "'a' in r", "str(r)[:7] == 'Row(a=1'", "str([0] + r[:1]) == '[0, 1]'", "r.count == 'x'", "r != Row(1, None, 'x')"]
 
 
-@pytest.mark.parametrize(("version", "expressions", "returned"), [(2, TUPLE_EXPRESSIONS, "+I[1, 2]"), (3, PYFLINK_EXPRESSIONS, "+I[2, 1]")])
-def test_row_follows_the_plan_version_where_a_tuple_and_pyflink_differ(binary, python, tmp_path, version, expressions, returned):
+def test_row_behaves_as_in_pyflink(binary, python, tmp_path):
     (tmp_path / "rows.py").write_text(f"""
 from pyflink.common import Row
 from pyflink.table.udf import udf
 
 def wrong(r) -> str:
-    return str([text for text in {ROW_EXPRESSIONS + expressions} if not eval(text, dict(r=r, Row=Row))])
+    return str([text for text in {ROW_EXPRESSIONS} if not eval(text, dict(r=r, Row=Row))])
 
 swapped = udf(lambda: Row(b=1, a=2), result_type="ROW<a INT, b INT>")
 """)
-    script = f"""SET 'python.files' = '{tmp_path}/rows.py'; SET 'table.plan.version' = '{version}';
+    script = f"""SET 'python.files' = '{tmp_path}/rows.py';
         CREATE TEMPORARY FUNCTION f AS 'rows.wrong' LANGUAGE PYTHON; CREATE TEMPORARY FUNCTION g AS 'rows.swapped' LANGUAGE PYTHON;
         SELECT f(CAST(ROW(1, CAST(NULL AS INT), 'x') AS ROW<a INT, b INT, `count` STRING>)), g()"""
-    check_queries(binary, python, [(script, [f"[], {returned}"])], [])
+    check_queries(binary, python, [(script, ["[], +I[2, 1]"])], [])
 
 
 SLOW_FUNCTIONS = """import time

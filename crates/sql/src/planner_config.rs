@@ -98,12 +98,6 @@ pub(crate) enum ReaderRole {
 }
 
 impl RefreshJobSources {
-    /// Whether a planned source reads a replication slot that belongs to the job.
-    pub(crate) fn has_own_slot(&self) -> bool {
-        let planned = self.planned.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        planned.iter().any(|options| options.contains_key("slot.suffix"))
-    }
-
     /// Adapts the options of a source to the job. The source's uid does not change, because it is derived
     /// from the declared options.
     pub(crate) fn adapt_source_options(&self, options: &mut BTreeMap<String, String>) {
@@ -169,8 +163,8 @@ pub(crate) struct SinkSettings {
     /// version.
     pub(crate) upsert_materialize: Option<UpsertMaterialize>,
     pub(crate) requires_on_conflict: bool,
-    /// The value of [`CONVERT_EQUALITY_DELETES`], if it is set.
-    pub(crate) converts_equality_deletes: Option<bool>,
+    /// The value of [`CONVERT_EQUALITY_DELETES`].
+    pub(crate) converts_equality_deletes: bool,
 }
 
 /// When a keyed sink without an ON CONFLICT clause gets a materializer.

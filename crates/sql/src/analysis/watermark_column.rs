@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
 use streamkeeper_sql_planner::plan::digest::{digest, table_text};
-use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::schema::{DataType, Field};
 
@@ -36,7 +35,7 @@ impl WatermarkColumns {
     /// their results are used.
     pub(crate) fn of(plans: &[&Plan], downstream: EventTimeUse, config: &PlannerConfig) -> Self {
         let mut columns = Self::default();
-        if config.batch || !config.features.has(Feature::WatermarkColumn) {
+        if config.batch {
             return columns;
         }
 

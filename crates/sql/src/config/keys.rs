@@ -157,8 +157,8 @@ setting(JVM_ZONE, Kind::Text, "", "replaces the default of `table.local-time-zon
         "",
         "when a keyed sink gets a [materializer](../sql/sql-changelogs.md#keyed-sinks)",
     )
-    .otherwise("AUTO; NONE in jobs from before 0.2.0"),
-    setting(CONVERT_EQUALITY_DELETES, Kind::Boolean, "", "Iceberg sinks commit position deletes or deletion vectors instead of equality deletes").otherwise("true; false in jobs from before 0.3.0"),
+    .otherwise("AUTO; NONE below plan version 3"),
+    setting(CONVERT_EQUALITY_DELETES, Kind::Boolean, "true", "Iceberg sinks commit position deletes or deletion vectors instead of equality deletes"),
 setting(
         REQUIRE_ON_CONFLICT,
         Kind::Boolean,

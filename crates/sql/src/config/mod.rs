@@ -177,9 +177,7 @@ pub(crate) fn sink_settings(config: &Config) -> SinkSettings {
             _ => None,
         },
         requires_on_conflict: has_value(config, REQUIRE_ON_CONFLICT, "true"),
-        converts_equality_deletes: config
-            .get(CONVERT_EQUALITY_DELETES)
-            .map(|_| !has_value(config, CONVERT_EQUALITY_DELETES, "false")),
+        converts_equality_deletes: !has_value(config, CONVERT_EQUALITY_DELETES, "false"),
     }
 }
 

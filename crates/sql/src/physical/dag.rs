@@ -45,8 +45,6 @@ pub(crate) struct PhysicalPlan {
     pub(crate) has_periodic_checkpoints: bool,
     /// Whether any sink makes changes visible that a restore does not revert.
     pub(crate) has_early_writes: bool,
-    /// Whether a source reads a replication slot that belongs to this job.
-    pub(crate) has_own_slot: bool,
     /// The pacing options. `None` if the job is never paced.
     pub(crate) pacing: Option<PacingSettings>,
     /// Whether each checkpoint must reflect all input before its barrier.

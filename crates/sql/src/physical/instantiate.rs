@@ -84,11 +84,6 @@ impl PhysicalPlan {
         if self.results.is_some() {
             graph.results.clone_from(&self.results);
         }
-        // Raise the plan version, so that processes of earlier releases cannot run the job. They would read the
-        // replication slot that the table declares, instead of the job's own slot.
-        if self.has_own_slot {
-            graph.set_plan_version(0, Feature::ExclusiveSlots.since());
-        }
 
         graph.validate().map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?;
         Ok(self.outputs.iter().map(|output| ports[&output.node]).collect())

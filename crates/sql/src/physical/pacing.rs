@@ -12,7 +12,6 @@ use streamkeeper_sql_expr::expr::live_config::documents;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
 use streamkeeper_sql_planner::plan::describe::describe;
 use streamkeeper_sql_planner::plan::digest::{fields_text, fingerprint};
-use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Node, Plan, Table, fields};
 
@@ -197,8 +196,5 @@ impl Pacing {
 
 /// Whether no barrier may overtake the queued rows of a job that computes `plan`.
 pub(super) fn requires_alignment(plan: &Plan, config: &PlannerConfig) -> bool {
-    !config.features.has(Feature::UnalignedCheckpoints)
-        || config.resnapshot
-        || config.backfill.is_some()
-        || scans_any(plan, aligns_transactions)
+    config.resnapshot || config.backfill.is_some() || scans_any(plan, aligns_transactions)
 }

@@ -381,13 +381,11 @@ impl Session {
         let archives = config::python_archives(&self.config, &self.base_dir);
         let requirements = config::python_requirements(&self.config, &self.base_dir);
         let java = config::java_settings(&self.config, &self.base_dir);
-        let has_tuple_rows = !self.features().has(Feature::PyFlinkRows);
 
         let mut languages = self.languages.lock().unwrap_or_else(PoisonError::into_inner);
         if languages.python.settings != python
             || languages.python.archives() != archives
             || languages.python.requirements() != requirements.as_ref()
-            || languages.python.has_tuple_rows != has_tuple_rows
         {
             let mut runtime = if archives.is_empty() {
                 PythonRuntime::new(python)
@@ -397,7 +395,6 @@ impl Session {
             if let Some(requirements) = requirements {
                 runtime.require(requirements, config::temporary_directory(&self.config));
             }
-            runtime.has_tuple_rows = has_tuple_rows;
             languages.python = Arc::new(runtime);
         }
         if languages.java.settings != java {

@@ -44,7 +44,9 @@ fn graph_text(graph: Result<JobGraph, SqlError>) -> String {
     for (uid, operator) in &pacing.operators {
         writeln!(text, "queue {uid} {}", operator.input_type).unwrap();
     }
-    let flags = (pacing.may_be_slow, pacing.requires_alignment, pacing.config_readers);
+    // The records below version 3 have aligned checkpoints. No state depends on that, so it is not enforced.
+    let is_aligned = pacing.requires_alignment || info.record.version < 3;
+    let flags = (pacing.may_be_slow, is_aligned, pacing.config_readers);
     writeln!(text, "pacing {flags:?} {:?}", pacing.order_insensitive).unwrap();
     text
 }

@@ -55,8 +55,6 @@ impl Default for Settings {
 #[derive(Debug, Default)]
 pub struct PythonRuntime {
     pub settings: Settings,
-    /// Whether a `Row` behaves as a tuple where PyFlink's `Row` differs, as before plan version 3.
-    pub has_tuple_rows: bool,
     workers: WorkerPool,
     /// The workers' working directory. The field follows `workers`, so that the workers exit before the
     /// directory is deleted.
@@ -166,10 +164,6 @@ impl PythonRuntime {
         })?;
         if !parameters.is_empty() {
             let sent = worker.request(RequestPurpose::Planning, b'P', &[parameters.join("\0").as_bytes()]);
-            sent.map_err(|failure| EvalError::from(failure).0.message)?;
-        }
-        if self.has_tuple_rows {
-            let sent = worker.request(RequestPurpose::Planning, b'R', &[]);
             sent.map_err(|failure| EvalError::from(failure).0.message)?;
         }
         if let Some(request) = self.working_directory.request()? {

@@ -5,7 +5,6 @@ length in four bytes, and the content.
 
 - `P`, the keys and values of the job parameters, separated by NUL
 - `A`, a working directory, and the path and the target of each archive to unpack there, separated by NUL
-- `R`: rows behave as tuples where PyFlink differs (see `Row`)
 - `L`, the name of a function: answered with lines that describe it
 - `T`, a line each for the subtask, the parallelism, the maximum parallelism, the attempt and the name: a task begins to use this worker
 - `C`, a batch of arguments (see `Instances`): answered with a batch of one column
@@ -61,59 +60,15 @@ class RowKind(enum.Enum):
         return ("+I", "-U", "+U", "-D")[self.value]
 
 
-class RowSlice:
-    """A slice of a row, which is a list in PyFlink and was a tuple in earlier releases. It combines with both."""
-
-    def __add__(self: Any, other: object) -> Any:
-        if isinstance(other, RowSlice):
-            return type(self)([*self, *other.like(self)])
-        return self.like(other) + other
-
-    def __radd__(self: Any, other: object) -> Any:
-        # A list extends itself, which `+=` must do in place.
-        return NotImplemented if isinstance(other, list) else other + self.like(other)
-
-    def __eq__(self, other: object) -> bool:
-        return self.like(other) == other
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    def __hash__(self: Any) -> int:
-        return hash(tuple(self))
-
-    def like(self: Any, other: object) -> Any:
-        """The values as a built-in sequence that combines with `other`."""
-        return tuple(self) if isinstance(other, tuple) else list(self)
-
-
-class ListSlice(RowSlice, list):  # type: ignore[misc]
-    def __reduce__(self) -> tuple[Any, ...]:
-        return list, (list(self),)
-
-
-class TupleSlice(RowSlice, tuple):
-    def __reduce__(self) -> tuple[Any, ...]:
-        return tuple, (tuple(self),)
-
-
-class Row(tuple):
-    """PyFlink's row, whose fields can be read and assigned by position and, if they have names, by name.
-
-    It is also a tuple, because earlier releases passed tuples. The current values are in a list. Where an
-    operation has a result on both, and the results differ, the job's plan version chooses one: see `_prefers_tuple`.
-    """
-
-    _prefers_tuple = False
+class Row:
+    """PyFlink's row, whose fields can be read and assigned by position and, if they have names, by name."""
 
     _values: list[Any]
     _names: tuple[str, ...] = ()
     _kind = RowKind.INSERT
 
-    def __new__(cls, /, *values: object, **fields: object) -> Self:
-        row = super().__new__(cls, values or fields.values())
-        row.__dict__.update(_values=list(values or fields.values()), _names=tuple(fields))
-        return row
+    def __init__(self, /, *values: object, **fields: object) -> None:
+        self.__dict__.update(_values=list(values or fields.values()), _names=tuple(fields))
 
     @staticmethod
     def of_kind(row_kind: RowKind, *args: object, **kwargs: object) -> Row:
@@ -142,17 +97,12 @@ class Row(tuple):
         return self._names.index(key)
 
     def __getitem__(self, key: Any) -> Any:
-        if isinstance(key, slice):
-            return (TupleSlice if self._prefers_tuple else ListSlice)(self._values[key])
         return self._values[self._position(key)]
 
     def __setitem__(self, key: Any, value: object) -> None:
         self._values[self._position(key)] = value
 
     def __getattr__(self, name: str) -> Any:
-        # Earlier releases exposed the field names as this attribute.
-        if name == "names" and not self._hides_attribute(name):
-            return self._names
         if name in self._names:
             return self[name]
         raise AttributeError(name)
@@ -160,50 +110,32 @@ class Row(tuple):
     def __setattr__(self, name: str, value: object) -> None:
         if name in self._names:
             self[name] = value
-        elif name == "names" and self._prefers_tuple:
-            self.__dict__["_names"] = value
         else:
             self.__dict__[name] = value
 
-    def _hides_attribute(self, name: str) -> bool:
-        """Whether a field takes precedence over the tuple's attribute of that name."""
-        return name in self._names and not self._prefers_tuple
-
-    @property
-    def count(self) -> Any:  # type: ignore[override]
-        return self["count"] if self._hides_attribute("count") else self._values.count
-
-    @property
-    def index(self) -> Any:  # type: ignore[override]
-        return self["index"] if self._hides_attribute("index") else self._values.index
+    def __len__(self) -> int:
+        return len(self._values)
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self._values)
 
     def __contains__(self, item: object) -> bool:
         # PyFlink searches the field names, which only a string can match.
-        if isinstance(item, str) and self._names and not self._prefers_tuple:
+        if isinstance(item, str) and self._names:
             return item in self._names
         return item in self._values
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Row):
-            return tuple(self) == other
-        if self._prefers_tuple:
-            return self._values == other._values
+            return False
         if self._kind != other._kind or set(self._names) != set(other._names):
             return False
         return self._values == other.get_fields_by_names(self._names)
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
 
     def __hash__(self) -> int:
         return hash(tuple(self))
 
     def __repr__(self) -> str:
-        if self._prefers_tuple:
-            return repr(tuple(self))
         if self._names:
             return f"Row({', '.join(f'{name}={value!r}' for name, value in zip(self._names, self))})"
         return f"<Row({', '.join(map(repr, self))})>"
@@ -627,7 +559,7 @@ def to_arrow(data_type: pyarrow.DataType) -> Convert:
         def structure(value: Any) -> tuple[object, ...]:
             if isinstance(value, dict):
                 values = [value.get(name) for name in names]
-            elif isinstance(value, Row) and not Row._prefers_tuple and set(value._names) == name_set:
+            elif isinstance(value, Row) and set(value._names) == name_set:
                 values = value.get_fields_by_names(names)
             else:
                 values = list(value)
@@ -721,14 +653,14 @@ def table_rows(given: Any, width: int) -> list[object]:
     """The rows that a table function gave for one row: a row alone, or any number of them; a value alone is a row of one column."""
     if given is None:
         return []
-    if isinstance(given, (tuple, str, bytes)) or not hasattr(given, "__iter__"):
+    if isinstance(given, (Row, tuple, str, bytes)) or not hasattr(given, "__iter__"):
         given = [given]
     return [table_row(row, width) for row in given]
 
 
 def table_row(row: object, width: int) -> object:
     """As in PyFlink, the columns of a table function are matched by position, even if the row has names."""
-    if isinstance(row, tuple) or (width > 1 and isinstance(row, list)):
+    if isinstance(row, (Row, tuple)) or (width > 1 and isinstance(row, list)):
         return tuple(row)
     return row if isinstance(row, dict) else (row,)
 
@@ -879,8 +811,6 @@ def respond(letter: bytes, content: bytes, instances: Instances) -> bytes:
         JOB_PARAMETERS.update(zip(texts[::2], texts[1::2]))
     elif letter == b"A":
         enter_working_directory(*content.decode().split("\0"))
-    elif letter == b"R":
-        Row._prefers_tuple = True
     elif letter == b"T":
         instances.begin_task(content.decode())
     elif letter == b"X":

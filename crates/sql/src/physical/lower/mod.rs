@@ -84,7 +84,7 @@ use crate::analysis::source_rows::SourceRow;
 use crate::analysis::tables::descriptor;
 use crate::analysis::usage::JobUsage;
 use crate::optimizer::generations::OptimizedGenerations;
-use crate::planner_config::{PlannerConfig, ReaderRole, RefreshJobSources};
+use crate::planner_config::{PlannerConfig, ReaderRole};
 
 /// A plan with more nodes than this derives its uid from its digest, because its canonical text can be
 /// exponentially long.
@@ -152,8 +152,6 @@ pub(crate) fn lower(
     let Lowering { mut plan, .. } = lowering;
     plan.pacing = Some(config.pacing);
 
-    plan.has_own_slot = config.features.has(Feature::ExclusiveSlots)
-        && config.refresh_job.as_ref().is_some_and(RefreshJobSources::has_own_slot);
     mark_ordered_tasks(&mut plan, depends_on_late_rows, config);
 
     let hazards = Hazards {

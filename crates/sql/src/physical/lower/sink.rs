@@ -321,11 +321,10 @@ impl Lowering<'_> {
         }
     }
 
-    /// The option that makes a sink commit equality deletes, if the session or an older plan version asks for
-    /// them. `None` if the connector has no such option, or the table sets it.
+    /// The option that makes a sink commit equality deletes, if the session asks for them. `None` if the
+    /// connector has no such option, or the table sets it.
     fn equality_delete_option(&self, sink: &SinkPlan) -> Option<(String, String)> {
-        let default = self.config.features.has(Feature::PositionDeletes);
-        if self.config.sinks.converts_equality_deletes.unwrap_or(default)
+        if self.config.sinks.converts_equality_deletes
             || sink.table.options.contains_key(CONVERT_EQUALITY_DELETES)
         {
             return None;

@@ -124,10 +124,8 @@ impl Lowering<'_> {
                     };
                 let options = watermark_options::read(table, &self.config.warnings)?;
                 let column = self.usage.watermark_columns.field(plan);
-                let trails_sessions = event_time_use == EventTimeUse::ANY
-                    && !scan.source.is_bounded()
-                    && !options.on_event
-                    && self.config.features.has(Feature::AscendingSessions);
+                let trails_sessions =
+                    event_time_use == EventTimeUse::ANY && !scan.source.is_bounded() && !options.on_event;
                 Some(Arc::new(watermark::ExpressionWatermark {
                     trailing_interval: trails_sessions.then_some(self.config.watermark_interval),
                     expression,

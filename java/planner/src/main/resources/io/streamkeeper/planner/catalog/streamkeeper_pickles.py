@@ -13,38 +13,8 @@ import pickle
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from pyflink.common import Row as WorkerRow
+from pyflink.common import Row
 from pyflink.table.udf import AggregateFunction, ScalarFunction, udaf, udf, udtf
-
-
-class MutableRow(list):  # type: ignore[type-arg]
-    """PyFlink's `Row` for a cluster of an earlier release, whose worker has immutable rows."""
-
-    _fields: tuple[str, ...] = ()
-
-    def __init__(self, *values: object, **fields: object) -> None:
-        super().__init__(values or fields.values())
-        self._fields = tuple(fields)
-
-    def __getitem__(self, key: Any) -> Any:
-        return super().__getitem__(self._fields.index(key) if isinstance(key, str) else key)
-
-    def __setitem__(self, key: Any, value: Any) -> None:
-        super().__setitem__(self._fields.index(key) if isinstance(key, str) else key, value)
-
-    def __getattr__(self, name: str) -> Any:
-        if name not in self._fields:
-            raise AttributeError(name)
-        return self[name]
-
-    def __call__(self, *values: object) -> MutableRow:
-        return MutableRow(**dict(zip(self, values)))
-
-    def as_dict(self) -> dict[str, object]:
-        return dict(zip(self._fields, self))
-
-
-Row: Any = WorkerRow if hasattr(WorkerRow, "__setitem__") else MutableRow
 
 
 class Delegate(ScalarFunction):  # type: ignore[misc]
