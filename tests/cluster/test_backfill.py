@@ -16,6 +16,8 @@ import pytest
 
 from harness.checks import until
 from harness.iceberg_reader import read_table
+from harness.old_plans import restore_option
+from harness.releases import LATEST_PLAN_VERSION
 from harness.runner import with_clause
 from harness.shop import COPY, FILTERED, JOINED, NEGATED, TOTALS, open_shop, running_cluster
 
@@ -69,7 +71,7 @@ def test_only_changes_that_can_alter_a_row_are_backfilled(shop):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("options", [[], ["--set=table.plan.version=3"]], ids=["latest", "version-3"])
+@pytest.mark.parametrize("options", [[], [restore_option(3)]], ids=["latest", "version-3"])
 def test_repeated_backfills_leave_other_sinks_alone(shop, options):
     """The job takes all slots of the cluster."""
     shop.run("-p", "2", *options, a=COPY, b=TOTALS)
@@ -132,9 +134,9 @@ def test_tables_join_and_leave_the_reader_which_keeps_its_slot(shop):
 
 @pytest.mark.nightly
 def test_job_that_moves_to_the_latest_plan_version_keeps_its_slots(shop):
-    shop.run("--set=table.plan.version=3", a=JOINED)
+    shop.run(restore_option(3), a=JOINED)
     shop.follows(a=JOINED)
-    shop.tables += "SET 'table.plan.version' = '4';"
+    shop.tables += f"SET 'table.plan.version' = '{LATEST_PLAN_VERSION}';"
     shop.upgrade(a=JOINED)
     shop.follows(a=JOINED)
     assert shop.ask("SELECT slot_name FROM pg_replication_slots WHERE active ORDER BY 1") == [f"{shop.schema}_customers", f"{shop.schema}_orders"]

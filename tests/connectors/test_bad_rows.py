@@ -15,6 +15,7 @@ from harness.iceberg_reader import read_table
 from harness.java_udfs import FLINK_HOME, compile_udfs
 from harness.job import KEYS, Job, wait_for
 from harness.local_sql import run_sql, sql_error, sql_rows
+from harness.old_plans import restore_statement
 from harness.runner import with_clause
 from processes import Cluster
 from server import Server
@@ -732,9 +733,9 @@ def slow(n: int) -> int:
     mirror.checkpoint()
 
 
-@pytest.mark.parametrize("version", [2, 4])
+@pytest.mark.parametrize("version", [2, None])
 def test_policy_is_added_and_removed_with_all_state(mirror, directory, version):
-    mirror.start(f"SET 'table.plan.version' = '{version}';", "-p", "2")
+    mirror.start(restore_statement(version), "-p", "2")
     mirror.converge()
     mirror.checkpoint()
 

@@ -12,6 +12,7 @@ from harness.bad_rows import KEY, LONG_TIMEOUT, SHORT_TIMEOUT, committed, events
 from harness.connector_jars import await_checkpoints
 from harness.job import KEYS, Job, wait_for
 from harness.local_sql import run_sql, sql_error, sql_rows
+from harness.old_plans import restore_statement
 
 FUNCTIONS = """
 from pyflink.table.udf import AggregateFunction, udaf, udf
@@ -174,11 +175,11 @@ def test_failed_aggregate_that_cannot_reach_its_outer_rows_fails_the_job(binary:
 @pytest.mark.parametrize(("version", "query"), [
     (3, f"(SELECT @ {OWN}) FROM o"),
     (3, f"(SELECT COUNT(*) {OWN} GROUP BY g HAVING @ > o.id) FROM o"),
-    (4, "(SELECT @ + FLOOR(RAND()) FROM s) FROM o"),
+    (None, "(SELECT @ + FLOOR(RAND()) FROM s) FROM o"),
 ])
-def test_failed_expression_that_cannot_reach_its_outer_rows_fails_the_job(binary: str, directory: str, version: int, query: str) -> None:
+def test_failed_expression_that_cannot_reach_its_outer_rows_fails_the_job(binary: str, directory: str, version: int | None, query: str) -> None:
     subqueries = Subqueries(binary, directory, "expression", {query: set()})
-    settings = f"SET 'table.plan.version' = '{version}';" + policy(directory)
+    settings = restore_statement(version) + policy(directory)
     assert "cannot be a dead letter" in sql_error(binary, settings + subqueries.bounded_script("updating", subqueries.bad_writes))
     assert not net_rows(directory)
 
@@ -189,9 +190,9 @@ def test_failed_expression_that_cannot_reach_its_outer_rows_fails_the_job(binary
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize(("version", "suffix"), [(3, ""), (4, " + RAND_INTEGER(1)")])
-def test_failed_expression_never_yields_a_wrong_row(binary: str, directory: str, version: int, suffix: str, mode: str) -> None:
-    settings = f"SET 'table.plan.version' = '{version}';" + policy(directory)
+@pytest.mark.parametrize(("version", "suffix"), [(3, ""), (None, " + RAND_INTEGER(1)")])
+def test_failed_expression_never_yields_a_wrong_row(binary: str, directory: str, version: int | None, suffix: str, mode: str) -> None:
+    settings = restore_statement(version) + policy(directory)
     for query, absent in QUERIES.items():
         subqueries = Subqueries(binary, directory, "expression", {query: absent})
         subqueries.aggregate += suffix

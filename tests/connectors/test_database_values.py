@@ -16,6 +16,7 @@ import pytest
 
 from harness.binlog_server import APPEND, MYSQL, BinlogServer
 from harness.job import KEYS, Job, wait_for
+from harness.old_plans import restore_statement
 from harness.runner import SqlRunner, with_clause
 from harness.values.databases import HOST_ZONE, MySqlValues, PostgresArrays, PostgresValues, Zones
 from harness.values.oracle import EQUAL, ROUNDED, WRONG, compare
@@ -359,18 +360,18 @@ def test_sink_rejects_a_type_that_never_fits_before_it_writes(binary, database):
     assert table.fetch() == {}
 
 
-def test_script_of_the_last_release_retains_its_notations_or_is_warned(binary, database):
+def test_only_a_restored_job_retains_the_notations_of_plan_version_4(binary, database):
     runner = runner_in(EAST, binary, database)
     name = next(NAMES)
     if isinstance(database, PostgresValues):
-        kept, changed, expected = "boolean", "char(3)", 'true,"1  "'
+        kept, changed, old, new = "boolean", "char(3)", 'true,"1  "', 't,"1  "'
     else:
-        kept, changed, expected = "int(3) zerofill", "float", "001,1.0"
+        kept, changed, old, new = "int(3) zerofill", "float", "001,1.0", "1,1.0"
     database.run(f"CREATE TABLE {name} (a {kept}, b {changed}); INSERT INTO {name} VALUES ('1', '1')")
 
-    done = runner.succeeds(declare("t", "a STRING, b STRING", database.jdbc(name) | {"legacy-conversions": None}) + "SELECT * FROM t")
-    assert done.stdout.splitlines()[1:] == [expected]
-    assert set(re.findall(r"column `(\w)`.*'legacy-conversions'", done.stderr)) == {"a", "b"}
+    script = declare("t", "a STRING, b STRING", database.jdbc(name)) + "SELECT * FROM t"
+    assert runner.succeeds(restore_statement(4) + script).stdout.splitlines()[1:] == [old]
+    assert runner.succeeds(script).stdout.splitlines()[1:] == [new]
 
 
 def test_load_time_changes_neither_other_columns_nor_defaults(binary, database):
@@ -394,7 +395,7 @@ def test_job_of_plan_version_3_retracts_the_values_that_it_has_read(binary, dire
     script += declare("t", "id INT PRIMARY KEY NOT ENFORCED, n BIGINT", database.jdbc(f"{name}_count"))
     script = runner.preamble + KEYS.format(directory=directory) + script + "INSERT INTO t SELECT 0, COUNT(*) FROM s WHERE n IS NULL"
 
-    for setting, change, count in [("SET 'table.plan.version' = '3';", f"INSERT INTO {name} VALUES (1, 1000), (2, 1000)", "2"),
+    for setting, change, count in [(restore_statement(3), f"INSERT INTO {name} VALUES (1, 1000), (2, 1000)", "2"),
                                    ("", f"UPDATE {name} SET n = 1 WHERE id = 1", "1")]:
         database.run(change)
         job = Job(binary, setting + script, directory)

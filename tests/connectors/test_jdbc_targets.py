@@ -19,6 +19,7 @@ from harness.job import Job, wait_for
 from harness.lagging_tables import LaggingTables
 from harness.local_sql import run_sql, sql_error, sql_rows
 from harness.metered_proxy import MeteredProxy
+from harness.old_plans import restore_statement
 from harness.pipelines.rounds import Round
 from harness.pipelines.targets import ConstrainedSink
 from harness.runner import with_clause
@@ -274,7 +275,7 @@ def test_omitted_cascade_fails_before_any_harm_and_its_remedy_works(binary, dire
 def test_delete_cascades_at_a_released_plan_version(binary, directory, cleanup, postgres):
     tables = Hierarchy(postgres, postgres, cleanup)
     postgres.ask(";".join(f"INSERT INTO {name}_copy TABLE {name}" for name in tables.sources))
-    job = start_job(binary, directory, cleanup, f"SET 'table.plan.version' = '3'; {tables.script}")
+    job = start_job(binary, directory, cleanup, restore_statement(3) + tables.script)
     postgres.ask(";".join(f"INSERT INTO {name} VALUES (20, 0)" for name in tables.sources))
     tables.wait_for_counts(21, 21, 21)
 

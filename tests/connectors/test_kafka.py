@@ -28,6 +28,7 @@ from harness.delay_proxy import delayed
 from harness.job import KEYS, Job
 from harness.kafka import COLUMNS, OAUTH, KafkaRunner
 from harness.kafka_proxy import limited_versions, response_reader
+from harness.old_plans import restore_statement
 from harness.paths import example
 from harness.pipelines.rounds import Round
 from harness.pipelines.sinks import KafkaSink
@@ -292,7 +293,7 @@ def test_updates_of_a_key_reach_one_partition_without_tombstones(runner):
     sink = runner.table("ordered", "name STRING, n BIGINT, PRIMARY KEY (name) NOT ENFORCED", "upsert-kafka",
                         key__format="json", value__format="json", sink__partitioner="round-robin")
     query = "SELECT name, COUNT(*) FROM (VALUES ('a'), ('a'), ('a')) AS t (name) GROUP BY name HAVING COUNT(*) < 9"
-    runner.succeeds(f"SET 'table.plan.version' = '2'; {sink} INSERT INTO ordered {query};")
+    runner.succeeds(f"{restore_statement(2)} {sink} INSERT INTO ordered {query};")
     messages = runner.broker.read("ordered")
     assert [message.value() and json.loads(message.value())["n"] for message in messages] == [1, 2, 3]
     assert len({message.partition() for message in messages}) == 1

@@ -119,6 +119,15 @@ def test_explain_shows_what_is_restored(binary: str) -> None:
         check(part in text, f"{part!r} is missing:\n{text}")
 
 
+def test_continued_changelog_gets_the_newest_plan_without_an_empty_materializer(binary: str) -> None:
+    script = offline_table("orders", format="debezium-json")
+    script += """CREATE TABLE o (id BIGINT PRIMARY KEY NOT ENFORCED) WITH ('connector' = 'opensearch', 'hosts' = 'http://127.0.0.1:1', 'index' = 'o');
+        EXPLAIN INSERT INTO o SELECT MOD(id, 10) FROM orders;"""
+    assert "SinkMaterializer" in SqlRunner(binary).succeeds(script).stdout
+    text = SqlRunner(binary).succeeds(script, "--from-savepoint", str(FIXTURES / "2.3-native-rocksdb")).stdout
+    assert "SinkMaterializer" not in text and "Plan Version" not in text, text
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("class_path", [
     pytest.param(FLINK_2, id="2.3", marks=pytest.mark.needs("flink", "kafka-jar")),

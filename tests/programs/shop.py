@@ -30,7 +30,7 @@ class HashCode(ScalarFunction):
         return sum(map(ord, text)) * self.factor
 
 
-hash_code = udf(HashCode(), result_type=DataTypes.BIGINT())
+hashed = udf(HashCode(), result_type=DataTypes.BIGINT())
 price = udf(lambda cents: Decimal(cents) / 100, result_type="DECIMAL(10, 2)")
 
 

@@ -5,6 +5,7 @@ A failure prints its script and the command that repeats it. `--param operators=
 
 import pytest
 
+from harness.old_plans import RECOVERY_PATH, empty_savepoint
 from harness.paimon import needs_paimon
 from harness.pipelines import sinks
 from harness.pipelines.pipeline import MAX_OPERATORS
@@ -65,7 +66,7 @@ def test_generator_finds_the_lost_and_stale_rows_of_plan_version_2(binary, direc
         # The sink of a running job counts as wrong only after a timeout.
         unbounded_share = 0
 
-    old_plans = Round(binary, directory, postgres, BoundedSink, settings={"table.plan.version": "2"})
+    old_plans = Round(binary, directory, postgres, BoundedSink, settings={RECOVERY_PATH: empty_savepoint(2)})
     problems = ""
     for seed in range(100):
         problems += old_plans.run(seed) or ""

@@ -10,6 +10,7 @@ import pytest
 from kazoo.client import KazooClient
 
 from harness.checks import until
+from harness.old_plans import restore_option, restore_statement
 from harness.releases import LATEST_PLAN_VERSION as LATEST
 from harness.releases import PREVIOUS_PLAN_VERSION
 from harness.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_tables, write_input
@@ -64,7 +65,7 @@ def job(binary, directory):
 
 def test_a_restored_job_keeps_its_version_and_warns_of_lost_rows(job, directory):
     script = lake_job(directory)
-    assert runs(job, script, *at_version(2)), job.log.read_text()
+    assert runs(job, script, restore_option(2)), job.log.read_text()
     for _ in ("recorded", "unrecorded"):
         assert not runs(job, script, *at_version(LATEST))
         assert "could not match the retractions of earlier rows: SinkMaterializer" in job.log.read_text()
@@ -99,17 +100,24 @@ CORRECTED = {
 @pytest.mark.parametrize("name", CORRECTED)
 def test_state_from_before_a_correction_is_restored_with_a_warning(job, name):
     script = f"{source_tables()}{PRINT_SINK} CREATE VIEW timed AS SELECT *, PROCTIME() AS pt FROM e; {CORRECTED[name]}"
-    assert runs(job, script, *at_version(0)), job.log.read_text()
+    assert runs(job, script, restore_option(0)), job.log.read_text()
     replace_record(job)
     assert runs(job, script), job.log.read_text()
     assert recorded_version(job) == 0
     assert "keeps the results of an earlier release" in job.log.read_text()
 
 
-def test_a_compiled_plan_keeps_its_version(job):
-    runs(job, f"{source_tables()}{PRINT_SINK} COMPILE PLAN 'plan.json' FOR INSERT INTO sink {JOIN}", *at_version(2))
+def test_a_compiled_plan_without_state_gets_the_newest_version(job):
+    runs(job, f"{source_tables()}{PRINT_SINK} COMPILE PLAN 'plan.json' FOR INSERT INTO sink {JOIN}", restore_option(2))
+    assert json.loads((job.directory / "plan.json").read_text())["plan"]["version"] == 2
     assert runs(job, "EXECUTE PLAN 'plan.json'"), job.log.read_text()
-    assert recorded_version(job) == 2
+    assert recorded_version(job) == LATEST
+
+
+def test_a_cluster_does_not_start_with_an_old_version_as_its_default(binary, directory):
+    command = [binary, "standalone", "--data-dir", directory, "--zookeeper-port", "0", *at_version(PREVIOUS_PLAN_VERSION)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert done.returncode == 2 and "Remove the key from the cluster's configuration" in done.stderr
 
 
 def test_an_empty_operator_needs_permission_unless_its_sink_is_new(job):
@@ -167,7 +175,7 @@ def test_a_materialized_table_keeps_its_version_until_it_is_refreshed(cluster, c
         jobs = [cluster.job(job["jid"]) for job in cluster.ask("/jobs/overview", timeout=30)["jobs"] if job["state"] == "RUNNING"]
         return [job["plan"]["version"] for job in jobs if job and job["plan"]]
 
-    create = f"SET 'table.plan.version' = '2'; {source_tables(directory)} CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS {JOIN}"
+    create = f"{restore_statement(2)} {source_tables(directory)} CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS {JOIN}"
     alter = "ALTER MATERIALIZED TABLE m"
     for script, version in (create.replace("TEMPORARY ", ""), 2), (f"{alter} SUSPEND", 2), (f"{alter} RESUME", 2), (f"{alter} REFRESH", LATEST):
         # The leader also updates the table's definition, and a statement that conflicts with that must be retried.
@@ -178,7 +186,7 @@ def test_a_materialized_table_keeps_its_version_until_it_is_refreshed(cluster, c
 @pytest.mark.nightly
 def test_the_checkpoint_chooses_for_a_running_job_whose_spec_has_no_version(cluster, client, job, directory, cleanup):
     script = f"{source_tables(directory)}{PRINT_SINK} {CORRECTED['precision']}"
-    job_id = cluster.submit(script, *at_version(0))
+    job_id = cluster.submit(script, restore_option(0))
     until("a checkpoint", lambda: (cluster.job(job_id) or {}).get("checkpoints", {}).get("retained"))
     cluster.kill("jm0")
     cluster.kill("tm0")
@@ -190,7 +198,7 @@ def test_the_checkpoint_chooses_for_a_running_job_whose_spec_has_no_version(clus
     cleanup.callback(zookeeper.stop)
     path = f"/streamkeeper/default/jobs/{job_id}/spec"
     spec = json.loads(zookeeper.get(path)[0])
-    del spec["details"]["plan_version"], spec["configuration"]["table.plan.version"]
+    del spec["details"]["plan_version"]
     zookeeper.set(path, json.dumps(spec).encode())
 
     cluster.start("jm0")
@@ -219,15 +227,17 @@ def test_a_cluster_job_keeps_its_decisions_when_it_moves_to_another_version(clus
     script = "".join(f"CREATE TEMPORARY TABLE {name} (x INT, y INT) WITH ({options}, 'path' = '{directory}/{name}.csv');" for name in "abc")
     script += f"SET 'parallelism.default' = '1'; {PRINT_SINK} INSERT INTO sink SELECT a.x, b.y, c.y FROM a, b, c WHERE a.y = b.x AND b.y = c.x"
     write_tables(5000, 5000, 200)
-    job = cluster.submit(script, *at_version(PREVIOUS_PLAN_VERSION))
+    job = cluster.submit(script, restore_option(PREVIOUS_PLAN_VERSION))
     _, decisions = planned(job)
 
     write_tables(5000, 50_000, 50_000)
     assert planned(cluster.submit(script))[1] != decisions
-    for version in LATEST, PREVIOUS_PLAN_VERSION:
-        upgraded = client("upgrade", job, "-f", "-", *at_version(version), stdin=script)
-        assert upgraded.returncode == 0, upgraded.stderr
-        assert planned(job) == (version, decisions)
+    upgraded = client("upgrade", job, "-f", "-", *at_version(LATEST), stdin=script)
+    assert upgraded.returncode == 0, upgraded.stderr
+    assert planned(job) == (LATEST, decisions)
+
+    for command in ["upgrade", job], ["run", "--detached"]:
+        assert "Remove the setting" in client(*command, "-f", "-", *at_version(PREVIOUS_PLAN_VERSION), stdin=script).stderr
 
 
 def test_a_cluster_job_keeps_its_version_until_it_is_repaired(cluster, client, directory):
@@ -236,12 +246,13 @@ def test_a_cluster_job_keeps_its_version_until_it_is_repaired(cluster, client, d
     def plan(job):
         return cluster.wait_running(job)[0]["plan"]
 
-    job = cluster.submit(script, *at_version(2))
+    job = cluster.submit(script, restore_option(2))
     until("a checkpoint", lambda: (cluster.job(job) or {}).get("checkpoints", {}).get("retained"))
     upgraded = client("upgrade", job, "-f", "-", stdin=script.replace("100 ms", "90 ms"))
     assert upgraded.returncode == 0, upgraded.stderr
     assert plan(job)["version"] == 2
-    assert "plan version 2, without: upsert keys" in client("info", job).stdout
+    info = client("info", job).stdout
+    assert "plan version 2, without: upsert keys" in info and "keeps the results of an earlier release" in info
     assert "could not match the retractions" in client("upgrade", job, "-f", "-", *at_version(LATEST), stdin=script).stderr
     until("the alert", lambda: "To repair it" in json.dumps(cluster.ask("/v1/streamkeeper/alerts")))
 

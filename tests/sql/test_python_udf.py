@@ -12,12 +12,12 @@ from harness.own_processes import OwnProcesses
 from harness.paths import PROGRAMS
 from processes import Cluster
 
-FUNCTIONS = ["plus", "hash_code", "price", "half", "shout", "split", "upto", "weighted", "repeats", "mean", "nested", "kinds", "typed", "divides", "dies", "hangs"]
+FUNCTIONS = ["plus", "hashed", "price", "half", "shout", "split", "upto", "weighted", "repeats", "mean", "nested", "kinds", "typed", "divides", "dies", "hangs"]
 MODULE = PROGRAMS / "shop.py"
 
 # Queries, and their rows in the end.
 QUERIES = [
-    ("SELECT plus(a, b), hash_code(c), price(a), half(b), shout(c, 2) FROM (VALUES (1, 2, 'x'), (3, NULL, 'yz')) AS t (a, b, c)",
+    ("SELECT plus(a, b), hashed(c), price(a), half(b), shout(c, 2) FROM (VALUES (1, 2, 'x'), (3, NULL, 'yz')) AS t (a, b, c)",
      ["3, 1440, 0.01, 1.0, X!!", "null, 2916, 0.03, null, YZ!!"]),
     ("SELECT a, w, n FROM (VALUES (1, 'to be or'), (2, '')) AS t (a, s), LATERAL TABLE(split(s)) AS u (w, n)",
      ["1, to, 2", "1, be, 2", "1, or, 2"]),

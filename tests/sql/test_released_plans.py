@@ -37,20 +37,19 @@ def test_checkpoints_of_a_release_resume(parameters, directory, archive):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("release", "released_version"), [("85261683", 2), ("d1178fa1", 3)])
-def test_jobs_move_to_the_newest_plan_version_and_back(binary, directory, release, released_version):
+@pytest.mark.parametrize(("release", "released_version"), [("85261683", 2), ("d1178fa1", 3), ("81e1a608", 4)])
+def test_jobs_move_to_the_newest_plan_version(binary, directory, release, released_version):
     directory = Path(directory)
     shutil.unpack_archive(RELEASED / release / "plans.tar.xz", directory)
-    for parts, version in (2, LATEST_PLAN_VERSION), (3, released_version):
-        database = write_input(directory, parts)
-        for name, query in queries(directory):
-            job = ResumableJob(binary, directory, name)
-            script = f"SET 'table.plan.version' = '{version}';" + (directory / f"{name}.sql").read_text()
-            has_resumed = job.run_to_rows(script, database.execute(query), "-p", "2")
-            # The optimizer's rules give some queries other joins, which must not start without their state.
-            if released_version < 3 <= version and not has_resumed and "state of operators that this job does not have: Join" in job.log.read_text():
-                has_resumed = job.run_to_rows(NO_RULES + script, database.execute(query), "-p", "2")
-            expect_that(f"{name} at version {version}: {job.log.read_text()}", has_resumed)
+    database = write_input(directory, parts=2)
+    for name, query in queries(directory):
+        job = ResumableJob(binary, directory, name)
+        script = f"SET 'table.plan.version' = '{LATEST_PLAN_VERSION}';" + (directory / f"{name}.sql").read_text()
+        has_resumed = job.run_to_rows(script, database.execute(query), "-p", "2")
+        # The optimizer's rules give some queries other joins, which must not start without their state.
+        if released_version < 3 and not has_resumed and "state of operators that this job does not have: Join" in job.log.read_text():
+            has_resumed = job.run_to_rows(NO_RULES + script, database.execute(query), "-p", "2")
+        expect_that(f"{name}: {job.log.read_text()}", has_resumed)
 
 
 @pytest.mark.manual

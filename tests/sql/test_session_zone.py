@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from harness.old_plans import RECOVERY_PATH, empty_savepoint
 from harness.runner import SqlRunner
 
 QUERY = "SELECT FROM_UNIXTIME(0, 'HH');"
@@ -27,7 +28,7 @@ def run(binary, host_zone, script, *options):
     ("Asia/Shanghai", ["user.timezone=Asia/Tokyo"], "09", 0),
     ("Asia/Shanghai", ['env.java.opts.all=-Xss1m -Duser.timezone="GMT+3"'], "03", 0),
     ("UTC", ["env.java.opts=-Duser.timezone=GMT+3", "table.local-time-zone=UTC"], "00", 0),
-    ("UTC", ["env.java.opts=-Duser.timezone=GMT+3", "table.plan.version=3"], "00", 1),
+    ("UTC", ["env.java.opts=-Duser.timezone=GMT+3", f"{RECOVERY_PATH}={empty_savepoint(3)}"], "00", 1),
 ])
 def test_zone_follows_the_settings(binary, host_zone, settings, hour, warning_count):
     done = run(binary, host_zone, QUERY * 2, *(f"--set={setting}" for setting in settings))

@@ -289,16 +289,16 @@ pub const ROWS_LOST: Rule = Rule {
     follows: &[],
 };
 
-/// A job runs with an old plan version that can lose rows.
+/// A job runs with a plan that can lose rows.
 pub const LOSSY_PLAN: Rule = Rule {
     name: "lossy-plan",
     severity: Severity::Warning,
-    when: "a job has an old plan version that can lose rows of its query",
+    when: "a job has a plan that can lose rows of its query",
     threshold: None,
     time: RuleTiming::For(2 * SECOND),
-    means: "the sink may lack rows or hold stale ones, and a restore keeps the old plan",
-    change: "once all processes are upgraded, stop the job, empty the sink, and run the job from the beginning \
-     of its input; refresh a materialized table",
+    means: "the sink may lack rows or hold stale ones, and a restore keeps the plan",
+    change: "stop the job, empty the sink, and run the job from the beginning of its input; \
+     refresh a materialized table",
     follows: &[],
 };
 

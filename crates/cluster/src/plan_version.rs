@@ -1,25 +1,25 @@
 //! Chooses the plan version of a SQL job, and stores it in the job's spec, from which all processes plan.
 //!
-//! Invariant: unless `table.plan.version` is set, a job with state keeps the version of that state, and a new job
-//! gets the newest version that every process of the cluster supports.
+//! Invariant: a job with state keeps the version of that state, unless `table.plan.version` moves it to a later
+//! one. A job without state gets the newest version.
 
 use std::path::Path;
 
 use serde_json::Value;
-use streamkeeper_cluster_common::error::Result;
-use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::checkpoint::plan::choose;
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::choose_plan;
 use streamkeeper_dataflow::snapshot::generations::Generations;
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
-use streamkeeper_dataflow::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord, READERS};
-use streamkeeper_zookeeper::block_on;
+use streamkeeper_dataflow::snapshot::plan::{
+    LAST_UNRECORDED_VERSION, LATEST_VERSION, OldPlanVersion, PlanRecord, READERS,
+};
 
 use crate::planner::{PLAN_VERSION, Planner};
 
-/// The configuration key with which the user chooses a version.
+/// The configuration key with which the user moves a job to a later version.
 pub(crate) const CONFIG_KEY: &str = "table.plan.version";
 
 /// The plan version of a spec that stores no version, unless the job's state needs an older one.
@@ -79,54 +79,52 @@ pub(crate) fn is_versioned(spec: &JobSpec) -> bool {
     spec.details.plan_version.is_some()
 }
 
-/// Whether the cluster may choose the spec's plan version. The spec must already have the defaults that
-/// [`Planner::resolve`] fills in.
-pub(crate) fn leaves_version_to_cluster(spec: &JobSpec) -> bool {
-    is_versioned(spec) && !spec.configuration.contains_key(CONFIG_KEY)
-}
-
 /// The newest plan version that a process supports, read from the details in its znode.
 pub(crate) fn max_supported_version(details: &Value) -> u32 {
     let advertised = details[PLAN_VERSION].as_u64();
     advertised.map_or(LAST_UNRECORDED_VERSION, |version| u32::try_from(version).unwrap_or(u32::MAX))
 }
 
-/// Gives a job that is being submitted the newest version that all JobManagers and TaskManagers support.
-pub(crate) fn limit_to_cluster(spec: &mut JobSpec, cluster: &Cluster) -> Result<()> {
-    if leaves_version_to_cluster(spec) {
-        let members = block_on(cluster.member_details())?;
-        let version = members.iter().map(max_supported_version).fold(LATEST_VERSION, u32::min);
-        store(spec, &PlanRecord::of_version(version));
-    }
-    Ok(())
+/// Stores the plan of a submitted job, before its state is known. `pinned` is the spec's [pinned] plan.
+pub(crate) fn store_initial(spec: &mut JobSpec, pinned: Option<PlanRecord>) {
+    let record = match pinned {
+        Some(record) if spec.configuration.contains_key(RECOVERY_PATH) => record,
+        // A shadow job computes state for the job that it upgrades.
+        Some(record) if Generations::of(&record).is_shadow() => record,
+        // The generations name the job's replication slots, so it retains them.
+        Some(record) => record.moved_to(LATEST_VERSION).unwrap_or(record),
+        None if is_versioned(spec) => PlanRecord::default(),
+        None => return,
+    };
+    store(spec, &record);
 }
 
-/// Copies the plan of the restored state into a spec. If the user has set a version, the plan moves to that
-/// version. Returns whether the spec changed.
-pub(crate) fn inherit(spec: &mut JobSpec, state_plan: &PlanRecord) -> bool {
-    let spec_plan = plan_record(spec);
-    let version = if leaves_version_to_cluster(spec) { state_plan.version } else { spec_plan.version };
-    let inherited = state_plan.moved_to(version);
+/// The plan of a job whose state has `state_plan`, after the move that its configuration asks for. An invalid
+/// value is ignored here, because planning reports it.
+fn requested(spec: &JobSpec, state_plan: &PlanRecord) -> Result<PlanRecord, OldPlanVersion> {
+    match spec.configuration.get(CONFIG_KEY).and_then(|version| version.trim().parse().ok()) {
+        Some(version) => state_plan.moved_to(version),
+        None => Ok(state_plan.clone()),
+    }
+}
 
-    let changes = spec_plan != inherited;
+/// Stores the [requested] plan in a spec. Returns whether the spec changed.
+pub(crate) fn inherit(spec: &mut JobSpec, state_plan: &PlanRecord) -> Result<bool, OldPlanVersion> {
+    let inherited = requested(spec, state_plan)?;
+    let changes = plan_record(spec) != inherited;
     if changes {
         store(spec, &inherited);
     }
-    changes
+    Ok(changes)
 }
 
-/// Copies the plan of the checkpoint or savepoint at `path` into a spec, by the rules of [`inherit`].
-pub(crate) fn inherit_from_path(
+/// The plan of the checkpoint or savepoint at `path`. `None` if the restore will report that it is unreadable.
+pub(crate) fn plan_at_path(
     planner: &dyn Planner,
-    spec: &mut JobSpec,
+    spec: &JobSpec,
     path: &Path,
-) -> std::result::Result<bool, String> {
-    if pinned(spec).is_some() {
-        return Ok(false);
-    }
-    let Some(newest) = spec.details.plan_version else { return Ok(false) };
-    let chosen = choose_plan(path, newest, |version| graph_at_version(planner, spec, version));
-    Ok(chosen.map_err(|error| error.to_string())?.is_some_and(|record| inherit(spec, &record)))
+) -> Result<Option<PlanRecord>, String> {
+    choose_plan(path, |version| graph_at_version(planner, spec, version)).map_err(|error| error.to_string())
 }
 
 /// The plan of a running job whose spec stores no version, given its latest checkpoint.

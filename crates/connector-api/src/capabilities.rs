@@ -17,6 +17,9 @@ use crate::sharing::Sharing;
 use crate::statistics::TableStatistics;
 use crate::table::{ScanRequest, ScanTable, TableDescriptor};
 
+/// The value of [`Capabilities::legacy_conversions_option`] for the notations of plan version 4.
+pub const LEGACY_NOTATIONS: &str = "notations";
+
 /// Like [`Connector::source`], but applies a [`Pushdown`] in place of the request's filters.
 pub type PushdownFn =
     fn(&TableDescriptor, &ScanRequest, &Pushdown, &Options<'_>) -> Result<ScanTable, ConnectorError>;
@@ -108,7 +111,7 @@ pub struct Capabilities {
     pub name_option: Option<&'static str>,
     /// The option and value with which `INSERT OVERWRITE` fails after a concurrent write.
     pub serializable_option: Option<(&'static str, &'static str)>,
-    /// The flag with which the connector converts values as 0.2.0 did. Older plan versions set it by default.
+    /// The option that older plan versions set to `true` or [`LEGACY_NOTATIONS`], to retain their values.
     pub legacy_conversions_option: Option<&'static str>,
     /// The option that defaults to a `;`-separated list of the job's keyed tables, and the option that names each.
     pub related_tables_option: Option<(&'static str, &'static str)>,

@@ -227,6 +227,11 @@ impl StreamExecutionEnvironment {
         self
     }
 
+    /// Whether jobs are passed to an [executor](Self::set_executor), as in a cluster's process.
+    pub fn has_executor(&self) -> bool {
+        self.executor.borrow().is_some()
+    }
+
     /// Sets a key of Flink's configuration, such as `execution.checkpointing.interval`.
     ///
     /// # Errors

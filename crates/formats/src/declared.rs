@@ -32,6 +32,8 @@ pub enum Kind {
     Ignored,
     /// Accepted for Flink compatibility. Its purpose does not apply here, so it causes no warning.
     Needless,
+    /// Applies only to restored jobs of an older plan version, and is neither listed nor suggested.
+    Legacy,
 }
 
 /// Declares an option whose value is text, a number, a duration or a size.
@@ -84,9 +86,9 @@ impl OptionSpec {
         self.default.split_terminator('|').collect()
     }
 
-    /// Whether the option has any effect.
+    /// Whether the option has any effect in a new job.
     pub fn has_effect(&self) -> bool {
-        !matches!(self.kind, Kind::Ignored | Kind::Needless)
+        !matches!(self.kind, Kind::Ignored | Kind::Needless | Kind::Legacy)
     }
 
     /// Whether an option name matches this declaration.

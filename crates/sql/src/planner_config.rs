@@ -13,7 +13,8 @@ use streamkeeper_dataflow::snapshot::sink_results::ScannedColumns;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_sql_operators::account::TtlOptions;
 use streamkeeper_sql_operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
-use streamkeeper_sql_planner::plan::features::{Feature, PlanFeatures};
+use streamkeeper_sql_planner::plan::features::PlanFeatures;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::retractions::RetractionAnalysis;
 use streamkeeper_sql_planner::plan::{Node, Plan};
 
@@ -130,7 +131,7 @@ impl PlannerConfig {
     /// The TTL options of an operator that computes or consumes `plan`.
     pub(crate) fn ttl_options(&self, plan: &Plan) -> TtlOptions {
         TtlOptions {
-            expires_entries: self.features.has(Feature::EntryTtl),
+            expires_entries: self.features.includes(PlanChange::EntryTtl),
             has_upstream_ttl: self.has_ttl(plan),
         }
     }

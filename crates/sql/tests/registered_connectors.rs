@@ -26,6 +26,7 @@ use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::{JobConfig, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
+use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_formats::declared::text;
 use streamkeeper_formats::options::Options;
 use streamkeeper_sql::config;
@@ -240,7 +241,7 @@ fn undeclared_connector_is_paced_and_not_replayed_from_plan_version_4() {
             let is_conservative = connector == "undeclared" && version == 4;
             let case = format!("{connector}, version {version}");
             let mut fixture = Fixture::new(connector, connector);
-            fixture.execute(&format!("SET 'table.plan.version' = '{version}'")).unwrap();
+            fixture.session.fix_plan(PlanRecord::of_version(version)).unwrap();
 
             let copy =
                 "SET 'execution.checkpointing.interval' = '1 h'; INSERT INTO sink SELECT * FROM events";

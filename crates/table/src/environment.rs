@@ -269,6 +269,9 @@ impl<'a> StreamTableEnvironment<'a> {
     /// Copies the parallelism and the restore path of `env` to the session, because planning depends on both.
     fn sync_with_environment(&self, session: &mut Session) -> Result<(), SqlError> {
         session.set_restore_path(self.env.restore_path());
+        if self.env.has_executor() {
+            session.allow_recovery();
+        }
         session.set("parallelism.default", &self.env.config().parallelism().to_string()).map(drop)
     }
 }

@@ -15,7 +15,7 @@ from harness.values.types import MARIADB, MYSQL, POSTGRES, TEMPORAL, Type
 
 # The zone of the host of MySQL and MariaDB.
 HOST_ZONE = "Europe/Berlin"
-STRICT = {"scan.infinity.mode": "FAIL", "legacy-conversions": "false"}
+STRICT = {"scan.infinity.mode": "FAIL"}
 
 
 @dataclass(frozen=True)

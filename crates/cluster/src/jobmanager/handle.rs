@@ -14,7 +14,7 @@ use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::election::LeaderDocument;
 use streamkeeper_coordination::intents::IntentKind;
-use streamkeeper_coordination::jobs::{JobSpec, JobStore, SubmitOutcome};
+use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore, SubmitOutcome};
 use streamkeeper_coordination::{Cluster, Error as CoordinationError};
 use streamkeeper_dataflow::api::results;
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -24,6 +24,7 @@ use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, parse_directory};
 use streamkeeper_dataflow::job::check_restorable_from;
 use streamkeeper_dataflow::job::trigger::Trigger;
+use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_zookeeper::block_on;
 
@@ -142,10 +143,7 @@ impl JobManagerHandle {
 
         let store = JobStore::new(self.cluster.clone());
         let existing = || Some(block_on(store.get(&job.to_string())).ok()?.spec?.value);
-        match &pinned_plan {
-            Some(record) => plan_version::store(&mut spec, record),
-            None => plan_version::limit_to_cluster(&mut spec, &self.cluster)?,
-        }
+        plan_version::store_initial(&mut spec, pinned_plan);
         // A repeated submission must equal the stored one, which an earlier release may have accepted.
         if default_interval::is_unset(&spec)
             && !existing().is_some_and(|stored| default_interval::is_unset(&stored))
@@ -157,6 +155,18 @@ impl JobManagerHandle {
         let JobPlan { graph, settings, .. } =
             planned.map_err(|error| Error::invalid_job(spec.name.clone(), error))?;
         ScalingSettings::check(&spec.configuration).map_err(fail)?;
+
+        // A compiled program plans its SQL before it knows whether it recovers a job.
+        if spec.kind == JobKind::Program
+            && settings.recovery_path.is_none()
+            && let Some(info) = graph.plan_info()
+            && let Err(error) = PlanRecord::default().moved_to(info.record.version)
+        {
+            match block_on(store.get(&job.to_string())) {
+                Err(CoordinationError::NoJob { .. }) => return Err(fail(error.to_string())),
+                found => drop(found?),
+            }
+        }
 
         if let Some(path) = &settings.recovery_path
             && let Err(reason) = check_restorable_from(&graph, path, settings.allow_non_restored_state)
@@ -208,11 +218,18 @@ impl JobManagerHandle {
             Ok(plan) => plan.settings.recovery_path.clone(),
             Err(_) => spec.configuration.get(RECOVERY_PATH).and_then(|path| parse_directory(path).ok()),
         };
-        match path.map(|path| plan_version::inherit_from_path(planner, spec, &path)) {
-            Some(Ok(true)) => planned = key_groups::plan_submission(planner, spec, &existing),
-            // An existing job no longer needs the savepoint that it started from.
-            Some(Err(reason)) if existing().is_none() => return Err(reason.into()),
-            _ => {}
+        if plan_version::is_versioned(spec) && plan_version::pinned(spec).is_none() {
+            let state_plan = match (existing(), path) {
+                // An existing job no longer needs the savepoint that it started from.
+                (Some(stored), _) => Some(plan_version::plan_record(&stored)),
+                (None, Some(path)) => plan_version::plan_at_path(planner, spec, &path)?,
+                (None, None) => Some(PlanRecord::default()),
+            };
+            if let Some(state_plan) = state_plan
+                && plan_version::inherit(spec, &state_plan).map_err(|error| error.to_string())?
+            {
+                planned = key_groups::plan_submission(planner, spec, &existing);
+            }
         }
 
         let planned = planned?;

@@ -29,6 +29,7 @@ use streamkeeper_zookeeper::block_on;
 use super::documents::desired::{self, UpgradeRequest, UpgradeState, UpgradeStatus};
 use super::documents::{current_spec, retained_spec};
 use super::handle::JobManagerHandle;
+use crate::plan_version::CONFIG_KEY;
 use crate::planner::Planner;
 use crate::sealed;
 use crate::tables::{
@@ -590,6 +591,8 @@ fn next_spec(
         None => request.spec.clone(),
     };
 
+    // The table's state decides its plan version. That of its previous job is too old if the state is gone.
+    spec.configuration.remove(CONFIG_KEY);
     if request.wish != RefreshAction::Create {
         spec.configuration.remove(RECOVERY_PATH);
     }
@@ -612,13 +615,8 @@ fn next_spec(
     if matches!(request.wish, RefreshAction::Create | RefreshAction::Refresh) {
         generation::renew(&mut spec);
         crate::plan_version::clear_decisions(&mut spec);
-        // The new job starts without state, so it uses the requested plan version instead of its
-        // predecessor's.
-        let key = crate::plan_version::CONFIG_KEY;
-        match request.spec.configuration.get(key) {
-            Some(version) => spec.configuration.insert(key.to_owned(), version.clone()),
-            None => spec.configuration.remove(key),
-        };
+        let requested = request.spec.configuration.get_key_value(CONFIG_KEY);
+        spec.configuration.extend(requested.map(|(key, version)| (key.clone(), version.clone())));
     }
 
     let is_active = documents.is_some_and(is_running)

@@ -183,7 +183,8 @@ impl JobManagerHandle {
                 record = plan_version::infer_unversioned_plan(&*self.planner, current, &manifest);
             }
         }
-        plan_version::inherit(&mut next, &record);
+        plan_version::inherit(&mut next, &record)
+            .map_err(|error| Error::InvalidJob { job: current.name.clone(), reason: error.to_string() })?;
         Ok(next)
     }
 

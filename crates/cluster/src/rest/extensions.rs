@@ -78,10 +78,11 @@ fn job_summary_json(job: &JobView, is_plain_table: bool) -> Value {
 }
 
 fn plan_summary(plan: &PlanInfo) -> Value {
+    let warnings = Vec::from_iter(plan.warnings());
     json!({
         "version": plan.record.version,
         "withheld_features": plan.withheld_features,
-        "warning": plan.loss_warning(),
+        "warning": (!warnings.is_empty()).then(|| warnings.join(". Also, ")),
     })
 }
 

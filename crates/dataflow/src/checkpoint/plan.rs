@@ -12,7 +12,7 @@ use crate::api::sink::COMMITTABLES;
 use crate::base::ids::VertexId;
 use crate::graph::JobGraph;
 use crate::snapshot::manifest::{Manifest, PLAN_KEY, StoredPlan};
-use crate::snapshot::plan::{ChangelogConsumer, LAST_UNRECORDED_VERSION, PlanRecord};
+use crate::snapshot::plan::{CONTINUED_CHANGELOG, ChangelogConsumer, LAST_UNRECORDED_VERSION, PlanRecord};
 
 /// The entry of [`Manifest::names`] that records the plan of a graph with SQL operators.
 pub(crate) fn manifest_entry(graph: &JobGraph) -> Option<(String, String)> {
@@ -60,20 +60,19 @@ pub fn choose(manifest: &Manifest, newest: u32, mut plan: impl FnMut(u32) -> Opt
     PlanRecord::of_version(closest)
 }
 
-/// Chooses the plan of a job that restores only source offsets. A plan may add operators that read a source's
-/// changelog but start without state. The newest version is chosen that adds no more such operators than an
-/// older version does.
-pub(crate) fn choose_plan_for_offset_restore(
-    newest: u32,
-    mut plan: impl FnMut(u32) -> Option<JobGraph>,
-) -> PlanRecord {
-    let empty_count = |graph: JobGraph| {
+/// Chooses the plan of a job that restores only source offsets, given its graph as a new job. It gets the newest
+/// version, without the operators that would start empty in the middle of a source's changelog.
+pub(crate) fn choose_plan_for_offset_restore(graph: Option<JobGraph>) -> PlanRecord {
+    let has_empty_consumer = graph.is_some_and(|graph| {
         let sources = graph.vertices.iter().filter(|vertex| vertex.is_source());
-        empty_consumers(&graph, &sources.map(|vertex| &vertex.uid).collect()).len()
-    };
-    let versions = (LAST_UNRECORDED_VERSION..=newest).rev();
-    let best = versions.min_by_key(|version| plan(*version).map_or(usize::MAX, empty_count));
-    PlanRecord::of_version(best.unwrap_or(newest))
+        !empty_consumers(&graph, &sources.map(|vertex| &vertex.uid).collect()).is_empty()
+    });
+
+    let mut record = PlanRecord::default();
+    if has_empty_consumer {
+        record.decisions.insert(CONTINUED_CHANGELOG.to_owned(), true.to_string());
+    }
+    record
 }
 
 /// The uids in a manifest whose state only served a sink that was removed from the graph. That state can be

@@ -55,7 +55,7 @@ use crate::monitoring::metrics::{JobMetrics, TaskMetrics};
 use crate::monitoring::stall::BlockedTasks;
 use crate::restart::RestartStrategy;
 use crate::snapshot::manifest::Manifest;
-use crate::snapshot::plan::{LAST_UNRECORDED_VERSION, PlanRecord};
+use crate::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord};
 
 /// The execution settings of a job.
 #[derive(Debug, Clone)]
@@ -449,16 +449,15 @@ pub fn fit(graph: &JobGraph, path: &Path) -> Result<StateCompatibility, Error> {
 /// When an object store fails. The restore might succeed a moment later, and would then use the wrong plan.
 pub fn choose_plan(
     path: &Path,
-    newest: u32,
-    build: impl FnMut(u32) -> Option<JobGraph>,
+    mut build: impl FnMut(u32) -> Option<JobGraph>,
 ) -> Result<Option<PlanRecord>, Error> {
     let chosen = FlinkRestore::open(path).and_then(|flink| {
         if flink.is_some() {
-            return Ok(plan::choose_plan_for_offset_restore(newest, build));
+            return Ok(plan::choose_plan_for_offset_restore(build(LATEST_VERSION)));
         }
         // Retry once, because a running job may replace its latest checkpoint during the read.
         let (_, manifest) = open(path).or_else(|_| open(path))?;
-        Ok(plan::choose(&manifest, newest, build))
+        Ok(plan::choose(&manifest, LATEST_VERSION, build))
     });
     if streamkeeper_files::path::is_remote(path) { chosen.map(Some) } else { Ok(chosen.ok()) }
 }

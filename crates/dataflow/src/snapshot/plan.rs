@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::sink_results::SinkResult;
 
 /// The newest plan version of this build.
-pub const LATEST_VERSION: u32 = 4;
+pub const LATEST_VERSION: u32 = 5;
 
 /// The newest plan version of the releases that neither record a version in checkpoints nor advertise one.
 pub const LAST_UNRECORDED_VERSION: u32 = 2;
@@ -21,6 +21,10 @@ pub const READERS: &str = "readers";
 /// The decision that marks a job whose tables were read separately before it moved to a newer version. Each
 /// keeps its own replication slot.
 pub const SEPARATE_READERS: &str = "separate-readers";
+
+/// The decision that marks a job which started in the middle of a changelog, from the offsets in a Flink
+/// savepoint. A sink that copies the changelog gets no operator that would need its earlier rows.
+pub const CONTINUED_CHANGELOG: &str = "continued-changelog";
 
 /// The first plan version whose tables share readers.
 const SHARED_READERS_VERSION: u32 = 4;
@@ -44,18 +48,32 @@ impl PlanRecord {
     }
 
     /// The record of a job that moves to `version`. It retains the decisions, because the job's state fits
-    /// only those, unless `version` predates decisions.
-    #[must_use]
-    pub fn moved_to(&self, version: u32) -> Self {
-        if version != self.version && version <= LAST_UNRECORDED_VERSION {
-            return Self::of_version(version);
+    /// only those.
+    ///
+    /// # Errors
+    /// When `version` is older than the record's. An unrecorded version is only inferred, so the user may
+    /// correct it.
+    pub fn moved_to(&self, version: u32) -> Result<Self, OldPlanVersion> {
+        if version < self.version && self.version > LAST_UNRECORDED_VERSION {
+            return Err(OldPlanVersion { requested: version, oldest: self.version });
         }
         let mut decisions = self.decisions.clone();
         if self.version < SHARED_READERS_VERSION && version >= SHARED_READERS_VERSION {
             decisions.insert(SEPARATE_READERS.to_owned(), true.to_string());
         }
-        Self { version, decisions }
+        Ok(Self { version, decisions })
     }
+}
+
+/// A job asks for an older plan version than that of its state, or of a new job.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot plan the job with 'table.plan.version' = '{requested}': only a job that restores state of that plan \
+     version or an earlier one can have it. Remove the setting, and the job gets version {oldest}"
+)]
+pub struct OldPlanVersion {
+    requested: u32,
+    oldest: u32,
 }
 
 impl Default for PlanRecord {
@@ -83,6 +101,8 @@ pub struct PlanInfo {
     pub record: PlanRecord,
     /// Describes each feature of the newest version that the plan lacks.
     pub withheld_features: Vec<String>,
+    /// Describes those `withheld_features` that correct wrong results.
+    pub missing_corrections: Vec<String>,
     /// Describes how the plan can lose rows because it lacks a feature. Each cause is one sentence.
     pub loss_causes: BTreeSet<String>,
     /// The stateful operators that read a changelog, by uid.
@@ -120,6 +140,10 @@ pub struct CanonicalState {
     pub functions: Vec<String>,
 }
 
+/// The steps that give a job the newest plan.
+const RECOMPUTATION: &str = "stop the job, empty the sink, and run the job from the beginning of its input, \
+    without a savepoint; for a materialized table, use ALTER MATERIALIZED TABLE … REFRESH";
+
 impl PlanInfo {
     /// The causes and the repair steps, if the plan can lose rows.
     pub fn loss_warning(&self) -> Option<String> {
@@ -128,11 +152,23 @@ impl PlanInfo {
             0 => String::new(),
             count => format!(" (and {count} more, which EXPLAIN lists)"),
         };
+        Some(format!("{first}{others}. To repair it, {RECOMPUTATION}"))
+    }
+
+    fn correction_warning(&self) -> Option<String> {
+        if self.missing_corrections.is_empty() {
+            return None;
+        }
         Some(format!(
-            "{first}{others}. The job has plan version {}. To repair it, stop the job, empty the sink, and run the \
-             job from the beginning of its input, without a savepoint and without 'table.plan.version'; for a \
-             materialized table, use ALTER MATERIALIZED TABLE … REFRESH",
-            self.record.version
+            "the job's state has plan version {}, so it keeps the results of an earlier release, without: {}. If \
+             that affects the query, {RECOMPUTATION}",
+            self.record.version,
+            self.missing_corrections.join("; ")
         ))
+    }
+
+    /// What the user must know about a plan that can lose rows, or lacks corrections of wrong results.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.loss_warning().into_iter().chain(self.correction_warning())
     }
 }

@@ -122,7 +122,7 @@ impl<'a> Script<'a> {
             SinkKind::Database(_) => {
                 set("connector", "jdbc");
                 set("url", &sink.jdbc_url(&target.id.schema));
-                // A verification must read the target as CDC reads the source.
+                // A verification must read the target as CDC reads the source, also at plan version 4.
                 set("legacy-conversions", "false");
                 set("table-name", &target.id.dotted());
             }

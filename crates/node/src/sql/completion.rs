@@ -153,7 +153,8 @@ impl CursorContext<'_> {
             _ => {
                 let can_be_typed = |name: &str| !name.contains(['*', '#']);
                 let supported = options.into_iter().filter(|(name, kind)| {
-                    !matches!(kind, OptionKind::Ignored | OptionKind::Needless) && can_be_typed(name)
+                    !matches!(kind, OptionKind::Ignored | OptionKind::Needless | OptionKind::Legacy)
+                        && can_be_typed(name)
                 });
                 supported.map(|(name, _)| name).chain(["connector".to_owned()]).collect()
             }

@@ -28,6 +28,7 @@ use streamkeeper_dataflow::config::{
 };
 use streamkeeper_dataflow::job::{Reconfigurer, max_parallelism};
 use streamkeeper_dataflow::snapshot::generations::Generations;
+use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_files::settings::is_setting;
@@ -218,16 +219,8 @@ impl Planner for SqlPlanner {
         }
         streamkeeper_sql::config::pin_time_zone(&mut spec.configuration);
 
-        // Record the plan version in the spec. Skip an invalid value, which is reported when the job is
-        // planned.
-        let mut config = streamkeeper_sql::config::new();
-        let is_valid = spec
-            .configuration
-            .get(PLAN_VERSION_KEY)
-            .is_none_or(|version| config.set(PLAN_VERSION_KEY, version).is_ok());
-        if is_valid {
-            spec.details.plan_version = u32::try_from(streamkeeper_sql::config::plan_version(&config)).ok();
-        }
+        // The JobManager replaces this version with that of the job's state.
+        spec.details.plan_version = Some(LATEST_VERSION);
         spec
     }
 

@@ -87,6 +87,7 @@ impl SqlConsole for ScriptPlanner {
         let mut session = Session::new(config);
         session.set_base_directory(directory.clone());
         session.set_external_changes(ExternalChanges::Refused);
+        session.plan_provisionally();
         let loaded = catalog::load_from(catalog, &mut session);
 
         let external_changes =
@@ -345,7 +346,7 @@ fn describe_connector(description: &ConnectorDescription) -> Value {
         let values: &[&str] = match kind {
             Kind::OneOf(values) => values,
             Kind::Boolean => &["true", "false"],
-            Kind::Text | Kind::Secret | Kind::Ignored | Kind::Needless => &[],
+            Kind::Text | Kind::Secret | Kind::Ignored | Kind::Needless | Kind::Legacy => &[],
         };
         json!({ "name": name, "default": default, "help": help, "values": values, "is_secret": *kind == Kind::Secret })
     };

@@ -6,8 +6,8 @@
 
 mod interval;
 mod json;
+mod legacy;
 mod literals;
-pub(super) mod postgres;
 
 use sqlparser::ast::{
     self, AccessExpr, BinaryOperator, CaseWhen, CastKind, CeilFloorKind, Expr as Ast, FunctionArg,
@@ -420,12 +420,14 @@ impl Binder<'_> {
                 return Err(SqlError::unsupported("a subquery as an argument", span));
             }
         };
-        if let Some(name) = name.strip_prefix(postgres::PREFIX) {
+        if self.ctx.functions.has_legacy_names
+            && let Some(name) = name.strip_prefix(legacy::PREFIX)
+        {
             let args = list.args.iter().filter_map(|arg| match arg {
                 FunctionArg::Unnamed(FunctionArgExpr::Expr(arg)) => Some(arg),
                 _ => None,
             });
-            return postgres::build(name, self.arguments(name, args.collect())?).map_err(|e| e.at(span));
+            return legacy::build(name, self.arguments(name, args.collect())?).map_err(|e| e.at(span));
         }
 
         let udf = self.ctx.functions.find(&function.name)?;

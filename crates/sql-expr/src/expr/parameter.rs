@@ -11,7 +11,6 @@ use arrow::datatypes::Int32Type;
 use sqlparser::ast::Expr as Ast;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-pub use super::bind::postgres::PREFIX as POSTGRES_PREFIX;
 use super::{ScalarExpr, literal_int, literal_null};
 
 const PREFIX: &str = "$parameter ";

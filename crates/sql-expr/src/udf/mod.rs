@@ -4,7 +4,7 @@
 //! - [`closure`]: Rust closures as UDFs; `built_in`: PostgreSQL's aggregates that are planned as UDFs
 //! - `python`, `java`: UDFs in those languages, which run in separate processes (`worker`)
 //! - `task`: the life cycle of their instances within a task
-//! - `registry`: CREATE FUNCTION and ADD JAR
+//! - `registry`: CREATE FUNCTION and ADD JAR; `legacy`: name resolution in older jobs
 //! - `scratch`: temporary directories for their files
 //!
 //! A table function returns an array of rows, which FROM unnests. An aggregate function takes an array of
@@ -13,6 +13,7 @@
 
 pub mod closure;
 pub mod java;
+mod legacy;
 pub mod python;
 mod registry;
 mod scratch;

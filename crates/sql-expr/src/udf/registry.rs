@@ -13,6 +13,7 @@ use streamkeeper_sql_parser::parser::{CreateFunction, Drop, Statement};
 use super::UserFunction;
 use super::closure::{self, ScalarFunction};
 use super::java::JavaRuntime;
+use super::legacy;
 use super::python::PythonRuntime;
 use crate::expr::aggregate::aggregate;
 use crate::expr::functions::lookup;
@@ -40,6 +41,9 @@ pub struct UserFunctions {
     pub has_signed_zero_keys: bool,
     /// Whether the job's plan version treats `uuid` and `json` as `text`, and pads a `numeric`.
     pub has_earlier_postgres_types: bool,
+    /// Whether the statements are those of a job below plan version 5, which can use the function names of the
+    /// `legacy` modules.
+    pub has_legacy_names: bool,
     /// The session's warnings. They are stored here because user code constructs `EvalContext`, so adding a
     /// field to it would be a breaking change.
     pub warnings: Warnings,
@@ -212,18 +216,21 @@ impl UserFunctions {
         if self.named.is_empty() {
             return Ok(None);
         }
-        // Scripts for earlier releases may define UDFs with the names of these newer built-in functions.
-        const OVERRIDABLE_BUILT_INS: [&str; 3] = ["HASH_CODE", "OBJECT_OF", "OBJECT_UPDATE"];
         let last = unqualified_name(name);
-        let built_in = || {
-            let name = last.to_uppercase();
-            !OVERRIDABLE_BUILT_INS.contains(&name.as_str())
-                && (lookup(&name).is_some() || aggregate(&name).is_some())
-        };
-        match self.named.get(&last) {
-            Some(named) if !named.system && name.0.len() == 1 && built_in() => Ok(None),
-            _ => self.find_own(name),
+        let Some(named) = self.named.get(&last) else { return Ok(None) };
+        if named.system || name.0.len() > 1 {
+            return self.find_own(name);
         }
+        if legacy::is_overridable(&last) {
+            return if self.has_legacy_names {
+                self.find_own(name)
+            } else {
+                Err(legacy::ambiguous_call_error(name))
+            };
+        }
+
+        let upper = last.to_uppercase();
+        if lookup(&upper).is_some() || aggregate(&upper).is_some() { Ok(None) } else { self.find_own(name) }
     }
 
     /// Looks up a UDF, even if a built-in function has the same name.

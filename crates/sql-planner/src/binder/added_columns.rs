@@ -8,7 +8,8 @@ use streamkeeper_connector_api::catalog::added_columns;
 use streamkeeper_sql_parser::parser::Insert;
 
 use crate::plan::Table;
-use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::features::PlanFeatures;
+use crate::plan::legacy::PlanChange;
 use crate::plan::table::TableColumn;
 
 /// Returns the table without the columns that the INSERT omits and that were added to the table's schema
@@ -29,7 +30,7 @@ pub(super) fn without_omitted_columns(
         let missing = query_width.map_or(0, |width| table.columns.len().saturating_sub(width + constants));
         let Some(first_omitted) = omitted.len().checked_sub(missing) else { return table };
         omitted.drain(..first_omitted);
-    } else if features.has(Feature::OmittedAddedColumns) {
+    } else if features.includes(PlanChange::OmittedAddedColumns) {
         omitted.retain(|name| insert.columns.iter().all(|column| column.value != *name));
     } else {
         return table;

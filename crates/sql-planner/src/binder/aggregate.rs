@@ -23,7 +23,8 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 use super::postgres::built_in_name;
 use super::scope::Scope;
 use super::{Binder, implicit_cast};
-use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::features::PlanFeatures;
+use crate::plan::legacy::PlanChange;
 use crate::plan::{Column, Node, Plan, PlanRef, WindowSource, property_column};
 
 /// Name of the approximate distinct count, which is computed as an exact `COUNT(DISTINCT …)`.
@@ -386,10 +387,10 @@ pub(crate) struct AggregationPlan {
     pub(crate) aggregates: Vec<usize>,
 }
 
-/// Prepares the input of a grouping. Without [`Feature::GroupByWindowTime`], the `window_time` of a
+/// Prepares the input of a grouping. Without [`PlanChange::GroupByWindowTime`], the `window_time` of a
 /// processing-time window becomes an ordinary key, which is read from the clock.
 pub(super) fn grouping_input(mut input: Plan, features: PlanFeatures) -> Plan {
-    if !features.has(Feature::GroupByWindowTime) {
+    if !features.includes(PlanChange::GroupByWindowTime) {
         input.schema.iter_mut().filter(|column| column.proctime).for_each(|column| column.window = None);
     }
     input

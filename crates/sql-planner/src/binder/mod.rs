@@ -72,7 +72,7 @@ pub use self::from::quoted;
 use self::order::OrderAndLimit;
 use self::scope::Scope;
 use crate::catalog::DatabasePath;
-use crate::plan::features::Feature;
+use crate::plan::legacy::PlanChange;
 use crate::plan::volatile::{has_unlabelled_calls, label_calls};
 use crate::plan::{Column, Node, Plan, Table, all_columns};
 
@@ -217,9 +217,9 @@ impl<'a> Binder<'a> {
         }
     }
 
-    /// Whether the query is in the PostgreSQL dialect, and its plan version has [`Feature::PostgresResults`].
+    /// Whether the query is in the PostgreSQL dialect, and its plan version has [`PlanChange::PostgresResults`].
     fn has_postgres_results(&self) -> bool {
-        self.is_postgres && self.names.settings().features.has(Feature::PostgresResults)
+        self.is_postgres && self.names.settings().features.includes(PlanChange::PostgresResults)
     }
 
     /// The column names in `AS t (a, b)`. In the PostgreSQL dialect, the remaining columns retain their
@@ -284,7 +284,7 @@ impl<'a> Binder<'a> {
     }
 
     fn needs_labels(&self, plan: &Plan) -> bool {
-        self.names.settings().features.has(Feature::VolatileQueries) && has_unlabelled_calls(plan)
+        self.names.settings().features.includes(PlanChange::VolatileQueries) && has_unlabelled_calls(plan)
     }
 
     fn query_in_scope(&mut self, query: &ast::Query) -> Result<Plan, SqlError> {

@@ -13,7 +13,7 @@ use super::Binder;
 use super::aggregate::any_value;
 use super::subquery::{aggregate_per_outer_row, left_join};
 use crate::plan::correlated::{DecorrelatedPlan, join, on_joined_row};
-use crate::plan::features::Feature;
+use crate::plan::legacy::PlanChange;
 use crate::plan::subquery_errors::{
     CaptureContext, CapturedPlan, Consumer, SubqueryUse, UncheckedPlan, capture_errors, has_fallible_results,
     require_inner_results, require_results, with_strict_results,
@@ -22,7 +22,7 @@ use crate::plan::{Plan, column};
 
 impl Binder<'_> {
     pub(super) fn has_lazy_errors(&self) -> bool {
-        self.names.settings().features.has(Feature::LazySubqueryErrors)
+        self.names.settings().features.includes(PlanChange::LazySubqueryErrors)
     }
 
     fn capture(&self, left: &Plan, subquery: Plan, usage: SubqueryUse, width: usize) -> CapturedPlan {

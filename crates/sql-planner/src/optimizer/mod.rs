@@ -53,6 +53,7 @@ use self::transitive::TransitivePredicates;
 pub use self::variable_top_n::rank_by_variable_bounds;
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::join_keys::all_keys;
+use crate::plan::legacy::PlanChange;
 use crate::plan::subquery_errors::postpone_checks;
 use crate::plan::{Node, Plan, Table, volatile};
 
@@ -118,13 +119,13 @@ impl<'a> Optimizer<'a> {
     /// Optimizes the plans. Their output columns do not change.
     pub fn optimize(&mut self, plans: Vec<Plan>) -> Vec<Plan> {
         let mut plans: Vec<Plan> = plans.into_iter().map(postpone_checks).collect();
-        if self.features.has(Feature::VolatileQueries) {
+        if self.features.includes(PlanChange::VolatileQueries) {
             volatile::separate_statements(&mut plans);
             volatile::share_copies(&mut plans);
         }
 
         let has_joins = plans.iter().any(contains_join);
-        if has_joins && self.features.has(Feature::DeepViews) {
+        if has_joins && self.features.includes(PlanChange::DeepViews) {
             self.decisions.mark_as_planned();
         }
 

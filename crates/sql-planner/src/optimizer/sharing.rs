@@ -22,6 +22,7 @@ use super::contains_join;
 use super::decisions::{Decisions, shape};
 use crate::plan::digest::{digest, input_digest};
 use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::legacy::PlanChange;
 use crate::plan::versions::projected_table;
 use crate::plan::volatile::is_shared_volatile;
 use crate::plan::{Plan, Schema};
@@ -97,7 +98,7 @@ pub(super) fn apply<R: TopDownRule>(
     decisions: &mut Decisions,
 ) -> Vec<Plan> {
     let mut walk = Walk { rule, common: BTreeMap::new(), is_collecting: false };
-    if features.has(Feature::DeepViews) {
+    if features.includes(PlanChange::DeepViews) {
         for (digest, plan) in common_subplans(&plans) {
             let subplan = CommonSubplan {
                 plan: plan.clone(),

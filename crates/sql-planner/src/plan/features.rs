@@ -1,28 +1,30 @@
-//! Plan features: the planner rules that change the job graph, the partitioning or the state of a query that
-//! an earlier release could run.
+//! Plan features: the optimizer rules that a job is planned with, and its [legacy](super::legacy) behavior.
 //!
-//! A plan version names a set of features. A job keeps the version that its state was written with, so a new
-//! rule never has to accept old state: it checks [`PlanFeatures::has`], and is disabled for older jobs.
+//! A rule changes the job graph, the partitioning or the state of a query. A job keeps the plan version that
+//! its state was written with, so a new rule never has to accept old state: it checks [`PlanFeatures::has`],
+//! and is disabled for older jobs.
 //!
-//! A feature that is only an optimization also has a rule name, by which `table.optimizer.disabled-rules`
-//! switches it off. The final rows of a query are the same with any set of rules.
+//! `table.optimizer.disabled-rules` switches a rule off by its name. The final rows of a query are the same
+//! with any set of rules.
 //!
-//! Invariant: the features of a released version never change.
+//! Invariant: the rules of a released version never change.
 
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 
-/// Declares each feature as `Name since VERSION: "description",`, with `as "rule-name"` after the version if it
-/// can be switched off.
+use super::legacy::PlanChange;
+
+/// Declares each rule as `Name since VERSION as "rule-name": "description",`.
 macro_rules! features {
-    ($($name:ident since $version:literal $(as $rule:literal)?: $description:literal,)*) => {
-        /// A planner rule that is disabled for jobs with an older plan version.
+    ($($name:ident since $version:literal as $rule:literal: $description:literal,)*) => {
+        /// An optimizer rule, which the user can disable, and which jobs with an older plan version lack.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Feature {
             $(#[doc = $description] $name,)*
         }
 
         impl Feature {
-            const ALL: &[Self] = &[$(Self::$name,)*];
+            /// All rules.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
 
             /// The first plan version that has the feature.
             pub fn since(self) -> u32 {
@@ -31,10 +33,10 @@ macro_rules! features {
                 }
             }
 
-            /// The name in `table.optimizer.disabled-rules`, if the feature can be switched off.
-            pub fn rule_name(self) -> Option<&'static str> {
+            /// The name in `table.optimizer.disabled-rules`.
+            pub fn rule_name(self) -> &'static str {
                 match self {
-                    $(Self::$name => None$(.or(Some($rule)))?,)*
+                    $(Self::$name => $rule,)*
                 }
             }
 
@@ -49,34 +51,6 @@ macro_rules! features {
 }
 
 features! {
-    WindowFiring since 1: "early and late firing of group windows (table.exec.emit.*)",
-    GroupByWindowTime since 1: "one group for each processing-time window in GROUP BY window_time",
-    ParsedTimestampPrecision since 1: "fractions of a millisecond in TO_TIMESTAMP_LTZ with a pattern",
-    ComputedJoinKeys since 2: "hash joins on computed keys",
-    TableReadsByKey since 2: "key lookups in batch queries of materialized tables",
-    OrderedChangeFiles since 3: "reading the files of a CDC table in order at any parallelism",
-    OmittedAddedColumns since 3: "sink state that survives a column added to an Iceberg table",
-    EntryTtl since 3: "state TTL for individual rows and DISTINCT values, which bounds busy keys",
-    ExactFloatSums since 3: "floating-point sums and variances that stay exact under retractions",
-    UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",
-    UpsertWriteAhead since 3: "undo logs, with which upsert sinks converge after a failure",
-    PostgresResults since 3: "PostgreSQL's results for empty input, FILTER, lag and percentiles in its dialect",
-    DeepViews since 3: "planning of deeply nested views in linear time",
-    WindowsAfterJoins since 3: "windows that include the rows which a regular join emits after their end",
-    StreamsAsSinks since 4: "batch mode and Top-N for queries that a program converts to streams",
-    BoundedWindows since 4: "standard ranks for a SELECT on bounded tables",
-    DeclaredCapabilities since 4: "plans that follow the declared capabilities of connectors and functions",
-    SeparateKeyDeletes since 4: "deletes without values that reach a keyed sink through a shared expression",
-    VolatileQueries since 4: "one evaluation of each query that calls RAND, UUID or a non-deterministic UDF",
-    LazySubqueryErrors since 4: "subqueries that fail only for the outer rows that use their value",
-    PostgresColumns since 4: "PostgreSQL's uuid, json and unpadded numeric, and the defaults and constraints of plain tables",
-    PostgresFloatKeys since 4: "keys in which -0 equals 0, in the PostgreSQL dialect",
-    JvmTimeZone since 4: "-Duser.timezone as the default of the session time zone",
-    DatabaseConversions since 4: "equal values through CDC and JDBC, serverTimezone, and errors for values that do not fit",
-    RelatedTables since 4: "JDBC sinks that wait for related tables, and lose no rows to cascading deletes",
-    ManyToManyEstimates since 4: "join orders that use composite keys and sampled distinct counts",
-    SharedReaders since 4: "one reader for the CDC tables of a database, with checkpoints between its transactions",
-
     Disjunctions since 3 as "disjunctions": "join keys and filters that are extracted from an OR",
     OuterJoinSimplification since 3 as "outer-join-simplification": "inner joins in place of filtered outer joins",
     TransitivePredicates since 3 as "transitive-predicates": "filters that are copied across join keys",
@@ -105,28 +79,18 @@ features! {
     WindowSlices since 3 as "window-slices": "slices for windows with ROLLUP, CUBE and GROUPING SETS",
 }
 
-impl Feature {
-    /// The features that can be switched off.
-    pub fn rules() -> impl Iterator<Item = Self> {
-        Self::ALL.iter().copied().filter(|feature| feature.rule_name().is_some())
-    }
-
-    /// Whether the feature corrects query results, so that an affected query returns different results
-    /// without it.
-    pub fn is_correction(self) -> bool {
-        matches!(self, Self::WindowFiring | Self::GroupByWindowTime | Self::ParsedTimestampPrecision)
-    }
-}
-
 /// The features that a job is planned with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlanFeatures {
     version: u32,
     /// One bit for each [`Feature`] that the user has switched off.
     disabled: u64,
+    /// One bit for each [`PlanChange`] that is left out although the version has it.
+    reverted: u64,
 }
 
 const _: () = assert!(Feature::ALL.len() <= u64::BITS as usize);
+const _: () = assert!(PlanChange::ALL.len() <= u64::BITS as usize);
 
 impl Default for PlanFeatures {
     fn default() -> Self {
@@ -137,13 +101,20 @@ impl Default for PlanFeatures {
 impl PlanFeatures {
     /// The features of a plan version.
     pub fn of_version(version: u32) -> Self {
-        Self { version, disabled: 0 }
+        Self { version, disabled: 0, reverted: 0 }
     }
 
     /// The same set with a rule switched off.
     #[must_use]
     pub fn without(self, rule: Feature) -> Self {
         Self { disabled: self.disabled | 1 << rule as u32, ..self }
+    }
+
+    /// The same set, but with the behavior of plan `version` as to `change`.
+    #[must_use]
+    pub fn with_behavior_of(self, version: u32, change: PlanChange) -> Self {
+        let is_reverted = version < change.since();
+        Self { reverted: self.reverted | u64::from(is_reverted) << change as u32, ..self }
     }
 
     /// The plan version. Planner rules test [`Self::has`] instead of comparing versions.
@@ -156,8 +127,19 @@ impl PlanFeatures {
         self.version >= feature.since() && self.disabled & 1 << feature as u32 == 0
     }
 
-    /// The features of new jobs that this version lacks.
-    pub fn withheld(self) -> impl Iterator<Item = Feature> {
-        Feature::ALL.iter().copied().filter(move |feature| self.version < feature.since())
+    /// Whether the job has a change. That is false only for a job with state of an older plan version.
+    pub fn includes(self, change: PlanChange) -> bool {
+        self.version >= change.since() && self.reverted & 1 << change as u32 == 0
+    }
+
+    /// The changes that this version lacks.
+    pub fn missing_changes(self) -> impl Iterator<Item = PlanChange> {
+        PlanChange::ALL.iter().copied().filter(move |change| self.version < change.since())
+    }
+
+    /// Describes the changes and rules of new jobs that this version lacks.
+    pub fn withheld(self) -> impl Iterator<Item = &'static str> {
+        let rules = Feature::ALL.iter().copied().filter(move |rule| self.version < rule.since());
+        self.missing_changes().map(PlanChange::description).chain(rules.map(Feature::description))
     }
 }

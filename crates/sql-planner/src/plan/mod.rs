@@ -21,6 +21,7 @@ pub mod join;
 pub mod join_indexes;
 pub mod join_keys;
 pub mod keys;
+pub mod legacy;
 pub mod ordinal_index;
 pub mod replay;
 pub mod retractions;

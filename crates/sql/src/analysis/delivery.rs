@@ -6,11 +6,12 @@
 
 use streamkeeper_connector_api::table::ChangelogSupport;
 use streamkeeper_connectors::table::{sink_keys, sink_moves_rows};
+use streamkeeper_dataflow::snapshot::plan::CONTINUED_CHANGELOG;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::OnConflict;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
-use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::keys::Keys;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::retractions::{Retractions, RowIdentity};
 use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
 use streamkeeper_sql_planner::plan::versions::{row_key, update_key};
@@ -61,7 +62,7 @@ impl Delivery {
     /// When the table cannot be written, or the configuration requires a missing `ON CONFLICT`.
     pub(crate) fn of(sink: &SinkPlan, config: &PlannerConfig) -> Result<Self, SqlError> {
         let (kind, key) = kind_and_key(sink, config)?;
-        let has_upsert_keys = config.features.has(Feature::UpsertKeys);
+        let has_upsert_keys = config.features.includes(PlanChange::UpsertKeys);
         let is_keyed = !key.is_empty() && !matches!(kind, SinkKind::InsertOnly | SinkKind::Changelog);
         let is_unordered = is_keyed
             && is_changelog(&sink.plan)
@@ -75,7 +76,9 @@ impl Delivery {
             }
             let is_needed = match (kind, config.sinks.upsert_materialize) {
                 (_, mode) if !has_upsert_keys => legacy_plan_has_materializer(sink, kind, &key, mode),
-                (SinkKind::Table, _) | (_, None | Some(UpsertMaterialize::Auto)) => is_unordered,
+                (SinkKind::Table, _) | (_, None | Some(UpsertMaterialize::Auto)) => {
+                    is_unordered && !continues_changelog(&sink.plan, config)
+                }
                 (_, Some(UpsertMaterialize::None)) => false,
                 (_, Some(UpsertMaterialize::Force)) => true,
             };
@@ -124,6 +127,28 @@ impl Delivery {
     }
 }
 
+/// Whether `plan` forwards a changelog that the job started to read in its middle. An operator that stores
+/// the rows of that changelog would lack the earlier ones, and could not match their retractions.
+pub(crate) fn continues_changelog(plan: &Plan, config: &PlannerConfig) -> bool {
+    if !config.plan_record.decisions.contains_key(CONTINUED_CHANGELOG) {
+        return false;
+    }
+    match &plan.node {
+        // Normalization starts a new changelog.
+        Node::Scan { table, .. } => {
+            let is_deduplicated = config.duplicate_cdc_events && !table.primary_key.is_empty();
+            table.is_changelog() && !table.gives_upserts() && !is_deduplicated
+        }
+        Node::ChangeCodes { read: Some(_), .. } => true,
+        Node::Calc { input, .. }
+        | Node::Shared { input }
+        | Node::Unnest { input, .. }
+        | Node::LookupJoin { input, .. } => continues_changelog(input, config),
+        Node::Union { inputs } => inputs.iter().any(|input| continues_changelog(input, config)),
+        _ => false,
+    }
+}
+
 fn kind_and_key(sink: &SinkPlan, config: &PlannerConfig) -> Result<(SinkKind, Vec<usize>), SqlError> {
     if sink.collect.is_some() {
         return Ok((SinkKind::Changelog, Vec::new()));
@@ -140,8 +165,9 @@ fn kind_and_key(sink: &SinkPlan, config: &PlannerConfig) -> Result<(SinkKind, Ve
         None => sink_keys(&descriptor).is_some(),
     };
     let is_keyed = applies_by_key && !descriptor.primary_key.is_empty();
-    let moves_rows =
-        sink.table.jar.is_none() && sink_moves_rows(&descriptor) && config.features.has(Feature::UpsertKeys);
+    let moves_rows = sink.table.jar.is_none()
+        && sink_moves_rows(&descriptor)
+        && config.features.includes(PlanChange::UpsertKeys);
 
     let kind = match accepts {
         ChangelogSupport::InsertOnly => SinkKind::InsertOnly,
@@ -201,7 +227,7 @@ fn require_unique_rows(sink: &SinkPlan, key: &[usize]) -> Result<(), SqlError> {
     Err(SqlError::validation(message, sink.span))
 }
 
-/// Whether a plan without [`Feature::UpsertKeys`] has a materializer. The result must not change, because
+/// Whether a plan without [`PlanChange::UpsertKeys`] has a materializer. The result must not change, because
 /// checkpoints of earlier releases depend on it.
 fn legacy_plan_has_materializer(
     sink: &SinkPlan,

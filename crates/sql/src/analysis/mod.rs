@@ -13,6 +13,7 @@
 //! | [`copies`] | the columns of a copy that a second reader would reproduce |
 //! | [`over`] | how a stream evaluates an OVER window |
 //! | [`star_ttl`], [`copy_ttl`] | the state that must not expire |
+//! | [`legacy`] | how a job of an older plan version converts database values |
 //! | [`usage`] | all properties that a node derives from its consumers |
 
 pub(crate) mod copied_columns;
@@ -21,6 +22,7 @@ pub(crate) mod copy_ttl;
 pub(crate) mod delivery;
 pub(crate) mod demand;
 pub(crate) mod event_time;
+pub(crate) mod legacy;
 pub(crate) mod mirrors;
 pub(crate) mod needs;
 pub(crate) mod over;

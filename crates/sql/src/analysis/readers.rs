@@ -13,7 +13,7 @@ use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_dataflow::snapshot::plan::{PlanRecord, READERS, SEPARATE_READERS};
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
 use streamkeeper_sql_planner::plan::digest::{fingerprint, table_text};
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 
@@ -148,7 +148,7 @@ impl Readers {
 
     /// The key of the table's group, if it has one.
     pub(crate) fn key(&self, table: &Table, config: &PlannerConfig) -> Option<String> {
-        if !config.features.has(Feature::SharedReaders) || table.jar.is_some() {
+        if !config.features.includes(PlanChange::SharedReaders) || table.jar.is_some() {
             return None;
         }
 

@@ -66,7 +66,7 @@ pub(super) const EXCLUDE_ALIASED_METADATA: &str = "EXCLUDE_ALIASED_VIRTUAL_METAD
 /// The key that selects the version of the planner's rules.
 pub const PLAN_VERSION: &str = "table.plan.version";
 /// [`LATEST_VERSION`] as text.
-const DEFAULT_PLAN_VERSION: &str = "4";
+const DEFAULT_PLAN_VERSION: &str = "5";
 const _: () =
     assert!(matches!(DEFAULT_PLAN_VERSION.as_bytes(), [digit] if *digit == b'0' + LATEST_VERSION as u8));
 /// The key that `--resnapshot` sets.
@@ -235,7 +235,7 @@ setting(
         PLAN_VERSION,
         Kind::Integer(0, LATEST_VERSION as i64),
         DEFAULT_PLAN_VERSION,
-        "the [plan version](../operations/upgrading.md#plan-versions) of a job; if not set, a restored job keeps that of its state",
+        "moves a restored job to a later [plan version](../operations/upgrading.md#plan-versions) than that of its state",
     ),
     setting(
         RESNAPSHOT,
@@ -422,35 +422,6 @@ setting(
     ignored("table.exec.mini-batch.size"),
 ];
 
-/// Whether an earlier release accepted any value for this key. If so, an invalid value must not fail a
-/// script.
-pub(crate) fn was_unvalidated_in_earlier_release(key: &str) -> bool {
-    const PREFIXES: [&str; 3] = ["job.autoscaler.", "table.exec.async-scalar.", "table.exec.emit."];
-    const KEYS: &[&str] = &[
-        AGGREGATE_PHASES,
-        CDC_EVENTS_DUPLICATE,
-        COLUMN_EXPANSION,
-        CONVERT_EQUALITY_DELETES,
-        FORCE_RECOMPILE,
-        JOIN_REORDER,
-        LEGACY_CAST,
-        NESTED_ENFORCER,
-        NON_DETERMINISTIC_UPDATES,
-        REQUIRE_ON_CONFLICT,
-        SORT_DEFAULT_LIMIT,
-        TYPE_LENGTH_ENFORCER,
-        UPSERT_MATERIALIZE,
-        "execution.savepoint-restore-mode",
-        "savepoints.state.backend.fs.dir",
-        "state.backend.fs.checkpointdir",
-        "state.checkpoints.num-retained",
-        "task.cancellation-interval",
-        "taskmanager.memory.size",
-    ];
-
-    KEYS.contains(&key) || PREFIXES.iter().any(|prefix| key.starts_with(prefix))
-}
-
 fn check_time_zone(value: &str) -> Result<(), String> {
     if value == HOST_ZONE {
         return Ok(());
@@ -459,7 +430,7 @@ fn check_time_zone(value: &str) -> Result<(), String> {
 }
 
 fn check_rule_names(value: &str) -> Result<(), String> {
-    let known: Vec<&str> = Feature::rules().filter_map(Feature::rule_name).collect();
+    let known: Vec<&str> = Feature::ALL.iter().map(|rule| rule.rule_name()).collect();
     match list_items(value).find(|name| *name != "all" && !known.contains(name)) {
         Some(unknown) => Err(format!("`{unknown}` is not a rule; the rules are {}", known.join(", "))),
         None => Ok(()),

@@ -1,6 +1,7 @@
 //! Reads the SQL configuration options, which extend those common to all jobs.
 
 mod keys;
+pub(crate) mod legacy;
 mod runtimes;
 mod zone;
 
@@ -10,6 +11,7 @@ use streamkeeper_dataflow::config::{Config, parse_memory_size};
 use streamkeeper_sql_operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use streamkeeper_sql_planner::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
 use streamkeeper_sql_planner::plan::features::{Feature, PlanFeatures};
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 
 pub use self::keys::PLAN_VERSION;
 use self::keys::{
@@ -20,7 +22,7 @@ use self::keys::{
     SHARED_READER, SORT_DEFAULT_LIMIT, TYPE_LENGTH_ENFORCER, UPSERT_MATERIALIZE, UPSERT_WRITE_AHEAD,
     list_items,
 };
-pub(crate) use self::keys::{CDC_EVENTS_DUPLICATE, STATE_TTL, was_unvalidated_in_earlier_release};
+pub(crate) use self::keys::{CDC_EVENTS_DUPLICATE, STATE_TTL};
 pub use self::keys::{MAX_RESULT_ROWS, RESNAPSHOT, RESULT_MODE, RUNTIME_MODE, SETTINGS};
 pub(crate) use self::runtimes::{
     jar_catalog_types, jar_connectors, java_settings, predict_options, python_archives, python_requirements,
@@ -43,7 +45,7 @@ pub fn new() -> Config {
 pub(crate) fn plan_features(config: &Config, version: u32) -> PlanFeatures {
     let mut features = PlanFeatures::of_version(version);
     for name in list_items(config.get(DISABLED_RULES).unwrap_or_default()) {
-        let named = Feature::rules().filter(|rule| name == "all" || rule.rule_name() == Some(name));
+        let named = Feature::ALL.iter().copied().filter(|rule| name == "all" || rule.rule_name() == name);
         features = named.fold(features, PlanFeatures::without);
     }
     if has_value(config, JOIN_REORDER, "false") {
@@ -197,7 +199,7 @@ pub(crate) fn query_settings(config: &Config, features: PlanFeatures) -> QuerySe
     let phase = |enabled, delay| FirePhase {
         enabled: has_value(config, enabled, "true")
             && !is_batch(config)
-            && features.has(Feature::WindowFiring),
+            && features.includes(PlanChange::WindowFiring),
         delay: duration(delay),
     };
     let excludes = |strategy: &str| {
@@ -230,14 +232,9 @@ pub(crate) fn default_sort_limit(config: &Config) -> Option<u64> {
 }
 
 /// `table.plan.version`, if the user has set it.
-pub(crate) fn explicit_plan_version(config: &Config) -> Option<u32> {
+pub fn explicit_plan_version(config: &Config) -> Option<u32> {
     config.entries().get(PLAN_VERSION)?;
-    u32::try_from(plan_version(config)).ok()
-}
-
-/// The value of `table.plan.version`, or its default.
-pub fn plan_version(config: &Config) -> i64 {
-    config.integer(PLAN_VERSION)
+    u32::try_from(config.integer(PLAN_VERSION)).ok()
 }
 
 /// Whether `table.plan.force-recompile` is true.

@@ -24,12 +24,12 @@ use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::optimizer::{JoinAdvice, Optimizer, rank_by_variable_bounds};
 use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_sql_planner::plan::batch::{finalize, limit_sorts, scan_snapshots};
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 use self::final_results::{is_insert_only, receives_final_rows};
 use self::statistics::ConnectorStatistics;
-use crate::analysis::delivery::Delivery;
+use crate::analysis::delivery::{Delivery, continues_changelog};
 use crate::analysis::tables::check_batch_sources;
 use crate::planner_config::PlannerConfig;
 
@@ -62,7 +62,7 @@ pub(crate) struct OptimizedJob {
     pub(crate) lost_times: Vec<bool>,
     /// Whether a buffered OVER window is evaluated once, at the end of its input.
     pub(crate) has_batch_windows: bool,
-    /// Whether this is a stream that is planned as before [`Feature::StreamsAsSinks`]: without the rules for the
+    /// Whether this is a stream that is planned as before [`PlanChange::StreamsAsSinks`]: without the rules for the
     /// runtime mode and for sinks.
     pub(crate) is_legacy_stream: bool,
 }
@@ -157,7 +157,7 @@ fn is_legacy_stream(sink: &SinkPlan, config: &PlannerConfig) -> bool {
     if !sink.is_stream() {
         return false;
     }
-    if !config.features.has(Feature::StreamsAsSinks) {
+    if !config.features.includes(PlanChange::StreamsAsSinks) {
         return true;
     }
 
@@ -197,8 +197,11 @@ fn for_runtime_mode(plan: Plan, config: &PlannerConfig) -> Plan {
         let plan = final_results::with_hashed_assertions(plan, config);
         return limits::unbounded_limits_to_top_n(rank_by_variable_bounds(plan), &config.base_dir);
     }
-    let plan =
-        if config.features.has(Feature::TableReadsByKey) { key_reads::read_by_key(plan) } else { plan };
+    let plan = if config.features.includes(PlanChange::TableReadsByKey) {
+        key_reads::read_by_key(plan)
+    } else {
+        plan
+    };
     finalize(plan, config.features)
 }
 
@@ -224,7 +227,7 @@ impl OptimizedJob {
             if receives_final_rows(sink, config) {
                 sink.plan.replace(|plan| final_results::only_final_rows(plan, has_several_sinks, config));
             }
-            if purpose == Purpose::Select && config.features.has(Feature::BoundedWindows) {
+            if purpose == Purpose::Select && config.features.includes(PlanChange::BoundedWindows) {
                 self.has_batch_windows = over::buffer_windows(sink, config);
             }
         }
@@ -233,7 +236,7 @@ impl OptimizedJob {
             final_results::emit_final_results_once(sinks, config);
             joins::summarize_subqueries(sinks, config, optimizer);
         }
-        if config.features.has(Feature::UpsertKeys) {
+        if config.features.includes(PlanChange::UpsertKeys) {
             sinks.iter_mut().try_for_each(|sink| make_retractions_match(sink, config))?;
         }
 
@@ -247,7 +250,7 @@ impl OptimizedJob {
     /// The steps must not change, because the checkpoints of released programs depend on them.
     fn adapt_to_legacy_stream(&mut self, plan: &mut Plan) -> Result<(), SqlError> {
         (*plan, self.lost_times) = times::materialize(plan, &|| false, &self.config)?;
-        if self.config.features.has(Feature::UpsertKeys) {
+        if self.config.features.includes(PlanChange::UpsertKeys) {
             self.config.retraction_analysis().protect_operators(plan);
         }
         scans::widen_scans(&mut [plan], &[]);
@@ -258,6 +261,9 @@ impl OptimizedJob {
 /// Rewrites the query so that every retraction matches its row, both in the query's operators and in the
 /// sink.
 fn make_retractions_match(sink: &mut SinkPlan, config: &PlannerConfig) -> Result<(), SqlError> {
+    if continues_changelog(&sink.plan, config) {
+        return Ok(());
+    }
     let analysis = config.retraction_analysis();
     let retractions = analysis.protect_operators(&mut sink.plan);
     if !retractions.is_exact() && Delivery::of(sink, config)?.may_retain_rows {

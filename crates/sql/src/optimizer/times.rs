@@ -16,8 +16,8 @@ use streamkeeper_sql_expr::spec::{JoinKind, WindowKind};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::batch::settled;
 use streamkeeper_sql_planner::plan::dag::Rewrites;
-use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::updating_forms::updating_form;
 use streamkeeper_sql_planner::plan::{Column, Node, Plan, PlanRef, WindowSource};
 
@@ -131,7 +131,7 @@ impl TimeTracker<'_> {
     /// Whether watermarks apply to a column.
     fn is_tracked(&self, column: &Column) -> bool {
         let tracks_windows = matches!(self.policy, Policy::Remedy { .. })
-            || self.config.features.has(Feature::WindowsAfterJoins);
+            || self.config.features.includes(PlanChange::WindowsAfterJoins);
         column.is_event_time()
             || (tracks_windows && column.window.is_some_and(|(_, window)| !window.proctime))
     }

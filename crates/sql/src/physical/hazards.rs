@@ -7,15 +7,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use streamkeeper_connectors::table::sink_moves_rows;
+use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind, WindowKind};
 use streamkeeper_sql_operators::aggregate::{has_expiring_values, retains_all_values};
 use streamkeeper_sql_operators::over::has_bounded_reach;
 use streamkeeper_sql_planner::plan::digest::{digest, table_text};
-use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
 use streamkeeper_sql_planner::plan::keys::{Keys, has_one_match};
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::retractions::Multiplicity;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Column, Node, Plan, Table, Window, changelog};
@@ -130,7 +131,7 @@ impl Hazards<'_> {
     /// it cannot move a document to another index.
     fn check_dynamic_index(&self, sink: &SinkPlan) {
         let is_updating = changelog::is_changelog(&sink.plan) || sink.on_conflict.is_some();
-        let receives_old_rows = is_updating && self.config.features.has(Feature::UpsertKeys);
+        let receives_old_rows = is_updating && self.config.features.includes(PlanChange::UpsertKeys);
         if receives_old_rows || sink.table.primary_key.is_empty() || sink.table.jar.is_some() {
             return;
         }
@@ -283,8 +284,8 @@ impl Hazards<'_> {
             ));
         };
         let warn_of_old_plan = |operator: &str| {
-            if !self.config.features.has(Feature::EntryTtl) {
-                warn(operator, &format!("set 'table.plan.version' to {}", Feature::EntryTtl.since()));
+            if !self.config.features.includes(PlanChange::EntryTtl) {
+                warn(operator, &format!("set 'table.plan.version' to {LATEST_VERSION}"));
             }
         };
 

@@ -20,7 +20,7 @@ use streamkeeper_sql_operators::join::hash::BUILD_STATE;
 use streamkeeper_sql_operators::keyed::legacy::EditedKeys;
 use streamkeeper_sql_operators::keys::HashKeys;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 
 use super::dag::{PhysicalPlan, Task};
 use super::kind::{OperatorKind, StateKind};
@@ -250,6 +250,7 @@ impl PhysicalPlan {
         if self.info.record.version <= info.record.version {
             info.record.version = self.info.record.version;
             info.withheld_features.clone_from(&self.info.withheld_features);
+            info.missing_corrections.clone_from(&self.info.missing_corrections);
         }
         info.record.decisions.extend(self.info.record.decisions.clone());
         info.loss_causes.extend(self.info.loss_causes.clone());
@@ -317,7 +318,7 @@ fn share_join_state(join: &JoinLayout, vertex: VertexId, graph: &mut JobGraph) {
     match join {
         JoinLayout::Keyed { stored_keys, has_computed_keys } => {
             if *has_computed_keys {
-                graph.set_plan_version(vertex, Feature::ComputedJoinKeys.since());
+                graph.set_plan_version(vertex, PlanChange::ComputedJoinKeys.since());
             }
             let keys = Arc::clone(stored_keys);
             graph.restore_in_all_subtasks(vertex, move |entry| keys.is_needed_by_all(entry));

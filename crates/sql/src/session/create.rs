@@ -13,8 +13,8 @@ use streamkeeper_sql_planner::catalog::plain::Storage;
 use streamkeeper_sql_planner::catalog::{
     CatalogObject, CatalogTable, CatalogView, CreateOutcome, DEFAULT_CATALOG, ObjectPath,
 };
-use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::fields;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_types::schema::Field;
 
 use super::tables::CatalogResolver;
@@ -57,7 +57,7 @@ impl Session {
                 Span::empty(),
             ));
         }
-        if !self.features().has(Feature::PostgresColumns) {
+        if !self.features().includes(PlanChange::PostgresColumns) {
             let what = "Before plan version 4, as during an upgrade, a default or constraint";
             return Err(SqlError::unsupported(what, Span::empty()));
         }

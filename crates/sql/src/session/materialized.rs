@@ -29,8 +29,9 @@ use streamkeeper_sql_planner::catalog::{
 use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_sql_planner::plan::clock_series::with_clock_series;
 use streamkeeper_sql_planner::plan::correlated::{with_empty_group_rows, with_fallible_seed_rows};
-use streamkeeper_sql_planner::plan::features::{Feature, PlanFeatures};
+use streamkeeper_sql_planner::plan::features::PlanFeatures;
 use streamkeeper_sql_planner::plan::keys::Keys;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::table::{CHANGES, SCAN_MODE, SNAPSHOT};
 use streamkeeper_sql_planner::plan::temporal_filter::{time_dependent_expression, with_temporal_filters};
 use streamkeeper_sql_planner::plan::versions::row_key;
@@ -464,10 +465,10 @@ impl Session {
             let mut sink = Binder::new(&names, &ctx)
                 .insert_into(Arc::new(resolved), &insert_by_column_name(name, query, &plan))?;
             if is_materialized_view(query) {
-                if self.features().has(Feature::PostgresResults) {
+                if self.features().includes(PlanChange::PostgresResults) {
                     sink.plan = with_clock_series(sink.plan, &ctx);
                 }
-                if self.features().has(Feature::LazySubqueryErrors) {
+                if self.features().includes(PlanChange::LazySubqueryErrors) {
                     sink.plan = with_fallible_seed_rows(sink.plan);
                 }
                 sink.plan = with_empty_group_rows(with_temporal_filters(sink.plan, &ctx)?);
@@ -505,7 +506,9 @@ fn derived_key(plan: &Plan, features: PlanFeatures) -> Vec<usize> {
         return key;
     }
     // Older plans cannot order the changes of such a key, and an append-only source may repeat its declared key.
-    if !features.has(Feature::UpsertKeys) || !streamkeeper_sql_planner::plan::changelog::is_changelog(plan) {
+    if !features.includes(PlanChange::UpsertKeys)
+        || !streamkeeper_sql_planner::plan::changelog::is_changelog(plan)
+    {
         return Vec::new();
     }
     let keys = Keys::of(plan);

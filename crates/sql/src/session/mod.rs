@@ -80,7 +80,7 @@ use streamkeeper_sql_planner::binder::Binder;
 use streamkeeper_sql_planner::catalog::plain::Storage;
 use streamkeeper_sql_planner::catalog::{Catalog, CatalogTable, ExternalChanges, ObjectPath};
 use streamkeeper_sql_planner::plan::Plan;
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
 use streamkeeper_types::zone::Zone;
 
@@ -264,7 +264,10 @@ impl Session {
     pub fn set(&mut self, key: &str, value: &str) -> Result<Option<String>> {
         let warning = match self.config.set(key, value) {
             Ok(warning) => warning,
-            Err(reason) if config::was_unvalidated_in_earlier_release(key) => {
+            Err(reason)
+                if !self.features().includes(PlanChange::StrictStatements)
+                    && config::legacy::ignores_invalid_value(key) =>
+            {
                 Some(format!("{reason}. The setting is ignored"))
             }
             Err(reason) => return Err(SqlError::new(ErrorKind::Configuration, reason)),
@@ -331,7 +334,7 @@ impl Session {
 
     /// The session time zone. A job whose state was written in UTC stays in UTC, whatever its JVM options say.
     fn time_zone(&self) -> Zone {
-        if self.features().has(Feature::JvmTimeZone) || config::has_time_zone(&self.config) {
+        if self.features().includes(PlanChange::JvmTimeZone) || config::has_time_zone(&self.config) {
             config::time_zone(&self.config)
         } else {
             Zone::UTC
@@ -354,10 +357,11 @@ impl Session {
         let streaming = !config::is_batch(&self.config);
         let mut functions = self.functions.running_in(self.languages());
         functions.warnings = self.planner_warnings.clone();
-        functions.parses_only_millis = !self.features().has(Feature::ParsedTimestampPrecision);
-        functions.has_earlier_postgres_results = !self.features().has(Feature::PostgresResults);
-        functions.has_earlier_postgres_types = !self.features().has(Feature::PostgresColumns);
-        functions.has_signed_zero_keys = !self.features().has(Feature::PostgresFloatKeys);
+        functions.parses_only_millis = !self.features().includes(PlanChange::ParsedTimestampPrecision);
+        functions.has_earlier_postgres_results = !self.features().includes(PlanChange::PostgresResults);
+        functions.has_earlier_postgres_types = !self.features().includes(PlanChange::PostgresColumns);
+        functions.has_signed_zero_keys = !self.features().includes(PlanChange::PostgresFloatKeys);
+        functions.has_legacy_names = !self.features().includes(PlanChange::StrictStatements);
         let database = self.catalog.current().database.clone();
         let models = self.models.asked(config::predict_options(&self.config));
         EvalContext { streaming, functions, models, database, ..EvalContext::new(self.time_zone()) }

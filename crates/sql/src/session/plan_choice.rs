@@ -1,7 +1,7 @@
 //! Chooses the [plan version](streamkeeper_sql_planner::plan::features) of each job that a session plans.
 //!
-//! The version comes from the first of these that has one: `table.plan.version`, the cluster's job spec, the
-//! restored state, the compiled plan. Otherwise the newest version is used.
+//! A job with state gets the version of that state, which the cluster's job spec or the restored checkpoint
+//! records. `table.plan.version` can move it to a later one. Any other job gets the newest version.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,19 +9,22 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use streamkeeper_dataflow::checkpoint::backfill::restore_warnings;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{choose_plan, open};
-use streamkeeper_dataflow::snapshot::plan::{LATEST_VERSION, PlanRecord};
+use streamkeeper_dataflow::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
-use streamkeeper_sql_planner::plan::features::{Feature, PlanFeatures};
+use streamkeeper_sql_planner::plan::features::PlanFeatures;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 use super::{Result, Session};
+use crate::analysis::legacy::reject_conversions_option;
 use crate::config;
 use crate::optimizer::Purpose;
+use crate::planner_config::ReaderRole;
 
 /// The inputs that determine a session's plan version, apart from the configuration.
 #[derive(Debug, Default)]
 pub(super) struct PlanChoice {
-    /// The plan of a job without state.
+    /// The plan of a job that has no restore path.
     default: PlanRecord,
     /// Whether the cluster has already chosen the plan. The savepoint that the job started from may no longer
     /// exist.
@@ -29,6 +32,11 @@ pub(super) struct PlanChoice {
     /// Whether the cluster will choose the plan again on submission. This process may have no access to the
     /// job's state.
     is_provisional: bool,
+    /// Whether the session's program may recover a cluster's job. It plans before it knows that job's state, so
+    /// `table.plan.version` must name the version.
+    may_recover: bool,
+    /// The plan version of the compiled plan whose statements the session executes.
+    compiled_version: Option<u32>,
     /// The plan version whose values the session must reproduce, if it is not its own.
     value_version: Option<u32>,
     /// Overrides `execution.state-recovery.path`.
@@ -38,17 +46,19 @@ pub(super) struct PlanChoice {
 }
 
 impl PlanChoice {
-    /// Derives the plan choice for executing a compiled plan file, given the file's plan record.
+    /// Derives the plan choice for executing a compiled plan file, given the file's plan record. A file has
+    /// no state, so its decisions apply only if the job gets its version anyway.
     pub(super) fn for_compiled(&self, compiled: Option<PlanRecord>) -> Result<Self> {
-        let default = match compiled.map(check_supported).transpose()? {
-            Some(compiled) if compiled.version <= self.default.version => compiled,
-            _ => self.default.clone(),
-        };
+        let compiled = check_supported(compiled.unwrap_or(PlanRecord::of_version(LAST_UNRECORDED_VERSION)))?;
+        let compiled_version = Some(compiled.version);
+        let default = if compiled.version == self.default.version { compiled } else { self.default.clone() };
         let restore_path = self.restore_path.clone();
         Ok(Self {
             default,
             is_fixed: self.is_fixed,
             is_provisional: self.is_provisional,
+            may_recover: self.may_recover,
+            compiled_version,
             value_version: self.value_version,
             restore_path,
             restored: Mutex::default(),
@@ -94,6 +104,12 @@ impl Session {
         self.plan_choice.is_provisional = true;
     }
 
+    /// Declares that the session's program runs as a cluster's process, and so may recover a job with state. The
+    /// cluster rejects an old `table.plan.version` if it has no such job.
+    pub fn allow_recovery(&mut self) {
+        self.plan_choice.may_recover = true;
+    }
+
     /// Converts values as a job of this plan version does, so that its output can be verified.
     pub fn convert_values_as(&mut self, version: u32) {
         self.plan_choice.value_version = Some(version);
@@ -105,20 +121,51 @@ impl Session {
         self.plan_choice.restore_path = path;
     }
 
-    /// The plan version and decisions with which the current statement is planned.
+    /// The plan of the job's state, or else that of a new job.
+    fn state_plan(&self) -> PlanRecord {
+        let choice = &self.plan_choice;
+        let recovered = config::explicit_plan_version(&self.config).filter(|_| choice.may_recover);
+        let known = choice.restored().clone().or(recovered.map(PlanRecord::of_version));
+        known.unwrap_or_else(|| choice.default.clone())
+    }
+
+    /// The plan version and decisions with which the current statement is planned. An invalid
+    /// `table.plan.version` has no effect here, and [`Self::check_plan_choice`] reports it.
     pub(super) fn plan_record(&self) -> PlanRecord {
-        let chosen = self.plan_choice.restored().clone().unwrap_or_else(|| self.plan_choice.default.clone());
-        match config::explicit_plan_version(&self.config) {
-            Some(version) => chosen.moved_to(version),
-            None => chosen,
-        }
+        let plan = self.state_plan();
+        let moved =
+            config::explicit_plan_version(&self.config).and_then(|version| plan.moved_to(version).ok());
+        moved.unwrap_or(plan)
     }
 
     pub(super) fn features(&self) -> PlanFeatures {
-        let features = config::plan_features(&self.config, self.plan_record().version);
         let value_version = self.plan_choice.value_version.unwrap_or(LATEST_VERSION);
-        let conversions = [Feature::DatabaseConversions, Feature::JvmTimeZone].into_iter();
-        conversions.filter(|feature| feature.since() > value_version).fold(features, PlanFeatures::without)
+        let compiled_version = self.plan_choice.compiled_version.unwrap_or(LATEST_VERSION);
+        config::plan_features(&self.config, self.plan_record().version)
+            .with_behavior_of(value_version, PlanChange::DatabaseConversions)
+            .with_behavior_of(value_version, PlanChange::JvmTimeZone)
+            .with_behavior_of(value_version, PlanChange::CdcNotations)
+            .with_behavior_of(value_version.min(compiled_version), PlanChange::StrictStatements)
+    }
+
+    /// Rejects a job that asks for older behavior than that of its state.
+    pub(super) fn check_plan_choice(&self, sinks: &[SinkPlan]) -> Result<()> {
+        // Only the cluster knows the job's state, and it checks the job again.
+        if self.plan_choice.is_provisional {
+            return Ok(());
+        }
+        if let Some(version) = config::explicit_plan_version(&self.config) {
+            let moved = self.state_plan().moved_to(version);
+            moved.map_err(|error| SqlError::new(ErrorKind::Configuration, error.to_string()))?;
+        }
+
+        // A shared reader has the options of its subscribers, which may be older jobs.
+        let role = self.refresh_job.as_ref().and_then(|job| job.reader_role.as_ref());
+        if self.features().includes(PlanChange::CdcNotations) && !matches!(role, Some(ReaderRole::Reader(_)))
+        {
+            sinks.iter().try_for_each(reject_conversions_option)?;
+        }
+        Ok(())
     }
 
     /// Chooses the plan version of the current statement to match the state that the job restores, if any.
@@ -136,7 +183,7 @@ impl Session {
             return Ok(());
         }
 
-        let chosen = choose_plan(&path, choice.default.version, |version| {
+        let chosen = choose_plan(&path, |version| {
             *choice.restored() = Some(PlanRecord::of_version(version));
             let mut trial = graph.clone();
             add(&mut trial).ok()?;
@@ -178,21 +225,8 @@ impl Session {
 
     /// Warns if the graph's plan version can lose rows, or lacks corrections of results.
     pub(super) fn warn_of_old_plan(&self, graph: &JobGraph) {
-        if let Some(warning) = graph.plan_info().and_then(|info| info.loss_warning()) {
+        for warning in graph.plan_info().into_iter().flat_map(|info| info.warnings()) {
             self.planner_warnings.add(warning);
-        }
-
-        let features = self.features();
-        let corrections = features.withheld().filter(|feature| feature.is_correction());
-        let corrections: Vec<&str> = corrections.map(Feature::description).collect();
-        if !corrections.is_empty() {
-            self.planner_warnings.add(format!(
-                "the job has plan version {}, so it keeps the results of an earlier release, without: {}. For the \
-                 corrected results, set '{}' to {LATEST_VERSION} and use --allow-non-restored-state",
-                features.version(),
-                corrections.join("; "),
-                config::PLAN_VERSION
-            ));
         }
     }
 }

@@ -12,7 +12,7 @@ use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::Statement;
 use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_sql_planner::binder::Binder;
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::sink::{RESULT_TABLE, ResultDestination, SinkPlan};
 use streamkeeper_sql_planner::plan::table::{Table, TableColumn};
 use streamkeeper_sql_planner::plan::{Node, Plan, fields};
@@ -150,7 +150,7 @@ impl Session {
 
     /// Whether a query of files has OVER windows that its plan version evaluates well only in batch mode.
     fn windows_need_batch_mode(&self, plan: &Plan) -> bool {
-        !self.features().has(Feature::BoundedWindows)
+        !self.features().includes(PlanChange::BoundedWindows)
             && reads_only_files(plan)
             && self.optimized(plan.clone()).nodes().into_iter().any(is_better_in_batch_mode)
     }

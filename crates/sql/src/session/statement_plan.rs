@@ -41,6 +41,7 @@ impl Session {
         graph: &JobGraph,
         purpose: Purpose,
     ) -> Result<StatementPlan> {
+        self.check_plan_choice(&bound)?;
         let ctx = self.context();
         let inserts = bound;
         // A client displays instants in the session time zone.

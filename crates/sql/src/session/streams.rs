@@ -161,7 +161,7 @@ impl Session {
         graph: &mut JobGraph,
     ) -> Result<QueryStream> {
         let add = |graph: &mut JobGraph| {
-            if self.features().withheld().next().is_none() {
+            if self.features().missing_changes().next().is_none() {
                 return self.add_bound_query(query, record, updates, graph);
             }
             // Bind again: the query was bound before the restored state determined the plan version.

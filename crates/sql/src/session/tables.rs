@@ -29,7 +29,7 @@ use streamkeeper_sql_planner::catalog::{
     Catalog, CatalogObject, CatalogTable, ColumnSource, DEFAULT_CATALOG, DatabasePath, ObjectPath,
 };
 use streamkeeper_sql_planner::plan::batch::scan_snapshots;
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::table::{Metadata, Table, TableColumn, Watermark};
 use streamkeeper_sql_planner::plan::{Column, Plan, column};
 use streamkeeper_text::nearest;
@@ -232,7 +232,7 @@ impl CatalogResolver<'_> {
         hints: &BTreeMap<String, String>,
     ) -> Result<Table, SqlError> {
         let mut table = resolve(path, table, hints, self.ctx, &self.jars)?;
-        if !self.settings.features.has(Feature::DeclaredCapabilities) {
+        if !self.settings.features.includes(PlanChange::DeclaredCapabilities) {
             let name = table.connector().to_owned();
             resolution::assume_legacy_capabilities(
                 &name,

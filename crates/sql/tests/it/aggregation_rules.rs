@@ -13,7 +13,7 @@ use streamkeeper_sql_parser::parser::parse_script;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::join_support::{Random, bigint, sorted, string};
-use crate::script_support::{Scripts, debezium};
+use crate::script_support::{RESTORE_VERSION_2, Scripts, debezium};
 use crate::window::call;
 
 const RULES: &[&str] = &["mini-batch", "final-aggregation", "local-aggregation", "hash-join"];
@@ -187,6 +187,7 @@ fn local_phase_is_planned_only_if_it_preserves_the_results() {
     assert!(is_local("SET 'table.exec.mini-batch.enabled' = 'true'", &print));
 
     assert!(!is_local("", &print));
+    assert!(!is_local(RESTORE_VERSION_2, upsert));
     assert!(!is_local("", &format!("EXECUTE STATEMENT SET BEGIN {upsert}; {print}; END")));
     assert!(!is_local("", &upsert.replace("GROUP BY k", "GROUP BY k, f")), "the last row of each key wins");
     for call in ["COUNT(DISTINCT v)", "LAST_VALUE(v)", "CAST(SUM(f) AS BIGINT)", "CAST(MIN(f) AS BIGINT)"] {
@@ -194,7 +195,6 @@ fn local_phase_is_planned_only_if_it_preserves_the_results() {
     }
     for setting in [
         "'parallelism.default' = '1'",
-        "'table.plan.version' = '2'",
         "'table.exec.mini-batch.enabled' = 'false'",
         "'table.optimizer.agg-phase-strategy' = 'ONE_PHASE'",
         "'table.optimizer.disabled-rules' = 'local-aggregation'",

@@ -110,7 +110,7 @@ fn outer_join_becomes_inner_only_below_a_strict_filter() {
     ] {
         let query = format!("SELECT a.id FROM a LEFT JOIN b ON a.id = b.id WHERE {filter}");
         for version in 2..=LATEST_VERSION {
-            scripts.changes(&format!("SET 'table.plan.version' = '{version}'"));
+            scripts.restore_version(version);
             assert_eq!(scripts.rows(&query).join(" "), rows, "{filter}, version {version}");
 
             let plan = scripts.changes(&format!("EXPLAIN {query}")).concat();

@@ -3,7 +3,7 @@
 use streamkeeper_sql::session::MaterializedTableMode;
 use streamkeeper_sql_parser::parser::parse_script;
 
-use crate::script_support::Scripts;
+use crate::script_support::{RESTORE_VERSION_2, Scripts};
 
 const TABLES: &str = "
     CREATE TABLE events (id INT, s STRING, ts TIMESTAMP(3), p AS PROCTIME(), WATERMARK FOR ts AS ts)
@@ -93,7 +93,7 @@ const HAZARDS: &[Hazard] = &[
     Hazard {
         warning: "a regular join can grow despite its TTL",
         script: "? SELECT /*+ STATE_TTL('a' = '1h') */ a.id FROM events a JOIN sample b ON a.id = b.id",
-        exposed: &["SET 'table.plan.version' = '2';"],
+        exposed: &[RESTORE_VERSION_2],
         safe: &[""],
     },
     Hazard {
@@ -202,7 +202,7 @@ const HAZARDS: &[Hazard] = &[
     Hazard {
         warning: "remains in its old index",
         script: "? INSERT INTO documents /*+ OPTIONS('index' = 'i-{s}') */ SELECT id, MAX(s) FROM events GROUP BY id",
-        exposed: &["SET 'table.plan.version' = '2';"],
+        exposed: &[RESTORE_VERSION_2],
         safe: &[""],
     },
     Hazard {

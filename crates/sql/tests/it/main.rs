@@ -32,6 +32,7 @@ mod keys;
 mod large;
 mod late_rows;
 mod layers;
+mod legacy;
 mod live_config;
 mod match_recognize;
 mod optimizer;

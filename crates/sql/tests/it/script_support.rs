@@ -8,12 +8,20 @@ use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::random::new_lineage;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_sql::config;
 use streamkeeper_sql::session::{Session, StatementResult};
 use streamkeeper_sql_operators::harness::rows;
 use streamkeeper_sql_parser::parser::parse_script;
 
 use crate::session::try_job_on;
+
+/// Lets the following jobs restore a savepoint without state, which gives them plan version 2.
+pub(crate) const RESTORE_VERSION_2: &str = concat!(
+    "SET 'execution.state-recovery.path' = '",
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/data/empty-savepoints/plan-version-2';"
+);
 
 /// Collects the changes of a query.
 #[derive(Default)]
@@ -42,6 +50,11 @@ impl Scripts {
         let mut scripts = Self { directory, session, reads_final_rows: false };
         scripts.changes(&format!("SET 'parallelism.default' = '1'; {setup}"));
         scripts
+    }
+
+    /// Plans the following jobs as a cluster does that restores a job of this plan version.
+    pub(crate) fn restore_version(&mut self, version: u32) {
+        self.session.fix_plan(PlanRecord::of_version(version)).unwrap();
     }
 
     /// Writes `content` to a file, and declares a table over that file.

@@ -30,8 +30,6 @@ fn scripts_accepted_by_an_earlier_release_warn_instead_of_failing() {
     let mut scripts = Scripts::new("CREATE VIEW v AS SELECT 1 AS n");
     for (script, warning) in [
         ("SELECT n FROM v /*+ OPTIONS('path' = 'other') */", "can only be applied to tables"),
-        ("SET 'table.exec.emit.early-fire.delay' = 'soon'; SELECT n FROM v", "is ignored"),
-        ("SET 'job.autoscaler.enabled' = 'perhaps'; SELECT n FROM v", "is ignored"),
         (
             "SELECT n FROM v WHERE JSON_QUERY('{}', 'lax $.a' RETURNING ARRAY<STRING> EMPTY OBJECT ON EMPTY) IS NULL",
             "Illegal on empty behavior",
@@ -165,5 +163,5 @@ fn select_star_omits_virtual_metadata_when_configured() {
         assert_eq!(scripts.rows(&query), [expected]);
     }
     assert_eq!(scripts.rows("SELECT * FROM (SELECT b.*, b.name FROM t AS a, t AS b)"), ["7, t"]);
-    scripts.changes_with_warning("SET 'table.column-expansion-strategy' = 'NONE'", "but found NONE");
+    scripts.assert_fails("SET 'table.column-expansion-strategy' = 'NONE'", "but found NONE");
 }

@@ -13,6 +13,7 @@ use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::snapshot::entry::EntryContent;
 use streamkeeper_dataflow::snapshot::manifest::{Manifest, StateEntry, VERSION};
+use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_dataflow::snapshot::state::StateKind;
 use streamkeeper_sql::config;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
@@ -527,11 +528,11 @@ fn incompatible_state_is_rejected_and_named() {
 #[test]
 fn embedded_sql_uses_the_plan_version_of_its_savepoint() {
     let directory = tempfile::tempdir().expect("a directory");
-    let build = |version: Option<&str>, savepoint: Option<&Path>| {
+    let build = |version: Option<u32>, savepoint: Option<&Path>| {
         let mut session = session(directory.path());
         session.set_restore_path(savepoint.map(Path::to_owned));
         if let Some(version) = version {
-            session.set(config::PLAN_VERSION, version).expect("a version");
+            session.fix_plan(PlanRecord::of_version(version)).expect("a version");
         }
 
         let script = "CREATE TABLE t (s STRING) WITH ('connector' = 'datagen');
@@ -544,7 +545,7 @@ fn embedded_sql_uses_the_plan_version_of_its_savepoint() {
         graph
     };
 
-    for version in ["0", "2"] {
+    for version in [0, 2] {
         let old = build(Some(version), None);
         let manifest = checkpoint(&old).encode().expect("a manifest");
         std::fs::write(directory.path().join("_metadata"), manifest).expect("written");

@@ -20,7 +20,7 @@ use streamkeeper_sql_parser::parser::parse_script;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::join_support::Random;
-use crate::script_support::Scripts;
+use crate::script_support::{RESTORE_VERSION_2, Scripts};
 
 fn spec(names: &[&str], retains_retractions: bool) -> WriteAheadSpec {
     WriteAheadSpec {
@@ -317,8 +317,6 @@ fn sink_converges_after_crashes_stops_rescales_reruns_and_spills() {
     }
 }
 
-const OLD_PLAN: &str = "SET 'table.plan.version' = '2'; SET 'table.exec.sink.upsert-materialize' = 'FORCE'";
-
 /// The warnings of an INSERT into an upsert sink, with a long checkpoint interval.
 fn warnings(settings: &str, query: &str) -> String {
     let mut scripts = Scripts::new(&format!("SET 'execution.checkpointing.interval' = '1 min'; {settings}"));
@@ -337,8 +335,9 @@ fn warnings(settings: &str, query: &str) -> String {
 
 #[test]
 fn plan_without_an_undo_log_warns_only_of_queries_that_are_not_replay_safe() {
+    let old_plan = format!("{RESTORE_VERSION_2} SET 'table.exec.sink.upsert-materialize' = 'FORCE'");
     let is_unsafe = |settings: &str, query| {
-        warnings(&format!("{OLD_PLAN}; {settings}"), query).contains("can retain stale rows")
+        warnings(&format!("{old_plan}; {settings}"), query).contains("can retain stale rows")
     };
     let sums = "SELECT id, SUM(n) FROM events GROUP BY id";
     let join = "SELECT a.id, b.n FROM cdc a JOIN cdc b ON a.n = b.id";
@@ -372,5 +371,5 @@ fn plan_without_an_undo_log_warns_only_of_queries_that_are_not_replay_safe() {
 
     // The warning names only the first cause, which here is the inexact retraction.
     let random_filter = "SELECT id, n FROM cdc WHERE RAND() > 0.5";
-    assert!(warnings(OLD_PLAN, random_filter).contains("(and 1 more"));
+    assert!(warnings(&old_plan, random_filter).contains("(and 1 more"));
 }

@@ -112,13 +112,17 @@ fn same_rows_are_late_in_each_destination() {
         assert_eq!(differences(&case, 1), "");
 
         for version in [0, 3] {
-            let case = Case::new(&format!("SET 'table.plan.version' = '{version}'; {setup}"), query);
+            let savepoint = format!("{EMPTY_SAVEPOINTS}/plan-version-{version}");
+            let case =
+                Case::new(&format!("SET 'execution.state-recovery.path' = '{savepoint}'; {setup}"), query);
             let sink = run(&case, Destination::Sink, 1).unwrap();
             let stream = run(&case, Destination::Stream, 1).unwrap();
             assert_eq!(stream.rows(), sink.rows(), "{query} at plan version {version}");
         }
     }
 }
+
+const EMPTY_SAVEPOINTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/empty-savepoints");
 
 const BATCH_MODE: &str = "SET 'execution.runtime-mode' = 'batch';";
 

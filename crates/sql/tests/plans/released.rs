@@ -1,5 +1,5 @@
 //! Checks that each released plan version still gives the graph, uids and state semantics that it gave in its
-//! release. A difference would lose the state of running jobs, or stop a rolling upgrade.
+//! release. A difference would lose the state of running jobs.
 //!
 //! `cases/plans/released.txt` has a hash for each case and version. `UPDATE_EXPECT=1` adds the missing ones, and
 //! never changes one. To see a difference, set `STREAMKEEPER_PLANS_DIR` in two commits, and compare the files.
@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::digest::fingerprint;
 use streamkeeper_test_rounds::sample;
@@ -67,7 +68,7 @@ fn plans_text(case: &Case, version: usize) -> String {
     let mut text = String::new();
     for parallelism in [1, 3] {
         let Ok(mut session) = case.session(parallelism) else { continue };
-        session.set("table.plan.version", &version.to_string()).unwrap();
+        session.fix_plan(PlanRecord::of_version(version as u32)).unwrap();
 
         text += &graph_text(graph_of(&mut session, &case.query));
         text += &graph_text(graph_of(&mut session, &format!("INSERT INTO sink {}", case.query)));

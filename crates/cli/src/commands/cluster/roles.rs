@@ -6,9 +6,11 @@ use std::sync::Arc;
 use clap::Args;
 use streamkeeper_cluster::Planner;
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 use streamkeeper_node::hosts::Hosts;
 use streamkeeper_node::roles::{ClusterProcess, Error, on_signal, say};
 use streamkeeper_node::sql::{SqlPlanner, postgres};
+use streamkeeper_sql::config::{PLAN_VERSION, explicit_plan_version};
 
 use super::configuration;
 use crate::Failure;
@@ -70,6 +72,7 @@ pub(crate) struct StandaloneArgs {
 /// Runs a JobManager until a termination signal arrives.
 pub(crate) fn job_manager(args: &RoleArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
+    check_plan_version(&config)?;
     run_until_signal(|| ClusterProcess::job_manager(&config, &planner))
 }
 
@@ -82,6 +85,7 @@ pub(crate) fn task_manager(args: &RoleArgs) -> Result<(), Failure> {
 /// Runs a whole cluster in this process until a termination signal arrives.
 pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
     let config = configuration(&args.role.set)?;
+    check_plan_version(&config)?;
     run_until_signal(|| {
         if args.hosts.is_empty() {
             return ClusterProcess::standalone(config, &args.data_dir, args.zookeeper_port, &planner);
@@ -89,6 +93,17 @@ pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
         let hosts = Hosts::new(&args.hosts, args.host.as_deref())?;
         ClusterProcess::on_hosts(config, &args.data_dir, args.zookeeper_port, &hosts, &planner)
     })
+}
+
+/// A JobManager's settings are the defaults of all jobs, so with an old plan version it could start none.
+fn check_plan_version(config: &Config) -> Result<(), Failure> {
+    match explicit_plan_version(config) {
+        Some(version) if version < LATEST_VERSION => Err(Failure::usage(format!(
+            "cannot start with '{PLAN_VERSION}' = '{version}', because new jobs always get plan version \
+             {LATEST_VERSION}. Remove the key from the cluster's configuration; existing jobs keep their versions"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 pub(super) fn planner(config: &Config, is_job_manager: bool) -> Arc<dyn Planner> {

@@ -49,6 +49,9 @@ pub(crate) fn for_rerun(spec: JobSpec, from: Option<&str>) -> JobSpec {
         next.configuration.insert(RECOVERY_PATH.to_owned(), from.to_owned());
         next.configuration.remove(CLAIM_MODE_KEY);
         next.configuration.remove(DEPRECATED_CLAIM_MODE_KEY);
+    } else {
+        // The job may have no state, and then gets the newest plan version.
+        next.configuration.remove(crate::plan_version::CONFIG_KEY);
     }
     next
 }

@@ -170,6 +170,10 @@ fn try_start(
         lock(&context.slots).health.directories.insert(job, location.directory.clone());
     }
 
+    for warning in graph.plan_info().into_iter().flat_map(|info| info.warnings()) {
+        tracing::warn!("job {job} ({}): {warning}", spec.name);
+    }
+
     let open = OpenJob {
         job,
         spec: serde_json::to_string(&sealed::spec_for_workers(&spec)?).map_err(|e| e.to_string())?,

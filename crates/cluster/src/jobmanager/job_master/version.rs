@@ -134,12 +134,6 @@ fn adopt_checkpoint_plan(context: &LeaderContext, recovered: &RecoveredJob, spec
 
     let record = plan_version::infer_unversioned_plan(&*context.planner, spec, &manifest);
     if record != plan_record(spec) {
-        tracing::warn!(
-            "job {} has plan version {}, so it keeps the results of the release that wrote its state; \
-             `streamkeeper info` lists what it lacks",
-            spec.name,
-            record.version
-        );
         plan_version::store(spec, &record);
     }
 }

@@ -65,7 +65,7 @@ impl JdbcTable {
             Some(rest) => mysql::Address::of_url(rest).map(|mut address| {
                 user.into_iter().for_each(|user| user.clone_into(&mut address.user));
                 address.password = password.or(address.password);
-                let zone = if rules.is_legacy {
+                let zone = if rules.is_legacy() {
                     None
                 } else {
                     zone::take_from_url(rest, &mut address, table.time_zone)
@@ -146,7 +146,7 @@ impl JdbcTable {
         written: &[Field],
     ) -> OperatorResult<StoredTable> {
         let stored = self.describe(session)?;
-        if !self.rules.is_legacy {
+        if !self.rules.is_legacy() {
             let checked = stored.check_types(written).map_err(DatabaseError::settings);
             checked.map_err(|e| self.operation_error("cannot write", e))?;
         }

@@ -4,6 +4,7 @@
 //! - `clause`: predicate pushdown; `condition`: one pushed-down comparison
 //! - `contents`: truncates a table, and replaces its rows
 //! - `database`: a table; `stored`: its real columns; `decoder`: converts its rows
+//! - `legacy`: the notations of older plan versions
 //! - `dialect`: the differences between databases, implemented by `postgres` and `mysql`
 //! - `postgres_writer`, `mysql_writer`: write rows; `copy_text`: PostgreSQL's `COPY` text format
 //! - `source`: scans a table; `scan_partitions`: partitioned scans
@@ -19,6 +20,7 @@ mod copy_text;
 mod database;
 mod decoder;
 mod dialect;
+mod legacy;
 mod lookup;
 mod mysql;
 mod mysql_lookup;
@@ -138,7 +140,7 @@ const OPTIONS: &[OptionSpec] = &[
     text("sink.max-retries", "3", "retries after transient database errors, with increasing backoff"),
     text(
         RELATED_TABLES,
-        "the job's tables; none in jobs from before 0.3.0",
+        "the job's tables; none below plan version 4",
         "`;`-separated tables whose changes the sink [waits for](#unique-and-foreign-keys)",
     ),
     text(LAG_TIMEOUT, "1 min", "how long a change waits for them; 12 times as long while input arrives"),

@@ -13,6 +13,7 @@ use streamkeeper_types::zone::Zone;
 use super::condition::{Constant, SqlBounds};
 use super::decoder::{Conversion, SelectedColumn};
 use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
+use super::legacy;
 use super::mysql_lookup::lookup_query;
 use super::mysql_target::MySqlTarget;
 use super::mysql_writer;
@@ -23,7 +24,7 @@ use crate::db::mysql::values::zone::{ServerZone, TimeRules, ZONE_VARIABLE};
 use crate::db::mysql::values::{
     Charset, Kind, LiteralWriter, ValueReader, ZeroDates, stored_type, write_text_literal,
 };
-use crate::db::values::{Moment, ReadRules, Row, StoredType, TextRows};
+use crate::db::values::{Conversions, Moment, ReadRules, Row, StoredType, TextRows};
 use crate::db::{DatabaseError, TargetServerType};
 
 /// Returns a row if the server rounds excess fractional digits of times.
@@ -42,8 +43,8 @@ impl MySql {
     pub(super) fn new(mut address: Address, zone: Option<Zone>, columns: &[Field], rules: ReadRules) -> Self {
         let has_instants =
             columns.iter().any(|column| matches!(column.data_type.kind, TypeKind::TimestampLtz(_)));
-        let fixes_offset = !rules.is_legacy && (has_instants || zone.is_some());
-        if rules.is_legacy && has_instants {
+        let fixes_offset = !rules.is_legacy() && (has_instants || zone.is_some());
+        if rules.is_legacy() && has_instants {
             address.settings.push("time_zone = '+00:00'".into());
         }
         if fixes_offset {
@@ -63,46 +64,11 @@ impl MySql {
     }
 
     /// The kind of a field's column. Warns if its times depend on a doubtful zone.
-    fn checked_kind(&self, table: &StoredTable, field: &Field) -> Kind {
+    fn checked_kind(table: &StoredTable, field: &Field) -> Kind {
         let kind =
             table.column(&field.name).map_or(Kind::Bytes, |column| Kind::of_column_type(&column.data_type));
         table.times.check_column(&table.name, field, &kind);
-
-        let zone = table.times.zone();
-        let is_instant = matches!(field.data_type.kind, TypeKind::TimestampLtz(_));
-        if self.rules.is_undecided && is_instant && kind == Kind::DateTime && zone != Zone::UTC {
-            table.warn_of_conversion(field, &format!("has local times in {zone}, where 0.2.0 used UTC"));
-        }
         kind
-    }
-
-    /// Whether a column is read as the server prints it. Warns if that matters, and the table does not say.
-    fn reads_server_text(&self, table: &StoredTable, field: &Field, kind: &Kind) -> bool {
-        if !self.rules.is_undecided {
-            return self.rules.is_legacy && !matches!(kind, Kind::Bits(_));
-        }
-        let Some(column) = table.column(&field.name) else { return false };
-        let is_string = matches!(field.data_type.kind, TypeKind::Char(_) | TypeKind::Varchar(_));
-        let is_bytes = matches!(field.data_type.kind, TypeKind::Binary(_) | TypeKind::Varbinary(_));
-
-        let has_other_notation = match column.stored_type {
-            StoredType::Float(None) if field.data_type.kind != TypeKind::Float => {
-                table.warn_of_conversion(field, "has all its digits, of which 0.2.0 read six");
-                false
-            }
-            StoredType::Instant(1..) if is_string => {
-                table.warn_of_conversion(field, "has no trailing zeros, unlike in 0.2.0");
-                false
-            }
-            StoredType::Float(_) => field.data_type.kind != TypeKind::Float,
-            StoredType::Double(_) => is_string,
-            _ if is_bytes => column.collation.as_deref().is_some_and(|name| !name.starts_with("utf8")),
-            _ => is_string && column.data_type.ends_with("zerofill"),
-        };
-        if has_other_notation {
-            table.warn_of_conversion(field, "has another notation than in CDC");
-        }
-        has_other_notation
     }
 
     /// The variable with the zone in which the sessions start.
@@ -144,14 +110,14 @@ impl Dialect for MySql {
     fn select(&self, table: &StoredTable, field: &Field) -> SelectedColumn {
         let name = quoted(&field.name);
         let mut reader = ValueReader {
-            kind: self.checked_kind(table, field),
+            kind: Self::checked_kind(table, field),
             charset: Charset::Utf8,
             zone: table.times.zone(),
             zero_dates: if self.address.zero_is_null { ZeroDates::Null } else { ZeroDates::Reject },
         };
 
         let sql = match (&reader.kind, &field.data_type.kind) {
-            (kind, declared) if self.reads_server_text(table, field, kind) => {
+            (kind, declared) if legacy::reads_mysql_text(self.rules.conversions, table, field, kind) => {
                 reader.kind = Kind::Bytes;
                 if *declared == TypeKind::Float { Kind::Float.select_sql(name) } else { name }
             }
@@ -264,13 +230,9 @@ impl Dialect for MySql {
 
     fn encoder(&self, table: &StoredTable, columns: &[Field]) -> Box<dyn Encoder> {
         for field in columns {
-            let kind = self.checked_kind(table, field);
-            let is_bytes = matches!(field.data_type.kind, TypeKind::Binary(_) | TypeKind::Varbinary(_));
-            if self.rules.is_undecided && is_bytes && matches!(kind, Kind::Bits(9..)) {
-                table.warn_of_conversion(field, "is written big-endian, but is read little-endian");
-            }
+            Self::checked_kind(table, field);
         }
-        let literals = LiteralWriter::new(table.times, self.rules.is_legacy || self.rules.is_undecided);
+        let literals = LiteralWriter::new(table.times, self.rules.conversions != Conversions::Current);
         Box::new(SqlTupleEncoder { targets: table.written_columns(columns), literals })
     }
 }

@@ -11,6 +11,7 @@ use super::condition::{Constant, SqlBounds};
 use super::copy_text::CopyTextEncoder;
 use super::decoder::{Conversion, SelectedColumn};
 use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
+use super::legacy;
 use super::postgres_lookup::lookup_query;
 use super::postgres_target::PostgresTarget;
 use super::postgres_writer;
@@ -19,7 +20,7 @@ use super::target::TargetDialect;
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Address, Connection, literal, quoted};
 use crate::db::postgres::values::{for_each_copy_value, output_settings, stored_type};
-use crate::db::values::{ReadRules, Row, StoredType, TextRows, split_type_parameters};
+use crate::db::values::{Conversions, ReadRules, Row, StoredType, TextRows, split_type_parameters};
 
 pub(super) struct Postgres {
     pub(super) address: Address,
@@ -32,29 +33,6 @@ impl Postgres {
         Box::new(PostgresSession { connection, output_settings, tables_without_copy: Vec::new() })
     }
 
-    /// Whether a column is read through its [`legacy_cast`]. Warns if that matters, and the table does not say.
-    fn casts_on_server(&self, table: &StoredTable, field: &Field) -> bool {
-        if !self.rules.is_undecided {
-            return self.rules.is_legacy;
-        }
-        let Some(column) = table.column(&field.name) else { return false };
-        let (type_name, lengths) = split_type_parameters::<u32>(&column.data_type);
-        let element_name = match legacy_cast(&field.data_type.kind).as_deref() {
-            Some("text") => type_name.as_str(),
-            Some("text[]") => type_name.trim_end_matches("[]"),
-            _ => return false,
-        };
-
-        match element_name {
-            "boolean" | "inet" => table.warn_of_conversion(field, "has another text than in CDC"),
-            "character" if lengths != [1] => {
-                table.warn_of_conversion(field, "is padded with spaces, which 0.2.0 removed")
-            }
-            _ => {}
-        }
-        matches!(element_name, "boolean" | "inet" | "xml")
-    }
-
     fn text_bounds(&self, column: &StoredColumn, value: &str) -> Option<SqlBounds> {
         let name = quoted(&column.name);
         let (type_name, _) = split_type_parameters::<usize>(&column.data_type);
@@ -62,27 +40,12 @@ impl Postgres {
             "text" | "character varying" => SqlBounds::exact(name, literal(value)),
             // Compare as `uuid` where possible, because a comparison as text cannot use an index.
             "uuid" if is_uuid(value) => SqlBounds::exact(name, format!("{}::uuid", literal(value))),
-            "character" | "bpchar" if !self.rules.is_legacy => SqlBounds::exact(name, literal(value)),
+            "character" | "bpchar" if !self.rules.is_legacy() => SqlBounds::exact(name, literal(value)),
             // The cast of these types differs from the text that is read.
-            "boolean" | "inet" | "xml" if !self.rules.is_legacy && !self.rules.is_undecided => return None,
+            "boolean" | "inet" | "xml" if self.rules.conversions == Conversions::Current => return None,
             _ => SqlBounds::exact(format!("{name}::text"), literal(value)),
         })
     }
-}
-
-/// The type to which 0.2.0 cast a column on the server.
-fn legacy_cast(kind: &TypeKind) -> Option<String> {
-    let name = match kind {
-        TypeKind::Char(_) | TypeKind::Varchar(_) => "text",
-        TypeKind::Binary(_) | TypeKind::Varbinary(_) => "bytea",
-        TypeKind::Date => "date",
-        TypeKind::Time(_) => "time",
-        TypeKind::Timestamp(_) => "timestamp",
-        TypeKind::TimestampLtz(_) => "timestamptz",
-        TypeKind::Array(element) => return Some(legacy_cast(&element.kind)? + "[]"),
-        _ => return None,
-    };
-    Some(name.to_owned())
 }
 
 /// Queries how `money` parses numbers, which depends on `lc_monetary`.
@@ -111,9 +74,7 @@ impl Dialect for Postgres {
 
     fn select(&self, table: &StoredTable, field: &Field) -> SelectedColumn {
         let mut sql = quoted(&field.name);
-        if self.casts_on_server(table, field)
-            && let Some(cast) = legacy_cast(&field.data_type.kind)
-        {
+        if let Some(cast) = legacy::postgres_cast(self.rules.conversions, table, field) {
             sql = format!("{sql}::{cast}");
         } else if matches!(field.data_type.kind, TypeKind::Array(_))
             && table.column(&field.name).is_some_and(|column| column.data_type == "box[]")

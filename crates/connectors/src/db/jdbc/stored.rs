@@ -7,7 +7,7 @@ use streamkeeper_formats::codec::shorten;
 use streamkeeper_types::schema::Field;
 
 use crate::db::mysql::values::zone::TimeRules;
-use crate::db::values::{Fit, LEGACY_CONVERSIONS, StoredType, write_text};
+use crate::db::values::{Fit, StoredType, write_text};
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct StoredTable {
@@ -52,15 +52,6 @@ impl StoredTable {
             return exact;
         }
         self.columns.iter().find(|column| column.name.to_lowercase() == name.to_lowercase())
-    }
-
-    /// Warns that a column's values differ from those of 0.2.0, or from those of CDC.
-    pub(super) fn warn_of_conversion(&self, field: &Field, difference: &str) {
-        notice::warn(format_args!(
-            "table {}: column `{}` {difference}. Set '{}' to 'true' for the values of 0.2.0, or to 'false' for \
-             those of CDC",
-            self.name, field.name, LEGACY_CONVERSIONS.name
-        ));
     }
 
     /// Checks that the table can store values of the declared types.

@@ -6,34 +6,32 @@ use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::text::number::parse_i64;
-use streamkeeper_types::text::time::{TimestampFormat, to_epoch};
+use streamkeeper_types::text::time::to_epoch;
 use streamkeeper_types::zone::Zone;
 
+use super::Fit;
+use super::legacy::{Conversions, push_replacement};
 use super::moment::{Moment, time_of_day};
 use super::number::Number;
-use super::{Fit, LEGACY_CONVERSIONS};
 
 /// A table's options for values that do not fit their columns.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReadRules {
     /// How to handle dates and timestamps outside a column's range.
     pub(crate) infinity: InfinityMode,
-    /// Whether [`LEGACY_CONVERSIONS`] is true.
-    pub(crate) is_legacy: bool,
-    /// Whether that option is unset. The script may then rely on the notations of 0.2.0.
-    pub(crate) is_undecided: bool,
+    pub(crate) conversions: Conversions,
 }
 
 impl ReadRules {
-    pub(crate) const STRICT: Self =
-        Self { infinity: InfinityMode::Fail, is_legacy: false, is_undecided: false };
+    pub(crate) const STRICT: Self = Self { infinity: InfinityMode::Fail, conversions: Conversions::Current };
 
     pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
-        Ok(Self {
-            infinity: InfinityMode::of(options)?,
-            is_legacy: options.bool(LEGACY_CONVERSIONS.name, false)?,
-            is_undecided: options.get(LEGACY_CONVERSIONS.name).is_none(),
-        })
+        Ok(Self { infinity: InfinityMode::of(options)?, conversions: Conversions::of(options)? })
+    }
+
+    /// Whether the table has [`Conversions::Version3`].
+    pub(crate) fn is_legacy(self) -> bool {
+        self.conversions == Conversions::Version3
     }
 
     /// Appends a scalar to the column `name`. A timestamp without an offset is in UTC.
@@ -56,15 +54,7 @@ impl ReadRules {
             // The mode has its own warning.
             return self.infinity.push(column, name, text).then_some(Fit::Exact);
         }
-        if !self.is_legacy {
-            return None;
-        }
-
-        if let Column::Boolean(column) = column {
-            column.values.push(false);
-            return Some(Fit::Replaced);
-        }
-        (column.push_number(text) || column.push_time(text, TimestampFormat::Sql)).then_some(Fit::Replaced)
+        if self.is_legacy() { push_replacement(column, text) } else { None }
     }
 }
 

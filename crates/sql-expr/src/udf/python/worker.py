@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, NamedTuple, get_type_hints
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
-    from typing import Any, BinaryIO, NoReturn, Self
+    from typing import Any, BinaryIO, NoReturn
 
     Convert = Callable[[Any], Any] | None
 

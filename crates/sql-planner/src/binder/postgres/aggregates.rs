@@ -29,7 +29,7 @@ use crate::binder::extended_frame::take_exclusion;
 use crate::binder::extraction::{Order, visit_own_expressions};
 use crate::binder::scope::Scope;
 use crate::binder::select::{SelectListExpr, SelectListItem, has_aggregate};
-use crate::plan::features::Feature;
+use crate::plan::legacy::PlanChange;
 
 /// A type with the scale of a `numeric` without a precision, whose trailing zeros are printed.
 const PADDED_NUMERIC: &str = "numeric(37, 16)";
@@ -318,7 +318,7 @@ impl Binder<'_> {
         }
 
         let value = value.map(|value| self.scalar(value, scope)).transpose()?;
-        let keeps_padding = self.names.settings().features.has(Feature::PostgresColumns)
+        let keeps_padding = self.names.settings().features.includes(PlanChange::PostgresColumns)
             && value.as_ref().is_some_and(|value| fits_padded_numeric(name, &value.data_type().kind));
         let pg_type = value.map_or(PgType::Unknown, |value| PgType::of(&value.data_type().kind));
         let missing = || {

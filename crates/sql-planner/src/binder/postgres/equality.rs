@@ -14,7 +14,7 @@ use streamkeeper_sql_expr::spec::AggregateCall;
 
 use crate::binder::Binder;
 use crate::binder::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan};
-use crate::plan::features::Feature;
+use crate::plan::legacy::PlanChange;
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column};
 
 impl Binder<'_> {
@@ -33,7 +33,7 @@ impl Binder<'_> {
     }
 
     pub(in crate::binder) fn has_float_keys(&self) -> bool {
-        self.is_postgres && self.names.settings().features.has(Feature::PostgresFloatKeys)
+        self.is_postgres && self.names.settings().features.includes(PlanChange::PostgresFloatKeys)
     }
 
     /// Binds `left = right` for an implicit comparison, such as that of IN or USING.

@@ -78,7 +78,7 @@ impl Binder<'_> {
         let columns = relation.start..relation.start + relation.len;
         let has_column = |name: &str| scope.schema[columns.clone()].iter().any(|column| column.name == name);
         // The relation's name may also be a column of another relation. Earlier releases resolve it to that
-        // column, so it denotes the whole row only in plan versions with `Feature::PostgresResults`.
+        // column, so it denotes the whole row only in plan versions with `PlanChange::PostgresResults`.
         let is_named = self.whole_rows.contains(&name) && !has_column(&name) && self.has_postgres_results();
         let is_read = is_named || self.whole_rows.contains(&wildcard_key(&name));
         if !is_read || has_column(WHOLE_ROW) || columns.end != plan.schema.len() {

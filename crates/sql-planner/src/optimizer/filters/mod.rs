@@ -19,7 +19,8 @@ use super::calc::{MAX_DEPTH, calc_over, duplicated_nodes, max_depth, partition_p
 use super::sharing::{TopDownRule, Walk};
 use super::top_n::plan_rank;
 use crate::plan::columns::RowDependency;
-use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::features::PlanFeatures;
+use crate::plan::legacy::PlanChange;
 use crate::plan::{Node, Plan, PlanRef, Schema};
 
 /// A condition stays above a projection if moving it below would repeat more expression nodes than this. Each
@@ -136,7 +137,7 @@ impl FilterPushdown {
         }
 
         let depth_budget = MAX_DEPTH.saturating_sub(max_depth(projection));
-        let node_budget = if !self.features.has(Feature::DeepViews) {
+        let node_budget = if !self.features.includes(PlanChange::DeepViews) {
             usize::MAX
         } else if projection.iter().any(ScalarExpr::can_fail) {
             MAX_DUPLICATED_GUARD_NODES

@@ -11,8 +11,9 @@ use crate::optimizer::estimates::{
     ColumnEstimate, Estimator, fan_out, join_selectivity, key_domain, max_combinations,
 };
 use crate::plan::column;
-use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::features::PlanFeatures;
 use crate::plan::join_keys::split_equality;
+use crate::plan::legacy::PlanChange;
 
 /// The cost of storing a row of the smaller input, relative to the cost of a lookup.
 const BUILD_COST: f64 = 2.0;
@@ -82,7 +83,7 @@ impl CostModel {
             model.factors.push((1 << position, clamped_ln(rows)));
         }
 
-        let measures_keys = features.has(Feature::ManyToManyEstimates);
+        let measures_keys = features.includes(PlanChange::ManyToManyEstimates);
         for predicate in &graph.predicates {
             let relations = predicate.weakened_at.unwrap_or(predicate.required);
             let rows = members(relations).map(|at| model.relation_rows[at]).fold(f64::INFINITY, f64::min);

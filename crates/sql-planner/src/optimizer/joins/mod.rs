@@ -28,6 +28,7 @@ use super::estimates::Estimator;
 use super::sharing::common_subplans;
 use crate::plan::digest::input_digest;
 use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::legacy::PlanChange;
 use crate::plan::{Plan, PlanRef};
 
 /// Reorders the joins of a job's plans. Returns whether any join order has changed.
@@ -79,7 +80,7 @@ impl Reordering<'_, '_> {
         if graph.relations.len() < 3 || graph.compares_times() {
             return as_written;
         }
-        if self.features.has(Feature::ManyToManyEstimates) {
+        if self.features.includes(PlanChange::ManyToManyEstimates) {
             graph.keys = RelationKeys::new(&graph);
         }
 

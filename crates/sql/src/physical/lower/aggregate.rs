@@ -10,6 +10,7 @@ use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
 use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::fields;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 
 use super::Lowering;
 use super::stream::Stream;
@@ -23,7 +24,7 @@ impl Lowering<'_> {
     /// call's state, and selects the state's layout.
     pub(super) fn aggregate_calls(&self, input: &Plan, calls: &[AggregateCall]) -> Vec<AggregateCall> {
         let mut calls = meaning::with_origins(input, calls);
-        if self.config.features.has(Feature::ExactFloatSums) {
+        if self.config.features.includes(PlanChange::ExactFloatSums) {
             for call in calls.iter_mut().filter(|call| sums_floats(call)) {
                 call.origin.insert_str(0, EXACT_ORIGIN_PREFIX);
             }

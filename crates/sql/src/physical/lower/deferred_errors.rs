@@ -7,7 +7,7 @@ use streamkeeper_sql_expr::expr::{ExprRef, ScalarExpr};
 use streamkeeper_sql_operators::calc::FailedRowMatch;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::versions::update_key;
 use streamkeeper_sql_planner::plan::{Node, Plan};
 
@@ -138,7 +138,7 @@ impl Lowering<'_> {
         changes: &Request,
     ) -> Result<Option<FailedRowMatch>, SqlError> {
         // The consumers in older plans match a retraction by all its values.
-        if !self.config.features.has(Feature::UpsertKeys) {
+        if !self.config.features.includes(PlanChange::UpsertKeys) {
             return Ok(None);
         }
         if let Some(key) = &changes.delete_key {

@@ -6,7 +6,7 @@ use streamkeeper_sql_expr::expr::failed_results::{OnFailure, ResultFailure, TOLE
 use streamkeeper_sql_expr::spec::AggregateCall;
 use streamkeeper_sql_operators::result_screen::ResultScreenSpec;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::{Node, Plan, fields};
 use streamkeeper_types::schema::Field;
 
@@ -19,7 +19,7 @@ impl Lowering<'_> {
         let (calls, first) = plan.aggregate_calls();
         // Without its row, a scalar subquery is NULL. That is harmless only in a comparison, which is the one use
         // of SINGLE_VALUE without keys that can fail in a plan with lazy errors.
-        let is_compared = first == 0 && self.config.features.has(Feature::LazySubqueryErrors);
+        let is_compared = first == 0 && self.config.features.includes(PlanChange::LazySubqueryErrors);
         if !is_compared && calls.iter().any(|call| call.function == AggregateFunction::SingleValue) {
             return Vec::new();
         }

@@ -8,8 +8,8 @@ use streamkeeper_sql_operators::join::{ChangeHandling, Netting};
 use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
 use streamkeeper_sql_planner::plan::exists_extremes::compares_with_extreme;
-use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::keys::partition_columns;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::subquery_summaries::compares_with_summary;
 
 use super::Lowering;
@@ -19,7 +19,9 @@ impl Lowering<'_> {
     pub(super) fn change_handling(&self, plan: &Plan) -> ChangeHandling {
         let mut handling = ChangeHandling::default();
         let inputs = plan.inputs();
-        if !self.config.features.has(Feature::UpsertKeys) || !inputs.iter().any(|input| is_changelog(input)) {
+        if !self.config.features.includes(PlanChange::UpsertKeys)
+            || !inputs.iter().any(|input| is_changelog(input))
+        {
             return handling;
         }
 

@@ -14,8 +14,8 @@ use streamkeeper_sql_operators::project::Project;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
 use streamkeeper_sql_planner::plan::digest::{expressions, fingerprint};
-use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::join_keys::{JoinKeys, computed_keys};
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::{Plan, all_columns, fields};
 use streamkeeper_types::schema::Field;
 
@@ -63,7 +63,7 @@ impl Lowering<'_> {
     /// The keys of a join, if at least one is computed and the plan version supports computed keys.
     pub(super) fn computed_keys(&self, plan: &Plan) -> Option<JoinKeys> {
         let keys = computed_keys(plan)?;
-        self.config.features.has(Feature::ComputedJoinKeys).then_some(keys)
+        self.config.features.includes(PlanChange::ComputedJoinKeys).then_some(keys)
     }
 
     pub(super) fn keyed_join(

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_planner::plan::digest::digest;
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Node, Plan};
 
@@ -71,7 +71,7 @@ impl Lowering<'_> {
                 && key_only_retractions(plan, &key).is_some()
             {
                 if needed_whole.contains(&digest(plan)) {
-                    if !self.config.features.has(Feature::SeparateKeyDeletes) || !needs_copy(plan) {
+                    if !self.config.features.includes(PlanChange::SeparateKeyDeletes) || !needs_copy(plan) {
                         break;
                     }
                     self.usage.share(input);

@@ -54,7 +54,7 @@ use streamkeeper_sql_expr::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_planner::plan::digest::{canonical_text, digest, fingerprint};
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Node, Plan, Table, changelog};
 use streamkeeper_types::filter::Filter;
@@ -76,6 +76,7 @@ use super::node::{Implementation, OperatorSettings, Pacing, PhysicalNode, Source
 use super::pacing::requires_alignment;
 use crate::analysis::copy_ttl::DeleteNeeds;
 use crate::analysis::delivery::Delivery;
+use crate::analysis::legacy;
 use crate::analysis::mirrors::snapshot_id;
 use crate::analysis::pushdown::InListPredicate;
 use crate::analysis::rank_limit::RankLimit;
@@ -105,7 +106,7 @@ pub(crate) fn lower(
         Vec::from_iter(jobs.iter().map(|job| PlannerConfig { parallelism: 1, ..job.config.clone() }));
     let mut lowering = Lowering::new(graph, config, readers, ctx);
     lowering.hosted_sink_count = sinks().filter(|(sink, _)| sink.table.jar.is_some()).count();
-    if config.features.has(Feature::RelatedTables) {
+    if config.features.includes(PlanChange::RelatedTables) {
         lowering.related_tables = RelatedTables::new(sinks().map(|(sink, _)| sink));
     }
 
@@ -253,8 +254,9 @@ impl<'a> Lowering<'a> {
     ) -> Self {
         let mut plan = PhysicalPlan::default();
         plan.info.record = config.plan_record.clone();
-        plan.info.withheld_features =
-            config.features.withheld().map(|feature| feature.description().to_owned()).collect();
+        plan.info.withheld_features = config.features.withheld().map(str::to_owned).collect();
+        let corrections = config.features.missing_changes().filter(|change| change.is_correction());
+        plan.info.missing_corrections = corrections.map(|change| change.description().to_owned()).collect();
 
         Self {
             graph,
@@ -404,13 +406,7 @@ impl<'a> Lowering<'a> {
         if let Some(quorum) = &self.config.zookeeper_quorum {
             streamkeeper_connectors::table::default_to_quorum(&mut descriptor.options, quorum);
         }
-        // A retraction must repeat the values that the job's state and sinks already have.
-        if let Some(option) = table.capabilities().legacy_conversions_option
-            && table.jar.is_none()
-            && !self.config.features.has(Feature::DatabaseConversions)
-        {
-            descriptor.options.entry(option.to_owned()).or_insert_with(|| "true".to_owned());
-        }
+        descriptor.options.extend(legacy::conversions_option(table, self.config.features));
         TableDescriptor { warnings, time_zone: self.ctx.time_zone, ..descriptor }
     }
 
@@ -435,7 +431,7 @@ impl<'a> Lowering<'a> {
     /// The uid of the operator `kind` of a plan node.
     fn plan_uid(&mut self, kind: OperatorKind, plan: &Plan, inputs: &[&str]) -> String {
         let is_too_large = plan.size().tree_nodes > MAX_CANONICAL_NODES;
-        if is_too_large && self.config.features.has(Feature::DeepViews) {
+        if is_too_large && self.config.features.includes(PlanChange::DeepViews) {
             return self.uid(kind, &digest(plan), inputs);
         }
         self.uid(kind, &canonical_text(plan), inputs)

@@ -20,8 +20,8 @@ use streamkeeper_sql_parser::parser::OnConflict;
 use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
 use streamkeeper_sql_planner::plan::describe::{at, describe};
 use streamkeeper_sql_planner::plan::digest::{fields_text, table_text};
-use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::fields;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
 use streamkeeper_sql_planner::plan::versions::projected_table;
 use streamkeeper_sql_planner::plan::{Node, Plan};
@@ -30,7 +30,7 @@ use streamkeeper_types::ConnectorError;
 use super::stream::{HashPartitioning, Stream};
 use super::{Lowering, Request};
 use crate::analysis::copied_columns::key_only_retractions;
-use crate::analysis::delivery::{Delivery, SinkKind};
+use crate::analysis::delivery::{Delivery, SinkKind, continues_changelog};
 use crate::analysis::tables::metadata_column;
 use crate::physical::added_columns::narrower_materializers;
 use crate::physical::kind::OperatorKind;
@@ -67,13 +67,14 @@ impl Lowering<'_> {
     /// Warns if the sink can lose rows, or retain deleted ones.
     fn report_risks(&mut self, sink: &SinkPlan, delivery: &Delivery) {
         let name = sink.table.name();
-        let has_upsert_keys = self.config.features.has(Feature::UpsertKeys);
+        let is_protected = self.config.features.includes(PlanChange::UpsertKeys)
+            && !continues_changelog(&sink.plan, self.config);
         if delivery.may_lose_rows {
             let cause = format!(
                 "Sink '{name}' can lose rows: the changes of one primary key can reach it out of order, and it has \
                  no materializer"
             );
-            if has_upsert_keys {
+            if is_protected {
                 self.config
                     .warnings
                     .add(format!("{cause}. RESET 'table.exec.sink.upsert-materialize' to add one"));
@@ -82,7 +83,7 @@ impl Lowering<'_> {
             }
         }
 
-        if has_upsert_keys {
+        if is_protected {
             return;
         }
 
@@ -120,7 +121,7 @@ impl Lowering<'_> {
         stream: Stream,
     ) -> Stream {
         let mut specification = format!("{on_conflict:?}");
-        if self.config.features.has(Feature::UpsertKeys) {
+        if self.config.features.includes(PlanChange::UpsertKeys) {
             // The key is part of the uid, so that a sink with another primary key does not inherit the state.
             specification += &format!(" {:?}", delivery.key);
         }
@@ -176,7 +177,7 @@ impl Lowering<'_> {
         delivery.kind == SinkKind::Upsert
             && changelog::is_changelog(&sink.plan)
             && !delivery.may_lose_rows
-            && self.config.features.has(Feature::UpsertKeys)
+            && self.config.features.includes(PlanChange::UpsertKeys)
     }
 
     /// Appends the operator that merges the old and the new row of each update into one upsert. The stream

@@ -16,6 +16,7 @@ use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
 use streamkeeper_sql_planner::plan::digest::{digest, table_text};
 use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::table::StreamInput;
 use streamkeeper_sql_planner::plan::{Plan, Table};
@@ -184,7 +185,7 @@ impl Lowering<'_> {
 
     /// Whether the scan of a bounded table emits no watermark before its end.
     fn waits_for_snapshot(&self, scan: &Plan, table: &Table) -> bool {
-        self.config.features.has(Feature::SharedReaders)
+        self.config.features.includes(PlanChange::SharedReaders)
             && table.capabilities().is_cdc
             && self.usage.watermark_columns.field(scan).is_none()
     }
@@ -209,7 +210,7 @@ impl Lowering<'_> {
         if !table.capabilities().reads_files || !table.is_changelog() {
             return false;
         }
-        if self.config.features.has(Feature::OrderedChangeFiles) {
+        if self.config.features.includes(PlanChange::OrderedChangeFiles) {
             return true;
         }
 

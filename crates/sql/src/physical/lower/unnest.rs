@@ -4,8 +4,8 @@ use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::spec::UnnestSpec;
 use streamkeeper_sql_operators::unnest::Unnest;
 use streamkeeper_sql_parser::error::SqlError;
-use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::keys::Keys;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::{Plan, changelog, fields};
 
 use super::Lowering;
@@ -42,7 +42,7 @@ impl Lowering<'_> {
         let is_unrepeatable = spec.changelog && !is_repeatable(collection);
         // Only an upsert key lets one retraction stand for all rows of a nondeterministic call.
         let has_key =
-            || self.config.features.has(Feature::UpsertKeys) && !Keys::of(input).upsert().is_empty();
+            || self.config.features.includes(PlanChange::UpsertKeys) && !Keys::of(input).upsert().is_empty();
         let can_withhold = !spec.changelog || (need_before && (!is_unrepeatable || has_key()));
         let failed_row_columns = can_withhold.then(|| collection.columns());
         let node = self.operator_node(plan, OperatorKind::Correlate, move |_| {

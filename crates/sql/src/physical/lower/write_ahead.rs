@@ -11,7 +11,7 @@ use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_operators::write_ahead::{UndoScope, WriteAhead, WriteAheadSpec};
 use streamkeeper_sql_planner::plan::Table;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::replay::is_replay_safe;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::versions::projected_table;
@@ -34,7 +34,7 @@ impl Lowering<'_> {
         let is_keyed = matches!(delivery.kind, SinkKind::Upsert | SinkKind::KeyedRetract);
         let has_no_checkpoints =
             self.config.write_ahead.checkpoint_interval.is_some_and(|time| time.is_zero());
-        if !is_keyed || has_no_checkpoints || !self.config.features.has(Feature::UpsertWriteAhead) {
+        if !is_keyed || has_no_checkpoints || !self.config.features.includes(PlanChange::UpsertWriteAhead) {
             return None;
         }
 
@@ -68,7 +68,7 @@ impl Lowering<'_> {
         if let Some(spec) = self.write_ahead_spec(sink, delivery, has_committer) {
             let scope = self.undo_scope(sink, delivery);
             is_reverted = scope.is_some();
-            if self.config.features.has(Feature::UpsertWriteAhead) {
+            if self.config.features.includes(PlanChange::UpsertWriteAhead) {
                 writer_keys.take_if(|keys| *keys == spec.primary_key);
                 if spec.has_merged_updates {
                     self.plan.nodes[stream.last].undo_scope = scope;

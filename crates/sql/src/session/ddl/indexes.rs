@@ -9,7 +9,7 @@ use streamkeeper_sql_parser::parser::postgres::rules::{Index, TableRules, unused
 use streamkeeper_sql_parser::parser::{CreateIndex, folded};
 use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
 use streamkeeper_sql_planner::catalog::{CatalogTable, ObjectPath};
-use streamkeeper_sql_planner::plan::features::Feature;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 
 use super::names::last_part;
 use super::rejection;
@@ -23,7 +23,8 @@ fn has_computed_column(table: &CatalogTable, index: &Index) -> bool {
 impl Session {
     pub(super) fn create_index(&mut self, create: &CreateIndex) -> Result<()> {
         let path = self.find_relation(&create.table)?;
-        let can_store = self.plain_key(&path).is_some() && self.features().has(Feature::PostgresColumns);
+        let can_store =
+            self.plain_key(&path).is_some() && self.features().includes(PlanChange::PostgresColumns);
         match &create.index {
             Some(index)
                 if can_store && (index.is_unique || !has_computed_column(&self.table_at(&path)?, index)) =>

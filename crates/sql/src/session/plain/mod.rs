@@ -70,9 +70,6 @@ use crate::local_tables::{TableKey, configure_memory};
 use crate::physical::lower::lower_plain_table;
 use crate::session_rows::SessionRows;
 
-/// The lowest plan version at which every cluster process supports plain tables.
-const MIN_PLAN_VERSION: u32 = 3;
-
 /// An action on the rows of a plain table in a cluster. A statement requests it in addition to its catalog
 /// change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -197,14 +194,8 @@ impl Session {
     /// Plans the job that holds the rows of a plain table.
     ///
     /// # Errors
-    /// When the session has no such table, or the plan version is too old.
+    /// When the session has no such table.
     pub fn plain_table_job(&self, name: &TableName) -> Result<PlannedJob> {
-        if self.plan_record().version < MIN_PLAN_VERSION {
-            return Err(to_validation_error(
-                "a table without a connector cannot store rows while a process of an earlier release is in the \
-                 cluster: finish the upgrade first",
-            ));
-        }
         let path = permanent_path(&name.database, &name.name);
         let table = match &*self.catalog.find(&path, Span::empty())? {
             CatalogObject::Table(table) if table.is_plain() => table.stored_in(Storage::Cluster),

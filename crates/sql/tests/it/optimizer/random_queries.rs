@@ -48,7 +48,7 @@ fn check_random_query(seed: u64) -> bool {
         replay.decisions.insert("planned".to_owned(), String::new());
         scripts.session.fix_plan(replay).unwrap();
     }
-    let rules = Feature::rules().filter_map(Feature::rule_name);
+    let rules = Feature::ALL.iter().map(|rule| rule.rule_name());
     let subset = rules.filter(|_| generator.one_in(3)).collect::<Vec<_>>().join(";");
     assert_eq!(scripts.rows(&without(&subset)), expected, "{}", without(&subset));
     !expected.is_empty()

@@ -34,7 +34,10 @@ fn stored_join_order_survives_changed_statistics() {
     reuse_plan_record(&mut scripts, &first);
     assert_eq!(plan_job(&mut scripts, QUERY).graph.fingerprint(), first.fingerprint());
 
-    for version in LAST_UNRECORDED_VERSION + 1..=LATEST_VERSION {
+    let mut oldest = first.plan_info().unwrap().record.clone();
+    oldest.version = LAST_UNRECORDED_VERSION + 1;
+    scripts.session.fix_plan(oldest.clone()).unwrap();
+    for version in oldest.version..=LATEST_VERSION {
         scripts.session.set("table.plan.version", &version.to_string()).unwrap();
         let moved = plan_job(&mut scripts, QUERY).graph;
         assert_eq!(join_states(&moved), join_states(&first), "at version {version}");

@@ -8,6 +8,7 @@ use streamkeeper_sql::config;
 use streamkeeper_sql::session::{Session, StatementResult};
 use streamkeeper_sql_parser::parser::parse_script;
 
+use crate::script_support::RESTORE_VERSION_2;
 use crate::session::run_job_on;
 
 const SETUP: &str = "
@@ -101,11 +102,7 @@ fn write_times_are_stored_only_with_a_ttl_and_not_at_released_plan_versions() {
         "o SELECT k, COUNT(DISTINCT n) FROM a GROUP BY k".to_owned(),
         "keyed SELECT k, n FROM a ON CONFLICT DO DEDUPLICATE".to_owned(),
     ];
-    let settings = [
-        ("", true),
-        ("SET 'table.plan.version' = '2';", false),
-        ("SET 'table.exec.state.ttl' = '0';", false),
-    ];
+    let settings = [("", true), (RESTORE_VERSION_2, false), ("SET 'table.exec.state.ttl' = '0';", false)];
     for insert in inserts {
         for (setting, expected) in settings {
             let manifest = final_manifest(&format!("{setting} INSERT INTO {insert}"));

@@ -90,7 +90,7 @@ use crate::db::cdc::{
 };
 use crate::db::mysql::client::Address;
 use crate::db::mysql::values::zone;
-use crate::db::values::LEGACY_CONVERSIONS;
+use crate::db::values::{Conversions, LEGACY_CONVERSIONS};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
@@ -202,11 +202,11 @@ fn parse_settings(
 
     let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
     let mut projection = CdcProjection::new(table, request, None, has_kinds)?;
-    projection.rules.is_legacy = options.bool(LEGACY_CONVERSIONS.name, false)?;
+    projection.rules.conversions = Conversions::of(options)?;
 
     let mut address = address(&table.name, options)?;
     let mut zone = zone.transpose()?;
-    if zone.is_none() && !projection.rules.is_legacy {
+    if zone.is_none() && !projection.rules.is_legacy() {
         zone = zone::take_from_url(&parameters_url(options), &mut address, table.time_zone);
     }
     for name in &address.ignored {

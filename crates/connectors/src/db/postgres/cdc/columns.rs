@@ -77,7 +77,7 @@ impl Settings {
         let arrays =
             projection.columns.iter().filter(|field| matches!(field.data_type.kind, TypeKind::Array(_)));
         let names = Vec::from_iter(arrays.map(|field| literal(&field.name)));
-        if names.is_empty() || projection.rules.is_legacy {
+        if names.is_empty() || projection.rules.is_legacy() {
             return Ok(());
         }
 

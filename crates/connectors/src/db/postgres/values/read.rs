@@ -13,7 +13,7 @@ use crate::db::values::{Fit, ReadRules};
 /// `lc_monetary` stays, because it defines the unit of the stored amounts.
 pub(crate) fn output_settings(scope: &str, rules: ReadRules) -> String {
     let bytes = format!("SET {scope} bytea_output = hex");
-    if rules.is_legacy {
+    if rules.is_legacy() {
         return bytes;
     }
     format!("{bytes}; SET {scope} extra_float_digits = 3; SET {scope} IntervalStyle = postgres")

@@ -1,8 +1,6 @@
-//! Binds the legacy calls `` `$PG name`(…) ``, which earlier releases wrote into the INSERTs of PostgreSQL
-//! clients.
+//! Binds the calls `` `$PG name`(…) ``, which release dfbc00b4 wrote into the job specs of PostgreSQL clients.
 //!
-//! Stored job specs contain these calls, so their plans must not change. New statements use
-//! [`crate::expr::postgres`].
+//! Only a job with state of an older plan version can contain them. Their plans must not change.
 
 use streamkeeper_types::schema::{DataType, TypeKind};
 
@@ -13,7 +11,7 @@ use crate::expr::{
 };
 
 /// Name prefix of the functions with PostgreSQL semantics.
-pub const PREFIX: &str = "$PG ";
+pub(super) const PREFIX: &str = "$PG ";
 
 const DAY_MS: i64 = 86_400_000;
 
