@@ -169,16 +169,6 @@ impl Cluster {
             .await
     }
 
-    /// The `details` that each live JobManager and TaskManager has published, or null for one without any.
-    ///
-    /// # Errors
-    /// [`Error::ZooKeeper`].
-    pub async fn member_details(&self) -> Result<Vec<Value>> {
-        let found = self.zookeeper().get_many(self.member_paths().await?).await?;
-        let documents = found.iter().flatten().filter_map(|(text, _)| decode::<Value>(text).ok());
-        Ok(documents.map(|document| document["details"].clone()).collect())
-    }
-
     /// The ephemeral znodes of the live JobManagers and TaskManagers.
     pub(crate) async fn member_paths(&self) -> Result<Vec<String>> {
         let mut paths = Vec::new();

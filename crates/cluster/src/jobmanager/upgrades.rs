@@ -184,7 +184,7 @@ impl JobManagerHandle {
             }
         }
         plan_version::inherit(&mut next, &record)
-            .map_err(|error| Error::InvalidJob { job: current.name.clone(), reason: error.to_string() })?;
+            .map_err(|error| Error::invalid_job(current.name.clone(), error.to_string()))?;
         Ok(next)
     }
 

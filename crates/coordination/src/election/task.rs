@@ -78,7 +78,7 @@ impl Election {
         Self::start_with_details(cluster, candidate, Value::Null)
     }
 
-    /// As [`Self::start`], and publishes `details` for [`Cluster::member_details`].
+    /// As [`Self::start`], and publishes `details` in the candidate's znode.
     ///
     /// # Errors
     /// As [`Self::start`].

@@ -73,8 +73,6 @@ pub(super) struct Analysis<'a> {
     pub(super) mixed_targets: &'a BTreeSet<String>,
     /// The ids of the other running jobs, by the address of each table that they write.
     pub(super) other_writers: BTreeMap<String, String>,
-    /// Whether all processes of the cluster support backfills.
-    pub(super) is_supported: bool,
     pub(super) scope: BackfillScope,
     /// The id for a new generation.
     pub(super) generation: String,
@@ -122,7 +120,7 @@ impl Analysis<'_> {
             if is_table && self.refuse_gaps(&next, &graph, &mut changes)? {
                 continue;
             }
-            if is_table || !self.is_supported {
+            if is_table {
                 break;
             }
 
@@ -244,9 +242,7 @@ impl Analysis<'_> {
                 let sibling = writers[&sink.address].iter().find(|other| other.name != sink.name);
                 let other_job = self.other_writers.get(&sink.address).map(|job| format!("job {job}"));
                 let other_writer = sibling.map(|sibling| format!("sink {}", sibling.name)).or(other_job);
-                if !self.is_supported {
-                    change.refuse("a process of the cluster runs a release without backfills");
-                } else if let Some(writer) = other_writer
+                if let Some(writer) = other_writer
                     && self.has_written(sink, change)
                 {
                     change.refuse(&format!(

@@ -35,9 +35,6 @@ use crate::plan_version::{self, generations};
 use crate::planner::{JobPlan, ReplicationSlot};
 use crate::tables::{TableMarker, generation};
 
-/// The first plan version whose processes can run backfills, for jobs of any version.
-const BACKFILL_VERSION: u32 = 4;
-
 /// How long an upgrade waits for the previous one to switch versions.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -201,7 +198,6 @@ impl JobManagerHandle {
             read_progress: &|| self.read_source_progress(&store, &id, &old.graph),
             mixed_targets: &planned.mixed_targets,
             other_writers: if is_table { BTreeMap::new() } else { self.other_writers(&id)? },
-            is_supported: is_table || self.supports_backfills()?,
             scope,
             generation: generation::random_id(),
         };
@@ -247,11 +243,6 @@ impl JobManagerHandle {
             }
             _ => Ok(Vec::new()),
         }
-    }
-
-    pub(super) fn supports_backfills(&self) -> Result<bool> {
-        let members = block_on(self.cluster().member_details())?;
-        Ok(members.iter().all(|member| plan_version::max_supported_version(member) >= BACKFILL_VERSION))
     }
 
     pub(super) fn other_writers(&self, job: &str) -> Result<BTreeMap<String, String>> {

@@ -109,7 +109,6 @@ impl JobManagerHandle {
             },
             mixed_targets: &BTreeSet::new(),
             other_writers: self.other_writers(&job.to_string())?,
-            is_supported: self.supports_backfills()?,
             scope: BackfillScope::Named(stale.iter().map(|sink| sink.name.clone()).collect()),
             generation: generation::random_id(),
         };
