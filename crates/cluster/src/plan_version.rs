@@ -14,7 +14,7 @@ use streamkeeper_dataflow::job::choose_plan;
 use streamkeeper_dataflow::snapshot::generations::Generations;
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_dataflow::snapshot::plan::{
-    LAST_UNRECORDED_VERSION, LATEST_VERSION, OldPlanVersion, PlanRecord, READERS,
+    LAST_UNRECORDED_VERSION, LATEST_VERSION, OldPlanVersion, PlanInfo, PlanRecord, READERS,
 };
 
 use crate::planner::{PLAN_VERSION, Planner};
@@ -136,8 +136,37 @@ pub(crate) fn infer_unversioned_plan(
     choose(manifest, UNVERSIONED_SPEC_VERSION, |version| graph_at_version(planner, spec, version))
 }
 
+/// Rejects a graph that would convert database values otherwise than the job's state and sinks hold them.
+pub(crate) fn check_database_values(info: &PlanInfo, state_plan: Option<&PlanRecord>) -> Result<(), String> {
+    let state_version = state_plan.map_or(LAST_UNRECORDED_VERSION, |plan| plan.version);
+    if !info.converts_database_values || state_version >= info.record.version {
+        return Ok(());
+    }
+    Err(format!(
+        "the job's state has the database values of plan version {state_version}, but the program was planned \
+         with version {}: start all its processes with --set {CONFIG_KEY}={state_version}",
+        info.record.version
+    ))
+}
+
 fn graph_at_version(planner: &dyn Planner, spec: &JobSpec, version: u32) -> Option<JobGraph> {
     let mut trial = spec.clone();
     store(&mut trial, &PlanRecord::of_version(version));
     planner.plan(&trial).ok().map(|plan| plan.graph)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn program_with_a_database_table_must_be_planned_with_the_version_of_its_state() {
+        let check = |converts_database_values, state_version| {
+            let info = PlanInfo { converts_database_values, ..PlanInfo::default() };
+            check_database_values(&info, Some(&PlanRecord::of_version(state_version)))
+        };
+        assert!(check(true, 4).is_err_and(|error| error.ends_with("--set table.plan.version=4")));
+        assert_eq!(check(true, LATEST_VERSION), Ok(()));
+        assert_eq!(check(false, 4), Ok(()));
+    }
 }

@@ -95,7 +95,6 @@ pub enum ChangelogConsumer {
 
 /// The planner's description of a graph.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PlanInfo {
     /// The plan version and the decisions with which the graph was planned.
     pub record: PlanRecord,
@@ -116,6 +115,8 @@ pub struct PlanInfo {
     pub migrates_from: BTreeMap<String, BTreeSet<String>>,
     /// Whether a source reads a database, so that a new snapshot can rebuild the state.
     pub has_cdc_source: bool,
+    /// Whether the job has a database table, whose values depend on the plan version.
+    pub converts_database_values: bool,
     /// Describes the rows of each sink table.
     pub results: Vec<SinkResult>,
     /// Identifies the state of operators across equivalent queries, by uid.

@@ -45,13 +45,22 @@ pub(crate) fn reject_conversions_option(sink: &SinkPlan) -> Result<(), SqlError>
         );
         Err(SqlError::new(ErrorKind::Configuration, message).at(sink.span))
     };
-    check(&sink.table)?;
+    tables_of(sink).into_iter().try_for_each(check)
+}
+
+/// Whether a statement reads or writes a table whose values depend on the plan version.
+pub(crate) fn converts_database_values(sink: &SinkPlan) -> bool {
+    tables_of(sink).into_iter().any(|table| option_name(table).is_some())
+}
+
+fn tables_of(sink: &SinkPlan) -> Vec<&Table> {
+    let mut found: Vec<&Table> = vec![&sink.table];
     for plan in sink.plan.nodes() {
         match &plan.node {
-            Node::Scan { table, .. } => check(table)?,
-            Node::LookupJoin { table, .. } => tables(table).into_iter().try_for_each(check)?,
+            Node::Scan { table, .. } => found.push(table),
+            Node::LookupJoin { table, .. } => found.extend(tables(table)),
             _ => {}
         }
     }
-    Ok(())
+    found
 }

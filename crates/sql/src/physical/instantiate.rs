@@ -261,6 +261,7 @@ impl PhysicalPlan {
         info.source_tables.extend(self.info.source_tables.clone());
         info.replacing_sources.extend(self.info.replacing_sources.clone());
         info.has_cdc_source |= self.info.has_cdc_source;
+        info.converts_database_values |= self.info.converts_database_values;
         // A reader stores its progress with its tables. Its own state serves no sink, so a restore may drop it.
         info.sink_state.extend(self.readers.iter().map(|reader| (reader.uid.clone(), String::new())));
 

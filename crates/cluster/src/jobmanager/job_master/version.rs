@@ -15,10 +15,13 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::graft;
 use streamkeeper_dataflow::checkpoint::export::{check_target, export};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
+use streamkeeper_dataflow::checkpoint::plan::recorded;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
+use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{
     check_restorable_from, check_state_files, check_switch, loses_in_flight_rows,
 };
+use streamkeeper_dataflow::snapshot::manifest::Manifest;
 
 use super::LeaderContext;
 use super::recover::write_upgrade_status;
@@ -123,19 +126,35 @@ fn adopt_checkpoint_plan(context: &LeaderContext, recovered: &RecoveredJob, spec
     if spec.kind != JobKind::Sql || plan_version::is_versioned(spec) {
         return;
     }
-    let (Some(details), Some(checkpoint)) = (&recovered.details, recovered.resume_checkpoint()) else {
-        return;
-    };
-    let location =
-        JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
-    // An unreadable checkpoint is ignored here, because the restore reports it.
-    let Ok(storage) = context.services.storage(&location) else { return };
-    let Ok(manifest) = storage.manifest(checkpoint) else { return };
+    let Some(manifest) = latest_manifest(context, recovered) else { return };
 
     let record = plan_version::infer_unversioned_plan(&*context.planner, spec, &manifest);
     if record != plan_record(spec) {
         plan_version::store(spec, &record);
     }
+}
+
+/// Checks the graph of a compiled program, which was planned before the program knew the job's checkpoint.
+pub(super) fn check_program_plan(
+    context: &LeaderContext,
+    recovered: &RecoveredJob,
+    graph: &JobGraph,
+) -> Result<(), String> {
+    if recovered.spec.kind == JobKind::Program
+        && let Some(info) = graph.plan_info()
+        && let Some(manifest) = latest_manifest(context, recovered)
+    {
+        return plan_version::check_database_values(info, recorded(&manifest).as_ref());
+    }
+    Ok(())
+}
+
+/// The manifest from which the job resumes. An unreadable one is ignored here, because the restore reports it.
+fn latest_manifest(context: &LeaderContext, recovered: &RecoveredJob) -> Option<Manifest> {
+    let details = recovered.details.as_ref()?;
+    let location =
+        JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
+    context.services.storage(&location).ok()?.manifest(recovered.resume_checkpoint()?).ok()
 }
 
 /// Prepares the switch to `next`. Returns `None` if the current version continues.

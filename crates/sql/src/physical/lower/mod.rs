@@ -77,6 +77,7 @@ use super::pacing::requires_alignment;
 use crate::analysis::copy_ttl::DeleteNeeds;
 use crate::analysis::delivery::Delivery;
 use crate::analysis::legacy;
+use crate::analysis::legacy::converts_database_values;
 use crate::analysis::mirrors::snapshot_id;
 use crate::analysis::pushdown::InListPredicate;
 use crate::analysis::rank_limit::RankLimit;
@@ -106,6 +107,7 @@ pub(crate) fn lower(
         Vec::from_iter(jobs.iter().map(|job| PlannerConfig { parallelism: 1, ..job.config.clone() }));
     let mut lowering = Lowering::new(graph, config, readers, ctx);
     lowering.hosted_sink_count = sinks().filter(|(sink, _)| sink.table.jar.is_some()).count();
+    lowering.plan.info.converts_database_values = sinks().any(|(sink, _)| converts_database_values(sink));
     if config.features.includes(PlanChange::RelatedTables) {
         lowering.related_tables = RelatedTables::new(sinks().map(|(sink, _)| sink));
     }
