@@ -31,7 +31,6 @@ pub struct ExternalTable {
 
 /// A DDL operation on a database of an external catalog.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs, reason = "the statements of these names")]
 pub enum Change<'a> {
     CreateDatabase { comment: Option<&'a str>, options: &'a [(String, String)] },
     DropDatabase,

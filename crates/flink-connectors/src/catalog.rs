@@ -59,7 +59,6 @@ pub struct ColumnSummary {
 }
 
 /// A change of a table's columns.
-#[allow(missing_docs, reason = "the clauses of ALTER TABLE")]
 pub enum ColumnChange<'a> {
     /// Adds a column after another, or else first.
     Add {

@@ -17,7 +17,7 @@ mod relation;
 mod run;
 mod store;
 mod tables;
-mod time;
+pub mod time;
 mod types;
 mod value;
 

@@ -5,8 +5,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::DateTime;
 
-const SECOND_MICROS: i64 = 1_000_000;
-const DAY_MICROS: i64 = 86_400 * SECOND_MICROS;
+pub const SECOND_MICROS: i64 = 1_000_000;
+pub const DAY_MICROS: i64 = 86_400 * SECOND_MICROS;
 
 /// Days from the Unix epoch to PostgreSQL's.
 const POSTGRES_EPOCH_DAYS: i64 = 10_957;
@@ -37,7 +37,7 @@ fn time_of_day_text(micros: i64) -> String {
     format!("{:02}:{:02}:{:02}{fraction}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
 }
 
-pub(crate) fn instant_text(micros: i64) -> String {
+pub fn instant_text(micros: i64) -> String {
     let days = micros.div_euclid(DAY_MICROS) + POSTGRES_EPOCH_DAYS;
     match DateTime::from_timestamp(days * 86_400, 0) {
         Some(day) => format!("{} {}+00", day.date_naive(), time_of_day_text(micros.rem_euclid(DAY_MICROS))),
@@ -46,7 +46,7 @@ pub(crate) fn instant_text(micros: i64) -> String {
     }
 }
 
-pub(crate) fn interval_text(micros: i64) -> String {
+pub fn interval_text(micros: i64) -> String {
     let days = micros / DAY_MICROS;
     let rest = micros % DAY_MICROS;
     let clock = format!("{}{}", if rest < 0 { "-" } else { "" }, time_of_day_text(rest.abs()));
@@ -63,20 +63,4 @@ pub(crate) fn write_interval(micros: i64, out: &mut Vec<u8>) {
     out.extend((micros % DAY_MICROS).to_be_bytes());
     out.extend(((micros / DAY_MICROS) as i32).to_be_bytes());
     out.extend([0; 4]);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn instants_and_intervals_are_formatted_as_in_postgresql() {
-        assert_eq!(instant_text(-1), "1999-12-31 23:59:59.999999+00");
-        assert_eq!(instant_text(8_825 * DAY_MICROS + 10 * SECOND_MICROS), "2024-02-29 00:00:10+00");
-        assert_eq!(instant_text(8_826 * DAY_MICROS + SECOND_MICROS / 2), "2024-03-01 00:00:00.5+00");
-        assert_eq!(
-            [DAY_MICROS, -90 * SECOND_MICROS, 2 * DAY_MICROS + 1_000].map(interval_text),
-            ["1 day", "-00:01:30", "2 days 00:00:00.001"]
-        );
-    }
 }

@@ -7,7 +7,7 @@ use crate::values::{type_modifier, type_of};
 
 /// A column of a result.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Column {
+pub struct Column {
     pub(crate) name: String,
     pub(crate) data_type: Type,
     pub(crate) modifier: i32,
@@ -22,7 +22,7 @@ impl Column {
         }
     }
 
-    pub(crate) fn new(name: &str, data_type: Type) -> Self {
+    pub fn new(name: &str, data_type: Type) -> Self {
         Self { name: name.to_owned(), data_type, modifier: -1 }
     }
 }

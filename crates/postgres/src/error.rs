@@ -5,7 +5,7 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql_parser::error::SqlError;
 
-pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 pub(crate) fn error(code: &'static str, message: impl Into<String>) -> Error {
     Error { code, message: message.into() }

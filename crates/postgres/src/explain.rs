@@ -13,13 +13,13 @@ const OPTION_NAMES: &[&str] =
     &["analyze", "buffers", "costs", "format", "settings", "summary", "timing", "verbose", "wal"];
 
 /// The heading of the section of the engine's EXPLAIN that is rendered.
-const PLAN_SECTION_HEADING: &str = "== Optimized Physical Plan ==";
+pub const PLAN_SECTION_HEADING: &str = "== Optimized Physical Plan ==";
 
 /// The engine indents each level of a plan by this many characters.
 const INDENT_WIDTH: usize = 3;
 
 #[derive(Debug, Clone, Copy, Default)]
-enum Format {
+pub enum Format {
     #[default]
     Text,
     Json,
@@ -27,9 +27,9 @@ enum Format {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct ExplainOptions {
-    format: Format,
-    pub(crate) is_analyze: bool,
+pub struct ExplainOptions {
+    pub format: Format,
+    pub is_analyze: bool,
 }
 
 /// Whether PostgreSQL's option list comes next, rather than a query in parentheses.
@@ -69,7 +69,7 @@ impl ExplainOptions {
     }
 
     /// Renders the lines of the engine's EXPLAIN output as result rows.
-    pub(crate) fn render<'a>(self, lines: impl Iterator<Item = &'a str>) -> Vec<String> {
+    pub fn render<'a>(self, lines: impl Iterator<Item = &'a str>) -> Vec<String> {
         let lines = lines
             .skip_while(|line| *line != PLAN_SECTION_HEADING)
             .skip(1)
@@ -137,32 +137,4 @@ fn json_text(text: &str) -> String {
 
 fn xml_text(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace(char::is_control, " ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn json_plan_nesting_follows_the_indentation() {
-        let plan = [
-            PLAN_SECTION_HEADING,
-            "Join(on=[\"a\"])",
-            ":- Calc()",
-            ":  +- Scan(a)",
-            "+- Scan(b)",
-            "",
-            "Other()",
-        ];
-        let node = |kind: &str, details: &str, inputs: &[String]| {
-            format!(r#"{{"Node Type": "{kind}", "Details": "{details}", "Plans": [{}]}}"#, inputs.join(", "))
-        };
-        let tree = node(
-            "Join",
-            r#"on=[\"a\"]"#,
-            &[node("Calc", "", &[node("Scan", "a", &[])]), node("Scan", "b", &[])],
-        );
-        let json = ExplainOptions { format: Format::Json, is_analyze: false }.render(plan.into_iter());
-        assert_eq!(json, [format!(r#"[{{"Plan": {tree}}}]"#)]);
-    }
 }

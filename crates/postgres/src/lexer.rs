@@ -10,7 +10,7 @@ use streamkeeper_sql_parser::parser::scan_tokens;
 use crate::error::syntax_error;
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Token<'a> {
+pub struct Token<'a> {
     pub(crate) kind: TokenKind,
     pub(crate) text: &'a str,
     /// The token's byte offset in the text.
@@ -37,13 +37,13 @@ impl<'a> Token<'a> {
     }
 }
 
-pub(crate) fn tokens(text: &str) -> impl Iterator<Item = Token<'_>> {
+pub fn tokens(text: &str) -> impl Iterator<Item = Token<'_>> {
     scan_tokens(text).map(|(kind, range)| Token { kind, offset: range.start, text: &text[range] })
 }
 
 /// Splits a text into its non-empty statements. Flink's `EXECUTE STATEMENT SET BEGIN …; END` counts as one
 /// statement.
-pub(crate) fn statements(text: &str) -> Vec<&str> {
+pub fn statements(text: &str) -> Vec<&str> {
     let mut statements = Vec::new();
     let mut span = None;
     let mut in_statement_set = false;
@@ -73,7 +73,7 @@ pub(crate) fn statements(text: &str) -> Vec<&str> {
 
 /// A cursor over tokens.
 #[derive(Clone)]
-pub(crate) struct Cursor<'t, 'a>(pub(crate) &'t [Token<'a>]);
+pub struct Cursor<'t, 'a>(pub &'t [Token<'a>]);
 
 impl<'a> Cursor<'_, 'a> {
     /// Consumes this sequence of keywords and symbols, if it comes next.
@@ -140,22 +140,5 @@ impl<'a> Cursor<'_, 'a> {
     /// The syntax error for the next token.
     pub(crate) fn unexpected_token_error(&self) -> Error {
         syntax_error(self.0.first().map(|token| token.text))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn semicolon_ends_a_statement_only_outside_quotes_comments_and_statement_sets() {
-        let all = [
-            r#"SELECT 'a;''b', "b;""c", `c;`, E'\';', $x$;$$;$x$, $1 /* ; /* ; */ ; */ + é"#,
-            "BEGIN STATEMENT SET",
-            "EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT CASE WHEN b THEN 1 END; INSERT INTO b VALUES (1); END",
-            "SELECT 'open; to the end",
-        ];
-        assert_eq!(statements(&all.join(" ;; -- nothing;\n")), all);
-        assert!(statements(" ; /* */ ").is_empty());
     }
 }

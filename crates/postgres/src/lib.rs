@@ -19,15 +19,15 @@
 
 mod client_encoding;
 mod clients;
-mod column;
+pub mod column;
 mod command;
 mod connection;
-mod copy;
+pub mod copy;
 mod engine;
-mod error;
-mod explain;
+pub mod error;
+pub mod explain;
 mod interrupt;
-mod lexer;
+pub mod lexer;
 mod login;
 mod lookup;
 mod preview;

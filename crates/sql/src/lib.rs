@@ -9,7 +9,7 @@ pub mod config;
 mod explain;
 mod local_tables;
 mod optimizer;
-mod physical;
+pub mod physical;
 mod planner_config;
 pub mod session;
 mod session_rows;

@@ -34,7 +34,6 @@ pub struct StoredObject {
 
 /// A DDL operation on a catalog's database, or on an object in it.
 #[derive(Clone, Copy)]
-#[allow(missing_docs, reason = "the statements of these names")]
 pub enum JarChange<'a> {
     CreateDatabase { comment: Option<&'a str>, options: &'a [(String, String)] },
     DropDatabase { cascade: bool },

@@ -32,7 +32,6 @@ const MAX_READ_ATTEMPTS: u32 = 5;
 
 /// Why a backup or a restore failed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the error messages document the variants")]
 pub enum BackupError {
     #[error(transparent)]
     Storage(#[from] StorageError),

@@ -1,7 +1,7 @@
 //! Parses `COPY`, and encodes rows in its text, CSV and binary formats. The `decode` module decodes those
 //! formats. Performs no I/O.
 
-mod decode;
+pub mod decode;
 
 use sqlparser::ast::{Ident, ObjectName};
 use streamkeeper_pg_catalog::Error;
@@ -46,14 +46,14 @@ pub(crate) enum CopyRows {
 }
 
 /// A parsed `COPY`.
-pub(crate) struct CopyCommand {
+pub struct CopyCommand {
     pub(crate) rows: CopyRows,
     options: Options,
 }
 
 /// The validated options of a COPY, with their defaults.
 #[derive(Debug, Clone)]
-pub(crate) struct CopyFormat {
+pub struct CopyFormat {
     format: Format,
     has_header: bool,
     delimiter: u8,
@@ -65,7 +65,7 @@ pub(crate) struct CopyFormat {
 
 /// Encodes the rows of one COPY.
 #[derive(Debug)]
-pub(crate) struct CopyEncoder {
+pub struct CopyEncoder {
     options: CopyFormat,
     /// For each column, whether FORCE_QUOTE applies.
     is_always_quoted: Vec<bool>,
@@ -76,7 +76,7 @@ fn invalid_option_error(message: impl Into<String>) -> Error {
 }
 
 /// Parses what follows the keyword COPY in `text`.
-pub(crate) fn parse(text: &str, cursor: &mut Cursor<'_, '_>) -> Result<CopyCommand> {
+pub fn parse(text: &str, cursor: &mut Cursor<'_, '_>) -> Result<CopyCommand> {
     let rows = match cursor.take_parenthesized(text) {
         Some(query) => CopyRows::Query(query.to_owned()),
         None => {
@@ -228,7 +228,7 @@ fn parse_column_list(cursor: &mut Cursor<'_, '_>) -> Result<Vec<String>> {
 
 impl CopyCommand {
     /// Validates the options, and returns them with their defaults filled in.
-    pub(crate) fn format(&self) -> Result<CopyFormat> {
+    pub fn format(&self) -> Result<CopyFormat> {
         let Options { format, has_header, delimiter, ref null, quote, escape, encoding, ref force_quote } =
             self.options;
         let is_csv = format == Format::Csv;
@@ -267,7 +267,7 @@ impl CopyCommand {
     }
 
     /// Validates the options for a result with these columns, and creates its encoder.
-    pub(crate) fn encoder(&self, columns: &[Column]) -> Result<CopyEncoder> {
+    pub fn encoder(&self, columns: &[Column]) -> Result<CopyEncoder> {
         let options = self.format()?;
         let force_quote = &self.options.force_quote;
         let is_column = |name: &&String| columns.iter().any(|column| column.name == **name);
@@ -303,7 +303,7 @@ impl CopyEncoder {
     }
 
     /// The header line of the text and CSV formats, if one was requested.
-    pub(crate) fn header_line(&self, columns: &[Column]) -> Option<Vec<u8>> {
+    pub fn header_line(&self, columns: &[Column]) -> Option<Vec<u8>> {
         if !self.options.has_header {
             return None;
         }
@@ -314,7 +314,7 @@ impl CopyEncoder {
 
     /// Appends a row, given the length-prefixed `fields` of a `DataRow`. The binary header goes in front of
     /// the first row, since clients expect both in one message.
-    pub(crate) fn write_row(&self, mut fields: &[u8], is_first: bool, out: &mut Vec<u8>) {
+    pub fn write_row(&self, mut fields: &[u8], is_first: bool, out: &mut Vec<u8>) {
         if self.is_binary() {
             out.extend(if is_first { BINARY_HEADER } else { &[] });
             out.extend((self.is_always_quoted.len() as u16).to_be_bytes());
@@ -331,7 +331,7 @@ impl CopyEncoder {
     }
 
     /// The file trailer of the binary format, preceded by the header if there were no rows.
-    pub(crate) fn trailer(&self, has_rows: bool) -> Option<Vec<u8>> {
+    pub fn trailer(&self, has_rows: bool) -> Option<Vec<u8>> {
         self.is_binary().then(|| [if has_rows { &[] } else { BINARY_HEADER }, b"\xff\xff"].concat())
     }
 

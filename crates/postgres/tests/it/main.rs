@@ -4,3 +4,4 @@
 mod answers;
 mod protocol;
 mod support;
+mod units;

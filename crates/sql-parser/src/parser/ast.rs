@@ -42,7 +42,6 @@ pub type Options = Vec<(String, String)>;
 
 /// A statement of Flink SQL.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "the fields carry the names of the clauses they hold")]
 pub enum Statement {
     /// `SELECT …`, `WITH …`, `VALUES …`.
     Query(Box<Query>),
@@ -253,7 +252,6 @@ pub struct TableLike {
 
 /// How `LIKE` merges one feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Flink's keywords")]
 pub enum LikeStrategy {
     Including,
     Excluding,
@@ -262,7 +260,6 @@ pub enum LikeStrategy {
 
 /// A part of a table definition that `LIKE` can inherit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Flink's keywords")]
 pub enum LikeFeature {
     All,
     Constraints,
@@ -276,7 +273,6 @@ pub enum LikeFeature {
 
 /// `CREATE VIEW`.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "the fields carry the names of the clauses they hold")]
 pub struct CreateView {
     pub or_replace: bool,
     pub temporary: bool,
@@ -289,7 +285,6 @@ pub struct CreateView {
 
 /// `CREATE MATERIALIZED TABLE`.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "the fields carry the names of the clauses they hold")]
 pub struct CreateMaterializedTable {
     pub or_alter: bool,
     pub table: CreateTable,
@@ -300,7 +295,6 @@ pub struct CreateMaterializedTable {
 
 /// `CREATE FUNCTION` and `ALTER FUNCTION`.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "the fields carry the names of the clauses they hold")]
 pub struct CreateFunction {
     pub temporary: bool,
     pub system: bool,
@@ -315,7 +309,6 @@ pub struct CreateFunction {
 
 /// `CREATE MODEL`.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "the fields carry the names of the clauses they hold")]
 pub struct CreateModel {
     pub temporary: bool,
     pub if_not_exists: bool,
@@ -328,7 +321,6 @@ pub struct CreateModel {
 
 /// The kind of object that `DROP` removes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Flink's keywords")]
 pub enum DropKind {
     Catalog,
     Database,
@@ -341,7 +333,6 @@ pub enum DropKind {
 
 /// `DROP …`.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "the fields carry the names of the clauses they hold")]
 pub struct Drop {
     pub kind: DropKind,
     pub temporary: bool,
@@ -355,7 +346,6 @@ pub struct Drop {
 
 /// An action of `ALTER TABLE`.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "the fields carry the names of the clauses they hold")]
 pub enum AlterTable {
     RenameTo(ObjectName),
     RenameColumn { from: Ident, to: Ident },
@@ -374,7 +364,6 @@ pub enum AlterTable {
 
 /// The elements listed in `ALTER TABLE ADD | MODIFY (…)`.
 #[derive(Debug, Clone, PartialEq, Default)]
-#[allow(missing_docs, reason = "the fields carry the names of the clauses they hold")]
 pub struct TableElements {
     pub columns: Vec<(ColumnDef, Option<ColumnPosition>)>,
     pub watermark: Option<Watermark>,
@@ -393,7 +382,6 @@ pub enum ColumnPosition {
 
 /// An action of `ALTER VIEW`.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "Flink's keywords")]
 pub enum AlterView {
     RenameTo(ObjectName),
     As(Box<Query>),
@@ -401,7 +389,6 @@ pub enum AlterView {
 
 /// An action of `ALTER CATALOG`.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "Flink's keywords")]
 pub enum AlterCatalog {
     Set(Options),
     Reset(Vec<String>),
@@ -410,7 +397,6 @@ pub enum AlterCatalog {
 
 /// An action of `ALTER MATERIALIZED TABLE`.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "Flink's keywords")]
 pub enum AlterMaterializedTable {
     Suspend,
     Resume(Options),
@@ -420,7 +406,6 @@ pub enum AlterMaterializedTable {
 
 /// The kind of object that `DESCRIBE` applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Flink's keywords")]
 pub enum DescribeObject {
     Table,
     Catalog,
@@ -456,7 +441,6 @@ pub struct ShowLike {
 
 /// The variants of the `SHOW` statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Flink's keywords")]
 pub enum ShowKind {
     Catalogs,
     CurrentCatalog,
@@ -484,7 +468,6 @@ pub enum ShowKind {
 
 /// An option of `EXPLAIN` that adds details to the plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Flink's keywords")]
 pub enum ExplainDetail {
     /// Runs the query. This is an extension of Flink SQL.
     Analyze,

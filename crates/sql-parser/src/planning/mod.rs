@@ -5,7 +5,7 @@
 //! Invariant: the limit counts steps, not bytes or seconds, so every process that plans a statement reaches
 //! the same result.
 
-mod spare_stack;
+pub mod spare_stack;
 
 use std::cell::Cell;
 use std::panic::resume_unwind;
@@ -22,7 +22,7 @@ const STACK_BYTES: usize = 256 << 20;
 
 /// Maximum number of expressions and relations that planning may create or copy. Each takes a few hundred
 /// bytes.
-const MAX_STEPS: usize = 4_000_000;
+pub const MAX_STEPS: usize = 4_000_000;
 
 /// The number of plan node visits that count as one step. A visit is cheaper than a step, because it retains
 /// no memory.
@@ -118,21 +118,4 @@ pub fn counts() -> bool {
 /// Charges for the size of a computed constant: one step per 16 bytes, which is less than the size of a node.
 pub fn spend_bytes(bytes: usize) {
     spend(bytes / 16);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn planning_fails_only_above_the_step_limit() {
-        let spent = |steps| bounded(|| (0..4).for_each(|_| spend(steps)));
-        assert_eq!(spent(MAX_STEPS / 4), Ok(()));
-        let error = spent(MAX_STEPS / 4 + 1).expect_err("the step limit is exceeded");
-        assert!(error.message.contains("4000000 nodes"), "{error}");
-        // Nested calls share the limit of the outer call.
-        let together = bounded(|| spent(MAX_STEPS / 4).and_then(|()| spent(1)));
-        assert_eq!(together, Err(error));
-        spend(usize::MAX);
-    }
 }

@@ -10,7 +10,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
-pub(super) struct SpareStack(Mutex<State>);
+pub struct SpareStack(Mutex<State>);
 
 struct State {
     /// The size of the stack; `None` until it is reserved.
@@ -20,7 +20,7 @@ struct State {
 }
 
 impl SpareStack {
-    pub(super) const fn new() -> Self {
+    pub const fn new() -> Self {
         Self(Mutex::new(State { bytes: None, holder: None }))
     }
 
@@ -28,13 +28,13 @@ impl SpareStack {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn reserve(&self, bytes: usize) {
+    pub fn reserve(&self, bytes: usize) {
         self.state().bytes = Some(bytes);
         self.replenish();
     }
 
     /// Reserves the spare stack again after it was released. If that fails, a later call retries.
-    pub(super) fn replenish(&self) {
+    pub fn replenish(&self) {
         let mut state = self.state();
         if let (Some(bytes), None) = (state.bytes, &state.holder) {
             let (release, released) = channel();
@@ -45,7 +45,7 @@ impl SpareStack {
     }
 
     /// Calls `spawn`. If it fails, releases the spare stack and retries once.
-    pub(super) fn spawn<T>(&self, mut spawn: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    pub fn spawn<T>(&self, mut spawn: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         spawn().or_else(|error| {
             let mut state = self.state();
             let Some((release, thread)) = state.holder.take() else { return Err(error) };
@@ -54,25 +54,5 @@ impl SpareStack {
             thread.join().map_err(|_| error)?;
             spawn()
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn failed_spawn_is_retried_once_after_releasing_the_spare_stack() {
-        let spare = SpareStack::new();
-        let recovers = || {
-            let mut results = vec![Ok(()), Err(io::ErrorKind::WouldBlock.into())];
-            spare.spawn(|| results.pop().expect("at most two attempts")).is_ok()
-        };
-        spare.replenish();
-        assert!(!recovers(), "nothing was reserved");
-        spare.reserve(1 << 20);
-        assert_eq!([recovers(), recovers()], [true, false]);
-        spare.replenish();
-        assert!(recovers());
     }
 }

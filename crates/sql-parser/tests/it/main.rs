@@ -1,3 +1,4 @@
 //! Tests of the parser through its public interface.
 
 mod names;
+mod units;

@@ -230,15 +230,3 @@ pub fn suggestion<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> 
     let limit = (name.chars().count() / 3).max(1);
     streamkeeper_text::nearest(name, candidates.filter(|c| !c.starts_with('$')), limit)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_similar_names_are_suggested() {
-        assert_eq!(suggestion("orgin", ["dest", "origin"].into_iter()), Some("origin"));
-        assert_eq!(suggestion("ORIGIN", ["origin"].into_iter()), Some("origin"));
-        assert_eq!(suggestion("x", ["origin"].into_iter()), None);
-    }
-}

@@ -103,7 +103,7 @@ fn prune(mut plan: Plan, needed: &[usize], walk: &mut Walk<'_, ColumnPruning>) -
 
 /// Sorts and deduplicates the columns in `read`. Each operand retains at least one column, because a batch
 /// without columns would lose its rows.
-fn retained_columns(mut read: Vec<usize>, starts: &[usize], widths: &[usize]) -> Vec<usize> {
+pub fn retained_columns(mut read: Vec<usize>, starts: &[usize], widths: &[usize]) -> Vec<usize> {
     read.sort_unstable();
     read.dedup();
     for (start, width) in starts.iter().zip(widths).filter(|(_, width)| **width > 0) {
@@ -113,16 +113,4 @@ fn retained_columns(mut read: Vec<usize>, starts: &[usize], widths: &[usize]) ->
         }
     }
     read
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn column_pruning_retains_one_column_when_none_is_read() {
-        assert_eq!(retained_columns(vec![], &[0], &[3]), [0]);
-        assert_eq!(retained_columns(vec![2, 1, 2], &[0], &[3]), [1, 2]);
-        assert_eq!(retained_columns(vec![4], &[0, 3, 5, 5], &[3, 2, 0, 2]), [0, 4, 5]);
-    }
 }

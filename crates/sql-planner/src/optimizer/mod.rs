@@ -19,13 +19,13 @@
 mod accumulators;
 mod as_of;
 mod calc;
-mod columns;
+pub mod columns;
 mod decisions;
 mod disjunctions;
-mod estimates;
+pub mod estimates;
 mod filters;
 mod group_reduction;
-mod joins;
+pub mod joins;
 mod outer_joins;
 mod quadratic;
 mod sharing;

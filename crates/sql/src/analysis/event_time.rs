@@ -19,7 +19,7 @@ use streamkeeper_sql_planner::plan::{Node, Plan};
 /// How a query depends on a table's watermarks. This determines the rows whose order relative to a watermark
 /// affects the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum EventTimeUse {
+pub enum EventTimeUse {
     /// No row depends on the position of a watermark.
     #[default]
     None,
@@ -35,7 +35,7 @@ pub(crate) enum EventTimeUse {
 
 /// The rows of a table that can be late for a watermark, or can make other rows late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum LateRows {
+pub enum LateRows {
     /// DELETE rows only.
     Deletions,
     /// The same rows as [`LateRows::UpToNextMillisecond`], but the consumer is unknown and may ignore
@@ -55,7 +55,7 @@ const QUARTER_HOUR_MS: i64 = 15 * 60_000;
 
 impl EventTimeUse {
     /// The use in which any watermark may make rows late.
-    pub(crate) const ANY: Self = Self::Late { step_ms: 1, rows: LateRows::UpToNextMillisecond };
+    pub const ANY: Self = Self::Late { step_ms: 1, rows: LateRows::UpToNextMillisecond };
 
     /// The use to assume when the downstream consumer of the rows is unknown.
     pub(crate) const UNKNOWN: Self = Self::Late { step_ms: 1, rows: LateRows::Unknown };
@@ -66,7 +66,7 @@ impl EventTimeUse {
 
     /// Combines the requirements of two consumers.
     #[must_use]
-    pub(crate) fn and(self, other: Self) -> Self {
+    pub fn and(self, other: Self) -> Self {
         match (self, other) {
             (Self::None, other) | (other, Self::None) => other,
             (Self::JoinEviction, other) | (other, Self::JoinEviction) => other,
@@ -89,7 +89,7 @@ impl EventTimeUse {
 
     /// The smallest watermark above `last_watermark` that can change how later rows are processed. A source
     /// need not cut its batch until the watermark reaches this value.
-    pub(crate) fn next_significant_watermark(self, last_watermark: Timestamp) -> Timestamp {
+    pub fn next_significant_watermark(self, last_watermark: Timestamp) -> Timestamp {
         match self {
             Self::None | Self::JoinEviction => Timestamp::MAX,
             Self::Late { step_ms, .. } if last_watermark >= YEAR_1973 => {
@@ -112,7 +112,7 @@ impl EventTimeUse {
         }
     }
 
-    fn of_windows(kind: WindowKind, ltz: bool) -> Self {
+    pub fn of_windows(kind: WindowKind, ltz: bool) -> Self {
         let (step_ms, offset_ms) = match kind {
             WindowKind::Tumble { size_ms, offset_ms } => (size_ms, offset_ms),
             WindowKind::Hop { slide_ms, size_ms, offset_ms } => {
@@ -280,34 +280,5 @@ fn visit<'p>(
     let input_use = if is_decided_here { node_use } else { downstream.and(node_use) };
     for input in plan.inputs() {
         visit(input, input_use, uses, visited);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn combined_window_step_is_the_greatest_common_divisor() {
-        let tumble = |size_ms, offset_ms| WindowKind::Tumble { size_ms, offset_ms };
-        let late = |step_ms| EventTimeUse::Late { step_ms, rows: LateRows::UpToWatermark };
-        let hour = EventTimeUse::of_windows(tumble(3_600_000, 0), false);
-        assert_eq!(hour, late(3_600_000));
-        assert_eq!(EventTimeUse::of_windows(tumble(3_600_000, -600_000), false), late(600_000));
-        assert_eq!(EventTimeUse::of_windows(tumble(3_600_000, 0), true), late(900_000));
-        assert_eq!(EventTimeUse::of_windows(tumble(10_000, 0), true), late(10_000));
-        let hop = WindowKind::Hop { slide_ms: 2_000, size_ms: 10_000, offset_ms: 0 };
-        assert_eq!(hour.and(EventTimeUse::of_windows(hop, false)), late(2_000));
-        assert_eq!(
-            hour.and(EventTimeUse::None).and(EventTimeUse::CurrentWatermark),
-            EventTimeUse::CurrentWatermark
-        );
-        let now = 20_000 * 86_400_000;
-        assert_eq!(
-            (hour.next_significant_watermark(now), hour.next_significant_watermark(now - 1)),
-            (now + 3_599_999, now + 3_599_999)
-        );
-        assert_eq!(hour.next_significant_watermark(now - 2), now - 1);
-        assert_eq!(hour.next_significant_watermark(Timestamp::MIN), Timestamp::MIN + 1);
     }
 }

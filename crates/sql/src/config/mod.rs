@@ -24,8 +24,9 @@ use self::keys::{
 };
 pub(crate) use self::keys::{CDC_EVENTS_DUPLICATE, STATE_TTL};
 pub use self::keys::{MAX_RESULT_ROWS, RESNAPSHOT, RESULT_MODE, RUNTIME_MODE, SETTINGS};
+pub use self::runtimes::java_settings;
 pub(crate) use self::runtimes::{
-    jar_catalog_types, jar_connectors, java_settings, predict_options, python_archives, python_requirements,
+    jar_catalog_types, jar_connectors, predict_options, python_archives, python_requirements,
     python_settings, temporary_directory,
 };
 pub use self::zone::time_zone;
@@ -244,27 +245,4 @@ pub(crate) fn forces_recompile(config: &Config) -> bool {
 
 pub(crate) fn is_resnapshot(config: &Config) -> bool {
     has_value(config, RESNAPSHOT, "true")
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn job_parameters_can_be_quoted() {
-        let mut config = super::new();
-        config.set(super::keys::JOB_PARAMETERS, "a: 1, url:'http://h:1/x,y',").expect("valid");
-        assert_eq!(
-            super::java_settings(&config, "".as_ref()).parameters,
-            ["a", "1", "url", "http://h:1/x,y"]
-        );
-    }
-
-    #[test]
-    fn sql_keys_are_validated_and_override_common_keys() {
-        let mut config = super::new();
-        assert!(config.set("table.local-time-zone", "Mars/Phobos").is_err());
-        config.set("parallelism.default", "4").expect("valid");
-        assert_eq!(super::parallelism(&config), 4);
-        config.set("table.exec.resource.default-parallelism", "2").expect("valid");
-        assert_eq!(super::parallelism(&config), 2);
-    }
 }

@@ -71,7 +71,7 @@ fn job_parameters(config: &Config) -> Vec<String> {
 }
 
 /// The settings of Java UDFs. Relative paths are resolved against `base_dir`.
-pub(crate) fn java_settings(config: &Config, base_dir: &Path) -> java::Settings {
+pub fn java_settings(config: &Config, base_dir: &Path) -> java::Settings {
     let text = |key| config.get(key).filter(|text| !text.is_empty());
     let path = |file: &str| {
         base_dir.join(file.strip_prefix("file://").or(file.strip_prefix("file:")).unwrap_or(file))

@@ -10,7 +10,7 @@ use streamkeeper_sql_operators::keys::HashKeys;
 use streamkeeper_types::schema::Field;
 
 /// Like [`HashKeys`], but can also format each key as text.
-pub(super) struct NamedKeys(pub(super) HashKeys);
+pub struct NamedKeys(pub HashKeys);
 
 impl KeySelector<RecordBatch> for NamedKeys {
     fn hash(&self, batch: &RecordBatch, hashes: &mut Vec<u64>) -> OperatorResult<()> {
@@ -31,29 +31,5 @@ impl KeySelector<RecordBatch> for NamedKeys {
         let text = shown.collect::<Vec<_>>().join(", ");
         // Redact secrets, because the key appears in the web UI and in alerts.
         Some(hidden(&text).into_owned())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use arrow::array::{Int64Array, StringArray};
-
-    use super::*;
-
-    #[test]
-    fn key_is_shown_with_its_column_names_and_values() {
-        let columns: [(&str, arrow::array::ArrayRef); 3] = [
-            ("delay", Arc::new(Int64Array::from(vec![1, 2]))),
-            ("origin", Arc::new(StringArray::from(vec![Some("JFK"), None]))),
-            ("day", Arc::new(Int64Array::from(vec![5, 6]))),
-        ];
-        let batch =
-            RecordBatch::try_from_iter_with_nullable(columns.map(|(name, values)| (name, values, true)));
-        let batch = batch.expect("a batch");
-        let keys = NamedKeys(HashKeys::new([1, 2]));
-        assert_eq!(keys.show(&batch, 0).as_deref(), Some("origin = 'JFK', day = 5"));
-        assert_eq!(keys.show(&batch, 1).as_deref(), Some("origin = null, day = 6"));
     }
 }

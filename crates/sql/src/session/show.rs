@@ -273,22 +273,7 @@ pub(super) fn describe_catalog(
 }
 
 /// Whether `name` passes the `[NOT] LIKE` filter of a SHOW, with the wildcards `%` and `_`.
-fn matches(like: &ShowLike, name: &str) -> bool {
+pub fn matches(like: &ShowLike, name: &str) -> bool {
     let fold = |text: &str| if like.ignore_case { text.to_lowercase() } else { text.to_owned() };
     WildMatchPattern::<'%', '_'>::new(&fold(&like.pattern)).matches(&fold(name)) != like.negated
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn show_like_patterns_follow_sql_like_semantics() {
-        let like =
-            |pattern: &str| ShowLike { negated: false, ignore_case: false, pattern: pattern.to_owned() };
-        assert!(matches(&like("a%"), "abc") && matches(&like("%b_"), "abc") && matches(&like("%"), ""));
-        assert!(!matches(&like("a_"), "abc") && !matches(&like("A%"), "abc"));
-        assert!(matches(&ShowLike { ignore_case: true, ..like("A%") }, "abc"));
-        assert!(!matches(&ShowLike { negated: true, ..like("a%") }, "abc"));
-    }
 }

@@ -58,6 +58,7 @@ mod statements;
 mod time_queries;
 mod times_after_joins;
 mod ttl;
+mod units;
 mod upgrade;
 mod upsert_writer;
 mod watermark_column;

@@ -18,7 +18,6 @@ use crate::text::time::{write_date, write_java_time};
 
 /// A value of any of Flink's types. A MULTISET is a map to its counts, an interval a number of months or milliseconds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the variants are called as Flink's types are")]
 pub enum Value {
     Null,
     Boolean(bool),

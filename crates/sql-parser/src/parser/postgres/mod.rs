@@ -28,7 +28,7 @@ mod rewrite;
 pub mod rules;
 mod scanner;
 pub(super) mod script;
-mod statement;
+pub mod statement;
 mod table_references;
 mod text_types;
 mod unsupported;

@@ -163,7 +163,7 @@ fn known_count(column: &ColumnEstimate) -> Option<f64> {
 ///
 /// Adjacent repetitions suggest a sorted table, in which the value does not occur again. Only the other
 /// repetitions are extrapolated, less the two standard deviations that chance can explain.
-fn repetitions(sample: &[Ordinal], scale: f64) -> f64 {
+pub fn repetitions(sample: &[Ordinal], scale: f64) -> f64 {
     let mut counts: HashMap<Ordinal, usize> = HashMap::new();
     let mut adjacent_pairs = 0;
     let mut distant_pairs = 0;
@@ -180,21 +180,4 @@ fn repetitions(sample: &[Ordinal], scale: f64) -> f64 {
     let distant_pairs = distant_pairs as f64;
     let significant_pairs = (distant_pairs - 2.0 * distant_pairs.sqrt()).max(0.0);
     (adjacent_pairs as f64 + 2.0 * significant_pairs * scale) / sample.len() as f64
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn repetitions_are_extrapolated_unless_the_sample_is_sorted() {
-        let estimate =
-            |value: fn(Ordinal) -> Ordinal| repetitions(&Vec::from_iter((0..1000).map(value)), 100.0);
-        assert_eq!(estimate(|row| row), 1.0);
-        assert_eq!(estimate(|row| row / 4), 4.0);
-        assert_eq!(estimate(|_| 7), 100_000.0);
-        assert!((24_000.0..26_000.0).contains(&estimate(|row| row % 4)));
-        // A tenth of the rows share their value with 10,000 others.
-        assert!((900.0..1_100.0).contains(&estimate(|row| if row % 10 == 0 { 0 } else { row })));
-    }
 }

@@ -4,7 +4,7 @@
 //! the key values of its larger input all occur in the unfiltered smaller input. [`distinct`] finds the keys for
 //! which this is wrong.
 
-mod distinct;
+pub mod distinct;
 mod selectivity;
 
 use std::collections::HashMap;

@@ -13,7 +13,7 @@ mod graph;
 mod partial_keys;
 mod rebuild;
 mod search;
-mod tree;
+pub mod tree;
 
 use std::collections::{BTreeSet, HashMap};
 

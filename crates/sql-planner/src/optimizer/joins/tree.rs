@@ -18,7 +18,7 @@ pub(super) fn is_subset(set: RelationSet, superset: RelationSet) -> bool {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum JoinTree {
+pub enum JoinTree {
     Relation(usize),
     Join(Box<JoinTree>, Box<JoinTree>),
 }
@@ -36,13 +36,13 @@ impl JoinTree {
     }
 
     /// The relations on the left and on the right of each join.
-    pub(super) fn joins(&self) -> Vec<(RelationSet, RelationSet)> {
+    pub fn joins(&self) -> Vec<(RelationSet, RelationSet)> {
         let Self::Join(left, right) = self else { return Vec::new() };
         [left.joins(), right.joins(), vec![(left.relations(), right.relations())]].concat()
     }
 
     /// Parses the text that [`fmt::Display`] writes.
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let mut stack = Vec::new();
         for word in text.split(' ').take(2 * MAX_RELATIONS) {
             if word == "*" {
@@ -64,22 +64,6 @@ impl fmt::Display for JoinTree {
         match self {
             Self::Relation(relation) => write!(f, "{relation}"),
             Self::Join(left, right) => write!(f, "{left} {right} *"),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn stored_order_is_read_back_and_corrupt_text_is_rejected() {
-        let tree = JoinTree::parse("0 2 * 1 3 * *").unwrap();
-        assert_eq!(tree.joins(), [(0b1, 0b100), (0b10, 0b1000), (0b101, 0b1010)]);
-        assert_eq!(tree.to_string(), "0 2 * 1 3 * *");
-
-        for corrupt in ["", "0 1", "0 *", "0 64 *", "0 x *"] {
-            assert_eq!(JoinTree::parse(corrupt), None, "{corrupt}");
         }
     }
 }

@@ -18,7 +18,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 pub(crate) use self::consumers::of_scans;
 
 /// Extracts the comparisons that `condition` implies. `columns` lists the columns that the source reads.
-pub(crate) fn filters(condition: &ScalarExpr, columns: &[usize]) -> Vec<Filter> {
+pub fn filters(condition: &ScalarExpr, columns: &[usize]) -> Vec<Filter> {
     conjuncts(condition).iter().filter_map(|condition| comparison(condition, columns)).collect()
 }
 
@@ -73,7 +73,7 @@ fn in_list(condition: &ScalarExpr, columns: &[usize]) -> Option<InListPredicate>
     }
 }
 
-fn comparison(condition: &ScalarExpr, columns: &[usize]) -> Option<Filter> {
+pub fn comparison(condition: &ScalarExpr, columns: &[usize]) -> Option<Filter> {
     let ScalarExpr::Call { function, args, .. } = condition else { return None };
     let [left, right] = args.as_slice() else { return None };
     let (column, value, is_flipped) = match (column_of(left), column_of(right)) {
@@ -135,36 +135,4 @@ fn cast_losslessly(value: &ArrayRef, data_type: &DataType) -> Option<ArrayRef> {
     let converted = cast(value, &target_type).ok()?;
     let round_trip = cast(&converted, value.data_type()).ok()?;
     (round_trip.to_data() == value.to_data()).then_some(converted)
-}
-
-#[cfg(test)]
-mod tests {
-    use streamkeeper_sql_expr::expr::{call, literal_bigint};
-
-    use super::*;
-
-    #[test]
-    fn comparisons_with_constants_are_pushed_down() {
-        let column =
-            |kind: TypeKind| ScalarExpr::Column { index: 1, name: "a".into(), data_type: kind.into() };
-        let pushed_filters = |function, args| {
-            let filters = filters(&call(function, args).unwrap(), &[4, 7]);
-            filters
-                .into_iter()
-                .map(|f| (f.column, f.comparison, f.value.data_type().clone()))
-                .collect::<Vec<_>>()
-        };
-        let long = column(TypeKind::BigInt);
-        let bigint = arrow::datatypes::DataType::Int64;
-        assert_eq!(
-            pushed_filters("<", vec![long.clone(), literal_bigint(5)]),
-            [(7, Comparison::Less, bigint.clone())]
-        );
-        assert_eq!(
-            pushed_filters("<", vec![literal_bigint(5), long.clone()]),
-            [(7, Comparison::Greater, bigint)]
-        );
-        assert_eq!(pushed_filters("<", vec![long.clone(), long.clone()]), []);
-        assert_eq!(pushed_filters("<>", vec![long, literal_bigint(5)]), []);
-    }
 }

@@ -1,0 +1,4 @@
+//! Tests of the interpreter through its public interface.
+
+mod queries;
+mod units;

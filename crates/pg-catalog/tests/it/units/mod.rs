@@ -1,0 +1,3 @@
+//! Tests of single modules. As unit tests, they would compile their whole crate a second time.
+
+mod time;
