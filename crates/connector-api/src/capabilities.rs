@@ -37,7 +37,6 @@ pub type InferSchemaFn = fn(&TableDescriptor, &Options<'_>) -> Result<ExternalTa
 /// The optional features and the guarantees of a [`Connector`]. Start with [`Capabilities::new`], and set the
 /// fields that apply.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Capabilities {
     /// Creates a source that prunes its input by a predicate tree and by nested projections. Default: none.
     pub pushdown: Option<PushdownFn>,

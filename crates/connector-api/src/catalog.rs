@@ -41,7 +41,6 @@ pub enum Change<'a> {
 
 /// A change to the columns of a table in an external catalog.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub enum ColumnChange<'a> {
     /// Adds, drops, moves or modifies columns, which are matched by name.
     Redefine {
@@ -70,7 +69,6 @@ pub fn added_columns(options: &OptionMap) -> Vec<&str> {
 
 /// The value of an argument of `CALL`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ProcedureArgument {
     /// A string.
     Text(String),

@@ -42,7 +42,6 @@ pub fn open(path: &Path) -> io::Result<(Box<dyn SeekableRead>, PathMetadata)> {
 
 /// A local file or an object that supports range reads.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum RangeFile {
     /// A local file.
     Local(File),

@@ -8,7 +8,6 @@ use crate::{Value, time};
 
 /// A connection to the server, and its latest statement.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Activity {
     /// The process id that identifies the connection to clients.
     pub process_id: i32,

@@ -6,7 +6,6 @@
 
 /// The metrics of a chained operator. Counts and times are totals over all its subtasks.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct OperatorSample {
     /// The index of the operator's vertex.
     pub vertex: usize,

@@ -43,7 +43,6 @@ pub struct TableStatus {
 
 /// A [`TableStatus`] with the reasons for its state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TableReport {
     /// The status.
     #[serde(flatten)]

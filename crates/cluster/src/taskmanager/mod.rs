@@ -62,7 +62,6 @@ const DATA_HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 
 /// The options of a TaskManager that concern its host.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct HostOptions {
     /// The host's availability zone (`streamkeeper.zone`).
     pub zone: Option<String>,

@@ -31,7 +31,6 @@ const SHARED_READERS_VERSION: u32 = 4;
 
 /// Everything that determines a plan, apart from the statements and the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PlanRecord {
     /// The plan version, which selects the set of planner rules.
     pub version: u32,
@@ -84,7 +83,6 @@ impl Default for PlanRecord {
 
 /// Whether the query or the planner added a stateful operator that must see its whole input changelog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ChangelogConsumer {
     /// The query specifies the operator. It may start without state in a restored job, with a warning.
     Explicit,

@@ -20,7 +20,6 @@ const XZ_PRESET: u32 = 0;
 
 /// The compression of the blocks of an Avro file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AvroCodec {
     Null,
     Deflate,

@@ -74,7 +74,6 @@ pub(super) const TABLE: &[Overload] = &[
 
 /// A value of PostgreSQL's type `interval`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct Interval {
     /// Calendar months.
     pub months: i32,

@@ -62,7 +62,6 @@ pub const DIALECT_KEY: &str = "table.sql-dialect";
 
 /// The SQL dialect in which queries are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub enum Dialect {
     /// Flink SQL.
     #[default]
